@@ -43,7 +43,7 @@ use service::Service;
 use service::rejected_peers::RejectedPeers;
 use spline_disk::{DiskQueue, Engine, IoThread, Probe};
 use spline_raft::wal::WalError;
-use spline_raft::{LogRoom, RaftConfig, RaftError, RaftHost, WalConfig};
+use spline_raft::{LogSpaceNeeds, RaftConfig, RaftError, RaftHost, WalConfig};
 use spline_rpc::hosts;
 use spline_trust::Rate;
 use spline_types::{ChunkserverId, ClusterLevel, Level};
@@ -118,12 +118,18 @@ impl Chunkserver {
         host.set_addresses(book.clone());
         let metrics = Arc::new(Metrics::register(registry));
         prepare(&config, &mut data, &host, level.get())?;
-        let disk =
-            open_disk(&config, queue, &metrics, host.log_room(), open_chunks, level.clone())?;
+        let disk = open_disk(
+            &config,
+            queue,
+            &metrics,
+            host.log_space_needs(),
+            open_chunks,
+            level.clone(),
+        )?;
         host.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
         let activity = control::activity::Activity::new(
             id,
-            host.log_room(),
+            host.log_space_needs(),
             Arc::clone(&disk),
             &metrics,
             registry,
@@ -409,7 +415,7 @@ fn open_disk(
     config: &Config,
     queue: &DiskQueue,
     metrics: &Metrics,
-    log: LogRoom,
+    log: LogSpaceNeeds,
     open_chunks: usize,
     level: ClusterLevel,
 ) -> anyhow::Result<Arc<Disk>> {

@@ -59,7 +59,7 @@ pub trait Blob: Any + Send + Sync {
 /// Where a command's blob lies. All copies of a command share it. It is known once the command is
 /// durable in this host's log.
 #[derive(Clone, Default)]
-pub struct Apart(Option<Arc<Cell>>);
+pub struct BlobRef(Option<Arc<Cell>>);
 
 struct Cell {
     /// The part of the payload.
@@ -70,18 +70,18 @@ struct Cell {
     blob: OnceLock<Option<Arc<dyn Blob>>>,
 }
 
-impl Apart {
+impl BlobRef {
     /// All of the payload is in the log.
-    pub(crate) const NOWHERE: Apart = Apart(None);
+    pub(crate) const NOWHERE: BlobRef = BlobRef(None);
 
     /// A command whose payload may lie outside of the log, except for what is not in `range`.
-    pub(crate) fn new(range: Range<usize>) -> Apart {
-        Apart::found(range, Bytes::new())
+    pub(crate) fn new(range: Range<usize>) -> BlobRef {
+        BlobRef::found(range, Bytes::new())
     }
 
     /// A command that was found in the log.
-    pub(crate) fn found(range: Range<usize>, token: Bytes) -> Apart {
-        Apart(Some(Arc::new(Cell { range, token, blob: OnceLock::new() })))
+    pub(crate) fn found(range: Range<usize>, token: Bytes) -> BlobRef {
+        BlobRef(Some(Arc::new(Cell { range, token, blob: OnceLock::new() })))
     }
 
     /// Returns which part of the payload lies outside of the log, and where. `None` if it is all in
@@ -130,16 +130,16 @@ impl Apart {
 }
 
 /// Where the data lies makes no difference to a command.
-impl PartialEq for Apart {
-    fn eq(&self, _: &Apart) -> bool {
+impl PartialEq for BlobRef {
+    fn eq(&self, _: &BlobRef) -> bool {
         true
     }
 }
 
-impl Eq for Apart {}
+impl Eq for BlobRef {}
 
-impl fmt::Debug for Apart {
+impl fmt::Debug for BlobRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Apart").field(&self.range()).finish()
+        f.debug_tuple("BlobRef").field(&self.range()).finish()
     }
 }

@@ -26,7 +26,7 @@ pub(crate) const HURRIED_CHECKPOINTS: usize = 8;
 const KEPT_CHECKPOINTS: u64 = 32;
 
 /// What a group's log needs now.
-enum Due {
+enum LogAction {
     Nothing,
     /// A purge. The checkpoint already covers the entries that keep old segments in use.
     Purge(u64),
@@ -50,7 +50,7 @@ fn purgeable(member: &Member, checkpoint_log_bytes: u64) -> u64 {
 }
 
 /// `pinned` is the last entry that the log as a whole wants to be rid of.
-fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
+fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> LogAction {
     let purgeable = purgeable(member, host.checkpoint_log_bytes);
     let pinned = pinned.filter(|index| *index <= purgeable || host.wal.is_overgrown());
     let at_rest = || member.log.large_at_rest().filter(|index| *index <= purgeable);
@@ -59,20 +59,20 @@ fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> Due {
         // After a start the log may be long before any of it is applied.
         let is_due = is_long && member.has_unsaved();
         return if is_due {
-            Due::Checkpoint(Purge::Usual(host.checkpoint_log_bytes))
+            LogAction::Checkpoint(Purge::Usual(host.checkpoint_log_bytes))
         } else {
-            Due::Nothing
+            LogAction::Nothing
         };
     };
     let raft = member.raft.borrow_watched();
     let covers = |id: &Option<LogId>| id.as_ref().is_some_and(|id| id.index >= pinned);
     match (covers(&raft.snapshot), covers(&raft.last_applied)) {
-        (true, _) => Due::Purge(pinned),
-        (false, true) => Due::Checkpoint(Purge::Upto(pinned)),
+        (true, _) => LogAction::Purge(pinned),
+        (false, true) => LogAction::Checkpoint(Purge::Upto(pinned)),
         // The remaining entries will be applied soon, unless the log has no room for the entries
         // that commit them.
-        (false, false) if host.wal.spare() => Due::Nothing,
-        (false, false) => Due::Checkpoint(Purge::Upto(pinned)),
+        (false, false) if host.wal.spare() => LogAction::Nothing,
+        (false, false) => LogAction::Checkpoint(Purge::Upto(pinned)),
     }
 }
 
@@ -104,8 +104,8 @@ pub(crate) fn start_checkpoints(
     for member in members {
         cut_to_limit(host, member);
         let purge = match due(host, member, pinning.get(&member.id).copied()) {
-            Due::Nothing => continue,
-            Due::Purge(index) => {
+            LogAction::Nothing => continue,
+            LogAction::Purge(index) => {
                 // A leader purges only what its followers have, so it may have to be asked again.
                 ask_to_purge(member, index);
                 // A follower that crawls must not fill the log, or all writes here would wait for
@@ -115,7 +115,7 @@ pub(crate) fn start_checkpoints(
                 }
                 continue;
             }
-            Due::Checkpoint(purge) => purge,
+            LogAction::Checkpoint(purge) => purge,
         };
         let is_allowed = HURRIED_CHECKPOINTS - permits.available_permits() < at_once;
         let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| is_allowed) else {

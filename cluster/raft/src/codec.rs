@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use spline_types::{Level, Versions};
 
 use crate::command::LogCommand;
-use crate::proposal_quota::Placed;
+use crate::proposal_quota::EntryCommand;
 use crate::types::{Entry, LeaderId, LogId, Membership, StoredMembership, Vote};
 
 /// Versions of the records on disk.
@@ -250,7 +250,7 @@ pub(crate) fn encode_entry(entry: Entry, level: Level) -> (u64, Bytes, LogComman
     let mut out = BytesMut::with_capacity(18);
     let kind = match &entry.payload {
         EntryPayload::Blank => KIND_BLANK,
-        EntryPayload::Normal(placed) if placed.is_bundle => KIND_BUNDLE,
+        EntryPayload::Normal(entry_command) if entry_command.is_bundle => KIND_BUNDLE,
         EntryPayload::Normal(_) => KIND_COMMAND,
         EntryPayload::Membership(_) => KIND_MEMBERSHIP,
     };
@@ -259,7 +259,7 @@ pub(crate) fn encode_entry(entry: Entry, level: Level) -> (u64, Bytes, LogComman
     put_leader(&mut out, entry.log_id.leader_id);
     let command = match entry.payload {
         EntryPayload::Blank => LogCommand::default(),
-        EntryPayload::Normal(placed) => placed.command,
+        EntryPayload::Normal(entry_command) => entry_command.command,
         EntryPayload::Membership(membership) => {
             put_sets(&mut out, &membership);
             LogCommand::default()
@@ -280,9 +280,9 @@ pub(crate) fn decode_entry(
     let leader = reader.leader()?;
     let payload = match kind {
         KIND_BLANK => EntryPayload::Blank,
-        KIND_COMMAND => EntryPayload::Normal(Placed::from(command)),
+        KIND_COMMAND => EntryPayload::Normal(EntryCommand::from(command)),
         KIND_BUNDLE if version >= 2 => {
-            EntryPayload::Normal(Placed { command, place: None, is_bundle: true })
+            EntryPayload::Normal(EntryCommand { command, permit: None, is_bundle: true })
         }
         KIND_MEMBERSHIP => EntryPayload::Membership(reader.sets()?),
         value => return Err(DecodeError::Value { what: "entry kind", value: value.into() }),

@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::blob_store::Apart;
+use crate::blob_store::BlobRef;
 
 /// One process with a log of its own: a chunkserver's id, or the metadata server's number. It has
 /// at most one replica of a group.
@@ -91,13 +91,13 @@ pub struct LogCommand {
     /// The data (at most 32 MiB).
     pub payload: Bytes,
     /// Where a part of the payload lies outside of the log.
-    pub apart: Apart,
+    pub blob_ref: BlobRef,
 }
 
 impl LogCommand {
     /// Makes a command.
     pub const fn new(meta: Bytes, payload: Bytes) -> LogCommand {
-        LogCommand { meta, payload, apart: Apart::NOWHERE }
+        LogCommand { meta, payload, blob_ref: BlobRef::NOWHERE }
     }
 
     /// Bytes of meta and payload.

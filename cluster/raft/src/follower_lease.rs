@@ -16,7 +16,7 @@
 //!   if the core got the append after it was asked to campaign. (The core takes its messages in
 //!   order.)
 //!
-//! A leader that hands over its leadership has stopped reading under the promise before it says so,
+//! A leader that transfers its leadership has stopped reading under the promise before it says so,
 //! for the rest of its term. A vote asked for in its name is therefore free of the promise to that
 //! leader, however late the request comes, but not of a promise to another one. openraft's core is
 //! told to grant such a vote whatever its own lease says. If another leader has sent an append
@@ -73,20 +73,20 @@ impl Promise {
     }
 
     /// Call this before an append goes to the core, and pass the result to [`Promise::accepted`].
-    pub(crate) fn append_begins(&self, lease: Lease) -> Begun {
+    pub(crate) fn append_begins(&self, lease: Lease) -> AppendStart {
         self.state().append_begins(lease)
     }
 
     /// The core has accepted an append of `leader`. `begun` is from before the append went to the
     /// core; `matched` says that the log continues ours. Returns false if `leader` must not be
     /// told, because the core may have granted a forced vote to another candidate since.
-    pub(crate) fn accepted(&self, leader: LeaderId, matched: bool, begun: Begun) -> bool {
+    pub(crate) fn accepted(&self, leader: LeaderId, matched: bool, begun: AppendStart) -> bool {
         self.state().accepted(leader, matched, begun, Moment::now())
     }
 
     /// Handles a heartbeat of `leader`. Returns true if it renews the promise. `durable` reads the
     /// vote on disk.
-    pub(crate) fn beat(
+    pub(crate) fn heartbeat(
         &self,
         leader: LeaderId,
         lease: Lease,
@@ -96,7 +96,7 @@ impl Promise {
         let mut state = self.state();
         // Read under the lock: a vote that began and ended earlier is on disk by now.
         let durable = durable();
-        state.beat(leader, lease, durable, now)
+        state.heartbeat(leader, lease, durable, now)
     }
 
     /// Whether even a pre-vote for `candidate` must be refused.
@@ -105,21 +105,21 @@ impl Promise {
     }
 
     /// Returns true if a request for a vote may go to the core. [`Promise::vote_ended`] must then
-    /// follow the core's answer, and only that. `handed_over` is the leader in whose name the vote
+    /// follow the core's answer, and only that. `transfer_from` is the leader in whose name the vote
     /// is asked for. `forced` says that the core ignores its own lease.
     pub(crate) fn vote_begins(
         &self,
         candidate: NodeId,
-        handed_over: Option<LeaderId>,
+        transfer_from: Option<LeaderId>,
         forced: bool,
     ) -> bool {
-        self.state().vote_begins(candidate, handed_over, forced, Moment::now())
+        self.state().vote_begins(candidate, transfer_from, forced, Moment::now())
     }
 
-    /// `leader` has said that it hands over its leadership, to this replica or to another. Votes
+    /// `leader` has said that it transfers its leadership, to this replica or to another. Votes
     /// are no longer withheld for its sake. This node still does not stand for election by itself,
     /// because the chosen replica comes first.
-    pub(crate) fn handed_over(&self, leader: LeaderId) {
+    pub(crate) fn release(&self, leader: LeaderId) {
         let mut state = self.state();
         // A message of an older leader may arrive late.
         if state.released.is_none_or(|newest| rank(newest) < rank(leader)) {
@@ -127,7 +127,7 @@ impl Promise {
         }
     }
 
-    /// The last leader that was heard to hand over its leadership.
+    /// The last leader that was heard to transfer its leadership.
     pub(crate) fn released(&self) -> Option<LeaderId> {
         self.state().released
     }
@@ -156,16 +156,16 @@ impl Promise {
     }
 
     /// The promise to another node, which may have ended; `None` if there is none.
-    pub(crate) fn to_other(&self, me: NodeId) -> Option<Given> {
+    pub(crate) fn to_other(&self, me: NodeId) -> Option<LeaseGrant> {
         let state = self.state();
         let leader = NodeId(state.leader?.node_id);
         let quiet_until = state.quiet_until.map_or(state.until, |quiet| quiet.max(state.until));
-        (leader != me).then_some(Given { leader, until: state.until, quiet_until })
+        (leader != me).then_some(LeaseGrant { leader, until: state.until, quiet_until })
     }
 }
 
 /// A promise to a leader.
-pub(crate) struct Given {
+pub(crate) struct LeaseGrant {
     pub(crate) leader: NodeId,
     /// Until when no other node gets a vote.
     pub(crate) until: Moment,
@@ -179,7 +179,7 @@ pub(crate) struct Campaigns(u64);
 
 /// The state at the moment when an append went to the core.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Begun {
+pub(crate) struct AppendStart {
     campaigns: Campaigns,
     /// What the append asks for.
     lease: Lease,
@@ -201,7 +201,7 @@ struct State {
     /// Whether the core follows `leader`, and no campaign was asked for since.
     follows: bool,
     campaigns: Campaigns,
-    /// The last leader that was heard to hand over its leadership.
+    /// The last leader that was heard to transfer its leadership.
     released: Option<LeaderId>,
     /// Requests for votes that the core has not answered, and that it has.
     votes: u64,
@@ -230,8 +230,8 @@ impl State {
         }
     }
 
-    fn append_begins(&self, lease: Lease) -> Begun {
-        Begun {
+    fn append_begins(&self, lease: Lease) -> AppendStart {
+        AppendStart {
             campaigns: self.campaigns,
             lease,
             votes_answered: self.votes_answered,
@@ -239,7 +239,13 @@ impl State {
         }
     }
 
-    fn accepted(&mut self, leader: LeaderId, matched: bool, begun: Begun, now: Moment) -> bool {
+    fn accepted(
+        &mut self,
+        leader: LeaderId,
+        matched: bool,
+        begun: AppendStart,
+        now: Moment,
+    ) -> bool {
         let is_safe = match begun.lease {
             Lease::Half => self.forced == begun.forced,
             Lease::Whole => {
@@ -262,7 +268,13 @@ impl State {
         is_safe
     }
 
-    fn beat(&mut self, leader: LeaderId, lease: Lease, durable: Option<Vote>, now: Moment) -> bool {
+    fn heartbeat(
+        &mut self,
+        leader: LeaderId,
+        lease: Lease,
+        durable: Option<Vote>,
+        now: Moment,
+    ) -> bool {
         let is_ours = self.leader == Some(leader) && self.follows && self.votes == 0;
         let is_durable = durable.is_some_and(|vote| vote.committed && vote.leader_id == leader);
         if is_ours && is_durable {
@@ -283,11 +295,12 @@ impl State {
     fn vote_begins(
         &mut self,
         candidate: NodeId,
-        handed_over: Option<LeaderId>,
+        transfer_from: Option<LeaderId>,
         forced: bool,
         now: Moment,
     ) -> bool {
-        let is_free = self.leader.is_some() && [handed_over, self.released].contains(&self.leader);
+        let is_free =
+            self.leader.is_some() && [transfer_from, self.released].contains(&self.leader);
         if !is_free && self.withholds(candidate, now) {
             return false;
         }

@@ -23,10 +23,10 @@ use crate::clock::Moment;
 use crate::command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::error::{ProposeError, RaftError};
 use crate::member::Member;
-use crate::proposal_quota::{ENTRY_COST, Placed, Places};
+use crate::proposal_quota::{ENTRY_COST, EntryCommand, ProposalQuota};
 use crate::proposal_rounds::Proposal;
 use crate::types::{position, proposer};
-use crate::wal::{Admitted, Wal};
+use crate::wal::{AdmissionPermit, Wal};
 
 /// Longest wait for room in the log, well below the time that clients give one attempt. Usually a
 /// checkpoint frees room sooner.
@@ -90,7 +90,7 @@ pub struct Progress {
 pub struct Group {
     pub(crate) member: Arc<Member>,
     pub(crate) wal: Wal,
-    pub(crate) places: Arc<Places>,
+    pub(crate) quota: Arc<ProposalQuota>,
 }
 
 impl std::fmt::Debug for Group {
@@ -178,11 +178,11 @@ impl Group {
     }
 
     async fn propose_once(&self, command: LogCommand) -> Result<Answer, Refusal> {
-        let Some(mut place) = self.places.take(&command).await else {
+        let Some(mut permit) = self.quota.take(&command).await else {
             return Err(self.no_room().into());
         };
-        place.hold(self.room_for(&command).await?);
-        let command = Placed { command, place: Some(place), is_bundle: false };
+        permit.hold(self.room_for(&command).await?);
+        let command = EntryCommand { command, permit: Some(permit), is_bundle: false };
         let (proposer, outcome) = proposer();
         let queued = self.member.rounds.send(Proposal { command, proposer }).await;
         if queued.is_err() || !self.member.is_running() {
@@ -202,7 +202,7 @@ impl Group {
 
     /// Reserves room in the log. Usually there is some at once; otherwise this waits for a new
     /// segment or a checkpoint.
-    async fn room_for(&self, command: &LogCommand) -> Result<Admitted, ProposeError> {
+    async fn room_for(&self, command: &LogCommand) -> Result<AdmissionPermit, ProposeError> {
         let bytes = command.bytes() as u64 + ENTRY_COST;
         if self.wal.poisoned() {
             return Err(ProposeError::Stopped);
@@ -372,7 +372,7 @@ impl Group {
     /// Adds and removes members. New members first become learners and catch up by log or snapshot;
     /// one joint change then gives them their vote. Returns when all is done, and waits for a new
     /// member that can not be reached. Parts that are already done are skipped. A change that an
-    /// earlier leader left half done is completed first. A leader that removes itself hands over
+    /// earlier leader left half done is completed first. A leader that removes itself transfers leadership
     /// afterwards.
     ///
     /// # Errors
@@ -424,7 +424,7 @@ impl Group {
     /// Hands leadership to another voter and waits until that one leads.
     ///
     /// # Errors
-    /// `NotLeader`; `Refused` if `to` has no vote or does not take over in time. In the second case
+    /// `NotLeader`; `Refused` if `to` has no vote or does not lead in time. In the second case
     /// an election decides.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
         let status = self.status();
@@ -441,7 +441,7 @@ impl Group {
         }
         // From here on the followers may vote for `to` although this replica's lease still runs, so
         // it must not read under that lease.
-        self.member.acks.hand_over(status.term);
+        self.member.acks.begin_leader_transfer(status.term);
         self.member.replica.transfer(to.0).await?;
         let mut raft = self.member.raft.clone();
         let from = self.member.node.0;

@@ -35,17 +35,17 @@ use crate::member::{Member, Timing};
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
 use crate::network::peers::{Address, Peers};
-use crate::network::request_quota::Intake;
+use crate::network::request_quota::RequestQuota;
 use crate::network::{Factory, heartbeats, receive};
-use crate::proposal_quota::{self, Places};
-use crate::proposal_rounds::Flight;
+use crate::proposal_quota::{self, ProposalQuota};
+use crate::proposal_rounds::RoundTracker;
 use crate::replica::Replica;
 use crate::snapshot::{Receivers, Throttle};
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;
 use crate::ticker;
 use crate::types::TypeConfig;
-use crate::wal::{LogRoom, Wal, WalConfig, WalDone};
+use crate::wal::{LogSpaceNeeds, Wal, WalConfig, WalDone};
 
 /// A learner that is at most this many entries behind has caught up. It gets the rest during the
 /// joint change.
@@ -137,10 +137,10 @@ pub(crate) struct HostState {
     pub(crate) health: Arc<HostHealth>,
     /// Wakes the clock early, because there is a new group.
     pub(crate) wake: Arc<tokio::sync::Notify>,
-    intake: Arc<Intake>,
-    pub(crate) places: Arc<Places>,
+    request_quota: Arc<RequestQuota>,
+    pub(crate) quota: Arc<ProposalQuota>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) flight: Arc<Flight>,
+    pub(crate) tracker: Arc<RoundTracker>,
     pub(crate) throttle: Arc<Throttle>,
     openraft: Arc<Config>,
     /// Runs the groups and their connections.
@@ -255,7 +255,7 @@ impl HostState {
         tokio::spawn(watch(Arc::downgrade(&member), core, machine));
         self.members.write().unwrap_or_else(PoisonError::into_inner).insert(id, member.clone());
         self.wake.notify_one();
-        Group { member, wal: self.wal.clone(), places: self.places.clone() }
+        Group { member, wal: self.wal.clone(), quota: self.quota.clone() }
     }
 }
 
@@ -347,18 +347,18 @@ impl RaftHost {
             id: config.host,
             timing,
             checkpoint_log_bytes: config.checkpoint_log_bytes,
-            intake: Intake::new(share, wal.clone()),
+            request_quota: RequestQuota::new(share, wal.clone()),
             wal,
             level: config.level,
             peers: Arc::new(Peers::new(config.identity, config.peer_role, metrics.clone())),
             health: Arc::default(),
             wake: Arc::default(),
-            places: Arc::new(Places::new(share)),
+            quota: Arc::new(ProposalQuota::new(share)),
             metrics,
             throttle: Arc::new(Throttle::new(config.snapshot_bytes_per_second)),
             openraft,
             runtime,
-            flight: Arc::default(),
+            tracker: Arc::default(),
             members: RwLock::default(),
             changing: tokio::sync::Mutex::new(()),
         });
@@ -437,13 +437,13 @@ impl RaftHost {
         self.0.health.set_thresholds(thresholds);
     }
 
-    /// While a host is demoted, it stands last for election, and its peers hand over to it only if
+    /// While a host is demoted, it stands last for election, and its peers transfer leadership to it only if
     /// they must.
     pub fn set_demoted(&self, is_demoted: bool) {
         self.0.health.is_demoted.store(is_demoted, Ordering::Relaxed);
     }
 
-    /// Why this host hands over its leaderships, now or in the last seconds.
+    /// Why this host transfers its leaderships, now or in the last seconds.
     pub fn symptom(&self) -> Option<Symptom> {
         self.0.health.symptom()
     }
@@ -486,10 +486,10 @@ impl RaftHost {
     ) {
         let number = frame.request;
         match Request::from_frame(frame) {
-            Ok((_, Request::Beats(beats, lease))) => {
+            Ok((_, Request::Heartbeats(heartbeats, lease))) => {
                 self.0.health.note_call(Moment::now());
                 let find = |group| self.0.member(group).filter(|_| may_speak(group));
-                let reply = heartbeats::receive(find, &beats, lease, self.0.health());
+                let reply = heartbeats::receive(find, &heartbeats, lease, self.0.health());
                 // A full queue means that the peer does not read. It then gets no promise.
                 let _ = replies.try_send(reply.into_frame(number, replies.level()));
             }
@@ -501,7 +501,13 @@ impl RaftHost {
                         receive::refuse(number, reason, replies);
                     }
                     Some(member) => {
-                        receive::dispatch(member, request, number, replies.clone(), &self.0.intake);
+                        receive::dispatch(
+                            member,
+                            request,
+                            number,
+                            replies.clone(),
+                            &self.0.request_quota,
+                        );
                     }
                     None => {
                         let To { group, node } = to;
@@ -526,7 +532,7 @@ impl RaftHost {
     }
 
     /// Returns what the log needs of its disk. Other users of the disk must leave that much free.
-    pub fn log_room(&self) -> LogRoom {
+    pub fn log_space_needs(&self) -> LogSpaceNeeds {
         self.0.wal.room()
     }
 

@@ -1,4 +1,4 @@
-//! Hands over the leaderships of a host whose disk stalls, or which its peers reach badly.
+//! Transfers the leaderships of a host whose disk stalls, or which its peers reach badly.
 //!
 //! One task, started by `host`. It never waits for the disk or for a group: openraft saves a vote
 //! before it steps down, so on a disk that hangs it remains leader. [`Member::is_withdrawn`]
@@ -64,7 +64,7 @@ async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
         .collect()
 }
 
-/// Notes the symptom that the peers confirm, and hands over each group in which they do.
+/// Notes the symptom that the peers confirm, and transfers the leadership of each group in which they do.
 fn act(host: &HostState, peers: &HashMap<HostId, PeerHealth>) {
     // Taken again: after a pause of this process, requests only seemed to be overdue.
     let own = suspicion(host);
@@ -78,26 +78,26 @@ fn act(host: &HostState, peers: &HashMap<HostId, PeerHealth>) {
     let symptom = host
         .health
         .note(lasting.or(verdicts.first().map(|(_, (symptom, _))| *symptom)), Moment::now());
-    let handed_over =
-        verdicts.iter().filter(|(member, (_, better))| hand_over(member, better, peers)).count();
-    host.metrics.handovers.inc_by(handed_over as u64);
+    let transferred =
+        verdicts.iter().filter(|(member, (_, better))| try_transfer(member, better, peers)).count();
+    host.metrics.leader_transfers.inc_by(transferred as u64);
     host.metrics.sick.set(symptom.is_some().into());
 
-    if symptom == Some(Symptom::Disk) && (symptom != before || handed_over > 0) {
+    if symptom == Some(Symptom::Disk) && (symptom != before || transferred > 0) {
         host.health.withdrawn.notify_waiters();
     }
     match symptom {
         _ if symptom == before => {}
         Some(Symptom::Disk) => {
             tracing::warn!(
-                handed_over,
+                handed_over = transferred,
                 service_time = ?own.stall.unwrap_or_default(),
                 "the disk stalls while those of the peers do not, so others lead; check the disk \
                  and the kernel's log"
             )
         }
         Some(Symptom::Network) => tracing::warn!(
-            handed_over,
+            handed_over = transferred,
             "the peers reach this server badly, so others lead; check its network, the MTU and \
              the firewall"
         ),
@@ -122,11 +122,15 @@ fn verdict(
     )
 }
 
-/// Asks one of the `better` voters to take over, if this replica leads and one has caught up.
+/// Asks one of the `better` voters to lead, if this replica leads and one has caught up.
 /// Returns whether it did.
-fn hand_over(member: &Arc<Member>, better: &[NodeId], peers: &HashMap<HostId, PeerHealth>) -> bool {
+fn try_transfer(
+    member: &Arc<Member>,
+    better: &[NodeId],
+    peers: &HashMap<HostId, PeerHealth>,
+) -> bool {
     let raft = member.raft.borrow_watched().clone();
-    if raft.state != ServerState::Leader || member.is_handing_over(raft.current_term) {
+    if raft.state != ServerState::Leader || member.is_transferring_leadership(raft.current_term) {
         return false;
     }
     let has_caught_up = |node: &&NodeId| {
@@ -134,14 +138,14 @@ fn hand_over(member: &Arc<Member>, better: &[NodeId], peers: &HashMap<HostId, Pe
         has.is_some_and(|has| Some(has.index + CAUGHT_UP_ENTRIES) >= raft.last_log_index)
     };
     let order = |node: &&NodeId| (peers[&node.host()].is_demoted, rank(member.id, **node, better));
-    let Some(successor) = better.iter().filter(has_caught_up).min_by_key(order).copied() else {
+    let Some(target) = better.iter().filter(has_caught_up).min_by_key(order).copied() else {
         return false;
     };
 
     // First, because the followers may vote as soon as they hear of it.
-    member.acks.hand_over(raft.current_term);
+    member.acks.begin_leader_transfer(raft.current_term);
     let member = member.clone();
     // If it fails, an election decides: this replica sends no more heartbeats.
-    tokio::spawn(async move { drop(member.replica.transfer(successor.0).await) });
+    tokio::spawn(async move { drop(member.replica.transfer(target.0).await) });
     true
 }

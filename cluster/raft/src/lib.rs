@@ -41,7 +41,7 @@ mod replica;
 mod snapshot;
 mod types;
 
-pub use blob_store::{Apart, Blob, BlobStore};
+pub use blob_store::{Blob, BlobRef, BlobStore};
 pub use command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupStatus, Progress, ReadLease, Role};
@@ -51,4 +51,4 @@ pub use network::peers::Address;
 pub use state_machine::{
     Checkpoint, CheckpointJob, Hold, SnapshotSink, SnapshotSource, StateMachine,
 };
-pub use wal::{LogRoom, WalConfig};
+pub use wal::{LogSpaceNeeds, WalConfig};

@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use crate::clock::Moment;
 use crate::codec;
 use crate::command::{GroupId, LogPosition};
-use crate::proposal_quota::Place;
+use crate::proposal_quota::Permit;
 use crate::state_machine::Hold;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
@@ -303,7 +303,7 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
         let entry = entry.ok_or_else(|| io::Error::other("the last entry of a log is missing"))?;
         last = Some(codec::decode_entry(entry.index, &entry.header, entry.command)?.log_id);
     }
-    let large = wal.last_apart(group).map(|index| (index, Moment::now()));
+    let large = wal.last_with_blob(group).map(|index| (index, Moment::now()));
     let mut state = State { vote, purged, last, large, ..State::default() };
     for (index, bytes) in wal.lengths(group) {
         state.grow(index, bytes);
@@ -380,16 +380,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut last = None;
         let mut bytes = 0;
         let mut large = None;
-        let mut places = None;
+        let mut permits = None;
         let level = self.level();
         let entries: Vec<WalEntry> = entries
             .into_iter()
             .map(|mut entry| {
                 last = Some(entry.log_id);
-                if let EntryPayload::Normal(placed) = &mut entry.payload {
-                    Place::join(&mut places, placed.place.take());
+                if let EntryPayload::Normal(entry_command) = &mut entry.payload {
+                    Permit::join(&mut permits, entry_command.permit.take());
                     // A bundle may be as long, but all of it lies in the log.
-                    if !placed.is_bundle && placed.command.payload.len() >= LARGE_BYTES {
+                    if !entry_command.is_bundle
+                        && entry_command.command.payload.len() >= LARGE_BYTES
+                    {
                         large = Some((entry.log_id.index, Moment::now()));
                     }
                 }
@@ -410,7 +412,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let tail = Arc::clone(&self.tail);
         let done = WalDone::call(move |outcome| {
-            drop(places);
+            drop(permits);
             tail.synced(batch, &outcome);
             callback.io_completed(outcome);
         });

@@ -93,13 +93,13 @@ impl Member {
         receivers: Arc<Receivers>,
         promise: Arc<Promise>,
     ) -> Member {
-        let HostState { timing, metrics, flight, .. } = host;
+        let HostState { timing, metrics, tracker, .. } = host;
         let metrics = metrics.clone();
         Member {
             id,
             node,
             raft: replica.metrics(),
-            rounds: proposal_rounds::start(replica.clone(), flight.clone(), metrics.clone()),
+            rounds: proposal_rounds::start(replica.clone(), tracker.clone(), metrics.clone()),
             replica,
             log,
             acks,
@@ -146,12 +146,12 @@ impl Member {
             let known = raft.local_committed.as_ref().map_or(0, |id| id.index + 1);
             raft.running_state.is_ok() && known >= committed
         };
-        is_level && self.promise.beat(leader, lease, || self.log.vote())
+        is_level && self.promise.heartbeat(leader, lease, || self.log.vote())
     }
 
-    /// Whether leadership of `term` is being handed over. Its lease must then not be used any more.
-    pub(crate) fn is_handing_over(&self, term: u64) -> bool {
-        self.acks.is_handing_over(term)
+    /// Whether leadership of `term` is being transferred. Its lease must then not be used any more.
+    pub(crate) fn is_transferring_leadership(&self, term: u64) -> bool {
+        self.acks.is_transferring_leadership(term)
     }
 
     /// Whether this replica must not be asked anything, because its host is sick and it does not
@@ -159,17 +159,17 @@ impl Member {
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.health.is_sick() && {
             let raft = self.raft.borrow_watched();
-            raft.state != ServerState::Leader || self.is_handing_over(raft.current_term)
+            raft.state != ServerState::Leader || self.is_transferring_leadership(raft.current_term)
         }
     }
 
-    /// Handles a leader's request that this or another replica takes over. The leader has already
+    /// Handles a leader's request that this or another replica leads. The leader has already
     /// stopped reading under its lease.
     pub(crate) async fn transfer(&self, request: TransferRequest) -> Result<(), String> {
         let leader = request.from_leader().leader_id;
         // Noted before the core hears of it, because the core's requests for votes then name this
         // leader.
-        self.promise.handed_over(leader);
+        self.promise.release(leader);
         self.replica.handle_transfer(request).await
     }
 
@@ -184,29 +184,30 @@ impl Member {
         self.raft.borrow_watched().current_leader == Some(candidate.0) && candidate != self.node
     }
 
-    /// Whether `leader` is this replica's own leadership, which it has handed over.
-    fn has_handed_over(&self, leader: LeaderId) -> bool {
+    /// Whether `leader` is this replica's own leadership, which it has transferred.
+    fn has_transferred_leadership(&self, leader: LeaderId) -> bool {
         let vote = self.raft.borrow_watched().vote;
         vote.leader_id == leader
             && leader.node_id == self.node.0
-            && self.is_handing_over(leader.term)
+            && self.is_transferring_leadership(leader.term)
     }
 
-    /// Passes a request for a vote to the core if no promise forbids it. `handed_over` is the
+    /// Passes a request for a vote to the core if no promise forbids it. `transfer_from` is the
     /// leader in whose name the vote is asked for. A lease of any other leader still prevents the
     /// vote.
     pub(crate) async fn vote(
         &self,
         mut request: VoteRequest,
-        handed_over: Option<LeaderId>,
+        transfer_from: Option<LeaderId>,
     ) -> Result<VoteResponse, String> {
         let candidate = NodeId(request.vote.leader_id.node_id);
-        let from_here = handed_over.is_some_and(|leader| self.has_handed_over(leader));
+        let from_here = transfer_from.is_some_and(|leader| self.has_transferred_leadership(leader));
         // openraft keeps a lease of its own, for the leader that it follows.
         let followed = self.raft.borrow_watched().vote;
-        let is_asked_for = followed.committed && handed_over == Some(followed.leader_id);
+        let is_asked_for = followed.committed && transfer_from == Some(followed.leader_id);
         let forced = is_asked_for || self.is_own_lease(candidate);
-        if (!from_here && self.leads()) || !self.promise.vote_begins(candidate, handed_over, forced)
+        if (!from_here && self.leads())
+            || !self.promise.vote_begins(candidate, transfer_from, forced)
         {
             return Err(self.withheld());
         }

@@ -23,7 +23,7 @@ pub(crate) struct Metrics {
     pub(crate) entries_sent: Counter,
     pub(crate) elections: Counter,
     pub(crate) votes_withheld: Counter,
-    pub(crate) beats_refused: Counter,
+    pub(crate) heartbeats_refused: Counter,
     pub(crate) requests_refused: Counter,
     pub(crate) checkpoints: Counter,
     pub(crate) snapshots_sent: Counter,
@@ -35,7 +35,7 @@ pub(crate) struct Metrics {
     pub(crate) replicas_ended: Counter,
     pub(crate) peers_lost: Gauge,
     pub(crate) applied_early: Counter,
-    pub(crate) handovers: Counter,
+    pub(crate) leader_transfers: Counter,
     pub(crate) sick: Gauge,
 }
 
@@ -75,7 +75,7 @@ impl Metrics {
                 "votes_withheld",
                 "Votes withheld while a leader had its lease",
             ),
-            beats_refused: counter(
+            heartbeats_refused: counter(
                 "beats_refused",
                 "Heartbeats that a follower refused, sent again for their group alone",
             ),
@@ -104,7 +104,7 @@ impl Metrics {
                 "applied_early",
                 "Commands answered before this leader's own log had them",
             ),
-            handovers: counter(
+            leader_transfers: counter(
                 "handovers",
                 "Leaderships given up because of this host's disk or network",
             ),

@@ -166,8 +166,8 @@ impl NetVote<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse, RpcError> {
         // openraft says that a leader asked for this vote, but not which one.
-        let handed_over = self.promise.released().filter(|_| rpc.leadership_transfer);
-        self.ask_vote(Request::Vote { request: rpc, handed_over }, option.hard_ttl()).await
+        let transfer_from = self.promise.released().filter(|_| rpc.leadership_transfer);
+        self.ask_vote(Request::Vote { request: rpc, transfer_from }, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -187,7 +187,7 @@ impl NetTransferLeader<TypeConfig> for Client {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         // Noted again here, because only here the term is certain: the core may have lost and
         // regained leadership since it was asked.
-        self.acks.hand_over(request.from_leader().leader_id.term);
+        self.acks.begin_leader_transfer(request.from_leader().leader_id.term);
         match self.call(Request::Transfer(request), option.hard_ttl()).await? {
             Reply::TransferTaken => Ok(Ok(())),
             other => Err(unexpected(other)),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_a_peer_to_take_over_reads_under_that_lease_no_more() {
+    async fn who_asks_a_peer_to_lead_reads_under_that_lease_no_more() {
         let peers = Arc::new(Peers::new(
             Identity::default(),
             Role::Chunkserver,
@@ -296,16 +296,16 @@ mod tests {
             throttle,
         };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
-        acks.hand_over(5);
+        acks.begin_leader_transfer(5);
         let leader = Vote { leader_id: LeaderId { term: 7, node_id: 1 }, committed: true };
         let request = TransferRequest::new(leader, 2, None);
         // The peer has no address, so the call fails, which does not matter here.
         let _ = client.transfer_leader(request, RPCOption::new(BACKOFF)).await;
-        assert!(acks.is_handing_over(7) && !acks.is_handing_over(5));
+        assert!(acks.is_transferring_leadership(7) && !acks.is_transferring_leadership(5));
     }
 
     #[tokio::test]
-    async fn a_request_for_a_vote_names_the_leader_that_handed_over() {
+    async fn a_request_for_a_vote_names_the_leader_that_transferred() {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
         let peers = Arc::new(Peers::new(
             Identity::default(),
@@ -318,7 +318,7 @@ mod tests {
         let (promise, throttle) =
             (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
         let leader = LeaderId { term: 5, node_id: 3 };
-        promise.handed_over(leader);
+        promise.release(leader);
         let mut factory = Factory {
             receivers: Arc::default(),
             group: GroupId(1),
@@ -341,7 +341,7 @@ mod tests {
                 let frame = receiver.next().await.expect("sound").expect("open");
                 let number = frame.request;
                 match Request::from_frame(frame) {
-                    Ok((_, Request::Vote { handed_over, .. })) => named.push(handed_over),
+                    Ok((_, Request::Vote { transfer_from, .. })) => named.push(transfer_from),
                     other => panic!("not a request for a vote: {other:?}"),
                 }
                 let granted = VoteResponse { vote, vote_granted: true, last_log_id: None };

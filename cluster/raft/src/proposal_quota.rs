@@ -1,8 +1,8 @@
 //! Limits how much of the log's queue this host's own proposals may take. A proposal takes its
-//! place before openraft sees it, and gives it back once the log has written it or when it is
+//! permit before openraft sees it, and gives it back once the log has written it or when it is
 //! refused on the way.
 //!
-//! Called by `group` (takes places) and `log_store` (gives them back). The log must have room for
+//! Called by `group` (takes permits) and `log_store` (gives them back). The log must have room for
 //! every entry that openraft has accepted, because a refusal there ends the replica. A proposal
 //! that would overfill the queue therefore waits here. Requests from peers have a share of their
 //! own (`network::request_quota`). `bounded`.
@@ -14,68 +14,68 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::command::LogCommand;
-use crate::wal::Admitted;
+use crate::wal::AdmissionPermit;
 
 /// Bytes that an entry takes in the queue in addition to its command: record and entry headers, and
 /// its structure in memory.
 pub(crate) const ENTRY_COST: u64 = 128;
-/// Longest wait for a place. If the log needs longer than this to work through its queue, the
+/// Longest wait for a permit. If the log needs longer than this to work through its queue, the
 /// caller should hear of it.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The part of a log's queue that proposals may take: three eighths. Requests from peers may take
-/// as much again. The rest is for entries that need no place: votes, purges, membership changes, a
+/// as much again. The rest is for entries that need no permit: votes, purges, membership changes, a
 /// new leader's first entry.
 pub(crate) fn share(queue_bytes: u64) -> u64 {
     queue_bytes / 8 * 3
 }
 
-/// The places for proposals of one host, in bytes.
+/// The share of the queue for the proposals of one host, in bytes.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct ProposalQuota {
     free: Arc<Semaphore>,
     limit: u32,
 }
 
 /// Held by a proposal until the log has written it.
 #[derive(Debug)]
-pub(crate) struct Place {
-    permit: OwnedSemaphorePermit,
+pub(crate) struct Permit {
+    bytes: OwnedSemaphorePermit,
     /// The proposal's room on the disk.
-    room: Option<Admitted>,
+    room: Option<AdmissionPermit>,
 }
 
-impl Places {
-    /// Makes places of `limit` bytes in total. A single larger proposal takes all of them.
-    pub(crate) fn new(limit: u64) -> Places {
+impl ProposalQuota {
+    /// Makes a quota of `limit` bytes. A single larger proposal takes all of it.
+    pub(crate) fn new(limit: u64) -> ProposalQuota {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        Places { free: Arc::new(Semaphore::new(limit as usize)), limit }
+        ProposalQuota { free: Arc::new(Semaphore::new(limit as usize)), limit }
     }
 
-    /// Takes a place for `command`, in the order of the calls. Returns `None` if there was none
+    /// Takes a permit for `command`, in the order of the calls. Returns `None` if there was none
     /// within [`WAIT_MAX`].
-    pub(crate) async fn take(&self, command: &LogCommand) -> Option<Place> {
+    pub(crate) async fn take(&self, command: &LogCommand) -> Option<Permit> {
         let bytes = command.bytes() as u64 + ENTRY_COST;
         let bytes = u32::try_from(bytes).map_or(self.limit, |bytes| bytes.min(self.limit));
-        if let Ok(place) = self.free.clone().try_acquire_many_owned(bytes) {
-            return Some(place.into());
+        if let Ok(permit) = self.free.clone().try_acquire_many_owned(bytes) {
+            return Some(permit.into());
         }
         let waited =
             tokio::time::timeout(WAIT_MAX, self.free.clone().acquire_many_owned(bytes)).await;
         // The semaphore is never closed.
-        waited.ok()?.ok().map(Place::from)
+        waited.ok()?.ok().map(Permit::from)
     }
 }
 
-impl From<OwnedSemaphorePermit> for Place {
-    fn from(permit: OwnedSemaphorePermit) -> Place {
-        Place { permit, room: None }
+impl From<OwnedSemaphorePermit> for Permit {
+    fn from(bytes: OwnedSemaphorePermit) -> Permit {
+        Permit { bytes, room: None }
     }
 }
 
-impl Place {
-    /// Keeps the proposal's room on the disk together with its place.
-    pub(crate) fn hold(&mut self, room: Admitted) {
+impl Permit {
+    /// Keeps the proposal's room on the disk together with its permit.
+    pub(crate) fn hold(&mut self, room: AdmissionPermit) {
         match &mut self.room {
             Some(held) => held.merge(room),
             held => *held = Some(room),
@@ -83,11 +83,11 @@ impl Place {
     }
 
     /// Adds `other`, which must be of the same host. Both are given back together.
-    pub(crate) fn join(into: &mut Option<Place>, other: Option<Place>) {
+    pub(crate) fn join(into: &mut Option<Permit>, other: Option<Permit>) {
         match (into.as_mut(), other) {
-            (Some(place), Some(other)) => {
-                place.permit.merge(other.permit);
-                other.room.into_iter().for_each(|room| place.hold(room));
+            (Some(permit), Some(other)) => {
+                permit.bytes.merge(other.bytes);
+                other.room.into_iter().for_each(|room| permit.hold(room));
             }
             (None, other) => *into = other,
             (Some(_), None) => {}
@@ -95,36 +95,36 @@ impl Place {
     }
 }
 
-/// What openraft carries in an entry: a command, and its place until the log has written it.
+/// What openraft carries in an entry: a command, and its permit until the log has written it.
 #[derive(Debug, Default)]
-pub(crate) struct Placed {
+pub(crate) struct EntryCommand {
     pub(crate) command: LogCommand,
     /// `None` if the entry came from a peer or was read from the log.
-    pub(crate) place: Option<Place>,
+    pub(crate) permit: Option<Permit>,
     /// The command is a [`bundle`](crate::bundle) of several.
     pub(crate) is_bundle: bool,
 }
 
-impl Placed {
+impl EntryCommand {
     pub(crate) fn bytes(&self) -> usize {
         self.command.bytes()
     }
 }
 
-impl Clone for Placed {
-    /// The copy has no place, because a place is held only once.
-    fn clone(&self) -> Placed {
-        Placed { command: self.command.clone(), place: None, is_bundle: self.is_bundle }
+impl Clone for EntryCommand {
+    /// The copy has no permit, because a permit is held only once.
+    fn clone(&self) -> EntryCommand {
+        EntryCommand { command: self.command.clone(), permit: None, is_bundle: self.is_bundle }
     }
 }
 
-impl From<LogCommand> for Placed {
-    fn from(command: LogCommand) -> Placed {
-        Placed { command, place: None, is_bundle: false }
+impl From<LogCommand> for EntryCommand {
+    fn from(command: LogCommand) -> EntryCommand {
+        EntryCommand { command, permit: None, is_bundle: false }
     }
 }
 
-impl fmt::Display for Placed {
+impl fmt::Display for EntryCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "command({}+{} bytes)", self.command.meta.len(), self.command.payload.len())
     }
@@ -143,10 +143,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_would_overfill_the_queue_waits_but_not_for_ever() {
-        let places = Places::new(share(8 << 20));
+        let quota = ProposalQuota::new(share(8 << 20));
         let (first, second) = (command(2 << 20), command(1 << 20));
-        let mut held = places.take(&first).await;
-        let mut waiting = Box::pin(places.take(&second));
+        let mut held = quota.take(&first).await;
+        let mut waiting = Box::pin(quota.take(&second));
         assert!(
             held.is_some() && waiting.as_mut().now_or_never().is_none(),
             "3 MiB and two headers are too much"
@@ -154,21 +154,21 @@ mod tests {
         held = None;
         let got = waiting.await;
         assert!(held.is_none() && got.is_some());
-        assert!(places.take(&first).await.is_none(), "nobody gives up a place");
+        assert!(quota.take(&first).await.is_none(), "nobody gives up a permit");
     }
 
     #[tokio::test]
-    async fn a_proposal_larger_than_the_share_goes_alone_and_places_are_given_back_together() {
-        let places = Places::new(1 << 20);
-        let large = places.take(&command(5 << 20)).await;
-        assert!(large.is_some() && places.free.available_permits() == 0);
+    async fn a_proposal_larger_than_the_share_goes_alone_and_permits_are_given_back_together() {
+        let quota = ProposalQuota::new(1 << 20);
+        let large = quota.take(&command(5 << 20)).await;
+        assert!(large.is_some() && quota.free.available_permits() == 0);
         drop(large);
         let mut joined = None;
-        Place::join(&mut joined, places.take(&command(1000)).await);
-        Place::join(&mut joined, None);
-        Place::join(&mut joined, places.take(&command(1000)).await);
-        assert_eq!(places.free.available_permits() as u64, (1 << 20) - 2 * (1000 + ENTRY_COST));
+        Permit::join(&mut joined, quota.take(&command(1000)).await);
+        Permit::join(&mut joined, None);
+        Permit::join(&mut joined, quota.take(&command(1000)).await);
+        assert_eq!(quota.free.available_permits() as u64, (1 << 20) - 2 * (1000 + ENTRY_COST));
         drop(joined);
-        assert_eq!(places.free.available_permits(), 1 << 20);
+        assert_eq!(quota.free.available_permits(), 1 << 20);
     }
 }

@@ -6,7 +6,7 @@
 //! per group, and one sync per host. For that reason all groups of a host start their rounds
 //! together. Must not know what a proposal means.
 //!
-//! `bounded`: a group's queue has [`QUEUE`] places. Large proposals neither wait nor make others
+//! `bounded`: a group's queue holds [`QUEUE`] proposals. Large proposals neither wait nor make others
 //! wait. A round that takes longer than [`ROUND_WAIT`] is not waited for, so that a group without a
 //! majority does not stop the other groups.
 
@@ -20,11 +20,11 @@ use tokio::time::Instant;
 
 use crate::bundle;
 use crate::metrics::Metrics;
-use crate::proposal_quota::{Place, Placed};
+use crate::proposal_quota::{EntryCommand, Permit};
 use crate::replica::Replica;
 use crate::types::{Proposed, Proposer};
 
-/// Proposals of one group that can wait for a round; further callers wait for a free place. A
+/// Proposals of one group that can wait for a round; further callers wait until there is room. A
 /// copyset accepts as many requests.
 const QUEUE: usize = 2048;
 /// A proposal of more bytes, or a round that has gathered four times as many, starts at once.
@@ -40,20 +40,20 @@ const STEADY_ROUNDS: usize = 4;
 
 /// A command, and the sender for its outcome.
 pub(crate) struct Proposal {
-    pub(crate) command: Placed,
+    pub(crate) command: EntryCommand,
     pub(crate) proposer: Proposer<Proposed>,
 }
 
 /// The proposals under way in the rounds of a host, except large ones.
 #[derive(Default)]
-pub(crate) struct Flight {
-    aboard: Mutex<Aboard>,
-    landed: Notify,
+pub(crate) struct RoundTracker {
+    in_flight: Mutex<InFlight>,
+    drained: Notify,
 }
 
 /// The proposals that the next round waits for: those since the last time that a wait was given up.
 #[derive(Clone, Copy, Default)]
-struct Aboard {
+struct InFlight {
     number: u64,
     proposals: usize,
 }
@@ -85,88 +85,88 @@ impl Pace {
 }
 
 /// One proposal's part in a round. It is dropped when the outcome is known.
-pub(crate) struct Seat {
-    flight: Arc<Flight>,
+pub(crate) struct RoundTicket {
+    tracker: Arc<RoundTracker>,
     number: u64,
     pace: Arc<Pace>,
     since: Instant,
 }
 
-impl Seat {
-    fn take(flight: &Arc<Flight>, pace: &Arc<Pace>) -> Seat {
-        let mut aboard = flight.aboard();
-        aboard.proposals += 1;
-        Seat {
-            flight: flight.clone(),
-            number: aboard.number,
+impl RoundTicket {
+    fn take(tracker: &Arc<RoundTracker>, pace: &Arc<Pace>) -> RoundTicket {
+        let mut in_flight = tracker.in_flight();
+        in_flight.proposals += 1;
+        RoundTicket {
+            tracker: tracker.clone(),
+            number: in_flight.number,
             pace: pace.clone(),
             since: Instant::now(),
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for RoundTicket {
     fn drop(&mut self) {
         *self.pace.last() = Some((Instant::now(), self.since.elapsed()));
 
-        let mut aboard = self.flight.aboard();
-        if aboard.number != self.number {
+        let mut in_flight = self.tracker.in_flight();
+        if in_flight.number != self.number {
             return;
         }
-        aboard.proposals -= 1;
-        if aboard.proposals == 0 {
-            self.flight.landed.notify_waiters();
+        in_flight.proposals -= 1;
+        if in_flight.proposals == 0 {
+            self.tracker.drained.notify_waiters();
         }
     }
 }
 
-impl Flight {
-    fn aboard(&self) -> MutexGuard<'_, Aboard> {
+impl RoundTracker {
+    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
         // A panic can not leave this half changed, because only assignments run under the lock.
-        self.aboard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until no proposal is under way.
-    async fn landed(&self) {
+    async fn drained(&self) {
         // Made before the check, so that no notification is missed.
-        let landed = self.landed.notified();
-        if self.aboard().proposals > 0 {
-            landed.await;
+        let drained = self.drained.notified();
+        if self.in_flight().proposals > 0 {
+            drained.await;
         }
     }
 
     /// Gives up the proposals that are under way, unless that was done since `number`: no later
     /// round waits for them.
     fn abandon(&self, number: u64) {
-        let mut aboard = self.aboard();
-        if aboard.number == number && aboard.proposals > 0 {
-            *aboard = Aboard { number: number + 1, proposals: 0 };
-            self.landed.notify_waiters();
+        let mut in_flight = self.in_flight();
+        if in_flight.number == number && in_flight.proposals > 0 {
+            *in_flight = InFlight { number: number + 1, proposals: 0 };
+            self.drained.notify_waiters();
         }
     }
 }
 
 /// Starts the task that gathers proposals for `replica`. It ends when the returned sender is
-/// dropped. All groups of a host share `flight`.
+/// dropped. All groups of a host share `tracker`.
 pub(crate) fn start(
     replica: Arc<dyn Replica>,
-    flight: Arc<Flight>,
+    tracker: Arc<RoundTracker>,
     metrics: Arc<Metrics>,
 ) -> mpsc::Sender<Proposal> {
     let (queue, proposals) = mpsc::channel(QUEUE);
-    tokio::spawn(run(replica, flight, metrics, proposals));
+    tokio::spawn(run(replica, tracker, metrics, proposals));
     queue
 }
 
 async fn run(
     replica: Arc<dyn Replica>,
-    flight: Arc<Flight>,
+    tracker: Arc<RoundTracker>,
     metrics: Arc<Metrics>,
     mut queue: mpsc::Receiver<Proposal>,
 ) {
     let (mut round, mut steady_rounds, mut expected) = (Vec::new(), 0, 0);
     let pace = Arc::<Pace>::default();
-    while gather(&mut round, &mut queue, &flight, &pace, expected).await {
+    while gather(&mut round, &mut queue, &tracker, &pace, expected).await {
         steady_rounds = if round.len() > 1 { steady_rounds + 1 } else { 0 };
         expected = if steady_rounds >= STEADY_ROUNDS { round.len() } else { 0 };
 
@@ -175,7 +175,7 @@ async fn run(
         while let Some(first) = proposals.next() {
             let mut proposal = bundled(first, &mut proposals);
             if proposal.command.is_bundle || proposal.command.bytes() <= SMALL_BYTES {
-                proposal.proposer.seat = Some(Seat::take(&flight, &pace));
+                proposal.proposer.ticket = Some(RoundTicket::take(&tracker, &pace));
             }
             // The proposal enters openraft here. A replica that has stopped drops the proposer, and
             // the callers see that.
@@ -190,7 +190,7 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
     if !is_small(&first) || !rest.peek().is_some_and(is_small) {
         return first;
     }
-    let Proposal { command: Placed { command, mut place, .. }, mut proposer } = first;
+    let Proposal { command: EntryCommand { command, mut permit, .. }, mut proposer } = first;
     let mut bytes = command.bytes();
     let mut commands = vec![command];
     while bytes < bundle::BYTES
@@ -198,12 +198,12 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
         && let Some(next) = rest.next_if(is_small)
     {
         bytes += next.command.bytes();
-        Place::join(&mut place, next.command.place);
+        Permit::join(&mut permit, next.command.permit);
         commands.push(next.command.command);
         proposer.join(next.proposer);
     }
     Proposal {
-        command: Placed { command: bundle::tie(&commands), place, is_bundle: true },
+        command: EntryCommand { command: bundle::tie(&commands), permit, is_bundle: true },
         proposer,
     }
 }
@@ -213,7 +213,7 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
 async fn gather(
     round: &mut Vec<Proposal>,
     queue: &mut mpsc::Receiver<Proposal>,
-    flight: &Flight,
+    tracker: &RoundTracker,
     pace: &Pace,
     expected: usize,
 ) -> bool {
@@ -224,14 +224,14 @@ async fn gather(
     // run by now.
     spline_wire::yield_to_ready().await;
 
-    let (number, mut has_landed) = (flight.aboard().number, false);
+    let (number, mut is_drained) = (tracker.in_flight().number, false);
     let waiting = async {
-        let mut landed = std::pin::pin!(flight.landed());
-        while has_room(round) && !has_landed {
+        let mut drained = std::pin::pin!(tracker.drained());
+        while has_room(round) && !is_drained {
             tokio::select! {
                 biased;
                 more = queue.recv_many(round, QUEUE) => if more == 0 { return },
-                () = &mut landed => has_landed = true,
+                () = &mut drained => is_drained = true,
             }
         }
 
@@ -245,8 +245,8 @@ async fn gather(
     };
 
     // One timer for both waits, because setting one costs two system calls.
-    if tokio::time::timeout(pace.wait(), waiting).await.is_err() && !has_landed {
-        flight.abandon(number);
+    if tokio::time::timeout(pace.wait(), waiting).await.is_err() && !is_drained {
+        tracker.abandon(number);
     }
     true
 }
@@ -269,27 +269,27 @@ mod tests {
 
     fn proposal(bytes: usize) -> Proposal {
         let command = LogCommand::new(Bytes::new(), Bytes::from(vec![0; bytes]));
-        Proposal { command: Placed::from(command), proposer: proposer().0 }
+        Proposal { command: EntryCommand::from(command), proposer: proposer().0 }
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_arrives_during_a_round_makes_up_the_next_one() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
-        let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
+        let (tracker, pace) = (Arc::<RoundTracker>::default(), Arc::<Pace>::default());
         let mut round = Vec::new();
         let begun = Instant::now();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
+        assert!(gather(&mut round, &mut queue, &tracker, &pace, 0).await);
         assert_eq!(
             (round.len(), begun.elapsed()),
             (1, Duration::ZERO),
             "nothing is under way: no wait"
         );
 
-        let seats = [Seat::take(&flight, &pace), Seat::take(&flight, &pace)];
+        let tickets = [RoundTicket::take(&tracker, &pace), RoundTicket::take(&tracker, &pace)];
         let mut next = Vec::new();
         {
-            let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &flight, &pace, 0));
+            let mut gathering = std::pin::pin!(gather(&mut next, &mut queue, &tracker, &pace, 0));
             for _ in 0..3 {
                 sender.send(proposal(4096)).await.expect("there is room");
                 assert!(
@@ -297,7 +297,7 @@ mod tests {
                     "the round before is under way"
                 );
             }
-            let [first, second] = seats;
+            let [first, second] = tickets;
             drop(first);
             assert!(gathering.as_mut().now_or_never().is_none(), "half of it is");
             drop(second);
@@ -305,20 +305,20 @@ mod tests {
         }
         assert_eq!((next.len(), begun.elapsed()), (3, Duration::ZERO));
         drop(sender);
-        assert!(!gather(&mut next, &mut queue, &flight, &pace, 0).await);
+        assert!(!gather(&mut next, &mut queue, &tracker, &pace, 0).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_after_a_slow_round_the_next_one_waits_for_its_callers() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
-        let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
+        let (tracker, pace) = (Arc::<RoundTracker>::default(), Arc::<Pace>::default());
         // How long the round before took, what has gathered and what is on its way; then the size
         // of the round and its wait.
         let cases = [(0, 2, 9, 2, 0), (2, 2, 9, 11, 0), (2, 2, 1, 3, 3), (100, 2, 0, 2, 6)];
         for (took, gathered, coming, size, waited) in cases {
-            let seat = Seat::take(&flight, &pace);
+            let ticket = RoundTicket::take(&tracker, &pace);
             tokio::time::advance(Duration::from_millis(took)).await;
-            drop(seat);
+            drop(ticket);
 
             let send = |count| {
                 (0..count).for_each(|_| sender.try_send(proposal(4096)).expect("there is room"))
@@ -327,7 +327,7 @@ mod tests {
             send(gathered);
             {
                 let mut gathering =
-                    std::pin::pin!(gather(&mut round, &mut queue, &flight, &pace, 10));
+                    std::pin::pin!(gather(&mut round, &mut queue, &tracker, &pace, 10));
                 // The first poll only yields.
                 let has_ended = (0..2).any(|_| gathering.as_mut().now_or_never().is_some());
                 send(coming);
@@ -376,15 +376,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_proposals_and_those_behind_a_stuck_group_do_not_wait_long() {
         let (sender, mut queue) = mpsc::channel(QUEUE);
-        let (flight, pace) = (Arc::<Flight>::default(), Arc::<Pace>::default());
-        let stuck = Seat::take(&flight, &Arc::default());
+        let (tracker, pace) = (Arc::<RoundTracker>::default(), Arc::<Pace>::default());
+        let stuck = RoundTicket::take(&tracker, &Arc::default());
         let (mut round, begun) = (Vec::new(), Instant::now());
         sender.send(proposal(1 << 20)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
+        assert!(gather(&mut round, &mut queue, &tracker, &pace, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, Duration::ZERO));
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
+        assert!(gather(&mut round, &mut queue, &tracker, &pace, 0).await);
         assert_eq!(round.len(), 1);
         let waited = begun.elapsed();
         assert!(waited <= 2 * *ROUND_WAIT.start(), "{waited:?}");
@@ -393,12 +393,12 @@ mod tests {
         // nothing.
         round.clear();
         sender.send(proposal(4096)).await.expect("there is room");
-        assert!(gather(&mut round, &mut queue, &flight, &pace, 0).await);
+        assert!(gather(&mut round, &mut queue, &tracker, &pace, 0).await);
         assert_eq!((round.len(), begun.elapsed()), (1, waited));
-        let seat = Seat::take(&flight, &pace);
+        let ticket = RoundTicket::take(&tracker, &pace);
         drop(stuck);
-        assert_eq!(flight.aboard().proposals, 1);
-        drop(seat);
-        assert_eq!(flight.aboard().proposals, 0);
+        assert_eq!(tracker.in_flight().proposals, 1);
+        drop(ticket);
+        assert_eq!(tracker.in_flight().proposals, 0);
     }
 }

@@ -19,7 +19,7 @@ use openraft::raft::AppendEntriesResponse;
 use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
 use crate::error::RaftError;
-use crate::proposal_quota::Placed;
+use crate::proposal_quota::EntryCommand;
 use crate::state_machine::SnapshotSink;
 use crate::state_machine::adapter::{Adapter, SnapshotData};
 use crate::types::{
@@ -42,7 +42,7 @@ pub(crate) trait Replica: Send + Sync {
     /// `proposer` later. `Err`: the replica has stopped and nothing was queued.
     fn propose(
         &self,
-        command: Placed,
+        command: EntryCommand,
         proposer: Proposer<Proposed>,
     ) -> BoxFuture<'_, Result<(), ()>>;
     /// Makes one round to a quorum, then waits until everything committed before is applied. `Err`:
@@ -105,7 +105,7 @@ impl Replica for Raft<TypeConfig, Adapter> {
 
     fn propose(
         &self,
-        command: Placed,
+        command: EntryCommand,
         proposer: Proposer<Proposed>,
     ) -> BoxFuture<'_, Result<(), ()>> {
         Box::pin(async move { self.client_write_ff(command, Some(proposer)).await.map_err(drop) })

@@ -113,9 +113,9 @@ pub(crate) async fn send(
         let begun = Instant::now();
         let data = source.read(item).await.map_err(failed)?;
         let read = Instant::now();
-        let turn = throttle.turn(data.len(), taken, read);
-        if turn > read {
-            tokio::time::sleep_until(turn).await;
+        let send_at = throttle.next_send_time(data.len(), taken, read);
+        if send_at > read {
+            tokio::time::sleep_until(send_at).await;
         }
         let waited = read.elapsed();
         metrics.snapshot_items_sent.inc();
@@ -167,14 +167,14 @@ fn session_number(group: GroupId) -> u64 {
 /// being installed: both would write to the same place.
 #[derive(Default)]
 pub(crate) struct Inbound {
-    slot: Mutex<Option<Transfer>>,
-    /// Held until an install has ended. Taken while `slot` is held.
+    current: Mutex<Option<Transfer>>,
+    /// Held until an install has ended. Taken while `current` is held.
     installing: Mutex<()>,
-    front: Mutex<Option<Front>>,
+    front: Mutex<Option<ManifestPrefix>>,
 }
 
 /// What was sent ahead of a long manifest.
-struct Front {
+struct ManifestPrefix {
     session: u64,
     bytes: Vec<u8>,
     heard: Instant,
@@ -197,9 +197,9 @@ impl Inbound {
         if let Ok(mut front) = self.front.try_lock() {
             front.take_if(|front| front.heard.elapsed() > SILENCE_LIMIT);
         }
-        // If the slot is locked, the transfer is in use.
-        let Ok(mut slot) = self.slot.try_lock() else { return };
-        if let Some(gone) = slot.take_if(|transfer| transfer.heard.elapsed() > SILENCE_LIMIT) {
+        // If it is locked, the transfer is in use.
+        let Ok(mut current) = self.current.try_lock() else { return };
+        if let Some(gone) = current.take_if(|transfer| transfer.heard.elapsed() > SILENCE_LIMIT) {
             tracing::warn!(
                 session = gone.session,
                 "the sender of a snapshot is silent, the transfer is given up"
@@ -219,8 +219,8 @@ impl Inbound {
         if known > vote {
             return Reply::HigherVote(known);
         }
-        let mut slot = match self.free().await {
-            Ok(slot) => slot,
+        let mut current = match self.free().await {
+            Ok(current) => current,
             Err(reason) => return Reply::Refused(reason),
         };
         let mut sink = match member.replica.sink().await {
@@ -230,7 +230,7 @@ impl Inbound {
         };
         match sink.begin(self.whole(session, manifest).await).await {
             Ok(items) => {
-                *slot = Some(Transfer { session, vote, meta, sink, heard: Instant::now() });
+                *current = Some(Transfer { session, vote, meta, sink, heard: Instant::now() });
                 Reply::Needs(items)
             }
             Err(error) => Reply::Refused(error.to_string()),
@@ -260,7 +260,7 @@ impl Inbound {
             ));
         }
         bytes.extend_from_slice(data);
-        *front = Some(Front { session, bytes, heard: Instant::now() });
+        *front = Some(ManifestPrefix { session, bytes, heard: Instant::now() });
         Reply::ItemWritten
     }
 
@@ -268,8 +268,8 @@ impl Inbound {
         if item == MANIFEST_ITEM {
             return self.add_front(session, &data).await;
         }
-        let mut slot = self.slot.lock().await;
-        let Some(transfer) = slot.as_mut().filter(|transfer| transfer.session == session) else {
+        let mut current = self.current.lock().await;
+        let Some(transfer) = current.as_mut().filter(|transfer| transfer.session == session) else {
             return Reply::Refused(REPLACED.to_owned());
         };
         let written = transfer.sink.write(item, data).await;
@@ -277,7 +277,7 @@ impl Inbound {
         match written {
             Ok(()) => Reply::ItemWritten,
             Err(error) => {
-                *slot = None;
+                *current = None;
                 Reply::Refused(error.to_string())
             }
         }
@@ -294,21 +294,21 @@ impl Inbound {
         }
     }
 
-    /// Returns the slot, empty. The old sink is dropped first, because two sinks must not write to
+    /// Returns `current`, locked and empty. The old sink is dropped first, because two sinks must not write to
     /// one place.
     async fn free(&self) -> Result<MutexGuard<'_, Option<Transfer>>, String> {
-        let mut slot = self.slot.lock().await;
+        let mut current = self.current.lock().await;
         drop(self.installing.try_lock().map_err(|_| INSTALLING)?);
-        *slot = None;
-        Ok(slot)
+        *current = None;
+        Ok(current)
     }
 
-    /// Takes the transfer of `session` out of the slot to install it. No other transfer begins
+    /// Takes the transfer of `session` out of `current` to install it. No other transfer begins
     /// until the guard is dropped.
     async fn take(&self, session: u64) -> Result<(Transfer, MutexGuard<'_, ()>), String> {
-        let mut slot = self.slot.lock().await;
+        let mut current = self.current.lock().await;
         let installing = self.installing.try_lock().map_err(|_| INSTALLING)?;
-        let transfer = slot.take_if(|transfer| transfer.session == session).ok_or(REPLACED)?;
+        let transfer = current.take_if(|transfer| transfer.session == session).ok_or(REPLACED)?;
         Ok((transfer, installing))
     }
 }
@@ -322,9 +322,9 @@ mod tests {
     use super::*;
     use crate::types::LeaderId;
 
-    struct Nowhere;
+    struct NullSink;
 
-    impl SnapshotSink for Nowhere {
+    impl SnapshotSink for NullSink {
         fn begin(&mut self, _: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
             Box::pin(async { Ok(Vec::new()) })
         }
@@ -341,7 +341,7 @@ mod tests {
     fn transfer(session: u64) -> Transfer {
         let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: true };
         let heard = Instant::now();
-        Transfer { session, vote, meta: SnapshotMeta::default(), sink: Box::new(Nowhere), heard }
+        Transfer { session, vote, meta: SnapshotMeta::default(), sink: Box::new(NullSink), heard }
     }
 
     #[tokio::test]
@@ -364,10 +364,10 @@ mod tests {
         assert_eq!(written, Reply::ItemWritten, "its time is not over");
         tokio::time::advance(SILENCE_LIMIT).await;
         inbound.drop_silent();
-        assert!(inbound.slot.lock().await.is_some(), "the item was heard");
+        assert!(inbound.current.lock().await.is_some(), "the item was heard");
         tokio::time::advance(Duration::from_millis(1)).await;
         inbound.drop_silent();
-        assert!(inbound.slot.lock().await.is_none());
+        assert!(inbound.current.lock().await.is_none());
         assert_eq!(inbound.item(1, 0, Bytes::new()).await, Reply::Refused(REPLACED.to_owned()));
     }
 

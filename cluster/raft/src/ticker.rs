@@ -24,11 +24,11 @@ use tokio::sync::Semaphore;
 
 use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
 use crate::clock::Moment;
-use crate::codec::message::{Beat, To};
+use crate::codec::message::{Heartbeat, To};
 use crate::command::{GroupId, HostId, NodeId};
 use crate::host::HostState;
 use crate::member::Member;
-use crate::network::heartbeats::{self, Led};
+use crate::network::heartbeats::{self, OutgoingHeartbeat};
 
 /// How often a group without a leader is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -61,7 +61,7 @@ pub(crate) async fn run(host: Weak<HostState>) {
     };
     loop {
         let next = match host.upgrade() {
-            Some(host) => clock.turn(&host),
+            Some(host) => clock.tick(&host),
             None => return,
         };
         tokio::select! {
@@ -81,11 +81,11 @@ struct Clock {
 }
 
 /// The groups led here, by the peer that must hear of them.
-type Followers = HashMap<HostId, Vec<Led>>;
+type Followers = HashMap<HostId, Vec<OutgoingHeartbeat>>;
 
 impl Clock {
-    /// Does what is due, and returns when the next turn is due.
-    fn turn(&mut self, host: &Arc<HostState>) -> Moment {
+    /// Does what is due, and returns when the next tick is due.
+    fn tick(&mut self, host: &Arc<HostState>) -> Moment {
         let members = host.members();
         let now = Moment::now();
         let heartbeat = now >= self.next_heartbeat;
@@ -98,11 +98,11 @@ impl Clock {
         let mut leads = false;
         for member in &members {
             match look(member, now) {
-                Look::Nothing => {}
-                Look::Leader if heartbeat => leads |= add_followers(member, &mut followers),
-                Look::Leader => leads = true,
-                Look::Later(due) => next = next.min(due),
-                Look::Voter { voters, candidate } => {
+                NextAction::Nothing => {}
+                NextAction::Leader if heartbeat => leads |= add_followers(member, &mut followers),
+                NextAction::Leader => leads = true,
+                NextAction::Later(due) => next = next.min(due),
+                NextAction::Voter { voters, candidate } => {
                     let due = deadline(host, member, &voters);
                     next = next.min(now + LOOK_EVERY);
                     if now < due {
@@ -159,7 +159,7 @@ pub(crate) fn voter_hosts(host: &HostState, members: &[Arc<Member>]) -> BTreeSet
 }
 
 /// What a group's cached state asks the clock to do.
-enum Look {
+enum NextAction {
     Nothing,
     Leader,
     /// Nothing to do before this moment.
@@ -170,21 +170,21 @@ enum Look {
     },
 }
 
-fn look(member: &Member, now: Moment) -> Look {
+fn look(member: &Member, now: Moment) -> NextAction {
     // A core that panicked no longer updates its published state.
     if !member.is_running() {
-        return Look::Nothing;
+        return NextAction::Nothing;
     }
     let raft = member.raft.borrow_watched();
     if raft.state == ServerState::Leader {
-        return Look::Leader;
+        return NextAction::Leader;
     }
     // The common case: the leader was heard recently. Decided without an allocation.
     if let Some(given) = member.promise.to_other(member.node)
         && now < given.until
         && member.promise.quiet_until().is_some()
     {
-        return Look::Later(given.until);
+        return NextAction::Later(given.until);
     }
     let voters: Vec<NodeId> = raft.membership_config.voter_ids().map(NodeId).collect();
     // A voter whose removal is not committed may alone have that entry. The others can not win
@@ -192,10 +192,10 @@ fn look(member: &Member, now: Moment) -> Look {
     let was_voter =
         raft.committed_membership_config.voter_ids().any(|voter| voter == member.node.0);
     match voters.contains(&member.node) || was_voter {
-        true => Look::Voter { voters, candidate: raft.state == ServerState::Candidate },
+        true => NextAction::Voter { voters, candidate: raft.state == ServerState::Candidate },
         // Not initialised yet, but it will be soon.
-        false if voters.is_empty() => Look::Later(now + LOOK_EVERY),
-        false => Look::Nothing,
+        false if voters.is_empty() => NextAction::Later(now + LOOK_EVERY),
+        false => NextAction::Nothing,
     }
 }
 
@@ -207,12 +207,12 @@ fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
     if leader.node_id != member.node.0 {
         return true;
     }
-    if member.is_handing_over(leader.term) {
+    if member.is_transferring_leadership(leader.term) {
         // openraft's heartbeat tells the followers whether they may vote.
         poke(member, member.replica.heartbeat());
         return true;
     }
-    let beat = |node| Beat {
+    let heartbeat = |node| Heartbeat {
         to: To { group: member.id, node },
         leader: member.node,
         term: leader.term,
@@ -224,7 +224,7 @@ fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
         followers
             .entry(peer.host())
             .or_default()
-            .push(Led { member: member.clone(), beat: beat(peer) });
+            .push(OutgoingHeartbeat { member: member.clone(), heartbeat: heartbeat(peer) });
         any = true;
     }
     any
@@ -302,18 +302,18 @@ fn set_retry(member: &Member, at: Moment) {
 fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
     let reluctance =
         if host.health.is_last_choice() { host.timing.election_min } else { Duration::ZERO };
-    let turn = |voters| reluctance + RANK_STEP * rank(member.id, member.node, voters);
+    let delay = |voters| reluctance + RANK_STEP * rank(member.id, member.node, voters);
     let Some(given) = member.promise.to_other(member.node) else {
-        return member.started + turn(voters);
+        return member.started + delay(voters);
     };
     let end =
         if host.peers.peer(given.leader.host()).is_up() { given.quiet_until } else { given.until };
     // Nobody waits for the turn of the leader that is missed.
     let others: Vec<_> = voters.iter().copied().filter(|voter| *voter != given.leader).collect();
-    end + LEASE_SLACK + turn(&others)
+    end + LEASE_SLACK + delay(&others)
 }
 
-/// A node's place in the group's order of preference. Each group rotates the order, so that leaders
+/// A node's position in the group's order of preference. Each group rotates the order, so that leaders
 /// spread over the hosts.
 pub(crate) fn rank(group: GroupId, node: NodeId, voters: &[NodeId]) -> u32 {
     let mut sorted = voters.to_vec();

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 
 use crate::command::{Answer, LogPosition};
-use crate::proposal_quota::Placed;
-use crate::proposal_rounds::Seat;
+use crate::proposal_quota::EntryCommand;
+use crate::proposal_rounds::RoundTicket;
 
 /// This crate's openraft. A term may have several leaders (the greater node id wins), which settles
 /// split votes without another round.
@@ -18,14 +18,14 @@ use crate::proposal_rounds::Seat;
 pub(crate) struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
-    type D = Placed;
+    type D = EntryCommand;
     type R = Vec<Answer>;
     type NodeId = u64;
     type Node = EmptyNode;
     type Term = u64;
     type LeaderId = leader_id_adv::LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Placed, u64, EmptyNode>;
+    type Payload = openraft::EntryPayload<EntryCommand, u64, EmptyNode>;
     type Entry = openraft::Entry<Self::LeaderId, Self::Payload>;
     type AsyncRuntime = TokioRuntime;
     type Responder<T>
@@ -60,8 +60,8 @@ pub(crate) type MetricsReceiver =
 pub(crate) struct Proposer<T> {
     /// One sender for each command of the entry.
     waiting: Vec<oneshot::Sender<Outcome<T>>>,
-    /// The place in the round in which the entry was proposed.
-    pub(crate) seat: Option<Seat>,
+    /// The ticket of the round in which the entry was proposed.
+    pub(crate) ticket: Option<RoundTicket>,
 }
 
 /// The outcome of an entry, shared by all callers that wait for it, and the number of the caller's
@@ -74,7 +74,7 @@ pub(crate) type Proposed = ClientWriteResult<TypeConfig>;
 /// Makes a proposer and the receiver for its outcome.
 pub(crate) fn proposer() -> (Proposer<Proposed>, oneshot::Receiver<Outcome<Proposed>>) {
     let (sender, receiver) = oneshot::channel();
-    (Proposer { waiting: vec![sender], seat: None }, receiver)
+    (Proposer { waiting: vec![sender], ticket: None }, receiver)
 }
 
 impl<T> Proposer<T> {
@@ -103,7 +103,7 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Proposer<T> {
 /// Bytes of the command in an entry.
 pub(crate) fn command_bytes(entry: &Entry) -> usize {
     match &entry.payload {
-        EntryPayload::Normal(placed) => placed.bytes(),
+        EntryPayload::Normal(entry_command) => entry_command.bytes(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
 }

@@ -47,30 +47,30 @@ use prometheus_client::registry::Registry;
 use spline_disk::{DiskQueue, Engine, IoThread};
 use tokio::runtime::Handle;
 
-use crate::blob_store::{Apart, BlobStore};
+use crate::blob_store::{BlobRef, BlobStore};
 use crate::command::GroupId;
-pub use admission::Admitted;
+pub use admission::AdmissionPermit;
 pub use config::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
-pub use space_needs::LogRoom;
+pub use space_needs::LogSpaceNeeds;
 
 use committer::{Committer, Cursor};
 use disk::{Directory, Disk};
 use format::Record;
 use metrics::Metrics;
-use segment_preparer::{Preparer, Told};
-use state::{Found, Shared, State};
+use segment_preparer::{LoggedProblems, SegmentPreparer};
+use state::{EntrySource, Shared, State};
 
 /// The recovered log of each group.
-pub type Recovered = HashMap<GroupId, GroupLog>;
+pub type RecoveredLogs = HashMap<GroupId, GroupLog>;
 
 /// Handle of an open log; cheap to clone. Dropping the last handle closes the log, after everything
 /// queued was written.
 #[derive(Clone)]
 pub struct Wal {
-    open: Arc<Open>,
+    open: Arc<OpenLog>,
 }
 
-struct Open {
+struct OpenLog {
     shared: Arc<Shared>,
     queue: DiskQueue,
     /// It ends after the committer.
@@ -84,7 +84,7 @@ impl Wal {
         dir: &Path,
         config: WalConfig,
         metrics: &mut Registry,
-    ) -> Result<(Wal, Recovered), WalError> {
+    ) -> Result<(Wal, RecoveredLogs), WalError> {
         Wal::open_on(Arc::new(Directory::open(dir)?), config, metrics)
     }
 
@@ -93,7 +93,7 @@ impl Wal {
         disk: Arc<dyn Disk>,
         config: WalConfig,
         metrics: &mut Registry,
-    ) -> Result<(Wal, Recovered), WalError> {
+    ) -> Result<(Wal, RecoveredLogs), WalError> {
         config.check()?;
         let found = recovery::recover(disk.as_ref(), &config)?;
         // Guests must not be able to guess this number, or their data could pass for a batch. std's
@@ -124,13 +124,18 @@ impl Wal {
         };
         queue.runtime().spawn(committer.run());
 
-        let preparer = Preparer { shared: shared.clone(), disk, log, told: Told::default() };
+        let preparer = SegmentPreparer {
+            shared: shared.clone(),
+            disk,
+            log,
+            logged: LoggedProblems::default(),
+        };
         let preparer = std::thread::Builder::new().name("wal-prepare".into()).spawn(move || {
             preparer.run();
             drop(own_thread);
         });
         let preparer = Mutex::new(Some(preparer.map_err(no_thread)?));
-        Ok((Wal { open: Arc::new(Open { shared, queue, preparer }) }, recovered))
+        Ok((Wal { open: Arc::new(OpenLog { shared, queue, preparer }) }, recovered))
     }
 
     /// From now on, large data of commands goes to `blob_store`. Must be called before entries are
@@ -156,8 +161,8 @@ impl Wal {
         let shared = &self.open.shared;
         if let Some(blob_store) = shared.blob_store.get() {
             for entry in &mut entries {
-                entry.command.apart =
-                    blob_store.blob(&entry.command).map(Apart::new).unwrap_or_default();
+                entry.command.blob_ref =
+                    blob_store.blob(&entry.command).map(BlobRef::new).unwrap_or_default();
             }
         }
         let mut state = shared.lock();
@@ -222,7 +227,8 @@ impl Wal {
         max_bytes: u64,
     ) -> io::Result<Vec<WalEntry>> {
         let found = self.open.shared.lock().find(group, range.start, range.end, max_bytes);
-        let on_disk = found.iter().filter(|found| matches!(found, Found::OnDisk { .. })).count();
+        let on_disk =
+            found.iter().filter(|found| matches!(found, EntrySource::OnDisk { .. })).count();
         self.open.shared.metrics.disk_reads.inc_by(on_disk as u64);
         reader::load(group, found)
     }
@@ -237,8 +243,8 @@ impl Wal {
     ) -> Option<Vec<WalEntry>> {
         let found = self.open.shared.lock().find(group, range.start, range.end, max_bytes);
         let cached = |found| match found {
-            Found::Cached(entry) => Some(entry),
-            Found::OnDisk { .. } => None,
+            EntrySource::Cached(entry) => Some(entry),
+            EntrySource::OnDisk { .. } => None,
         };
         found.into_iter().map(cached).collect()
     }
@@ -254,8 +260,10 @@ impl Wal {
     pub fn has_all_blobs(&self, group: GroupId) -> bool {
         let found = self.open.shared.lock().find(group, 0, u64::MAX, u64::MAX);
         found.iter().all(|found| match found {
-            Found::Cached(_) => true,
-            Found::OnDisk { apart, .. } => apart.get().is_none_or(|(_, blob)| blob.is_there()),
+            EntrySource::Cached(_) => true,
+            EntrySource::OnDisk { blob_ref, .. } => {
+                blob_ref.get().is_none_or(|(_, blob)| blob.is_there())
+            }
         })
     }
 
@@ -282,8 +290,8 @@ impl Wal {
     }
 
     /// The last entry of a group whose blob lies outside of the log.
-    pub fn last_apart(&self, group: GroupId) -> Option<u64> {
-        self.open.shared.lock().groups.get(&group).and_then(|owner| owner.view.last_apart())
+    pub fn last_with_blob(&self, group: GroupId) -> Option<u64> {
+        self.open.shared.lock().groups.get(&group).and_then(|owner| owner.view.last_with_blob())
     }
 
     /// While the log is longer than its limit or can not grow, returns the groups whose entries
@@ -309,13 +317,13 @@ impl Wal {
 
     /// Asks for room before entries of `bytes` are proposed or accepted from a peer. `None` means
     /// that they must wait or be refused.
-    pub fn admit(&self, bytes: u64) -> Option<Admitted> {
-        self.open.shared.gate.admit(bytes)
+    pub fn admit(&self, bytes: u64) -> Option<AdmissionPermit> {
+        self.open.shared.admission.admit(bytes)
     }
 
     /// Like [`Wal::admit`], but waits up to `patience`.
-    pub async fn admit_within(&self, bytes: u64, patience: Duration) -> Option<Admitted> {
-        self.open.shared.gate.admit_within(bytes, patience).await
+    pub async fn admit_within(&self, bytes: u64, patience: Duration) -> Option<AdmissionPermit> {
+        self.open.shared.admission.admit_within(bytes, patience).await
     }
 
     /// Whether the log has had no room for so long that checkpoints will not help. Somebody must
@@ -330,8 +338,8 @@ impl Wal {
     }
 
     /// Returns what the log needs of its disk, now and later.
-    pub fn room(&self) -> LogRoom {
-        LogRoom(self.open.shared.clone())
+    pub fn room(&self) -> LogSpaceNeeds {
+        LogSpaceNeeds(self.open.shared.clone())
     }
 
     /// True once a write or sync has failed. All appends fail from then on, and the process must
@@ -355,12 +363,12 @@ impl Wal {
     }
 }
 
-impl Open {
+impl OpenLog {
     fn begin_closing(&self) {
         let mut state = self.shared.lock();
         state.closing = true;
         self.shared.queued(state);
-        self.shared.chores.notify_one();
+        self.shared.segment_work.notify_one();
         self.shared.blob.notify_waiters();
     }
 
@@ -372,7 +380,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenLog {
     fn drop(&mut self) {
         self.begin_closing();
         // The last handle may be dropped on the committer's own thread, which can not wait for it.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use memory::{Image, Memory};
 use prometheus_client::registry::Registry;
-use spline_raft::wal::{GroupLog, Recovered, Wal, WalDone, WalEntry, WalError};
+use spline_raft::wal::{GroupLog, RecoveredLogs, Wal, WalDone, WalEntry, WalError};
 use spline_raft::{GroupId, LogCommand, WalConfig};
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
@@ -32,7 +32,7 @@ const CRASH_WITHIN: u8 = 12;
 /// The groups, and the entries that were read.
 type Found = BTreeMap<u32, (GroupLog, Vec<WalEntry>)>;
 
-fn open(memory: &Memory) -> Result<(Wal, Recovered), WalError> {
+fn open(memory: &Memory) -> Result<(Wal, RecoveredLogs), WalError> {
     let config = WalConfig {
         segment_bytes: SEGMENT_BYTES,
         spare_segments: 1,

@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use spline_raft::LogRoom;
+use spline_raft::LogSpaceNeeds;
 use spline_raft::wal::sync_latency::Syncs;
 use spline_rpc::activity::{OFTEN, report_disk};
 use spline_rpc::cluster_id::ClusterId;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 /// The activity of one chunkserver.
 pub struct Activity {
     id: ChunkserverId,
-    log: LogRoom,
+    log: LogSpaceNeeds,
     disk: Arc<Disk>,
     written_once: Counter,
     used: Gauge,
@@ -35,7 +35,7 @@ impl Activity {
     /// Registers the metrics.
     pub fn new(
         id: ChunkserverId,
-        log: LogRoom,
+        log: LogSpaceNeeds,
         disk: Arc<Disk>,
         metrics: &Metrics,
         registry: &mut Registry,

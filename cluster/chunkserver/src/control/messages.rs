@@ -50,7 +50,7 @@ pub struct Report {
     pub unit: String,
     /// How fast its disk is.
     pub speed: DiskSpeed,
-    /// Why it hands over its leaderships by itself.
+    /// Why it transfers its leaderships by itself.
     pub symptom: Option<Symptom>,
 }
 
@@ -192,7 +192,7 @@ pub enum Operator {
         /// The replicas to remove.
         remove: Vec<ReplicaId>,
     },
-    /// Hand leadership to another chunkserver.
+    /// Transfer leadership to another chunkserver.
     Transfer {
         /// The copyset.
         copyset: CopysetId,

@@ -58,10 +58,10 @@ pub struct Copyset {
     /// Held while an epoch or a seal is logged, so that many reads log it only once.
     fencing: tokio::sync::Mutex<()>,
     /// Replicas that were asked to lead because a block is damaged here. Held while leadership is
-    /// handed over.
+    /// transferred.
     asked_for_data: tokio::sync::Mutex<Asked>,
     /// Replicas that were asked to lead because the disk is full here. Held while leadership is
-    /// handed over.
+    /// transferred.
     asked_for_room: tokio::sync::Mutex<Asked>,
 }
 
@@ -354,7 +354,7 @@ impl Copyset {
             return fault_of_store(error);
         }
         let mut asked = self.asked_for_data.lock().await;
-        // Several reads may fail together. The first of them has then handed over leadership
+        // Several reads may fail together. The first of them has then transferred leadership
         // already.
         if self.group.status().role != Role::Leader {
             return Fault::Unavailable(Unavailable::NotLeader);

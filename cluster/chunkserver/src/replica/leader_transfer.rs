@@ -1,7 +1,7 @@
-//! Chooses the replica to which a leader hands leadership: one that was never asked, or else the
+//! Chooses the replica to which a leader transfers leadership: one that was never asked, or else the
 //! one asked longest ago.
 //!
-//! Used by the copyset, with one list for each reason to hand over. Pure: knows neither raft nor
+//! Used by the copyset, with one list for each reason to transfer leadership. Pure: knows neither raft nor
 //! the clock. Invariants: `bounded` (one entry per recently asked candidate).
 
 use spline_raft::NodeId;

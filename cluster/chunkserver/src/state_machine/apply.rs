@@ -141,6 +141,6 @@ impl CopysetMachine {
 
 /// The whole parts of an entry's data, if the log has put them into slots.
 fn placed(logged: &LogCommand) -> Option<Placed<'_>> {
-    let parts = (&**logged.apart.get()?.1 as &dyn Any).downcast_ref::<blobs::Parts>()?;
+    let parts = (&**logged.blob_ref.get()?.1 as &dyn Any).downcast_ref::<blobs::Parts>()?;
     Some(Placed { first: parts.first, slots: &parts.slots, sums: &parts.sums })
 }

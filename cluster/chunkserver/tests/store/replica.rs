@@ -201,7 +201,7 @@ impl Replica {
     pub(crate) fn stop(self) {
         self.wal.close();
         let mut audit = Audit::new(self.slabs());
-        for (_, blob) in self.entries().iter().filter_map(|entry| entry.command.apart.get()) {
+        for (_, blob) in self.entries().iter().filter_map(|entry| entry.command.blob_ref.get()) {
             audit.entry(&**blob);
         }
         let dir = &self.shared.dir;

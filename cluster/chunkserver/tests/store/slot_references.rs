@@ -38,7 +38,7 @@ fn used(replica: &Replica) -> u64 {
 /// Returns a function that writes to the slot of the first entry, behind the back of the store.
 fn first_slot(replica: &Replica) -> impl Fn(u64, &[u8]) + use<> {
     let slot =
-        parts(&**replica.entries()[0].command.apart.get().expect("lies in a slot").1).slots[0];
+        parts(&**replica.entries()[0].command.blob_ref.get().expect("lies in a slot").1).slots[0];
     let slab = replica.slabs().find(slot).expect("is there");
     let (file, start) = (
         std::fs::File::options().write(true).open(slab.path()).expect("opens"),

@@ -5,16 +5,16 @@
 //!
 //! - Request: version u8 | message u8 | group u32 | replica u64 | body.
 //! - Reply: version u8 | reply u8 | body.
-//! - Beats have no body, and their group and replica are 0. Payload: beats. Payload of the reply:
+//! - Heartbeats have no body, and their group and replica are 0. Payload: heartbeats. Payload of the reply:
 //!   positions u32 …
 //! - Vote's body: vote | optional last position | optional leader. Pre-vote's body: the first two
 //!   of these.
 //! - Append's body: vote | optional previous position | optional commit | first index u64 | entries
 //!   u32 { header u32 | meta u32 | payload u32 } … Its payload: all entry headers, then all command
 //!   metas, then the command payloads, each in order.
-//! - Beats and appends may end with a byte 1: their leader relies on half of the lease. Builds that
+//! - Heartbeats and appends may end with a byte 1: their leader relies on half of the lease. Builds that
 //!   do not know the byte ignore it, and promise the whole lease.
-//! - The body of the reply to beats, from level 4 on: service time in µs u32 | demoted u8 |
+//! - The body of the reply to heartbeats, from level 4 on: service time in µs u32 | demoted u8 |
 //!   unreached hosts u32 …
 
 use std::time::Duration;
@@ -43,10 +43,10 @@ const MESSAGE: Versions = Versions::new(&[
 /// Most entries of one append message, so that the table in its meta stays far below the frame's
 /// limit of 64 KiB (`bounded`).
 pub(crate) const ENTRIES_MAX: u64 = 1024;
-/// Most beats of one [`Request::Beats`]: 144 KiB (`bounded`).
-pub(crate) const BEATS_MAX: usize = 4096;
-/// Bytes of a [`Beat`]: group u32 | replica u64 | leader u64 | term u64 | committed u64.
-const BEAT_BYTES: usize = 36;
+/// Most heartbeats of one [`Request::Heartbeats`]: 144 KiB (`bounded`).
+pub(crate) const HEARTBEATS_MAX: usize = 4096;
+/// Bytes of a [`Heartbeat`]: group u32 | replica u64 | leader u64 | term u64 | committed u64.
+const HEARTBEAT_BYTES: usize = 36;
 /// Most items a snapshot may list: as many as fit into a frame.
 const ITEMS_MAX: usize = 8 << 20;
 /// Most hosts that a peer names as unreached. It shares groups with fewer.
@@ -63,7 +63,7 @@ pub(crate) struct To {
 
 /// A leader's heartbeat for one of its groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Beat {
+pub(crate) struct Heartbeat {
     pub(crate) to: To,
     pub(crate) leader: NodeId,
     pub(crate) term: u64,
@@ -75,11 +75,11 @@ pub(crate) struct Beat {
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     Append(AppendRequest, Lease),
-    /// `handed_over` is the leader that asked for this vote by handing over its leadership.
+    /// `transfer_from` is the leader that asked for this vote by transferring its leadership.
     /// openraft's own flag is not sent.
     Vote {
         request: VoteRequest,
-        handed_over: Option<LeaderId>,
+        transfer_from: Option<LeaderId>,
     },
     PreVote(VoteRequest),
     Transfer(TransferRequest),
@@ -97,7 +97,7 @@ pub(crate) enum Request {
     SnapshotFinish {
         session: u64,
     },
-    Beats(Vec<Beat>, Lease),
+    Heartbeats(Vec<Heartbeat>, Lease),
 }
 
 /// A peer's answer.
@@ -121,7 +121,7 @@ pub(crate) enum Reply {
     Installed(Vote),
     /// Refused, with a reason for the log.
     Refused(String),
-    /// Beats: accepted, except those at these positions. Older builds tell no health.
+    /// Heartbeats: accepted, except those at these positions. Older builds tell no health.
     Heard { refused: Vec<u32>, health: Option<PeerHealth> },
 }
 
@@ -140,9 +140,9 @@ impl Request {
                 put_append(&mut meta, &mut payload, append, level);
                 put_lease(&mut meta, lease);
             }
-            Request::Vote { request, handed_over } => {
+            Request::Vote { request, transfer_from } => {
                 put_candidacy(&mut meta, &request);
-                put_optional_leader(&mut meta, handed_over);
+                put_optional_leader(&mut meta, transfer_from);
             }
             Request::PreVote(request) => put_candidacy(&mut meta, &request),
             Request::Transfer(transfer) => {
@@ -163,15 +163,15 @@ impl Request {
                 payload.push(data);
             }
             Request::SnapshotFinish { session } => meta.put_u64_le(session),
-            Request::Beats(beats, lease) => {
+            Request::Heartbeats(heartbeats, lease) => {
                 put_lease(&mut meta, lease);
-                let mut bytes = BytesMut::with_capacity(beats.len() * BEAT_BYTES);
-                for beat in beats {
-                    bytes.put_u32_le(beat.to.group.0);
-                    bytes.put_u64_le(beat.to.node.0);
-                    bytes.put_u64_le(beat.leader.0);
-                    bytes.put_u64_le(beat.term);
-                    bytes.put_u64_le(beat.committed);
+                let mut bytes = BytesMut::with_capacity(heartbeats.len() * HEARTBEAT_BYTES);
+                for heartbeat in heartbeats {
+                    bytes.put_u32_le(heartbeat.to.group.0);
+                    bytes.put_u64_le(heartbeat.to.node.0);
+                    bytes.put_u64_le(heartbeat.leader.0);
+                    bytes.put_u64_le(heartbeat.term);
+                    bytes.put_u64_le(heartbeat.committed);
                 }
                 payload.push(bytes.freeze());
             }
@@ -188,7 +188,7 @@ impl Request {
             Request::SnapshotBegin { .. } => 5,
             Request::SnapshotItem { .. } => 6,
             Request::SnapshotFinish { .. } => 7,
-            Request::Beats(..) => 8,
+            Request::Heartbeats(..) => 8,
         }
     }
 
@@ -204,7 +204,7 @@ impl Request {
             1 => Request::Append(append(&mut reader, payload)?, lease(&reader)),
             2 => {
                 let request = candidacy(&mut reader)?;
-                Request::Vote { request, handed_over: reader.optional_leader()? }
+                Request::Vote { request, transfer_from: reader.optional_leader()? }
             }
             3 => Request::PreVote(candidacy(&mut reader)?),
             4 => {
@@ -225,7 +225,7 @@ impl Request {
                 Request::SnapshotItem { session, item, data: payload }
             }
             7 => Request::SnapshotFinish { session: reader.u64("session")? },
-            8 => Request::Beats(beats(&payload)?, lease(&reader)),
+            8 => Request::Heartbeats(heartbeats(&payload)?, lease(&reader)),
             value => return Err(DecodeError::Value { what: "message", value: value.into() }),
         };
         Ok((to, request))
@@ -246,17 +246,19 @@ fn to(reader: &mut Reader<'_>) -> Result<To, DecodeError> {
     Ok(To { group: GroupId(reader.u32("group")?), node: NodeId(reader.u64("replica")?) })
 }
 
-fn beats(payload: &[u8]) -> Result<Vec<Beat>, DecodeError> {
-    if !payload.len().is_multiple_of(BEAT_BYTES) || payload.len() / BEAT_BYTES > BEATS_MAX {
+fn heartbeats(payload: &[u8]) -> Result<Vec<Heartbeat>, DecodeError> {
+    if !payload.len().is_multiple_of(HEARTBEAT_BYTES)
+        || payload.len() / HEARTBEAT_BYTES > HEARTBEATS_MAX
+    {
         return Err(DecodeError::Value { what: "beats", value: payload.len() as u64 });
     }
-    let beat = |bytes| {
+    let heartbeat = |bytes| {
         let mut reader = Reader(bytes);
         let to = to(&mut reader)?;
         let leader = NodeId(reader.u64("leader")?);
-        Ok(Beat { to, leader, term: reader.u64("term")?, committed: reader.u64("committed")? })
+        Ok(Heartbeat { to, leader, term: reader.u64("term")?, committed: reader.u64("committed")? })
     };
-    payload.chunks_exact(BEAT_BYTES).map(beat).collect()
+    payload.chunks_exact(HEARTBEAT_BYTES).map(heartbeat).collect()
 }
 
 fn put_numbers(payload: &mut Vec<Bytes>, numbers: impl ExactSizeIterator<Item = u32>) {
@@ -437,7 +439,7 @@ impl Reply {
             9 => Reply::Refused(String::from_utf8_lossy(reader.0).into_owned()),
             10 => Reply::Heard {
                 health: health(&mut reader)?,
-                refused: numbers(&frame.into_payload(), "positions", BEATS_MAX)?,
+                refused: numbers(&frame.into_payload(), "positions", HEARTBEATS_MAX)?,
             },
             value => return Err(DecodeError::Value { what: "reply", value: value.into() }),
         })

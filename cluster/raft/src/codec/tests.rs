@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use spline_wire::{Frame, Kind};
 
-use super::message::{Beat, Reply, Request, To};
+use super::message::{Heartbeat, Reply, Request, To};
 use super::*;
 use crate::command::{GroupId, NodeId};
 use crate::follower_lease::Lease;
@@ -56,9 +56,9 @@ fn golden_records() {
     let leader = le(5) + &le(2);
     let (_, blank, _) = encode_entry(entry(EntryPayload::Blank), LEVEL);
     assert_eq!(hex(&blank), format!("0200{leader}"));
-    let (_, command, _) = encode_entry(entry(EntryPayload::Normal(Placed::default())), LEVEL);
+    let (_, command, _) = encode_entry(entry(EntryPayload::Normal(EntryCommand::default())), LEVEL);
     assert_eq!(hex(&command), format!("0201{leader}"));
-    let bundle = Placed { is_bundle: true, ..Placed::default() };
+    let bundle = EntryCommand { is_bundle: true, ..EntryCommand::default() };
     let (_, bundle, _) = encode_entry(entry(EntryPayload::Normal(bundle)), LEVEL);
     assert_eq!(hex(&bundle), format!("0203{leader}"));
     let (_, members, _) = encode_entry(entry(EntryPayload::Membership(membership())), LEVEL);
@@ -95,10 +95,10 @@ fn golden_vote_messages() {
     let frame = Request::PreVote(request.clone()).into_frame(TO, 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0303{candidacy}"));
     let frame =
-        Request::Vote { request: request.clone(), handed_over: None }.into_frame(TO, 1, LEVEL);
+        Request::Vote { request: request.clone(), transfer_from: None }.into_frame(TO, 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0302{candidacy}00"));
-    let handed_over = Some(LeaderId { term: 5, node_id: 2 });
-    let frame = Request::Vote { request, handed_over }.into_frame(TO, 1, LEVEL);
+    let transfer_from = Some(LeaderId { term: 5, node_id: 2 });
+    let frame = Request::Vote { request, transfer_from }.into_frame(TO, 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0302{candidacy}01{}{}", le(5), le(2)));
     let response = VoteResponse { vote: vote(6, 3), vote_granted: true, last_log_id: None };
     let reply = Reply::Voted(response).into_frame(1, LEVEL);
@@ -106,13 +106,14 @@ fn golden_vote_messages() {
 }
 
 #[test]
-fn golden_beats() {
-    let request = Request::Beats(vec![beat(7, 5, 0), beat(9, 6, 300)], Lease::Whole);
+fn golden_heartbeats() {
+    let request = Request::Heartbeats(vec![heartbeat(7, 5, 0), heartbeat(9, 6, 300)], Lease::Whole);
     let frame = request.into_frame(To::default(), 1, LEVEL);
     assert_eq!(hex(&frame.meta), format!("0308{}{}", le4(0), le(0)));
     let replicas = le(TO.node.0) + &le(2);
-    let beats = [le4(7), replicas.clone(), le(5), le(0), le4(9), replicas, le(6), le(300)].concat();
-    assert_eq!(hex(&frame.into_payload()), beats);
+    let heartbeats =
+        [le4(7), replicas.clone(), le(5), le(0), le4(9), replicas, le(6), le(300)].concat();
+    assert_eq!(hex(&frame.into_payload()), heartbeats);
     let reply = Reply::Heard { refused: vec![1], health: None }.into_frame(1, LEVEL);
     assert_eq!((hex(&reply.meta), hex(&reply.into_payload())), ("030a".to_owned(), le4(1)));
 }
@@ -137,7 +138,7 @@ fn golden_health_is_told_only_to_builds_that_know_it() {
 fn half_a_lease_is_one_more_byte() {
     let kinds: [fn(Lease) -> Request; 2] = [
         |lease| Request::Append(append(), lease),
-        |lease| Request::Beats(vec![beat(7, 5, 0)], lease),
+        |lease| Request::Heartbeats(vec![heartbeat(7, 5, 0)], lease),
     ];
     for kind in kinds {
         let [whole, half] =
@@ -145,14 +146,14 @@ fn half_a_lease_is_one_more_byte() {
         assert_eq!(hex(&half.meta), hex(&whole.meta) + "01");
         let (_, back) = Request::from_frame(half).unwrap();
         assert!(
-            matches!(back, Request::Append(_, Lease::Half) | Request::Beats(_, Lease::Half)),
+            matches!(back, Request::Append(_, Lease::Half) | Request::Heartbeats(_, Lease::Half)),
             "{back:?}"
         );
     }
 }
 
-fn beat(group: u32, term: u64, committed: u64) -> Beat {
-    Beat { to: To { group: GroupId(group), ..TO }, leader: NodeId(2), term, committed }
+fn heartbeat(group: u32, term: u64, committed: u64) -> Heartbeat {
+    Heartbeat { to: To { group: GroupId(group), ..TO }, leader: NodeId(2), term, committed }
 }
 
 fn requests() -> Vec<Request> {
@@ -165,14 +166,14 @@ fn requests() -> Vec<Request> {
         Request::Append(append(), Lease::Whole),
         Request::Vote {
             request: VoteRequest::new(vote(6, 3), None),
-            handed_over: Some(vote(5, 2).leader_id),
+            transfer_from: Some(vote(5, 2).leader_id),
         },
         Request::PreVote(VoteRequest::new(vote(6, 3), Some(id(5, 2, 9)))),
         Request::Transfer(TransferRequest::new(vote(6, 3), 2, Some(id(5, 2, 9)))),
         Request::SnapshotBegin { vote: vote(6, 3), session: 77, meta, manifest },
         Request::SnapshotItem { session: 77, item: 4, data: Bytes::from_static(b"data") },
         Request::SnapshotFinish { session: 77 },
-        Request::Beats(vec![beat(7, 5, 0), beat(9, 6, 300)], Lease::Whole),
+        Request::Heartbeats(vec![heartbeat(7, 5, 0), heartbeat(9, 6, 300)], Lease::Whole),
     ]
 }
 

@@ -26,53 +26,53 @@ fn follower(start: Moment) -> State {
 }
 
 #[test]
-fn a_beat_renews_the_promise_to_the_leader_on_disk_alone() {
+fn a_heartbeat_renews_the_promise_to_the_leader_on_disk_alone() {
     let start = Moment::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut state = follower(start);
-    assert!(!state.beat(leader(5, 1), Lease::Whole, None, at(1)), "no vote on disk");
+    assert!(!state.heartbeat(leader(5, 1), Lease::Whole, None, at(1)), "no vote on disk");
     assert!(
-        !state.beat(leader(5, 1), Lease::Whole, committed(leader(6, 2)), at(1)),
+        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(6, 2)), at(1)),
         "a newer vote on disk"
     );
     let candidate = Some(Vote { leader_id: leader(5, 1), committed: false });
     assert!(
-        !state.beat(leader(5, 1), Lease::Whole, candidate, at(1)),
+        !state.heartbeat(leader(5, 1), Lease::Whole, candidate, at(1)),
         "a vote for it, but it did not lead then"
     );
     assert!(
-        !state.beat(leader(6, 1), Lease::Whole, committed(leader(6, 1)), at(1)),
+        !state.heartbeat(leader(6, 1), Lease::Whole, committed(leader(6, 1)), at(1)),
         "nothing of this term was accepted"
     );
     assert!(state.withholds(NodeId(2), at(9)) && !state.withholds(NodeId(2), at(10)));
-    assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), at(9)));
+    assert!(state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), at(9)));
     assert!(state.withholds(NodeId(2), at(18)) && !state.withholds(NodeId(2), at(19)));
     assert!(!state.withholds(NodeId(1), at(10)), "the lease is the leader's own");
 }
 
 #[test]
-fn no_beat_is_accepted_while_a_vote_is_in_the_core() {
+fn no_heartbeat_is_accepted_while_a_vote_is_in_the_core() {
     let start = Moment::now();
     let late = start + LEASE;
     let mut state = follower(start);
     assert!(!state.vote_begins(NodeId(2), None, false, start));
     assert!(state.vote_begins(NodeId(2), None, false, late));
     assert!(
-        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
         "it may be granted"
     );
     state.vote_ended(false);
     assert!(
-        state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
         "it was not granted"
     );
     assert!(!state.vote_begins(NodeId(2), None, false, late));
-    assert!(state.vote_begins(NodeId(2), Some(leader(5, 1)), true, late), "the leader hands over");
-    assert!(!state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
+    assert!(state.vote_begins(NodeId(2), Some(leader(5, 1)), true, late), "a leader transfer");
+    assert!(!state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
 }
 
 #[test]
-fn a_handing_over_breaks_the_promise_to_that_leader_alone() {
+fn a_leader_transfer_breaks_the_promise_to_that_leader_alone() {
     let start = Moment::now();
     let mut state = follower(start);
     // Late requests in the name of an earlier leader, of one of the same term, and of an unknown
@@ -98,17 +98,17 @@ fn a_campaign_ends_with_an_append_that_was_begun_after_it() {
     assert!(state.campaign(NodeId(3), late));
     state.accepted(leader(5, 1), true, before, late);
     assert!(
-        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
         "the core may have taken it before"
     );
     let after = state.append_begins(Lease::Half);
     state.accepted(leader(5, 1), false, after, late);
     assert!(
-        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
+        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
         "its log does not match"
     );
     state.accepted(leader(5, 1), true, after, late);
-    assert!(state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
+    assert!(state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_late_answer_of_an_older_leader_changes_nothing() {
     state.accepted(leader(6, 2), true, begun, start);
     assert!(!state.accepted(leader(5, 1), true, begun, start));
     assert!(state.withholds(NodeId(1), start));
-    assert!(state.beat(leader(6, 2), Lease::Whole, committed(leader(6, 2)), start));
+    assert!(state.heartbeat(leader(6, 2), Lease::Whole, committed(leader(6, 2)), start));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_replica_that_starts_keeps_what_it_may_have_promised() {
     assert!(state.withholds(NodeId(2), start) && !state.withholds(NodeId(1), start));
     assert!(!state.withholds(NodeId(2), start + LEASE));
     assert!(
-        !state.beat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), start),
+        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), start),
         "nothing was accepted in this run"
     );
     let candidate =
@@ -163,7 +163,7 @@ fn a_leader_that_asks_for_half_a_lease_counts_as_alive_for_a_whole_one() {
     let start = Moment::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut state = follower(start);
-    assert!(state.beat(leader(5, 1), Lease::Half, committed(leader(5, 1)), at(9)));
+    assert!(state.heartbeat(leader(5, 1), Lease::Half, committed(leader(5, 1)), at(9)));
     assert!(state.withholds(NodeId(2), at(13)) && !state.withholds(NodeId(2), at(14)));
     assert_eq!(state.quiet_until, Some(at(19)));
 }
@@ -188,13 +188,13 @@ fn a_whole_lease_is_not_promised_beside_a_vote_or_a_campaign() {
 enum Message {
     Append {
         leader: LeaderId,
-        begun: Begun,
+        begun: AppendStart,
         at: Moment,
     },
-    /// Forced if a leader hands over its leadership.
+    /// Forced if a leader transfers its leadership.
     Vote {
         candidate: LeaderId,
-        handed_over: Option<LeaderId>,
+        transfer_from: Option<LeaderId>,
     },
     Campaign,
 }
@@ -220,7 +220,7 @@ fn lease_of(node: u64) -> Lease {
 
 impl Core {
     /// Takes one message. If a node got a vote on disk, returns that node and the leader that
-    /// handed over to it.
+    /// transferred to it.
     fn step(&mut self, now: Moment) -> Option<(u64, Option<LeaderId>)> {
         let message = self.queue.pop_front()?;
         match message {
@@ -234,16 +234,16 @@ impl Core {
                 }
                 None
             }
-            Message::Vote { candidate, handed_over } => {
+            Message::Vote { candidate, transfer_from } => {
                 let is_free =
-                    handed_over.is_some() || !self.vote.committed || now >= self.lease_until;
+                    transfer_from.is_some() || !self.vote.committed || now >= self.lease_until;
                 let granted = is_free && rank(candidate) > rank(self.vote.leader_id);
                 if granted {
                     (self.vote, self.standing) =
                         (Vote { leader_id: candidate, committed: false }, false);
                 }
                 self.answered.push(message);
-                granted.then_some((candidate.node_id, handed_over))
+                granted.then_some((candidate.node_id, transfer_from))
             }
             Message::Campaign => {
                 self.standing |= !self.vote.committed || now >= self.lease_until;
@@ -266,7 +266,7 @@ impl Core {
 #[derive(Clone, Debug)]
 enum Event {
     Append(u64, u64),
-    Beat(u64, u64),
+    Heartbeat(u64, u64),
     AskVote(u64, u64, Option<(u64, u64)>),
     Campaign,
     Core,
@@ -279,8 +279,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let leaders = || (1..4u64, 1..3u64);
     let event = prop_oneof![
         leaders().prop_map(|(term, node)| Event::Append(term, node)),
-        leaders().prop_map(|(term, node)| Event::Beat(term, node)),
-        leaders().prop_map(|(term, node)| Event::Beat(term, node)),
+        leaders().prop_map(|(term, node)| Event::Heartbeat(term, node)),
+        leaders().prop_map(|(term, node)| Event::Heartbeat(term, node)),
         (1..5u64, 1..3u64, proptest::option::of(leaders()))
             .prop_map(|(term, node, by)| Event::AskVote(term, node, by)),
         Just(Event::Campaign),
@@ -297,7 +297,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     /// After a heartbeat or append of a leader was accepted, no other node gets a vote on disk for
-    /// the length of a lease, unless that leader hands over.
+    /// the length of a lease, unless that leader transfers leadership.
     #[test]
     fn a_promise_is_kept(events in events()) {
         let mut now = Moment::now();
@@ -314,8 +314,8 @@ proptest! {
                     core.queue.push_back(Message::Append { leader: leader(term, node), begun: state.append_begins(lease_of(node)), at: now });
                     None
                 }
-                Event::Beat(term, node) => {
-                    if state.beat(leader(term, node), lease_of(node), Some(core.vote), now) {
+                Event::Heartbeat(term, node) => {
+                    if state.heartbeat(leader(term, node), lease_of(node), Some(core.vote), now) {
                         prop_assert_eq!(
                             core.vote, Vote { leader_id: leader(term, node), committed: true }
                         );
@@ -324,9 +324,9 @@ proptest! {
                     None
                 }
                 Event::AskVote(term, node, by) => {
-                    let handed_over = by.map(|(term, node)| leader(term, node));
-                    if state.vote_begins(NodeId(node), handed_over, by.is_some(), now) {
-                        core.queue.push_back(Message::Vote { candidate: leader(term, node), handed_over });
+                    let transfer_from = by.map(|(term, node)| leader(term, node));
+                    if state.vote_begins(NodeId(node), transfer_from, by.is_some(), now) {
+                        core.queue.push_back(Message::Vote { candidate: leader(term, node), transfer_from });
                     }
                     None
                 }
@@ -346,7 +346,7 @@ proptest! {
                                     given.push((leader, at + begun.lease.of(LEASE)));
                                 }
                             }
-                            Message::Vote { handed_over, .. } => state.vote_ended(handed_over.is_some()),
+                            Message::Vote { transfer_from, .. } => state.vote_ended(transfer_from.is_some()),
                             Message::Campaign => {}
                         }
                     }
@@ -357,10 +357,10 @@ proptest! {
                     None
                 }
             };
-            if let Some((candidate, handed_over)) = voted {
+            if let Some((candidate, transfer_from)) = voted {
                 for (to, until) in &given {
                     let is_over = now >= *until || rank(*to) < newest;
-                    let is_free = candidate == to.node_id || handed_over == Some(*to) || is_over;
+                    let is_free = candidate == to.node_id || transfer_from == Some(*to) || is_over;
                     prop_assert!(is_free, "{candidate} got a vote promised to {to:?}");
                 }
             }

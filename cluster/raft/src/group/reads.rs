@@ -51,7 +51,7 @@ fn held_lease(member: &Member) -> Option<LeaderId> {
         && !member.stopped.load(Ordering::Acquire)
         && leader.node_id == member.node.0
         && raft.last_applied.as_ref().is_some_and(|applied| applied.leader_id == leader);
-    if !is_ready || member.is_handing_over(leader.term) {
+    if !is_ready || member.is_transferring_leadership(leader.term) {
         return None;
     }
     // The cached state may lag behind a vote that this replica has given since. The log has every

@@ -19,22 +19,22 @@ use crate::types::LeaderId;
 /// The acknowledgements of one group.
 #[derive(Default)]
 pub(crate) struct Acks {
-    heard: Mutex<HashMap<NodeId, Heard>>,
+    heard: Mutex<HashMap<NodeId, Ack>>,
     change: Notify,
-    /// The newest term in which this replica, as leader, has begun to hand over its leadership.
+    /// The newest term in which this replica, as leader, has begun to transfer its leadership.
     /// Terms begin at 1.
-    handed_over: AtomicU64,
+    transfer_term: AtomicU64,
 }
 
 /// A peer accepted a message of `leader` that was sent at `sent` or later.
 #[derive(Clone, Copy)]
-struct Heard {
+struct Ack {
     leader: LeaderId,
     sent: Moment,
 }
 
 impl Acks {
-    fn heard(&self) -> MutexGuard<'_, HashMap<NodeId, Heard>> {
+    fn heard(&self) -> MutexGuard<'_, HashMap<NodeId, Ack>> {
         // Entries are replaced as a whole, so the map is valid even after a panic.
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -42,10 +42,10 @@ impl Acks {
     /// `peer` accepted a message of `leader` that was not sent before `sent`.
     pub(crate) fn note(&self, peer: NodeId, leader: LeaderId, sent: Moment) {
         let mut heard = self.heard();
-        let newest = heard.entry(peer).or_insert(Heard { leader, sent });
+        let newest = heard.entry(peer).or_insert(Ack { leader, sent });
         let rank = |leader: LeaderId| (leader.term, leader.node_id);
         if (rank(newest.leader), newest.sent) < (rank(leader), sent) {
-            *newest = Heard { leader, sent };
+            *newest = Ack { leader, sent };
         }
         drop(heard);
         self.change.notify_waiters();
@@ -53,13 +53,13 @@ impl Acks {
 
     /// From now on no read may rely on the lease of this replica's leadership in `term`, because
     /// the peers are about to be told that they may vote for another node.
-    pub(crate) fn hand_over(&self, term: u64) {
-        self.handed_over.fetch_max(term, Ordering::AcqRel);
+    pub(crate) fn begin_leader_transfer(&self, term: u64) {
+        self.transfer_term.fetch_max(term, Ordering::AcqRel);
     }
 
-    /// Whether leadership of `term` is being handed over.
-    pub(crate) fn is_handing_over(&self, term: u64) -> bool {
-        self.handed_over.load(Ordering::Acquire) == term
+    /// Whether leadership of `term` is being transferred.
+    pub(crate) fn is_transferring_leadership(&self, term: u64) -> bool {
+        self.transfer_term.load(Ordering::Acquire) == term
     }
 
     /// Whether `peer` accepted a message of `leader` that was sent after `since`.
@@ -77,7 +77,7 @@ impl Acks {
 
     /// The latest moment at which every one of `configs` (two while the membership changes) had a
     /// majority that accepts `leader`, which is `me`. `None` if there was no such moment, or if
-    /// `me` is no longer in any config: such a leader hands over without telling this record. `now`
+    /// `me` is no longer in any config: such a leader transfers leadership without telling this record. `now`
     /// is when a node last heard itself.
     pub(crate) fn quorum(
         &self,

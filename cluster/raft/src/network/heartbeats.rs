@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::peers::Peer;
 use crate::clock::Moment;
-use crate::codec::message::{BEATS_MAX, Beat, Reply};
+use crate::codec::message::{HEARTBEATS_MAX, Heartbeat, Reply};
 use crate::command::GroupId;
 use crate::follower_lease::Lease;
 use crate::health::PeerHealth;
@@ -36,14 +36,14 @@ const PROBE_PAUSE: Duration = Duration::from_millis(10);
 
 /// A group that this node leads, and the heartbeat for one of its followers.
 #[derive(Clone)]
-pub(crate) struct Led {
+pub(crate) struct OutgoingHeartbeat {
     pub(crate) member: Arc<Member>,
-    pub(crate) beat: Beat,
+    pub(crate) heartbeat: Heartbeat,
 }
 
 /// Tells `peer` that this node leads all of `led`, and notes what it accepts. Waits at most `limit`
 /// for an answer.
-pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
+pub(crate) async fn send(peer: Arc<Peer>, led: Vec<OutgoingHeartbeat>, limit: Duration) {
     // If the peer can not be reached now, the next heartbeat tries again.
     let Ok(link) = peer.link().await else { return };
     if link.unresponsive_for() >= UNRESPONSIVE {
@@ -53,23 +53,23 @@ pub(crate) async fn send(peer: Arc<Peer>, led: Vec<Led>, limit: Duration) {
         }
     }
 
-    for led in led.chunks(BEATS_MAX) {
-        let beats = led.iter().map(|led| led.beat).collect();
+    for led in led.chunks(HEARTBEATS_MAX) {
+        let heartbeats = led.iter().map(|led| led.heartbeat).collect();
         let begun = Moment::now();
         let lately = begun.before(HEARD_LATELY);
-        let reply = link.beat(beats, limit).await;
+        let reply = link.heartbeat(heartbeats, limit).await;
         let refused: HashSet<u32> = match reply {
             Ok(Reply::Heard { refused, .. }) => refused.into_iter().collect(),
             // The peer does not know heartbeats of this kind.
             Ok(_) => (0..led.len() as u32).collect(),
             Err(_) => return,
         };
-        for (position, Led { member, beat }) in (0..).zip(led) {
-            let leader = leader_of(beat);
+        for (position, OutgoingHeartbeat { member, heartbeat }) in (0..).zip(led) {
+            let leader = leader_of(heartbeat);
             if !refused.contains(&position) {
-                member.acks.note(beat.to.node, leader, begun);
-            } else if !member.acks.is_fresh(beat.to.node, leader, lately) {
-                member.metrics.beats_refused.inc();
+                member.acks.note(heartbeat.to.node, leader, begun);
+            } else if !member.acks.is_fresh(heartbeat.to.node, leader, lately) {
+                member.metrics.heartbeats_refused.inc();
                 poke(member, member.replica.heartbeat());
             }
         }
@@ -83,7 +83,7 @@ pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
     let begun = Moment::now();
     while begun.elapsed() < limit {
         link.probe();
-        if link.beat(Vec::new(), limit).await.is_err() {
+        if link.heartbeat(Vec::new(), limit).await.is_err() {
             return peer.note_silence(&link);
         }
         if !link.has_lost_packets() {
@@ -96,26 +96,28 @@ pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
 /// Asks `peer` for its health. One that does not tell any counts as healthy.
 pub(crate) async fn ask(peer: &Arc<Peer>, limit: Duration) -> Option<PeerHealth> {
     let link = peer.live()?;
-    link.beat(Vec::new(), limit).await.ok()?;
+    link.heartbeat(Vec::new(), limit).await.ok()?;
     link.health()
 }
 
-fn leader_of(beat: &Beat) -> LeaderId {
-    LeaderId { term: beat.term, node_id: beat.leader.0 }
+fn leader_of(heartbeat: &Heartbeat) -> LeaderId {
+    LeaderId { term: heartbeat.term, node_id: heartbeat.leader.0 }
 }
 
 /// Answers heartbeats that leaders send to the groups that `find` returns.
 pub(crate) fn receive(
     find: impl Fn(GroupId) -> Option<Arc<Member>>,
-    beats: &[Beat],
+    heartbeats: &[Heartbeat],
     lease: Lease,
     health: PeerHealth,
 ) -> Reply {
-    let is_heard = |beat: &Beat| {
-        let member = find(beat.to.group).filter(|member| member.node == beat.to.node);
-        member.is_some_and(|member| member.hears(leader_of(beat), lease, beat.committed))
+    let is_heard = |heartbeat: &Heartbeat| {
+        let member = find(heartbeat.to.group).filter(|member| member.node == heartbeat.to.node);
+        member.is_some_and(|member| member.hears(leader_of(heartbeat), lease, heartbeat.committed))
     };
-    let refused =
-        (0..).zip(beats).filter(|(_, beat)| !is_heard(beat)).map(|(position, _)| position);
+    let refused = (0..)
+        .zip(heartbeats)
+        .filter(|(_, heartbeat)| !is_heard(heartbeat))
+        .map(|(position, _)| position);
     Reply::Heard { refused: refused.collect(), health: Some(health) }
 }

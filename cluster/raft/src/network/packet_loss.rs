@@ -14,9 +14,9 @@ const LOSSES_MIN: usize = 3;
 
 /// The samples of one connection, oldest first.
 #[derive(Default)]
-pub(super) struct Loss(VecDeque<(Instant, Segments)>);
+pub(super) struct PacketLoss(VecDeque<(Instant, Segments)>);
 
-impl Loss {
+impl PacketLoss {
     /// Takes a sample if one is due.
     pub(super) fn sample(&mut self, now: Instant, counts: impl FnOnce() -> Option<Segments>) {
         if self.0.back().is_none_or(|(at, _)| now >= *at + SAMPLE_EVERY) {
@@ -62,7 +62,7 @@ mod tests {
     /// Whether 2 % are exceeded after periods with so many packets sent and lost.
     fn is_bad(periods: &[(u32, i32)]) -> bool {
         let (mut loss, mut now, mut counts) =
-            (Loss::default(), Instant::now(), Segments { sent: u32::MAX, lost: u32::MAX });
+            (PacketLoss::default(), Instant::now(), Segments { sent: u32::MAX, lost: u32::MAX });
         for (sent, lost) in [(0, 0)].iter().chain(periods) {
             now += SAMPLE_EVERY;
             counts = Segments {

@@ -14,13 +14,13 @@ use spline_trust::Role;
 use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting, Identity, Kind, Party};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::codec::message::{Beat, Reply, Request, To};
+use crate::codec::message::{Heartbeat, Reply, Request, To};
 use crate::command::HostId;
 use crate::follower_lease::Lease;
 use crate::health::{PeerHealth, Thresholds};
 use crate::metrics::Metrics;
-use crate::network::packet_loss::Loss;
-use crate::network::reachability::Presence;
+use crate::network::packet_loss::PacketLoss;
+use crate::network::reachability::Reachability;
 
 /// Longest wait for a connection. A peer on the same network answers much faster.
 const CONNECT_LIMIT: Duration = Duration::from_millis(800);
@@ -49,12 +49,12 @@ pub(crate) struct Peers {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-/// One peer. Calls read `slot`. `connecting` lets one task connect while others wait for it.
+/// One peer. Calls read `connection_state`. `connecting` lets one task connect while others wait for it.
 pub(crate) struct Peer {
     me: Identity,
     role: Role,
-    presence: Arc<Presence>,
-    slot: Mutex<Slot>,
+    reachability: Arc<Reachability>,
+    connection_state: Mutex<ConnectionState>,
     connecting: tokio::sync::Mutex<()>,
     /// Notified when a connection has been made.
     came_up: tokio::sync::Notify,
@@ -62,7 +62,7 @@ pub(crate) struct Peer {
 }
 
 #[derive(Default)]
-struct Slot {
+struct ConnectionState {
     address: Option<Address>,
     link: Option<Arc<Link>>,
     retry_at: Option<Instant>,
@@ -91,14 +91,15 @@ impl Peers {
         let address = lock(&self.book).get(&host).cloned();
         let mut peers = lock(&self.peers);
         let made = || {
-            let slot = Mutex::new(Slot { address, ..Slot::default() });
+            let connection_state =
+                Mutex::new(ConnectionState { address, ..ConnectionState::default() });
             let metrics = self.metrics.clone();
-            let presence = Arc::new(Presence::new(host));
+            let reachability = Arc::new(Reachability::new(host));
             Arc::new(Peer {
                 me: self.me.clone(),
                 role: self.role,
-                presence,
-                slot,
+                reachability,
+                connection_state,
                 connecting: Default::default(),
                 came_up: Default::default(),
                 metrics,
@@ -110,9 +111,9 @@ impl Peers {
     /// Cuts the connections on which requests wait and nothing was heard for a while.
     pub(crate) fn cut_silent(&self) {
         for peer in lock(&self.peers).values() {
-            let link = lock(&peer.slot).link.clone();
+            let link = lock(&peer.connection_state).link.clone();
             if let Some(link) = link.filter(|link| link.silent_for() > SILENCE_LIMIT) {
-                peer.presence.missed(SILENCE_LIMIT, "it does not answer");
+                peer.reachability.missed(SILENCE_LIMIT, "it does not answer");
                 link.fail();
             }
         }
@@ -122,7 +123,7 @@ impl Peers {
     pub(crate) fn lost(&self) -> Vec<HostId> {
         lock(&self.peers)
             .iter()
-            .filter(|(_, peer)| peer.presence.is_lost())
+            .filter(|(_, peer)| peer.reachability.is_lost())
             .map(|(host, _)| *host)
             .collect()
     }
@@ -132,9 +133,7 @@ impl Peers {
     pub(crate) fn unreached(&self, thresholds: &Thresholds) -> Vec<HostId> {
         let peers = lock(&self.peers);
         let tried = Vec::from_iter(
-            peers
-                .iter()
-                .filter_map(|(host, peer)| Some((*host, peer.is_reached_badly(thresholds)?))),
+            peers.iter().filter_map(|(host, peer)| Some((*host, peer.reached_badly(thresholds)?))),
         );
         let bad = Vec::from_iter(tried.iter().filter(|(_, is_bad)| *is_bad).map(|(host, _)| *host));
         if 2 * bad.len() > tried.len() { Vec::new() } else { bad }
@@ -167,32 +166,33 @@ impl Peer {
             return Ok(link);
         }
         let address = {
-            let slot = lock(&self.slot);
-            if slot.retry_at.is_some_and(|at| Instant::now() < at) {
+            let connection_state = lock(&self.connection_state);
+            if connection_state.retry_at.is_some_and(|at| Instant::now() < at) {
                 return Err(format!("peer did not answer a moment ago, peer={}", self.host()));
             }
-            slot.address
+            connection_state
+                .address
                 .clone()
                 .ok_or_else(|| format!("peer has no address, peer={}", self.host()))?
         };
         let to = Party { id: self.host().0, store: address.store.clone() };
         let greeting = Greeting { from: self.me.clone(), to };
         let made = spline_wire::connect(address.socket, self.role, &greeting, CONNECT_LIMIT).await;
-        let mut slot = lock(&self.slot);
+        let mut connection_state = lock(&self.connection_state);
         match made {
-            Ok((sender, receiver)) if slot.address.as_ref() == Some(&address) => {
+            Ok((sender, receiver)) if connection_state.address.as_ref() == Some(&address) => {
                 let link =
-                    Link::start(self.presence.clone(), sender, receiver, self.metrics.clone());
-                slot.link = Some(link.clone());
-                slot.retry_at = None;
+                    Link::start(self.reachability.clone(), sender, receiver, self.metrics.clone());
+                connection_state.link = Some(link.clone());
+                connection_state.retry_at = None;
                 self.came_up.notify_waiters();
                 Ok(link)
             }
             Ok(_) => Err(format!("peer has moved, peer={}", self.host())),
             Err(error) => {
                 let why = format!("{error}, peer={} address={}", self.host(), address.socket);
-                self.presence.missed(Duration::ZERO, &why);
-                slot.retry_at = Some(Instant::now() + self.presence.pause());
+                self.reachability.missed(Duration::ZERO, &why);
+                connection_state.retry_at = Some(Instant::now() + self.reachability.pause());
                 Err(why)
             }
         }
@@ -216,7 +216,7 @@ impl Peer {
             if now >= give_up_at {
                 return Err(why);
             }
-            let again_at = give_up_at.min(now + self.presence.pause());
+            let again_at = give_up_at.min(now + self.reachability.pause());
             // The next attempt shows whether the peer came up.
             let _ = tokio::time::timeout_at(again_at, came_up).await;
         }
@@ -227,13 +227,13 @@ impl Peer {
     pub(crate) fn note_silence(&self, link: &Link) {
         let silence = link.silent_for();
         if !silence.is_zero() {
-            self.presence.missed(silence, "it does not answer");
+            self.reachability.missed(silence, "it does not answer");
         }
     }
 
     /// Which peer this is.
     pub(crate) fn host(&self) -> HostId {
-        self.presence.host()
+        self.reachability.host()
     }
 
     /// Whether there is a live connection.
@@ -253,8 +253,8 @@ impl Peer {
     }
 
     /// `None` if it was not tried lately.
-    fn is_reached_badly(&self, thresholds: &Thresholds) -> Option<bool> {
-        let is_away = self.presence.away_for().map(|time| time >= thresholds.stall_after);
+    fn reached_badly(&self, thresholds: &Thresholds) -> Option<bool> {
+        let is_away = self.reachability.away_for().map(|time| time >= thresholds.stall_after);
         let Some(link) = self.live() else { return is_away };
         let is_lossy = lock(&link.loss).exceeds(thresholds.loss_percent, Instant::now());
         Some(is_lossy || link.unresponsive_for() >= thresholds.stall_after)
@@ -262,16 +262,19 @@ impl Peer {
 
     /// The connection, if there is one.
     pub(crate) fn live(&self) -> Option<Arc<Link>> {
-        lock(&self.slot).link.clone().filter(|link| !link.broken.load(Ordering::Acquire))
+        lock(&self.connection_state)
+            .link
+            .clone()
+            .filter(|link| !link.broken.load(Ordering::Acquire))
     }
 
     fn set_address(&self, address: Option<Address>) {
-        let mut slot = lock(&self.slot);
-        if slot.address != address {
-            slot.address = address;
-            slot.retry_at = None;
-            let link = slot.link.take();
-            drop(slot);
+        let mut connection_state = lock(&self.connection_state);
+        if connection_state.address != address {
+            connection_state.address = address;
+            connection_state.retry_at = None;
+            let link = connection_state.link.take();
+            drop(connection_state);
             if let Some(link) = link {
                 link.fail();
             }
@@ -299,14 +302,14 @@ pub(crate) struct Link {
     unheard_since: AtomicU64,
     /// The same for the first heartbeat. Its answer needs no disk, so it tells of the network.
     unresponsive_since: AtomicU64,
-    loss: Mutex<Loss>,
+    loss: Mutex<PacketLoss>,
     /// What the peer has last said of itself, and when.
     health: Mutex<Option<(PeerHealth, Instant)>>,
 }
 
 impl Link {
     pub(super) fn start(
-        presence: Arc<Presence>,
+        reachability: Arc<Reachability>,
         sender: FrameSender,
         receiver: FrameReceiver,
         metrics: Arc<Metrics>,
@@ -326,9 +329,9 @@ impl Link {
         let reading = link.clone();
         tokio::spawn(async move {
             tokio::select! {
-                why = reading.receive(receiver, &presence) => {
-                    tracing::debug!(peer = %presence.host(), why, "connection to a peer ended");
-                    presence.missed(Duration::ZERO, &why);
+                why = reading.receive(receiver, &reachability) => {
+                    tracing::debug!(peer = %reachability.host(), why, "connection to a peer ended");
+                    reachability.missed(Duration::ZERO, &why);
                 }
                 // The connection was cut from this side, where the reason is known.
                 () = reading.stop.notified() => {}
@@ -339,14 +342,14 @@ impl Link {
         link
     }
 
-    async fn receive(&self, mut receiver: FrameReceiver, presence: &Presence) -> String {
+    async fn receive(&self, mut receiver: FrameReceiver, reachability: &Reachability) -> String {
         loop {
             match receiver.next().await {
                 Ok(Some(frame)) if frame.kind == Kind::RaftReply => {
                     self.unheard_since.store(0, Ordering::Relaxed);
                     self.unresponsive_since.store(0, Ordering::Relaxed);
                     lock(&self.loss).sample(Instant::now(), || receiver.segments());
-                    presence.heard();
+                    reachability.heard();
                     let waiter = lock(&self.waiting).remove(&frame.request);
                     match waiter {
                         // A waiter that is gone needs no reply.
@@ -429,9 +432,14 @@ impl Link {
     }
 
     /// Sends heartbeats, and waits at most `limit` for the answer.
-    pub(crate) async fn beat(&self, beats: Vec<Beat>, limit: Duration) -> Result<Reply, String> {
+    pub(crate) async fn heartbeat(
+        &self,
+        heartbeats: Vec<Heartbeat>,
+        limit: Duration,
+    ) -> Result<Reply, String> {
         self.begin(&self.unresponsive_since);
-        let reply = self.call(To::default(), Request::Beats(beats, Lease::Half), limit).await?;
+        let reply =
+            self.call(To::default(), Request::Heartbeats(heartbeats, Lease::Half), limit).await?;
         if let Reply::Heard { health, .. } = &reply {
             *lock(&self.health) = health.clone().map(|health| (health, Instant::now()));
         }

@@ -22,23 +22,23 @@ const PAUSES: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(50)..=Duration::from_millis(500);
 
 /// What is known of one peer.
-pub(crate) struct Presence {
+pub(crate) struct Reachability {
     host: HostId,
-    /// Whether `away` has a value. Read with every answer, without the lock.
+    /// Whether `outage` has a value. Read with every answer, without the lock.
     is_away: AtomicBool,
-    away: Mutex<Option<Away>>,
+    outage: Mutex<Option<Outage>>,
 }
 
-struct Away {
+struct Outage {
     since: Instant,
     /// The last attempt.
     tried: Instant,
-    told: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
-impl Presence {
-    pub(crate) fn new(host: HostId) -> Presence {
-        Presence { host, is_away: AtomicBool::new(false), away: Mutex::default() }
+impl Reachability {
+    pub(crate) fn new(host: HostId) -> Reachability {
+        Reachability { host, is_away: AtomicBool::new(false), outage: Mutex::default() }
     }
 
     /// Which peer this is.
@@ -49,21 +49,21 @@ impl Presence {
     /// The peer has not answered for `silence`, or can not be reached. Returns true if this was
     /// logged.
     pub(crate) fn missed(&self, silence: Duration, why: &str) -> bool {
-        let mut slot = self.away.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_away.store(true, Ordering::Release);
         let now = Instant::now();
         let since = now.checked_sub(silence).unwrap_or(now);
-        let away = slot.get_or_insert(Away { since, tried: now, told: None });
-        away.tried = now;
-        let is_due = match away.told {
-            None => now - away.since >= GRACE,
-            Some(told) => now - told >= REMIND_EVERY,
+        let outage = current.get_or_insert(Outage { since, tried: now, logged_at: None });
+        outage.tried = now;
+        let is_due = match outage.logged_at {
+            None => now - outage.since >= GRACE,
+            Some(logged_at) => now - logged_at >= REMIND_EVERY,
         };
         if !is_due {
             return false;
         }
-        away.told = Some(now);
-        let away_seconds = (now - away.since).as_secs();
+        outage.logged_at = Some(now);
+        let away_seconds = (now - outage.since).as_secs();
         tracing::warn!(
             peer = %self.host, why, away_seconds, "peer is lost, start it or check the network"
         );
@@ -75,11 +75,13 @@ impl Presence {
         if !self.is_away.load(Ordering::Acquire) {
             return false;
         }
-        let mut slot = self.away.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_away.store(false, Ordering::Release);
-        let Some(away) = slot.take().filter(|away| away.told.is_some()) else { return false };
+        let Some(outage) = current.take().filter(|outage| outage.logged_at.is_some()) else {
+            return false;
+        };
         tracing::info!(
-            peer = %self.host, away_seconds = away.since.elapsed().as_secs(), "peer is back"
+            peer = %self.host, away_seconds = outage.since.elapsed().as_secs(), "peer is back"
         );
         true
     }
@@ -87,23 +89,26 @@ impl Presence {
     /// Whether the peer was logged as lost and a recent attempt has failed. A host that is no
     /// longer anyone's peer is not tried any more.
     pub(crate) fn is_lost(&self) -> bool {
-        let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);
-        away.as_ref().is_some_and(|away| away.told.is_some() && away.tried.elapsed() < TRIED_LATELY)
+        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        outage.as_ref().is_some_and(|outage| {
+            outage.logged_at.is_some() && outage.tried.elapsed() < TRIED_LATELY
+        })
     }
 
     /// For how long the peer has been away; `None` unless a recent attempt has failed.
     pub(crate) fn away_for(&self) -> Option<Duration> {
-        let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);
-        away.as_ref()
-            .filter(|away| away.tried.elapsed() < TRIED_LATELY)
-            .map(|away| away.since.elapsed())
+        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        outage
+            .as_ref()
+            .filter(|outage| outage.tried.elapsed() < TRIED_LATELY)
+            .map(|outage| outage.since.elapsed())
     }
 
     /// How long to wait before the peer is tried again.
     pub(crate) fn pause(&self) -> Duration {
-        let away = self.away.lock().unwrap_or_else(PoisonError::into_inner);
-        let away = away.as_ref().map_or(Duration::ZERO, |away| away.since.elapsed());
-        (away / 8).clamp(*PAUSES.start(), *PAUSES.end())
+        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = outage.as_ref().map_or(Duration::ZERO, |outage| outage.since.elapsed());
+        (outage / 8).clamp(*PAUSES.start(), *PAUSES.end())
     }
 }
 
@@ -113,17 +118,18 @@ mod tests {
 
     #[test]
     fn a_lost_peer_is_told_once_and_so_is_its_return() {
-        let presence = Presence::new(HostId(2));
-        assert!(!presence.heard(), "it was never missed");
-        assert!(!presence.missed(Duration::ZERO, "refused"), "it may only be starting");
-        assert_eq!(presence.pause(), *PAUSES.start());
-        assert!(!presence.heard(), "back before anybody was told");
-        let told = |silence| (0..1000).filter(|_| presence.missed(silence, "refused")).count();
-        assert_eq!(told(GRACE), 1);
-        assert!(presence.is_lost());
-        assert!(presence.heard() && !presence.is_lost());
-        assert!(!presence.heard());
-        assert_eq!(told(100 * GRACE), 1, "lost again");
-        assert_eq!(presence.pause(), *PAUSES.end());
+        let reachability = Reachability::new(HostId(2));
+        assert!(!reachability.heard(), "it was never missed");
+        assert!(!reachability.missed(Duration::ZERO, "refused"), "it may only be starting");
+        assert_eq!(reachability.pause(), *PAUSES.start());
+        assert!(!reachability.heard(), "back before anybody was told");
+        let logged_at =
+            |silence| (0..1000).filter(|_| reachability.missed(silence, "refused")).count();
+        assert_eq!(logged_at(GRACE), 1);
+        assert!(reachability.is_lost());
+        assert!(reachability.heard() && !reachability.is_lost());
+        assert!(!reachability.heard());
+        assert_eq!(logged_at(100 * GRACE), 1, "lost again");
+        assert_eq!(reachability.pause(), *PAUSES.end());
     }
 }

@@ -13,19 +13,19 @@ use std::task::{Context, Poll, Waker};
 use openraft::raft::AppendEntriesResponse;
 use spline_wire::{Frame, FrameSender};
 
-use super::request_quota::Intake;
+use super::request_quota::RequestQuota;
 use crate::codec::message::{Reply, Request};
 use crate::member::Member;
 
-/// Carries out `request` on `member` and sends the reply; refuses it if `intake` has no room.
+/// Carries out `request` on `member` and sends the reply; refuses it if `request_quota` has no room.
 pub(crate) fn dispatch(
     member: Arc<Member>,
     request: Request,
     number: u64,
     replies: FrameSender,
-    intake: &Arc<Intake>,
+    request_quota: &Arc<RequestQuota>,
 ) {
-    let Some(mut taken) = intake.take(&member, &request) else {
+    let Some(mut taken) = request_quota.take(&member, &request) else {
         member.metrics.requests_refused.inc();
         return refuse(
             number,
@@ -37,7 +37,7 @@ pub(crate) fn dispatch(
     // Unconstrained, because the first poll must reach the group's queue however busy this task has
     // been.
     let mut work = Box::pin(tokio::task::unconstrained(async move {
-        let reply = carry_out(&member, request).await;
+        let reply = execute(&member, request).await;
         taken.entries_are_kept();
         // A closed connection needs no reply. While the connection takes none, the request still
         // counts as unanswered.
@@ -62,7 +62,7 @@ fn poll_once<F: Future<Output = ()>>(work: Pin<&mut F>) -> bool {
     matches!(work.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()))
 }
 
-async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
+async fn execute(member: &Arc<Member>, request: Request) -> Reply {
     match request {
         Request::Append(append, lease) => {
             member.metrics.appends_received.inc();
@@ -89,8 +89,8 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
                 Err(reason) => Reply::Refused(reason),
             }
         }
-        Request::Vote { request, handed_over } => {
-            member.vote(request, handed_over).await.map_or_else(Reply::Refused, Reply::Voted)
+        Request::Vote { request, transfer_from } => {
+            member.vote(request, transfer_from).await.map_or_else(Reply::Refused, Reply::Voted)
         }
         Request::PreVote(vote) => {
             member.pre_vote(vote).await.map_or_else(Reply::Refused, Reply::Voted)
@@ -107,8 +107,8 @@ async fn carry_out(member: &Arc<Member>, request: Request) -> Reply {
             member.inbound.item(session, item, data).await
         }
         Request::SnapshotFinish { session } => member.inbound.finish(member, session).await,
-        // `host` passes these to `beats`, because they are for a whole host.
-        Request::Beats(..) => {
+        // `host` passes these to `heartbeats`, because they are for a whole host.
+        Request::Heartbeats(..) => {
             Reply::Refused("heartbeats are for a host, not for a group".to_owned())
         }
     }

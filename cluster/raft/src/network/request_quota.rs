@@ -13,27 +13,31 @@ use crate::codec::message::Request;
 use crate::member::Member;
 use crate::proposal_quota::ENTRY_COST;
 use crate::types::{Entry, command_bytes};
-use crate::wal::{Admitted, Wal};
+use crate::wal::{AdmissionPermit, Wal};
 
 /// Most unanswered requests of one group: four times a stream's window, because streams of broken
 /// connections leave requests behind.
 const REQUESTS_MAX: u32 = 256;
 
 /// Bytes of entries of all groups that were accepted and are not synced yet.
-pub(crate) struct Intake {
+pub(crate) struct RequestQuota {
     bytes: AtomicU64,
     limit: u64,
     wal: Wal,
 }
 
-impl Intake {
+impl RequestQuota {
     /// Accepts at most `limit` bytes at once, or a single larger request.
-    pub(crate) fn new(limit: u64, wal: Wal) -> Arc<Intake> {
-        Arc::new(Intake { bytes: AtomicU64::new(0), limit, wal })
+    pub(crate) fn new(limit: u64, wal: Wal) -> Arc<RequestQuota> {
+        Arc::new(RequestQuota { bytes: AtomicU64::new(0), limit, wal })
     }
 
     /// Counts `request` until its reply is queued. Returns `None` if there is no room now.
-    pub(crate) fn take(self: &Arc<Self>, member: &Arc<Member>, request: &Request) -> Option<Taken> {
+    pub(crate) fn take(
+        self: &Arc<Self>,
+        member: &Arc<Member>,
+        request: &Request,
+    ) -> Option<RequestPermit> {
         let bytes = match request {
             Request::Append(append, _) => append.entries.iter().map(cost).sum(),
             _ => 0,
@@ -48,7 +52,8 @@ impl Intake {
         let room = if is_small { None } else { self.wal.admit(bytes) };
         let has_room = bytes == 0
             || ((before == 0 || before + bytes <= self.limit) && (is_small || room.is_some()));
-        let taken = Taken { intake: self.clone(), member: member.clone(), bytes, room };
+        let taken =
+            RequestPermit { request_quota: self.clone(), member: member.clone(), bytes, room };
         (waiting < REQUESTS_MAX && has_room).then_some(taken)
     }
 }
@@ -59,23 +64,23 @@ fn cost(entry: &Entry) -> u64 {
 
 /// A request that was accepted. Held until it is answered and the answer is queued on the
 /// connection.
-pub(crate) struct Taken {
-    intake: Arc<Intake>,
+pub(crate) struct RequestPermit {
+    request_quota: Arc<RequestQuota>,
     member: Arc<Member>,
     bytes: u64,
     /// Room on the disk.
-    room: Option<Admitted>,
+    room: Option<AdmissionPermit>,
 }
 
-impl Taken {
+impl RequestPermit {
     /// The log has the entries or has refused them; only the answer is still to be sent.
     pub(crate) fn entries_are_kept(&mut self) {
-        self.intake.bytes.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.request_quota.bytes.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.room = None;
     }
 }
 
-impl Drop for Taken {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.member.unanswered.fetch_sub(1, Ordering::Relaxed);
         self.entries_are_kept();

@@ -49,7 +49,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
 /// A message in flight.
-struct Sent {
+struct InFlightAppend {
     request: u64,
     /// The leadership in which it was sent.
     leader: LeaderId,
@@ -73,7 +73,7 @@ struct Session<S> {
     held: Option<(AppendRequest, Instant)>,
     replies: mpsc::UnboundedReceiver<(u64, Option<Frame>)>,
     reply_to: mpsc::UnboundedSender<(u64, Option<Frame>)>,
-    sent: VecDeque<Sent>,
+    sent: VecDeque<InFlightAppend>,
     bytes: usize,
     /// Whether the peer has accepted a message of this stream.
     is_open: bool,
@@ -218,7 +218,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to).await?;
         self.bytes += bytes;
         let sent_at = Instant::now();
-        self.sent.push_back(Sent {
+        self.sent.push_back(InFlightAppend {
             request,
             leader,
             begun,
@@ -232,7 +232,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
     }
 }
 
-fn answer(sent: Sent, reply: Reply) -> Answer {
+fn answer(sent: InFlightAppend, reply: Reply) -> Answer {
     match (reply, sent.previous) {
         (Reply::Appended, _) => Ok(Ok(sent.last)),
         (Reply::Conflict, Some(previous)) => Ok(Err(StreamAppendError::Conflict(previous))),

@@ -36,7 +36,7 @@ pub(crate) struct Receivers {
     all: Mutex<HashMap<NodeId, Receiver>>,
     /// Transfers that pace proposals now.
     pacing: AtomicUsize,
-    turn: Notify,
+    may_propose: Notify,
     /// Items to send before the next paced proposal.
     owed: AtomicU64,
     /// The log is too long to wait for a replica that lacks this entry.
@@ -57,7 +57,7 @@ struct Receiver {
 }
 
 /// A transfer under way.
-pub(super) struct Sending<'a> {
+pub(super) struct TransferGuard<'a> {
     receivers: &'a Receivers,
     node: NodeId,
     items: usize,
@@ -67,7 +67,7 @@ pub(super) struct Sending<'a> {
 
 impl Receivers {
     /// Notes that `node` gets a snapshot that covers the log up to `index`.
-    pub(super) fn begin(&self, node: NodeId, index: u64) -> Sending<'_> {
+    pub(super) fn begin(&self, node: NodeId, index: u64) -> TransferGuard<'_> {
         let mut all = self.all();
         let receiver = all.entry(node).or_insert(Receiver {
             has: index,
@@ -77,7 +77,7 @@ impl Receivers {
         });
         receiver.has = index;
         receiver.transfers += 1;
-        Sending { receivers: self, node, items: 0, is_pacing: false }
+        TransferGuard { receivers: self, node, items: 0, is_pacing: false }
     }
 
     /// Returns the last entry that no receiver needs; `None` if there is no receiver. `lagging`
@@ -132,7 +132,7 @@ impl Receivers {
         let is_paced = self.pacing.load(Ordering::Relaxed) > 0;
         if is_paced {
             // Clients must not depend on a transfer that is stuck.
-            let _ = tokio::time::timeout(PACE_LIMIT, self.turn.notified()).await;
+            let _ = tokio::time::timeout(PACE_LIMIT, self.may_propose.notified()).await;
             self.owed
                 .fetch_max(SENT_PER_CHANGED * (1 + bytes / ITEM_BYTES) as u64, Ordering::Relaxed);
         }
@@ -144,7 +144,7 @@ impl Receivers {
     }
 }
 
-impl Sending<'_> {
+impl TransferGuard<'_> {
     /// Notes how many items the receiver needs. Returns whether this transfer paces proposals.
     pub(super) fn needs(&mut self, items: usize) -> bool {
         let before = self.receivers.all().get(&self.node).and_then(|receiver| receiver.installed);
@@ -164,7 +164,7 @@ impl Sending<'_> {
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay)
                 .is_ok_and(|owed| owed <= 1)
         {
-            self.receivers.turn.notify_one();
+            self.receivers.may_propose.notify_one();
         }
     }
 
@@ -172,7 +172,7 @@ impl Sending<'_> {
     pub(super) fn stop_pacing(&mut self) {
         if std::mem::take(&mut self.is_pacing) {
             self.receivers.pacing.fetch_sub(1, Ordering::Relaxed);
-            self.receivers.turn.notify_waiters();
+            self.receivers.may_propose.notify_waiters();
         }
     }
 
@@ -184,7 +184,7 @@ impl Sending<'_> {
     }
 }
 
-impl Drop for Sending<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         if let Some(receiver) = self.receivers.all().get_mut(&self.node) {
             receiver.transfers -= 1;

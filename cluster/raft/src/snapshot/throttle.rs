@@ -46,7 +46,7 @@ impl Throttle {
 
     /// Returns when an item of `bytes` may be sent. `taken` is the time that the item before it
     /// took from clients.
-    pub(super) fn turn(&self, bytes: usize, taken: Duration, now: Instant) -> Instant {
+    pub(super) fn next_send_time(&self, bytes: usize, taken: Duration, now: Instant) -> Instant {
         let by_rate = match self.bytes_per_second {
             0 => Duration::ZERO,
             rate => Duration::from_secs_f64(bytes as f64 / rate as f64),
@@ -71,10 +71,10 @@ mod tests {
         let throttle = Throttle::new(1000);
         let now = Instant::now();
         let items = [(500, 0), (500, 10), (1, 30), (1, 60_000), (1, 0)];
-        let turns = items.map(|(bytes, ms)| {
-            (throttle.turn(bytes, Duration::from_millis(ms), now) - now).as_millis()
+        let times = items.map(|(bytes, ms)| {
+            (throttle.next_send_time(bytes, Duration::from_millis(ms), now) - now).as_millis()
         });
-        assert_eq!(turns, [0, 500, 1000, 1060, 1260]);
+        assert_eq!(times, [0, 500, 1000, 1060, 1260]);
     }
 
     #[test]

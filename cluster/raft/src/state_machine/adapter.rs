@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use crate::command::{GroupId, LogCommand, LogPosition};
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
-use crate::proposal_quota::Placed;
+use crate::proposal_quota::EntryCommand;
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
 use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id, position};
 use crate::{bundle, codec};
@@ -139,11 +139,11 @@ impl Adapter {
         while let Some((entry, responder)) = entries.try_next().await? {
             last = Some(entry.log_id);
             match entry.payload {
-                EntryPayload::Normal(placed) => {
-                    if batch.is_full(&placed) {
+                EntryPayload::Normal(entry_command) => {
+                    if batch.is_full(&entry_command) {
                         self.flush(&mut batch).await?;
                     }
-                    batch.push(position(&entry.log_id), placed, responder)?;
+                    batch.push(position(&entry.log_id), entry_command, responder)?;
                 }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -174,7 +174,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn is_full(&self, next: &Placed) -> bool {
+    fn is_full(&self, next: &EntryCommand) -> bool {
         self.commands.len() >= BATCH_COMMANDS_MAX
             || (!self.commands.is_empty() && self.bytes + next.bytes() > BATCH_BYTES_MAX)
     }
@@ -183,16 +183,16 @@ impl Batch {
     fn push(
         &mut self,
         at: LogPosition,
-        placed: Placed,
+        entry_command: EntryCommand,
         responder: Option<ApplyResponder<TypeConfig>>,
     ) -> io::Result<()> {
-        self.bytes += placed.bytes();
+        self.bytes += entry_command.bytes();
         let before = self.commands.len();
-        if placed.is_bundle {
-            let commands = bundle::untie(&placed.command)?;
+        if entry_command.is_bundle {
+            let commands = bundle::untie(&entry_command.command)?;
             self.commands.extend(commands.into_iter().map(|command| (at, command)));
         } else {
-            self.commands.push((at, placed.command));
+            self.commands.push((at, entry_command.command));
         }
         self.responders.push((self.commands.len() - before, responder));
         Ok(())

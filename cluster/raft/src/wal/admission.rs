@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::format::SECTOR;
 
 /// Counts the bytes that were admitted and are not written yet.
-pub(super) struct Gate {
+pub(super) struct Admission {
     under_way: AtomicU64,
     /// Most admitted bytes, and most bytes of a single entry when nothing else is admitted.
     limit: AtomicU64,
@@ -27,19 +27,24 @@ pub(super) struct Gate {
 }
 
 /// Permission to write some bytes. Held until they are written or given up.
-pub struct Admitted {
-    gate: Arc<Gate>,
+pub struct AdmissionPermit {
+    admission: Arc<Admission>,
     bytes: u64,
 }
 
-impl Default for Gate {
+impl Default for Admission {
     fn default() -> Self {
         let open = || AtomicU64::new(u64::MAX);
-        Gate { under_way: AtomicU64::new(0), limit: open(), alone: open(), changed: Notify::new() }
+        Admission {
+            under_way: AtomicU64::new(0),
+            limit: open(),
+            alone: open(),
+            changed: Notify::new(),
+        }
     }
 }
 
-impl Gate {
+impl Admission {
     /// The segments have room for `bytes`.
     pub(super) fn set(&self, bytes: u64) {
         // An eighth is kept back, because entries that are sent together may be written in two
@@ -52,7 +57,7 @@ impl Gate {
     }
 
     /// Admits `bytes` if there is room.
-    pub(super) fn admit(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
+    pub(super) fn admit(self: &Arc<Self>, bytes: u64) -> Option<AdmissionPermit> {
         // A record that is written alone takes whole sectors.
         let bytes = bytes.next_multiple_of(SECTOR as u64);
         // A refusal changes nothing, so that it does not wake the callers that wait, which include
@@ -64,15 +69,15 @@ impl Gate {
             (fits || is_alone).then_some(after)
         };
         self.under_way.fetch_update(Ordering::Relaxed, Ordering::Relaxed, enter).ok()?;
-        Some(Admitted { gate: self.clone(), bytes })
+        Some(AdmissionPermit { admission: self.clone(), bytes })
     }
 
-    /// Like [`Gate::admit`], but waits up to `patience`.
+    /// Like [`Admission::admit`], but waits up to `patience`.
     pub(super) async fn admit_within(
         self: &Arc<Self>,
         bytes: u64,
         patience: Duration,
-    ) -> Option<Admitted> {
+    ) -> Option<AdmissionPermit> {
         if let Some(admitted) = self.admit(bytes) {
             return Some(admitted);
         }
@@ -90,23 +95,23 @@ impl Gate {
     }
 }
 
-impl Admitted {
+impl AdmissionPermit {
     /// Merges two permissions, so that they are given back together.
-    pub fn merge(&mut self, mut other: Admitted) {
+    pub fn merge(&mut self, mut other: AdmissionPermit) {
         self.bytes += std::mem::take(&mut other.bytes);
     }
 }
 
-impl Drop for Admitted {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.gate.under_way.fetch_sub(self.bytes, Ordering::Relaxed);
-            self.gate.changed.notify_one();
+            self.admission.under_way.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.admission.changed.notify_one();
         }
     }
 }
 
-impl fmt::Debug for Admitted {
+impl fmt::Debug for AdmissionPermit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Admitted").field("bytes", &self.bytes).finish()
     }
@@ -122,39 +127,42 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_more_is_let_in_than_fits_and_who_waits_goes_on() {
-        let gate = Arc::new(Gate::default());
-        let unlimited = gate.admit(u64::MAX / 2).expect("a new log");
-        gate.set(80 * KIB);
-        assert!(gate.admit(1).is_none(), "more is under way than fits");
+        let admission = Arc::new(Admission::default());
+        let unlimited = admission.admit(u64::MAX / 2).expect("a new log");
+        admission.set(80 * KIB);
+        assert!(admission.admit(1).is_none(), "more is under way than fits");
         drop(unlimited);
-        let alone = gate.admit(80 * KIB).expect("a large one goes alone");
-        assert!(gate.admit(1).is_none());
+        let alone = admission.admit(80 * KIB).expect("a large one goes alone");
+        assert!(admission.admit(1).is_none());
         drop(alone);
-        assert!(gate.admit(80 * KIB + 1).is_none(), "it does not fit at all");
+        assert!(admission.admit(80 * KIB + 1).is_none(), "it does not fit at all");
         let (first, second) =
-            (gate.admit(40 * KIB).expect("fits"), gate.admit(30 * KIB).expect("fits"));
-        let mut waiting = Box::pin(gate.admit_within(40 * KIB, Duration::from_secs(1)));
+            (admission.admit(40 * KIB).expect("fits"), admission.admit(30 * KIB).expect("fits"));
+        let mut waiting = Box::pin(admission.admit_within(40 * KIB, Duration::from_secs(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(first);
         assert!(waiting.await.is_some());
         assert!(
-            gate.admit_within(60 * KIB, Duration::from_secs(1)).await.is_none(),
+            admission.admit_within(60 * KIB, Duration::from_secs(1)).await.is_none(),
             "not for ever"
         );
         drop(second);
-        let mut waiting = Box::pin(gate.admit_within(200 * KIB, Duration::from_secs(1)));
+        let mut waiting = Box::pin(admission.admit_within(200 * KIB, Duration::from_secs(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
-        gate.set(300 * KIB);
+        admission.set(300 * KIB);
         assert!(waiting.await.is_some(), "another segment is ready");
-        assert_eq!(gate.under_way.load(Ordering::Relaxed), 0);
+        assert_eq!(admission.under_way.load(Ordering::Relaxed), 0);
     }
 
     #[test]
     fn who_is_refused_wakes_nobody() {
-        let gate = Arc::new(Gate::default());
-        gate.set(KIB);
-        assert!(gate.changed.notified().now_or_never().is_none());
-        assert!(gate.admit(2 * KIB).is_none());
-        assert!(gate.changed.notified().now_or_never().is_none(), "it would ask again and again");
+        let admission = Arc::new(Admission::default());
+        admission.set(KIB);
+        assert!(admission.changed.notified().now_or_never().is_none());
+        assert!(admission.admit(2 * KIB).is_none());
+        assert!(
+            admission.changed.notified().now_or_never().is_none(),
+            "it would ask again and again"
+        );
     }
 }

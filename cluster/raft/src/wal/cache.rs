@@ -1,7 +1,7 @@
 //! Decides which entries stay in memory: the newest ones, up to a number of bytes.
 //!
 //! Called by the log's state. Knows the order of appends but not the entries, which are in the
-//! slots.
+//! cells.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use crate::command::GroupId;
 /// cached entries.
 const SLACK: usize = 1024;
 
-/// One line per cached entry. The entry is still cached if its slot has this stamp.
+/// One line per cached entry. The entry is still cached if its cell has this stamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) group: GroupId,

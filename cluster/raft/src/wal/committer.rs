@@ -62,7 +62,7 @@ impl Drop for Committer {
         state.closing = true;
         state.committer_ended = true;
         drop(state);
-        self.shared.chores.notify_one();
+        self.shared.segment_work.notify_one();
     }
 }
 
@@ -129,7 +129,7 @@ impl Committer {
         state.reckon();
         self.shared.note_spare(state);
         self.shared.metrics.segments(&state.segments);
-        self.shared.chores.notify_one();
+        self.shared.segment_work.notify_one();
     }
 
     /// Whether segments can be reused only after a batch has announced that they are free.
@@ -231,7 +231,7 @@ impl Committer {
         }
         if state.segments.release(self.announced) {
             self.shared.metrics.segments(&state.segments);
-            self.shared.chores.notify_one();
+            self.shared.segment_work.notify_one();
         }
         self.shared.note_spare(&state);
     }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use spline_types::{Level, Versions};
 
 use super::config::WalEntry;
-use crate::blob_store::Apart;
+use crate::blob_store::BlobRef;
 use crate::command::{GroupId, LogCommand};
 use spline_disk::AlignedBuffer;
 
@@ -217,9 +217,9 @@ impl Record {
 
     /// What stands in place of the payload if the blob of an entry lies outside of the log, and the
     /// range of the blob.
-    fn apart(&self) -> Option<(Vec<u8>, &Range<usize>)> {
+    fn blob_ref(&self) -> Option<(Vec<u8>, &Range<usize>)> {
         let Record::Entry(entry) = self else { return None };
-        let (range, blob) = entry.command.apart.get()?;
+        let (range, blob) = entry.command.blob_ref.get()?;
         let token = blob.token();
         let numbers =
             [range.start, range.len(), token.len()].map(|number| (number as u32).to_le_bytes());
@@ -247,15 +247,15 @@ impl Record {
     /// Lengths must fit a segment.
     pub fn encode(&self, group: GroupId, buffer: &mut AlignedBuffer) {
         let (kind, index, [header, meta, payload]) = self.parts();
-        let apart = self.apart();
-        let payload = match &apart {
+        let blob_ref = self.blob_ref();
+        let payload = match &blob_ref {
             Some((place, range)) => [&place[..], &payload[..range.start], &payload[range.end..]],
             None => [payload, &[], &[]],
         };
         let payload_bytes: usize = payload.iter().map(|part| part.len()).sum();
         let start = buffer.as_ref().len();
         let mut fixed = [0; RECORD_HEADER];
-        fixed[4] = if apart.is_some() { ENTRY_APART } else { kind };
+        fixed[4] = if blob_ref.is_some() { ENTRY_APART } else { kind };
         fixed[8..12].copy_from_slice(&group.0.to_le_bytes());
         fixed[12..16].copy_from_slice(&(header.len() as u32).to_le_bytes());
         fixed[16..24].copy_from_slice(&index.to_le_bytes());
@@ -323,7 +323,7 @@ impl<'a> RawRecord<'a> {
 
     /// Returns where the blob of an entry was in its payload, and the token that finds it. `None`
     /// if it is not outside of the log, or not valid.
-    pub fn apart(&self) -> Option<(Range<usize>, &'a [u8])> {
+    pub fn blob_ref(&self) -> Option<(Range<usize>, &'a [u8])> {
         let (range, token, rest) = self.split_payload()?;
         (range.start <= rest.len()).then_some((range, token))
     }
@@ -339,15 +339,15 @@ impl<'a> RawRecord<'a> {
         Some((start..start + length, token, rest))
     }
 
-    /// Returns an entry with its whole payload. `blob` is what lay outside of the log, at `apart`.
-    pub fn to_entry(self, blob: &[u8], apart: Apart) -> Option<WalEntry> {
+    /// Returns an entry with its whole payload. `blob` is what lay outside of the log, at `blob_ref`.
+    pub fn to_entry(self, blob: &[u8], blob_ref: BlobRef) -> Option<WalEntry> {
         let (range, _, rest) = self.split_payload()?;
         let (before, after) = rest.split_at_checked(range.start)?;
         let payload = [before, blob, after].concat().into();
         let [header, meta, _] = self.lengths;
         let body =
             Bytes::copy_from_slice(&self.bytes[RECORD_HEADER..RECORD_HEADER + header + meta]);
-        let command = LogCommand { meta: body.slice(header..), payload, apart };
+        let command = LogCommand { meta: body.slice(header..), payload, blob_ref };
         Some(WalEntry { index: self.index, header: body.slice(..header), command })
     }
 

@@ -9,10 +9,10 @@ use std::io;
 use bytes::Bytes;
 
 use super::config::{GroupLog, WalEntry};
-use crate::blob_store::{Apart, BlobStore};
+use crate::blob_store::{BlobRef, BlobStore};
 
 /// Memory that a cached entry takes in addition to its bytes.
-const SLOT_COST: u64 = 128;
+const CELL_COST: u64 = 128;
 
 /// Where a record is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,16 +27,16 @@ pub(super) struct Location {
 
 /// One entry as readers find it: in memory, on disk, or both.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct EntryCell {
     /// Unique per append, to tell an entry from a later one with the same index.
     pub(super) stamp: u64,
     pub(super) location: Option<Location>,
     pub(super) cached: Option<WalEntry>,
     /// The entry's blob, if that lies outside of the log.
-    pub(super) apart: Apart,
+    pub(super) blob_ref: BlobRef,
 }
 
-impl Slot {
+impl EntryCell {
     fn cost(&self) -> u64 {
         self.cached.as_ref().map_or(0, cost)
     }
@@ -44,20 +44,20 @@ impl Slot {
 
 /// Entries that readers do not see any more.
 #[derive(Default)]
-pub(super) struct Dropped {
+pub(super) struct DroppedEntries {
     /// Bytes that this frees in the cache.
     pub(super) cached: u64,
     /// Their blobs outside of the log, which the log names until the record that dropped them is
     /// durable.
-    pub(super) apart: Vec<Apart>,
+    pub(super) blob_ref: Vec<BlobRef>,
 }
 
-impl FromIterator<Slot> for Dropped {
-    fn from_iter<I: IntoIterator<Item = Slot>>(slots: I) -> Dropped {
-        let mut dropped = Dropped::default();
-        for slot in slots {
-            dropped.cached += slot.cost();
-            dropped.apart.extend(slot.apart.range().is_some().then_some(slot.apart));
+impl FromIterator<EntryCell> for DroppedEntries {
+    fn from_iter<I: IntoIterator<Item = EntryCell>>(cells: I) -> DroppedEntries {
+        let mut dropped = DroppedEntries::default();
+        for cell in cells {
+            dropped.cached += cell.cost();
+            dropped.blob_ref.extend(cell.blob_ref.range().is_some().then_some(cell.blob_ref));
         }
         dropped
     }
@@ -65,14 +65,14 @@ impl FromIterator<Slot> for Dropped {
 
 /// Bytes of memory that a cached entry counts for.
 pub(super) fn cost(entry: &WalEntry) -> u64 {
-    (entry.header.len() + entry.command.bytes()) as u64 + SLOT_COST
+    (entry.header.len() + entry.command.bytes()) as u64 + CELL_COST
 }
 
 /// What readers see of a group. The entries from `first` on have no gap.
 #[derive(Debug, Default)]
 pub(super) struct View {
     first: u64,
-    slots: VecDeque<Slot>,
+    cells: VecDeque<EntryCell>,
     purged: Option<(u64, Bytes)>,
     vote: Option<Bytes>,
 }
@@ -83,7 +83,7 @@ impl View {
     }
 
     pub(super) fn next(&self) -> u64 {
-        self.first + self.slots.len() as u64
+        self.first + self.cells.len() as u64
     }
 
     pub(super) fn purged(&self) -> Option<&(u64, Bytes)> {
@@ -95,7 +95,7 @@ impl View {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty() && self.purged.is_none() && self.vote.is_none()
+        self.cells.is_empty() && self.purged.is_none() && self.vote.is_none()
     }
 
     pub(super) fn log(&self) -> GroupLog {
@@ -109,32 +109,34 @@ impl View {
 
     /// Returns index and bytes of every entry, in order.
     pub(super) fn lengths(&self) -> Vec<(u64, u64)> {
-        let on_disk =
-            |slot: &Slot, location: Location| u64::from(location.length) + slot.apart.bytes();
-        let bytes =
-            |slot: &Slot| slot.location.map_or(slot.cost(), |location| on_disk(slot, location));
-        (self.first..).zip(self.slots.iter().map(bytes)).collect()
+        let on_disk = |cell: &EntryCell, location: Location| {
+            u64::from(location.length) + cell.blob_ref.bytes()
+        };
+        let bytes = |cell: &EntryCell| {
+            cell.location.map_or(cell.cost(), |location| on_disk(cell, location))
+        };
+        (self.first..).zip(self.cells.iter().map(bytes)).collect()
     }
 
-    pub(super) fn last_apart(&self) -> Option<u64> {
-        self.slots
+    pub(super) fn last_with_blob(&self) -> Option<u64> {
+        self.cells
             .iter()
-            .rposition(|slot| slot.apart.range().is_some())
+            .rposition(|cell| cell.blob_ref.range().is_some())
             .map(|at| self.first + at as u64)
     }
 
-    pub(super) fn slot(&self, index: u64) -> Option<&Slot> {
-        self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(super) fn cell(&self, index: u64) -> Option<&EntryCell> {
+        self.cells.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    pub(super) fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
-        self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(super) fn cell_mut(&mut self, index: u64) -> Option<&mut EntryCell> {
+        self.cells.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
     /// Whether an entry with this index may follow. If the log has no entries and nothing was
     /// purged, any index may.
     pub(super) fn accepts(&self, index: u64) -> Result<(), io::Error> {
-        let free = self.slots.is_empty() && self.purged.is_none();
+        let free = self.cells.is_empty() && self.purged.is_none();
         if index == self.next() || free {
             return Ok(());
         }
@@ -145,28 +147,28 @@ impl View {
     }
 
     /// Adds an entry that [`View::accepts`].
-    pub(super) fn push(&mut self, index: u64, slot: Slot) {
-        if self.slots.is_empty() {
+    pub(super) fn push(&mut self, index: u64, cell: EntryCell) {
+        if self.cells.is_empty() {
             self.first = index;
         }
         debug_assert_eq!(index, self.next());
-        self.slots.push_back(slot);
+        self.cells.push_back(cell);
     }
 
     /// Adds an entry during recovery. An entry that does not continue the log replaces everything
     /// before it. This happens if the entries between were truncated and their segment was
     /// recycled. A later record then voids this entry; otherwise [`View::settle`] finds the gap.
-    pub(super) fn replay(&mut self, index: u64, slot: Slot) {
+    pub(super) fn replay(&mut self, index: u64, cell: EntryCell) {
         if index != self.next() {
-            self.slots.clear();
+            self.cells.clear();
         }
-        self.push(index, slot);
+        self.push(index, cell);
     }
 
     /// Ends recovery. Returns false if entries are missing between the purge and the first entry.
     pub(super) fn settle(&mut self) -> bool {
         let floor = self.purged.as_ref().map(|(upto, _)| upto + 1);
-        if self.slots.is_empty() {
+        if self.cells.is_empty() {
             self.first = floor.unwrap_or(0);
         }
         floor.is_none_or(|floor| floor == self.first)
@@ -178,33 +180,33 @@ impl View {
 
     /// Finds the blobs of entries that were in the log at the start.
     pub(super) fn claim(&self, blob_store: &dyn BlobStore) {
-        self.slots.iter().for_each(|slot| slot.apart.claim(blob_store));
+        self.cells.iter().for_each(|cell| cell.blob_ref.claim(blob_store));
     }
 
     /// Drops entries from `first_removed` on.
-    pub(super) fn truncate(&mut self, first_removed: u64) -> Dropped {
-        let keep = first_removed.saturating_sub(self.first).min(self.slots.len() as u64) as usize;
+    pub(super) fn truncate(&mut self, first_removed: u64) -> DroppedEntries {
+        let keep = first_removed.saturating_sub(self.first).min(self.cells.len() as u64) as usize;
         if keep == 0 {
             let floor = self.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
             self.first = self.first.min(first_removed).max(floor);
         }
-        self.slots.drain(keep..).collect()
+        self.cells.drain(keep..).collect()
     }
 
     /// Drops entries up to and including `upto`. A purge older than the latest one has no effect.
-    pub(super) fn purge(&mut self, upto: u64, state: Bytes) -> Dropped {
+    pub(super) fn purge(&mut self, upto: u64, state: Bytes) -> DroppedEntries {
         if self.purged.as_ref().is_some_and(|(latest, _)| *latest > upto) {
-            return Dropped::default();
+            return DroppedEntries::default();
         }
-        let count = (upto + 1).saturating_sub(self.first).min(self.slots.len() as u64) as usize;
-        let freed = self.slots.drain(..count).collect();
-        self.first = if self.slots.is_empty() { upto + 1 } else { self.first + count as u64 };
+        let count = (upto + 1).saturating_sub(self.first).min(self.cells.len() as u64) as usize;
+        let freed = self.cells.drain(..count).collect();
+        self.first = if self.cells.is_empty() { upto + 1 } else { self.first + count as u64 };
         self.purged = Some((upto, state));
         freed
     }
 
     /// Drops everything.
-    pub(super) fn clear(&mut self) -> Dropped {
+    pub(super) fn clear(&mut self) -> DroppedEntries {
         let freed = self.truncate(0);
         *self = View::default();
         freed
@@ -213,7 +215,7 @@ impl View {
 
 /// Entries of a group in one segment.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct SegmentUsage {
     generation: u64,
     highest: u64,
 }
@@ -222,7 +224,7 @@ struct Held {
 /// purge state need theirs until they are written again.
 #[derive(Debug, Default)]
 pub(super) struct Footprint {
-    held: VecDeque<Held>,
+    held: VecDeque<SegmentUsage>,
     vote_at: Option<u64>,
     purged_at: Option<u64>,
     /// Entries below this index are durably purged.
@@ -237,7 +239,7 @@ impl Footprint {
     pub(super) fn entry(&mut self, index: u64, generation: u64) {
         match self.held.back_mut() {
             Some(last) if last.generation == generation => last.highest = index,
-            _ => self.held.push_back(Held { generation, highest: index }),
+            _ => self.held.push_back(SegmentUsage { generation, highest: index }),
         }
     }
 

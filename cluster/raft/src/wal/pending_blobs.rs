@@ -105,10 +105,10 @@ pub(super) async fn run(shared: Arc<Shared>, blob_store: Arc<dyn BlobStore>) {
 
         let parts: Vec<_> = work
             .iter()
-            .filter_map(|(_, command)| Some((command, command.apart.range()?.clone())))
+            .filter_map(|(_, command)| Some((command, command.blob_ref.range()?.clone())))
             .collect();
         for ((command, _), stored) in parts.iter().zip(blob_store.place(&parts).await) {
-            command.apart.settle(stored);
+            command.blob_ref.settle(stored);
         }
 
         let mut state = shared.lock();

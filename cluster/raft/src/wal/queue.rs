@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::config::WalDone;
 use super::format::{BATCH_HEADER, Record, SECTOR};
-use crate::blob_store::Apart;
+use crate::blob_store::BlobRef;
 use crate::command::{GroupId, LogCommand};
 
 /// Most records that one pick checks while the disk is full.
@@ -26,13 +26,13 @@ const FIRST_MAX: u64 = 512;
 pub(super) struct Op {
     pub(super) group: GroupId,
     pub(super) record: Record,
-    /// The stamp of the entry's slot; 0 for other records.
+    /// The stamp of the entry's cell; 0 for other records.
     pub(super) stamp: u64,
     pub(super) done: WalDone,
     /// Bytes of the encoded record, or more if a blob of it lies outside of the log.
     pub(super) length: u64,
     /// Blobs outside of the log whose entries this record drops.
-    pub(super) dropped: Vec<Apart>,
+    pub(super) dropped: Vec<BlobRef>,
 }
 
 impl Op {
@@ -46,7 +46,7 @@ impl Op {
     /// The command, if its blob may still find a place outside of the log.
     pub(super) fn unplaced(&self) -> Option<&LogCommand> {
         match &self.record {
-            Record::Entry(entry) if !entry.command.apart.is_settled() => Some(&entry.command),
+            Record::Entry(entry) if !entry.command.blob_ref.is_settled() => Some(&entry.command),
             _ => None,
         }
     }
@@ -102,20 +102,20 @@ pub(super) enum Pick {
 pub(super) struct Queue {
     ops: VecDeque<Op>,
     bytes: u64,
-    aside: Aside,
+    aside: DeferredRecords,
 }
 
 /// Records that did not fit while the disk is full, in order. They are older than everything in the
 /// queue's `ops`.
 #[derive(Default)]
-struct Aside {
+struct DeferredRecords {
     ops: VecDeque<Op>,
     groups: HashMap<GroupId, HeldBack>,
     /// The room that was too small for them.
     room: Option<Room>,
 }
 
-impl Aside {
+impl DeferredRecords {
     /// Whether `room` is no larger than the room that was too small.
     fn stays(&self, room: Room) -> bool {
         let is_no_more =
@@ -206,7 +206,7 @@ impl Queue {
     /// Puts the records that were set aside back to the front of the queue, because there is room
     /// again.
     fn take_back(&mut self) {
-        let Aside { mut ops, .. } = std::mem::take(&mut self.aside);
+        let DeferredRecords { mut ops, .. } = std::mem::take(&mut self.aside);
         ops.append(&mut self.ops);
         self.ops = ops;
     }

@@ -10,8 +10,8 @@ use super::config::WalEntry;
 use super::format::{RawRecord, Record, SECTOR};
 use super::group::Location;
 use super::segments::Segment;
-use super::state::Found;
-use crate::blob_store::Apart;
+use super::state::EntrySource;
+use crate::blob_store::BlobRef;
 use crate::command::GroupId;
 use spline_disk::AlignedBuffer;
 
@@ -21,17 +21,17 @@ const READ_LIMIT: u64 = 1 << 20;
 const GAP_LIMIT: u64 = 32 << 10;
 
 /// Reads the entries, in order. `InvalidData` if a record is not the one that was written there.
-pub(super) fn load(group: GroupId, found: Vec<Found>) -> io::Result<Vec<WalEntry>> {
+pub(super) fn load(group: GroupId, found: Vec<EntrySource>) -> io::Result<Vec<WalEntry>> {
     let mut entries = Vec::with_capacity(found.len());
     let mut window = Window::default();
     for at in 0..found.len() {
         match &found[at] {
-            Found::Cached(entry) => entries.push(entry.clone()),
-            Found::OnDisk { index, location, segment, apart } => {
+            EntrySource::Cached(entry) => entries.push(entry.clone()),
+            EntrySource::OnDisk { index, location, segment, blob_ref } => {
                 if !window.holds(location) {
                     window.read(segment, location, end_of_run(&found[at..]))?;
                 }
-                entries.push(window.entry(group, *index, location, segment, apart)?);
+                entries.push(window.entry(group, *index, location, segment, blob_ref)?);
             }
         }
     }
@@ -43,10 +43,10 @@ fn end(location: &Location) -> u64 {
 }
 
 /// Returns where a read that starts with the first of `found` should end.
-fn end_of_run(found: &[Found]) -> u64 {
+fn end_of_run(found: &[EntrySource]) -> u64 {
     let mut run: Option<(Location, u64)> = None;
     for next in found {
-        let Found::OnDisk { location, .. } = next else { break };
+        let EntrySource::OnDisk { location, .. } = next else { break };
         run = match run {
             None => Some((*location, end(location))),
             Some((first, reached)) => {
@@ -96,15 +96,15 @@ impl Window {
         index: u64,
         at: &Location,
         segment: &Segment,
-        apart: &Apart,
+        blob_ref: &BlobRef,
     ) -> io::Result<WalEntry> {
         let start = (u64::from(at.offset) - self.start) as usize;
         let bytes = &self.buffer.as_ref()[start..start + at.length as usize];
         let raw = RawRecord::decode(bytes)
             .filter(|raw| raw.group == group && raw.length() == bytes.len());
-        // The blob stays as long as `apart` is held.
-        let entry = match (raw.filter(|raw| raw.entry_index() == Some(index)), apart.get()) {
-            (Some(raw), Some((_, blob))) => raw.to_entry(&blob.read()?, apart.clone()),
+        // The blob stays as long as `blob_ref` is held.
+        let entry = match (raw.filter(|raw| raw.entry_index() == Some(index)), blob_ref.get()) {
+            (Some(raw), Some((_, blob))) => raw.to_entry(&blob.read()?, blob_ref.clone()),
             (Some(raw), None) => raw.to_record().and_then(Record::into_entry),
             (None, _) => None,
         };

@@ -21,9 +21,9 @@ use super::format::{
     BATCH_HEADER, BatchHeader, HeaderError, RawRecord, Record, SECTOR, SEGMENT_HEADER,
     SegmentHeader,
 };
-use super::group::{Group, Location, Slot};
+use super::group::{EntryCell, Group, Location};
 use super::segments::{Segment, Segments, file_number};
-use crate::blob_store::Apart;
+use crate::blob_store::BlobRef;
 use crate::command::GroupId;
 use spline_disk::AlignedBuffer;
 
@@ -41,8 +41,8 @@ pub(super) struct Recovery {
 }
 
 /// A record in the form that replay needs: entries by location, others by content.
-enum Seen {
-    Entry(GroupId, u64, Location, Apart),
+enum ReplayRecord {
+    Entry(GroupId, u64, Location, BlobRef),
     Control(GroupId, Record, u64),
 }
 
@@ -61,11 +61,11 @@ struct Run {
     oldest: u64,
     /// Whether there is a batch of this use of the segment after `end`, or the file is too short.
     damaged: bool,
-    seen: Vec<Seen>,
+    seen: Vec<ReplayRecord>,
 }
 
 /// A segment file without a readable header: torn while it was recycled, or damaged.
-struct Stray {
+struct HeaderlessSegment {
     segment: Arc<Segment>,
     bytes: AlignedBuffer,
 }
@@ -114,7 +114,7 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<Recovery, W
     Ok(Recovery { groups, segments, cursor, log, sequence, announced: oldest })
 }
 
-type Scan = (Option<u64>, Vec<Run>, Vec<Stray>);
+type Scan = (Option<u64>, Vec<Run>, Vec<HeaderlessSegment>);
 
 fn scan_all(disk: &dyn Disk, numbered: &[(u64, &str)]) -> Result<Scan, WalError> {
     let mut log = None;
@@ -127,7 +127,7 @@ fn scan_all(disk: &dyn Disk, numbered: &[(u64, &str)]) -> Result<Scan, WalError>
             Arc::new(Segment { generation, name: (*name).to_owned(), file: file.clone() })
         };
         match SegmentHeader::decode(bytes.as_ref()) {
-            Err(HeaderError::Bad) => strays.push(Stray { segment: segment(0), bytes }),
+            Err(HeaderError::Bad) => strays.push(HeaderlessSegment { segment: segment(0), bytes }),
             Err(HeaderError::Version(version)) => {
                 return Err(WalError::Version { segment: (*name).to_owned(), version });
             }
@@ -189,7 +189,12 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
 }
 
 /// Returns false if an intact batch has records that can not be decoded.
-fn read_records(batch: &BatchHeader, bytes: &[u8], offset: u64, seen: &mut Vec<Seen>) -> bool {
+fn read_records(
+    batch: &BatchHeader,
+    bytes: &[u8],
+    offset: u64,
+    seen: &mut Vec<ReplayRecord>,
+) -> bool {
     let mut at = BATCH_HEADER;
     for _ in 0..batch.records {
         let Some(raw) = RawRecord::decode(&bytes[at..]) else { return false };
@@ -197,12 +202,17 @@ fn read_records(batch: &BatchHeader, bytes: &[u8], offset: u64, seen: &mut Vec<S
             let offset = (offset + at as u64) as u32;
             let location =
                 Location { generation: batch.generation, offset, length: raw.length() as u32 };
-            let apart = raw
-                .apart()
-                .map(|(range, token)| Apart::found(range, Bytes::copy_from_slice(token)));
-            seen.push(Seen::Entry(raw.group, index, location, apart.unwrap_or_default()));
+            let blob_ref = raw
+                .blob_ref()
+                .map(|(range, token)| BlobRef::found(range, Bytes::copy_from_slice(token)));
+            seen.push(ReplayRecord::Entry(
+                raw.group,
+                index,
+                location,
+                blob_ref.unwrap_or_default(),
+            ));
         } else if let Some(record) = raw.to_record() {
-            seen.push(Seen::Control(raw.group, record, batch.generation));
+            seen.push(ReplayRecord::Control(raw.group, record, batch.generation));
         } else {
             return false;
         }
@@ -253,16 +263,16 @@ fn replay(chain: &[Run]) -> Result<HashMap<GroupId, Group>, WalError> {
     let mut groups: HashMap<GroupId, Group> = HashMap::new();
     for seen in chain.iter().flat_map(|run| &run.seen) {
         match seen {
-            Seen::Entry(group, index, location, apart) => {
+            ReplayRecord::Entry(group, index, location, blob_ref) => {
                 let owner = groups.entry(*group).or_default();
-                let apart = apart.clone();
+                let blob_ref = blob_ref.clone();
                 owner.view.replay(
                     *index,
-                    Slot { stamp: 0, location: Some(*location), cached: None, apart },
+                    EntryCell { stamp: 0, location: Some(*location), cached: None, blob_ref },
                 );
                 owner.footprint.entry(*index, location.generation);
             }
-            Seen::Control(group, record, generation) => {
+            ReplayRecord::Control(group, record, generation) => {
                 replay_control(groups.entry(*group).or_default(), record, *generation);
             }
         }

@@ -13,28 +13,28 @@ use spline_process::shortage::remedy;
 use super::config::SMALLEST_SEGMENT;
 use super::disk::{Disk, DiskFile, is_full};
 use super::format::SegmentHeader;
-use super::segments::{Chore, Segment};
+use super::segments::{Segment, SegmentWork};
 use super::state::{Shared, State};
 
 /// The state of the preparing thread.
-pub(super) struct Preparer {
+pub(super) struct SegmentPreparer {
     pub(super) shared: Arc<Shared>,
     pub(super) disk: Arc<dyn Disk>,
     /// Random number of the log.
     pub(super) log: u64,
-    pub(super) told: Told,
+    pub(super) logged: LoggedProblems,
 }
 
 /// The problems that were logged and still exist.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct LoggedProblems {
     /// No segment can be made.
     full: bool,
     /// The log accepts nothing more.
     stuck: bool,
 }
 
-impl Preparer {
+impl SegmentPreparer {
     /// Runs until the committer has ended.
     pub(super) fn run(mut self) {
         let shared = self.shared.clone();
@@ -43,31 +43,35 @@ impl Preparer {
             if state.committer_ended {
                 return;
             }
-            let chore = state.segments.next_chore(&self.shared.config);
+            let work = state.segments.next_work(&self.shared.config);
             self.shared.note_spare(&state);
             self.relieve(&mut state);
-            let made = match chore {
-                Chore::Wait(None) => {
-                    state = self.shared.chores.wait(state).unwrap_or_else(PoisonError::into_inner);
+            let made = match work {
+                SegmentWork::Wait(None) => {
+                    state = self
+                        .shared
+                        .segment_work
+                        .wait(state)
+                        .unwrap_or_else(PoisonError::into_inner);
                     continue;
                 }
-                Chore::Wait(Some(time)) => {
+                SegmentWork::Wait(Some(time)) => {
                     self.wake_committer(&mut state);
-                    let waited = self.shared.chores.wait_timeout(state, time);
+                    let waited = self.shared.segment_work.wait_timeout(state, time);
                     state = waited.unwrap_or_else(PoisonError::into_inner).0;
                     continue;
                 }
-                Chore::Delete(segment) => {
+                SegmentWork::Delete(segment) => {
                     drop(state);
                     self.delete(&segment);
                     state = shared.lock();
                     continue;
                 }
-                Chore::Recycle(segment, generation) => {
+                SegmentWork::Recycle(segment, generation) => {
                     drop(state);
                     self.recycle(&segment, generation)
                 }
-                Chore::Create(name, generation) => {
+                SegmentWork::Create(name, generation) => {
                     drop(state);
                     let made = self.create(name, generation);
                     self.tell_full(made.as_ref().err());
@@ -76,7 +80,7 @@ impl Preparer {
             };
             state = shared.lock();
             if !self.enter(&mut state, made) {
-                let waited = self.shared.chores.wait_timeout(state, self.shared.config.retry);
+                let waited = self.shared.segment_work.wait_timeout(state, self.shared.config.retry);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
             }
         }
@@ -106,7 +110,7 @@ impl Preparer {
 
     /// Logs once that the log can not grow, with the reason, and once that it can grow again.
     fn tell_full(&mut self, error: Option<&io::Error>) {
-        let was = std::mem::replace(&mut self.told.full, error.is_some());
+        let was = std::mem::replace(&mut self.logged.full, error.is_some());
         if let Some(error) = error.filter(|_| !was) {
             let remedy = remedy(error);
             tracing::warn!(
@@ -124,7 +128,7 @@ impl Preparer {
     /// start.
     fn relieve(&mut self, state: &mut State) {
         let is_stuck = self.shared.is_stuck();
-        if std::mem::replace(&mut self.told.stuck, is_stuck) == is_stuck {
+        if std::mem::replace(&mut self.logged.stuck, is_stuck) == is_stuck {
             return;
         }
         if is_stuck {

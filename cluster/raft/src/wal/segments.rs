@@ -40,7 +40,7 @@ pub(super) struct Segment {
 }
 
 /// What the preparer does next.
-pub(super) enum Chore {
+pub(super) enum SegmentWork {
     /// Write a new header to a free segment, which is then ready.
     Recycle(Arc<Segment>, u64),
     /// Create a file, which is then ready.
@@ -165,33 +165,33 @@ impl Segments {
         self.at_limit = false;
     }
 
-    /// Chooses the next chore and removes its segment from the lists. The preparer adds the result.
-    pub(super) fn next_chore(&mut self, config: &WalConfig) -> Chore {
+    /// Chooses the next work and removes its segment from the lists. The preparer adds the result.
+    pub(super) fn next_work(&mut self, config: &WalConfig) -> SegmentWork {
         let idle = |segment: &Arc<Segment>| Arc::strong_count(segment) == 1;
         let misfit =
             |segment: &Arc<Segment>| idle(segment) && segment.file.bytes() != config.segment_bytes;
         if let Some(at) = self.free.iter().position(misfit) {
-            return Chore::Delete(self.free.swap_remove(at));
+            return SegmentWork::Delete(self.free.swap_remove(at));
         }
         if self.ready.len() < config.spare_segments as usize {
             if let Some(at) = self.free.iter().position(idle) {
                 let segment = self.free.swap_remove(at);
-                return Chore::Recycle(segment, self.new_generation());
+                return SegmentWork::Recycle(segment, self.new_generation());
             }
             if self.total_bytes() + config.segment_bytes <= config.max_bytes {
                 let name = file_name(self.next_file);
                 self.next_file += 1;
-                return Chore::Create(name, self.new_generation());
+                return SegmentWork::Create(name, self.new_generation());
             }
             self.blocked = true;
             self.at_limit = true;
-            return Chore::Wait(Some(config.retry));
+            return SegmentWork::Wait(Some(config.retry));
         }
         match self.free.iter().position(idle) {
             Some(at) if self.total_bytes() > config.usual_bytes() => {
-                Chore::Delete(self.free.swap_remove(at))
+                SegmentWork::Delete(self.free.swap_remove(at))
             }
-            _ => Chore::Wait(None),
+            _ => SegmentWork::Wait(None),
         }
     }
 }

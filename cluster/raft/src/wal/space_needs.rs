@@ -9,9 +9,9 @@ use super::state::Shared;
 
 /// Shows what one log needs; cheap to clone.
 #[derive(Clone)]
-pub struct LogRoom(pub(super) Arc<Shared>);
+pub struct LogSpaceNeeds(pub(super) Arc<Shared>);
 
-impl fmt::Debug for LogRoom {
+impl fmt::Debug for LogSpaceNeeds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LogRoom")
             .field("growth", &self.growth())
@@ -20,7 +20,7 @@ impl fmt::Debug for LogRoom {
     }
 }
 
-impl LogRoom {
+impl LogSpaceNeeds {
     /// Bytes by which the log will still grow in normal use.
     pub fn growth(&self) -> u64 {
         let taken = self.0.lock().segments.total_bytes();

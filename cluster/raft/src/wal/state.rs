@@ -15,16 +15,16 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::admission::Gate;
+use super::admission::Admission;
 use super::cache::{Line, TailCache};
 use super::config::{WalConfig, WalDone, WalEntry};
 use super::format::{Record, entry_length};
-use super::group::{Dropped, Group, Location, Slot, cost};
+use super::group::{DroppedEntries, EntryCell, Group, Location, cost};
 use super::metrics::Metrics;
 use super::pending_blobs::PendingBlobs;
 use super::queue::{Op, Queue};
 use super::segments::{Segment, Segments};
-use crate::blob_store::{Apart, BlobStore};
+use crate::blob_store::{BlobRef, BlobStore};
 use crate::command::GroupId;
 
 /// State shared by the handles, the committer and the preparer.
@@ -37,9 +37,9 @@ pub(super) struct Shared {
     /// Notified when there may be a blob to store outside of the log.
     pub(super) blob: Notify,
     /// Notified when there may be a segment to prepare.
-    pub(super) chores: Condvar,
+    pub(super) segment_work: Condvar,
     pub(super) spare: AtomicBool,
-    pub(super) gate: Arc<Gate>,
+    pub(super) admission: Arc<Admission>,
     /// Since when the log has had no room and no segment can be made.
     short_since: Mutex<Option<Instant>>,
     pub(super) poisoned: AtomicBool,
@@ -57,9 +57,9 @@ impl Shared {
             state: Mutex::new(state),
             work: Notify::new(),
             blob: Notify::new(),
-            chores: Condvar::new(),
+            segment_work: Condvar::new(),
             spare: AtomicBool::new(true),
-            gate: Arc::default(),
+            admission: Arc::default(),
             short_since: Mutex::default(),
             poisoned: AtomicBool::new(false),
             failed: tokio::sync::watch::Sender::new(None),
@@ -90,7 +90,7 @@ impl Shared {
     pub(super) fn note_spare(&self, state: &State) {
         let room = state.segments.room();
         let spare = room.is_fair(self.config.segment_bytes) && state.failure.is_none();
-        self.gate.set(room.bytes);
+        self.admission.set(room.bytes);
         // Stored only on a change, because every proposal on every core reads it.
         let was_spare = self.spare.load(Ordering::Relaxed);
         if was_spare != spare {
@@ -146,9 +146,9 @@ pub(super) struct State {
 }
 
 /// A record found by a reader.
-pub(super) enum Found {
+pub(super) enum EntrySource {
     Cached(WalEntry),
-    OnDisk { index: u64, location: Location, segment: Arc<Segment>, apart: Apart },
+    OnDisk { index: u64, location: Location, segment: Arc<Segment>, blob_ref: BlobRef },
 }
 
 impl State {
@@ -205,11 +205,11 @@ impl State {
             self.cache.add(Line { group, index, stamp }, cost(&entry));
             owner.view.push(
                 index,
-                Slot {
+                EntryCell {
                     stamp,
                     location: None,
                     cached: Some(entry.clone()),
-                    apart: entry.command.apart.clone(),
+                    blob_ref: entry.command.blob_ref.clone(),
                 },
             );
             let done = if at == last { std::mem::take(&mut done) } else { WalDone::Nobody };
@@ -220,7 +220,7 @@ impl State {
             );
         }
         let groups = &self.groups;
-        self.cache.clean(|line| slot(groups, line).is_some_and(|slot| slot.cached.is_some()));
+        self.cache.clean(|line| cell(groups, line).is_some_and(|cell| cell.cached.is_some()));
         Ok(())
     }
 
@@ -260,19 +260,19 @@ impl State {
     /// Queues a record that is not an entry. Readers see its effect at once.
     pub(super) fn control(&mut self, group: GroupId, record: Record, done: WalDone) {
         let owner = self.groups.entry(group).or_default();
-        let Dropped { cached, apart } = match &record {
+        let DroppedEntries { cached, blob_ref } = match &record {
             Record::Vote(vote) => {
                 owner.view.set_vote(vote.clone());
-                Dropped::default()
+                DroppedEntries::default()
             }
             Record::Truncate(first_removed) => owner.view.truncate(*first_removed),
             Record::Purge(upto, state) => owner.view.purge(*upto, state.clone()),
             Record::Remove => owner.view.clear(),
-            Record::Entry(_) => Dropped::default(),
+            Record::Entry(_) => DroppedEntries::default(),
         };
         owner.queued += 1;
         self.cache.subtract(cached);
-        let op = Op { dropped: apart, ..Op::new(group, record, 0, done) };
+        let op = Op { dropped: blob_ref, ..Op::new(group, record, 0, done) };
         enter(&mut self.pending_blobs, &mut self.queue, op);
     }
 
@@ -284,12 +284,12 @@ impl State {
         match &op.record {
             Record::Entry(entry) => {
                 owner.footprint.entry(entry.index, generation);
-                // If the entry was purged or truncated meanwhile, its slot is gone or belongs to
+                // If the entry was purged or truncated meanwhile, its cell is gone or belongs to
                 // another entry.
-                if let Some(slot) =
-                    owner.view.slot_mut(entry.index).filter(|slot| slot.stamp == op.stamp)
+                if let Some(cell) =
+                    owner.view.cell_mut(entry.index).filter(|cell| cell.stamp == op.stamp)
                 {
-                    slot.location = Some(location);
+                    cell.location = Some(location);
                 }
                 return false;
             }
@@ -301,7 +301,7 @@ impl State {
         if owner.is_empty() {
             self.groups.remove(&op.group);
         }
-        op.dropped.iter().for_each(Apart::end);
+        op.dropped.iter().for_each(BlobRef::end);
         true
     }
 
@@ -309,8 +309,8 @@ impl State {
     pub(super) fn uncache(&mut self, group: GroupId, range: std::ops::Range<u64>) {
         let Some(Group { view, .. }) = self.groups.get_mut(&group) else { return };
         for index in range.start.max(view.first())..range.end.min(view.next()) {
-            if let Some(slot) = view.slot_mut(index).filter(|slot| slot.location.is_some()) {
-                self.cache.subtract(slot.cached.take().as_ref().map_or(0, cost));
+            if let Some(cell) = view.cell_mut(index).filter(|cell| cell.location.is_some()) {
+                self.cache.subtract(cell.cached.take().as_ref().map_or(0, cost));
             }
         }
     }
@@ -319,12 +319,12 @@ impl State {
     pub(super) fn shrink_cache(&mut self) {
         let groups = &mut self.groups;
         self.cache.shrink(|line| {
-            let slot =
-                groups.get_mut(&line.group).and_then(|owner| owner.view.slot_mut(line.index));
-            match slot.filter(|slot| slot.stamp == line.stamp) {
+            let cell =
+                groups.get_mut(&line.group).and_then(|owner| owner.view.cell_mut(line.index));
+            match cell.filter(|cell| cell.stamp == line.stamp) {
                 None => Some(0),
-                Some(slot) if slot.location.is_none() => None,
-                Some(slot) => Some(slot.cached.take().as_ref().map_or(0, cost)),
+                Some(cell) if cell.location.is_none() => None,
+                Some(cell) => Some(cell.cached.take().as_ref().map_or(0, cost)),
             }
         });
     }
@@ -367,23 +367,29 @@ impl State {
     }
 
     /// Finds the entries of `[from, to)` that exist, up to `max_bytes` but at least one.
-    pub(super) fn find(&self, group: GroupId, from: u64, to: u64, max_bytes: u64) -> Vec<Found> {
+    pub(super) fn find(
+        &self,
+        group: GroupId,
+        from: u64,
+        to: u64,
+        max_bytes: u64,
+    ) -> Vec<EntrySource> {
         let Some(owner) = self.groups.get(&group) else { return Vec::new() };
         let mut bytes = 0;
         let mut found = Vec::new();
         for index in from.max(owner.view.first())..to.min(owner.view.next()) {
-            let Some(slot) = owner.view.slot(index) else { break };
-            let (next, length) = match (&slot.cached, slot.location) {
-                (Some(entry), _) => (Found::Cached(entry.clone()), cost(entry)),
+            let Some(cell) = owner.view.cell(index) else { break };
+            let (next, length) = match (&cell.cached, cell.location) {
+                (Some(entry), _) => (EntrySource::Cached(entry.clone()), cost(entry)),
                 (None, Some(location)) => {
                     let Some(segment) = self.segments.find(location.generation) else { break };
-                    let bytes = u64::from(location.length) + slot.apart.bytes();
+                    let bytes = u64::from(location.length) + cell.blob_ref.bytes();
                     (
-                        Found::OnDisk {
+                        EntrySource::OnDisk {
                             index,
                             location,
                             segment: segment.clone(),
-                            apart: slot.apart.clone(),
+                            blob_ref: cell.blob_ref.clone(),
                         },
                         bytes,
                     )
@@ -431,8 +437,8 @@ pub(super) fn failed(cause: &str) -> io::Error {
     ))
 }
 
-fn slot(groups: &HashMap<GroupId, Group>, line: Line) -> Option<&Slot> {
-    groups.get(&line.group)?.view.slot(line.index).filter(|slot| slot.stamp == line.stamp)
+fn cell(groups: &HashMap<GroupId, Group>, line: Line) -> Option<&EntryCell> {
+    groups.get(&line.group)?.view.cell(line.index).filter(|cell| cell.stamp == line.stamp)
 }
 
 #[cfg(test)]
@@ -441,8 +447,8 @@ mod tests {
 
     use super::*;
     use crate::wal::disk::DiskFile;
-    use crate::wal::segments::Chore;
-    use crate::wal::space_needs::LogRoom;
+    use crate::wal::segments::SegmentWork;
+    use crate::wal::space_needs::LogSpaceNeeds;
 
     /// A segment file of this length.
     struct Length(u64);
@@ -495,8 +501,8 @@ mod tests {
         };
         let state = State::new(HashMap::new(), segments, 0);
         let shared = Arc::new(Shared::new(config, Metrics::new(&mut Registry::default()), state));
-        let room = LogRoom(shared.clone());
-        assert!(matches!(shared.lock().segments.next_chore(&shared.config), Chore::Wait(_)));
+        let room = LogSpaceNeeds(shared.clone());
+        assert!(matches!(shared.lock().segments.next_work(&shared.config), SegmentWork::Wait(_)));
         shared.note_spare(&shared.lock());
         while !shared.is_stuck() {
             std::hint::spin_loop();

@@ -4,7 +4,7 @@
 //! Written by the committer once for each batch. Read by the metrics page and by the owner of the
 //! log.
 
-use super::LogRoom;
+use super::LogSpaceNeeds;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,7 +59,7 @@ impl SyncTimer {
     }
 }
 
-impl LogRoom {
+impl LogSpaceNeeds {
     /// Returns the log's syncs since the previous call. Does not wait for the disk.
     pub fn take_syncs(&self) -> Syncs {
         self.0.metrics.syncs.take()

@@ -23,11 +23,11 @@ pub(crate) type Registers = BTreeMap<u64, (u64, u64, Bytes)>;
 
 /// What a test can read while the group runs.
 #[derive(Clone, Default)]
-pub(crate) struct Shared(pub(crate) Arc<Mutex<Registers>>, Arc<Ends>, Arc<()>);
+pub(crate) struct Shared(pub(crate) Arc<Mutex<Registers>>, Arc<ApplyFault>, Arc<()>);
 
 /// A fault that the next applied command causes.
 #[derive(Default)]
-struct Ends {
+struct ApplyFault {
     by_panic: AtomicBool,
     by_error: AtomicBool,
 }

@@ -383,13 +383,13 @@ fn a_shutdown_in_order_leaves_nothing_to_replay() {
 }
 
 #[test]
-fn leadership_can_be_handed_over() {
+fn leadership_can_be_transferred() {
     let dirs = dirs(3);
     let nodes = three(&dirs);
     let all: Vec<&Node> = nodes.iter().collect();
     write(&all, 1, "one");
     // On a slow disk a transfer may fail. Then an election decides, and the test asks again.
-    let to = until("leadership is handed over", || {
+    let to = until("leadership is transferred", || {
         let from = leader(&all);
         let to = (from + 1) % 3;
         let (group, target) = (nodes[from].group.clone(), nodes[to].id);

@@ -63,7 +63,7 @@ fn a_write_that_the_followers_have_synced_is_answered_but_held_in_memory() {
 }
 
 #[test]
-fn the_leader_hands_over_and_serves_no_stale_read() {
+fn the_leader_transfers_and_serves_no_stale_read() {
     with_group(Thresholds::default().stall_after, |nodes, hangs| {
         let group = nodes[0].group.clone();
         let lease = nodes[0].run(async move { group.read_lease().await }).expect("it leads");

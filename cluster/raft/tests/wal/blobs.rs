@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use spline_raft::wal::{Recovered, Wal, WalConfig, WalError};
+use spline_raft::wal::{RecoveredLogs, Wal, WalConfig, WalError};
 use spline_raft::{Blob, BlobStore, LogCommand};
 
 use crate::sim::{SimDisk, open};
@@ -78,7 +78,7 @@ impl BlobStore for SimBlobStore {
     ) -> BoxFuture<'a, Vec<Option<Arc<dyn Blob>>>> {
         let place = |(command, range): &(&LogCommand, Range<usize>)| {
             let number = self.next.fetch_add(1, Ordering::SeqCst);
-            let name = format!("bulk-{number}");
+            let name = format!("blob-{number}");
             // Now and then there is no room.
             let is_stored = !number.is_multiple_of(7)
                 && self.disk.store(&name, &command.payload[range.clone()]);
@@ -95,11 +95,14 @@ impl BlobStore for SimBlobStore {
 }
 
 /// Opens the log with a blob store. Blobs that it does not claim are lost.
-pub(crate) fn open_apart(disk: &SimDisk, config: WalConfig) -> Result<(Wal, Recovered), WalError> {
+pub(crate) fn open_with_blobs(
+    disk: &SimDisk,
+    config: WalConfig,
+) -> Result<(Wal, RecoveredLogs), WalError> {
     let (wal, recovered) = open(disk, config)?;
     let names: BTreeSet<String> = blob_of(disk);
     let next =
-        names.iter().filter_map(|name| name.strip_prefix("bulk-")?.parse::<u64>().ok()).max();
+        names.iter().filter_map(|name| name.strip_prefix("blob-")?.parse::<u64>().ok()).max();
     let next = AtomicU64::new(next.map_or(1, |next| next + 1));
     let blob_store = Arc::new(SimBlobStore { disk: disk.clone(), next, claimed: Mutex::default() });
     wal.attach(blob_store.clone());
@@ -111,13 +114,13 @@ pub(crate) fn open_apart(disk: &SimDisk, config: WalConfig) -> Result<(Wal, Reco
 
 /// The names of all blobs on the disk.
 pub(crate) fn blob_of(disk: &SimDisk) -> BTreeSet<String> {
-    disk.image().into_keys().filter(|name| name.starts_with("bulk-")).collect()
+    disk.image().into_keys().filter(|name| name.starts_with("blob-")).collect()
 }
 
 /// Checks that a closed log has left only what its entries name.
 pub(crate) fn check_nothing_is_left_over(disk: &SimDisk, config: WalConfig) {
     let before = blob_of(disk);
     let copy = SimDisk::new(disk.image());
-    drop(open_apart(&copy, config).unwrap());
-    assert_eq!(blob_of(&copy), before, "bulk without a name");
+    drop(open_with_blobs(&copy, config).unwrap());
+    assert_eq!(blob_of(&copy), before, "blob without a name");
 }

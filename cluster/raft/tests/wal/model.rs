@@ -7,12 +7,12 @@ use std::io;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use spline_raft::wal::{Recovered, Wal, WalDone, WalEntry};
+use spline_raft::wal::{RecoveredLogs, Wal, WalDone, WalEntry};
 use spline_raft::{GroupId, LogCommand};
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::blobs::{check_nothing_is_left_over, open_apart};
+use crate::blobs::{check_nothing_is_left_over, open_with_blobs};
 use crate::sim::{Image, SimDisk, config, open};
 
 /// One record, as it is given to the log.
@@ -73,7 +73,7 @@ impl Model {
     }
 
     /// Reads everything back from a log.
-    pub(crate) fn of(wal: &Wal, recovered: &Recovered) -> Model {
+    pub(crate) fn of(wal: &Wal, recovered: &RecoveredLogs) -> Model {
         Model(recovered.keys().map(|group| (group.0, Model::group_of(wal, *group))).collect())
     }
 
@@ -94,7 +94,7 @@ pub(crate) fn entry(index: u64, bytes: usize, fill: u8) -> WalEntry {
 
 /// A random operation. Its indexes are adjusted when it is carried out.
 #[derive(Clone, Debug)]
-enum Wish {
+enum RandomOp {
     Append { group: u32, count: u64, bytes: usize },
     Vote { group: u32, bytes: usize },
     Truncate { group: u32, back: u64 },
@@ -105,22 +105,22 @@ enum Wish {
     Compare,
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn random_op() -> impl Strategy<Value = RandomOp> {
     let group = || 0..4u32;
     prop_oneof![
-        12 => (group(), 1..5u64, 0..2500usize).prop_map(|(group, count, bytes)| Wish::Append { group, count, bytes }),
-        2 => (group(), 0..80usize).prop_map(|(group, bytes)| Wish::Vote { group, bytes }),
-        2 => (group(), 0..6u64).prop_map(|(group, back)| Wish::Truncate { group, back }),
-        5 => (group(), 0..4u64).prop_map(|(group, back)| Wish::Purge { group, back }),
-        1 => (group(), 0..20u64).prop_map(|(group, ahead)| Wish::PurgeBeyond { group, ahead }),
-        1 => group().prop_map(|group| Wish::Remove { group }),
-        3 => Just(Wish::Wait),
-        2 => Just(Wish::Compare),
+        12 => (group(), 1..5u64, 0..2500usize).prop_map(|(group, count, bytes)| RandomOp::Append { group, count, bytes }),
+        2 => (group(), 0..80usize).prop_map(|(group, bytes)| RandomOp::Vote { group, bytes }),
+        2 => (group(), 0..6u64).prop_map(|(group, back)| RandomOp::Truncate { group, back }),
+        5 => (group(), 0..4u64).prop_map(|(group, back)| RandomOp::Purge { group, back }),
+        1 => (group(), 0..20u64).prop_map(|(group, ahead)| RandomOp::PurgeBeyond { group, ahead }),
+        1 => group().prop_map(|group| RandomOp::Remove { group }),
+        3 => Just(RandomOp::Wait),
+        2 => Just(RandomOp::Compare),
     ]
 }
 
 /// One run of a log: the queued records in order, and which of them were acknowledged.
-struct Life {
+struct LogRun {
     disk: SimDisk,
     wal: Wal,
     open: bool,
@@ -134,10 +134,10 @@ struct Life {
     dead: BTreeSet<u32>,
 }
 
-impl Life {
-    fn begin(disk: SimDisk, wal: Wal, model: Model) -> Life {
+impl LogRun {
+    fn begin(disk: SimDisk, wal: Wal, model: Model) -> LogRun {
         let (start, steps, waiting) = (model.clone(), Vec::new(), Vec::new());
-        Life {
+        LogRun {
             disk,
             wal,
             open: true,
@@ -162,9 +162,9 @@ impl Life {
         done
     }
 
-    fn wish(&mut self, wish: &Wish) {
-        match *wish {
-            Wish::Append { group, count, bytes } => {
+    fn random_op(&mut self, random_op: &RandomOp) {
+        match *random_op {
+            RandomOp::Append { group, count, bytes } => {
                 let next = self.model.next(group);
                 let fill = self.steps.len() as u8;
                 let entries: Vec<_> =
@@ -173,13 +173,13 @@ impl Life {
                 let done = self.done(group);
                 self.wal.append(GroupId(group), entries, done);
             }
-            Wish::Vote { group, bytes } => {
+            RandomOp::Vote { group, bytes } => {
                 let vote = Bytes::from(vec![self.steps.len() as u8; bytes]);
                 self.note(group, Step::Vote(vote.clone()));
                 let done = self.done(group);
                 self.wal.save_vote(GroupId(group), vote, done);
             }
-            Wish::Truncate { group, back } => {
+            RandomOp::Truncate { group, back } => {
                 let Some(held) = self.model.0.get(&group).filter(|held| !held.entries.is_empty())
                 else {
                     return;
@@ -192,19 +192,19 @@ impl Life {
                 let done = self.done(group);
                 self.wal.truncate_after(GroupId(group), after, done);
             }
-            Wish::Purge { group, back } => {
+            RandomOp::Purge { group, back } => {
                 self.purge(group, self.model.next(group).checked_sub(back + 1))
             }
-            Wish::PurgeBeyond { group, ahead } => {
+            RandomOp::PurgeBeyond { group, ahead } => {
                 self.purge(group, Some(self.model.next(group) + ahead))
             }
-            Wish::Remove { group } => {
+            RandomOp::Remove { group } => {
                 self.note(group, Step::Remove);
                 let done = self.done(group);
                 self.wal.remove_group(GroupId(group), done);
             }
-            Wish::Wait => self.settle(),
-            Wish::Compare => self.compare(),
+            RandomOp::Wait => self.settle(),
+            RandomOp::Compare => self.compare(),
         }
     }
 
@@ -281,15 +281,20 @@ impl Life {
 }
 
 /// Runs one log on the image and returns what the disk has at the end.
-fn live(image: Image, model: &mut Model, wishes: &[Wish], cut: Option<(u64, u64)>) -> Image {
+fn live(
+    image: Image,
+    model: &mut Model,
+    random_ops: &[RandomOp],
+    cut: Option<(u64, u64)>,
+) -> Image {
     let disk = SimDisk::new(image);
-    let (wal, recovered) = open_apart(&disk, config()).expect("a crash is no corruption");
+    let (wal, recovered) = open_with_blobs(&disk, config()).expect("a crash is no corruption");
     assert_eq!(Model::of(&wal, &recovered), *model);
     if let Some((after, mask)) = cut {
         disk.cut_power(after, mask);
     }
-    let mut life = Life::begin(disk.clone(), wal, model.clone());
-    wishes.iter().for_each(|wish| life.wish(wish));
+    let mut life = LogRun::begin(disk.clone(), wal, model.clone());
+    random_ops.iter().for_each(|random_op| life.random_op(random_op));
     if cut.is_some() {
         life.settle();
     }
@@ -299,7 +304,7 @@ fn live(image: Image, model: &mut Model, wishes: &[Wish], cut: Option<(u64, u64)
     }
     let image = disk.image();
     let (wal, recovered) =
-        open_apart(&SimDisk::new(image.clone()), config()).expect("a crash is no corruption");
+        open_with_blobs(&SimDisk::new(image.clone()), config()).expect("a crash is no corruption");
     let recovered = Model::of(&wal, &recovered);
     if life.dead.is_empty() && cut.is_none() {
         assert_eq!(recovered, life.model, "a clean end keeps everything");
@@ -316,11 +321,11 @@ proptest! {
     #[test]
     fn recovery_equals_the_model_after_crashes(
         lives in prop::collection::vec(
-            (prop::collection::vec(wish(), 1..120), prop::option::of((0..60u64, any::<u64>()))), 1..4),
+            (prop::collection::vec(random_op(), 1..120), prop::option::of((0..60u64, any::<u64>()))), 1..4),
     ) {
         let (mut image, mut model) = (Image::new(), Model::default());
-        for (wishes, cut) in &lives {
-            image = live(image, &mut model, wishes, *cut);
+        for (random_ops, cut) in &lives {
+            image = live(image, &mut model, random_ops, *cut);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use prometheus_client::registry::Registry;
 use spline_raft::WalConfig;
 use spline_raft::wal::disk::{Disk, DiskFile};
-use spline_raft::wal::{Recovered, Wal, WalError};
+use spline_raft::wal::{RecoveredLogs, Wal, WalError};
 
 /// Small segments, so that a few records are enough to fill and recycle them.
 pub(crate) fn config() -> WalConfig {
@@ -24,7 +24,7 @@ pub(crate) fn config() -> WalConfig {
     }
 }
 
-pub(crate) fn open(disk: &SimDisk, config: WalConfig) -> Result<(Wal, Recovered), WalError> {
+pub(crate) fn open(disk: &SimDisk, config: WalConfig) -> Result<(Wal, RecoveredLogs), WalError> {
     Wal::open_on(Arc::new(disk.clone()), config, &mut Registry::default())
 }
 

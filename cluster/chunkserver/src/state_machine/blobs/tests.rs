@@ -56,7 +56,7 @@ impl Bench {
         else {
             panic!("is a write")
         };
-        let Some((whole, parts)) = entry.command.apart.get() else {
+        let Some((whole, parts)) = entry.command.blob_ref.get() else {
             let payload = &entry.command.payload;
             wait(self.running.io.retry(|| self.store.write(ID, range, payload, Merge::Verified)))
                 .expect("writes");

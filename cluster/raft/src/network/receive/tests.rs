@@ -39,7 +39,8 @@ async fn a_request_keeps_its_place_until_its_reply_is_queued() {
     let config = RaftConfig::new(dir.path().to_owned(), HostId(1));
     let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
     let group = host.start_group(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
-    let (member, intake) = (group.member.clone(), Intake::new(1 << 20, host.0.wal.clone()));
+    let (member, request_quota) =
+        (group.member.clone(), RequestQuota::new(1 << 20, host.0.wal.clone()));
     let unanswered = || member.unanswered.load(Ordering::Relaxed);
     let ask = |number, replies: &FrameSender| {
         dispatch(
@@ -47,7 +48,7 @@ async fn a_request_keeps_its_place_until_its_reply_is_queued() {
             Request::SnapshotFinish { session: 1 },
             number,
             replies.clone(),
-            &intake,
+            &request_quota,
         );
     };
 

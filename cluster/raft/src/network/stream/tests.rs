@@ -9,7 +9,7 @@ use tokio::io::{duplex, split};
 use super::*;
 use crate::codec::message::Request;
 use crate::command::{GroupId, HostId, NodeId};
-use crate::network::reachability::Presence;
+use crate::network::reachability::Reachability;
 use crate::types::Vote;
 
 const LEADER: LeaderId = LeaderId { term: 5, node_id: 1 };
@@ -45,8 +45,8 @@ impl Peer {
         );
         let ((near_sender, near_receiver), (sender, receiver)) = (near.unwrap(), far.unwrap());
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
-        let presence = Arc::new(Presence::new(HostId(2)));
-        let link = Link::start(presence, near_sender, near_receiver, metrics.clone());
+        let reachability = Arc::new(Reachability::new(HostId(2)));
+        let link = Link::start(reachability, near_sender, near_receiver, metrics.clone());
         let (requests, input) = mpsc::unbounded_channel();
         let input = Box::pin(stream::unfold(input, |mut input| async {
             Some((input.recv().await?, input))
