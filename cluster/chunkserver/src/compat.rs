@@ -1,4 +1,4 @@
-//! Takes over a data directory of an older version, in which each chunk has a file of its own. No
+//! Converts a data directory of an older version, in which each chunk has a file of its own. No
 //! data is copied.
 //!
 //! Called at a start, before anything else reads the chunks. Must not know: the log, the cluster.
@@ -16,7 +16,7 @@
 //! meta length u32, bytes | count u32, (volume u64, index u32)* of chunks that are still in
 //! `incoming/` | crc32c u32.
 
-use crate::replica::registry::directories::{self, Places};
+use crate::replica::registry::directories::{self, ReplicaDirectories};
 use crate::state_machine::checkpoint::{Meta, checked, take_chunk, take_count};
 use crate::store::checksum::crc32c;
 use crate::store::map::{Map, PART_BLOCKS, PARTS, Slot};
@@ -53,11 +53,11 @@ const POOL: [&str; 3] = ["free-", "trash-", "new-"];
 ///
 /// # Errors
 /// If a file can not be read or written. The directory is then as before.
-pub fn take_over(data_dir: &Path, level: Level) -> anyhow::Result<()> {
+pub fn convert(data_dir: &Path, level: Level) -> anyhow::Result<()> {
     let (copysets, pool) = (data_dir.join("copysets"), data_dir.join("pool"));
     fs::create_dir_all(&pool)?;
     remove_begun(&pool)?;
-    let replicas = Places::read(&copysets)?.replicas;
+    let replicas = ReplicaDirectories::read(&copysets)?.replicas;
     tracing::info!(replicas = replicas.len(), "data directory of an older version is taken over");
     let mut next = 0;
     for (copyset, number) in replicas {
@@ -72,7 +72,7 @@ pub fn take_over(data_dir: &Path, level: Level) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the names that an interrupted take-over has given.
+/// Removes the names that an interrupted conversion has given.
 fn remove_begun(pool: &Path) -> io::Result<()> {
     for entry in fs::read_dir(pool)? {
         let entry = entry?;
@@ -207,13 +207,13 @@ fn lost() -> Map {
     map
 }
 
-/// Removes the files of an older version that were taken over. Does nothing if there are none.
+/// Removes the files of an older version that were converted. Does nothing if there are none.
 ///
 /// # Errors
 /// If a file can not be removed.
 pub fn clean_up(data_dir: &Path) -> io::Result<()> {
     let (copysets, pool) = (data_dir.join("copysets"), data_dir.join("pool"));
-    for (copyset, number) in Places::read(&copysets)?.replicas {
+    for (copyset, number) in ReplicaDirectories::read(&copysets)?.replicas {
         let dir = copysets.join(directories::replica(copyset, number));
         for part in
             [CHUNKS, INCOMING].map(|part| dir.join(part)).iter().filter(|part| part.is_dir())

@@ -95,7 +95,7 @@ impl DataDir {
                 parse(&bytes).with_context(|| format!("path={}", path.join(IDENTITY).display()))?
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                check_empty(path)?;
+                ensure_empty(path)?;
                 format(path, "", "")?
             }
             Err(error) => {
@@ -106,14 +106,14 @@ impl DataDir {
         let data = Self { path: path.to_owned(), _lock: lock, identity };
         match data.identity.chunkserver_id {
             0 => data.finish_quarantine()?,
-            _ => data.check_parts()?,
+            _ => data.ensure_parts_match()?,
         }
         Ok(data)
     }
 
     /// Checks that every part exists and belongs to this store. In a directory of an older version,
     /// parts do not name their store.
-    fn check_parts(&self) -> anyhow::Result<()> {
+    fn ensure_parts_match(&self) -> anyhow::Result<()> {
         let is_marked = self.is_marked();
         // This file is written at the first heartbeat. Before that, some parts may not exist yet.
         let has_served = is_marked || self.path.join("addresses.json").exists();
@@ -151,7 +151,7 @@ impl DataDir {
     ///
     /// # Errors
     /// What to do, if it does not.
-    pub fn is_still_there(&self) -> anyhow::Result<()> {
+    pub fn ensure_still_there(&self) -> anyhow::Result<()> {
         let found = parse(&fs::read(self.path.join(IDENTITY))?)?;
         anyhow::ensure!(
             found.store_uuid == self.identity.store_uuid,
@@ -186,7 +186,7 @@ impl DataDir {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn taken_over(&mut self, level: Level) -> anyhow::Result<()> {
+    pub fn mark_converted(&mut self, level: Level) -> anyhow::Result<()> {
         self.identity.format = VERSIONS.at(level);
         save(&self.path, &self.identity)
     }
@@ -334,7 +334,7 @@ fn is_empty(dir: &Path) -> bool {
 
 /// Checks that a new data directory is empty. Empty directories in it are allowed, because other
 /// disks may be mounted there later.
-fn check_empty(path: &Path) -> anyhow::Result<()> {
+fn ensure_empty(path: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -491,14 +491,14 @@ mod tests {
         drop(data);
         let mut data = DataDir::open(dir.path()).expect("opens");
         assert!(data.is_marked() && !data.has_slabs());
-        data.taken_over(Level::FIRST).expect("saves");
+        data.mark_converted(Level::FIRST).expect("saves");
         drop(data);
         assert!(DataDir::open(dir.path()).expect("opens").has_slabs());
         assert_eq!(fs::read(dir.path().join("raft").join(STORE)).expect("marked"), b"u");
     }
 
     #[test]
-    fn the_formats_of_all_versions_and_strangers() {
+    fn the_formats_of_all_versions_and_unknown_ones() {
         let golden = br#"{"format":1,"store_uuid":"u","chunkserver_id":3,"cluster_id":"c"}"#;
         let old = parse(golden).expect("parses");
         assert_eq!((old.chunkserver_id, old.election_max_ms), (3, 0), "it registers again");

@@ -27,9 +27,9 @@ pub mod store;
 pub use config::Config;
 
 use anyhow::Context;
-use control::address_book::Told;
+use control::address_book::SavedCluster;
 use control::heartbeat::Heartbeat;
-use control::heartbeat::transport::{MdsClient, MdsError, Registered};
+use control::heartbeat::transport::{MdsClient, MdsError, Registration};
 use control::orders::OrderExecutor;
 use data_dir::DataDir;
 use futures_util::future::BoxFuture;
@@ -102,7 +102,7 @@ impl Chunkserver {
         let listener = listener.with_context(|| format!("could not listen on {listen}"))?;
         let address = listener.local_addr()?;
         let advertise = config.advertise(address)?;
-        let Told { seen, level, book } =
+        let SavedCluster { seen, level, book } =
             control::address_book::load(&config.data_dir).map_err(anyhow::Error::msg)?;
         let level = ClusterLevel::new(level);
         leads_here(
@@ -155,12 +155,12 @@ impl Chunkserver {
         trust.register(registry);
         let follow = hosts::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
         tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
-        let strangers = Arc::<RejectedPeers>::default();
+        let rejected_peers = Arc::<RejectedPeers>::default();
         let service = Service {
             copysets: Arc::clone(&copysets),
             metrics: Arc::clone(&metrics),
             identity,
-            strangers: Arc::clone(&strangers),
+            rejected_peers: Arc::clone(&rejected_peers),
             trust,
             denial_lines: Rate::per_second(service::DENIAL_LINES).into(),
             stop: stop.clone(),
@@ -181,7 +181,7 @@ impl Chunkserver {
         }
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
         tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
-        let witness = control::recovery::RecoveryReporter {
+        let recovery_reporter = control::recovery::RecoveryReporter {
             mds: control::recovery::transport::Mds::new(
                 &mds.leader(),
                 &server.identity,
@@ -192,7 +192,7 @@ impl Chunkserver {
             copysets: Arc::clone(&copysets),
             server: Arc::clone(&server),
         };
-        tasks.spawn(stop.clone().run_until_cancelled_owned(witness.run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(recovery_reporter.run()));
 
         let executor = OrderExecutor::new(
             id,
@@ -206,7 +206,7 @@ impl Chunkserver {
             scrub,
             id,
             store_uuid: data.identity.store_uuid.clone(),
-            strangers,
+            rejected_peers,
             address: advertise,
             zone: config.zone,
             data_dir: config.data_dir,
@@ -334,7 +334,7 @@ async fn register(
         return Ok(id);
     }
     loop {
-        data.is_still_there()?;
+        data.ensure_still_there()?;
         let registered = async {
             let registered = mds
                 .register(&address.to_string(), &config.zone, &data.identity, election_max_ms)
@@ -345,8 +345,8 @@ async fn register(
             Ok(registered)
         };
         match registered.await {
-            Ok(Registered { id, cluster, level: told }) => {
-                data.is_still_there()?;
+            Ok(Registration { id, cluster, level: told }) => {
+                data.ensure_still_there()?;
                 if told > level.get() {
                     // Saved first, as with heartbeats, so that no older build starts here
                     // afterwards. The first heartbeat brings the address book.
@@ -456,8 +456,8 @@ fn prepare(
         data.mark()?;
     }
     if !data.has_slabs() {
-        compat::take_over(dir, level)?;
-        data.taken_over(level)?;
+        compat::convert(dir, level)?;
+        data.mark_converted(level)?;
     }
     compat::clean_up(dir).context("could not remove files of an older version")
 }

@@ -66,7 +66,7 @@ pub struct Metrics {
     pub fenced: Counter,
     /// Snapshots that were sealed for their first read.
     pub seals: Counter,
-    /// Rollbacks that replicas have carried out.
+    /// Rollbacks that replicas have applied.
     pub rollbacks: Counter,
     /// Replicas on this server.
     pub copysets: Gauge,
@@ -83,7 +83,7 @@ pub struct Metrics {
     /// Heartbeats that the metadata server did not answer.
     pub heartbeat_failures: Counter,
     /// Connections that were refused because they were meant for another server.
-    pub strangers: Counter,
+    pub rejected_peers: Counter,
     /// Seconds for which the IO thread has not answered.
     pub stalled: Gauge<f64, AtomicU64>,
     /// Connections that are relayed to other chunkservers.
@@ -119,7 +119,7 @@ impl Metrics {
             open_chunks: Gauge::default(),
             full: Gauge::default(),
             heartbeat_failures: Counter::default(),
-            strangers: Counter::default(),
+            rejected_peers: Counter::default(),
             stalled: Gauge::default(),
             relays: Gauge::default(),
             level: Gauge::default(),
@@ -199,7 +199,7 @@ impl Metrics {
         registry.register(
             "refused_connections",
             "connections refused because they were for another server",
-            m.strangers.clone(),
+            m.rejected_peers.clone(),
         );
         registry.register(
             "received_frames",

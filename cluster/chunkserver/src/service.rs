@@ -53,35 +53,35 @@ pub struct Service {
     /// The identity of this server.
     pub identity: Identity,
     /// Connections that were refused.
-    pub strangers: Arc<RejectedPeers>,
+    pub rejected_peers: Arc<RejectedPeers>,
     /// Says who is at the other end.
     pub trust: Trust,
     /// Limits the log of refused requests.
     pub denial_lines: Mutex<Rate>,
     /// Ends the service.
     pub stop: CancellationToken,
-    /// Tasks of connections. Each carries out its own requests, which saves a task for each.
+    /// Tasks of connections. Each executes its own requests, which saves a task for each.
     pub tasks: TaskTracker,
 }
 
 impl Service {
     /// Accepts connections until `stop`.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
-        let mut door = Door::new(listener, self.trust.clone(), ROLES);
+        let mut acceptor = Door::new(listener, self.trust.clone(), ROLES);
         let room = Arc::new(Semaphore::new(CONNECTIONS));
         loop {
             let accept = async {
-                let place = Arc::clone(&room).acquire_owned().await;
-                (door.accept().await, place)
+                let permit = Arc::clone(&room).acquire_owned().await;
+                (acceptor.accept().await, permit)
             };
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                (accepted, place) = accept => match accepted {
+                (accepted, permit) = accept => match accepted {
                     Ok(stream) => {
                         let peer = stream.peer().address;
                         let service = Arc::clone(&self);
                         self.tasks.spawn(async move {
-                            let _place = place;
+                            let _permit = permit;
                             match service.serve(stream).await {
                                 Ok(()) => {}
                                 Err(WireError::NotForUs { reason }) => service.refused(peer.ip(), &reason),
@@ -104,8 +104,8 @@ impl Service {
     }
 
     fn refused(&self, from: IpAddr, reason: &str) {
-        self.metrics.strangers.inc();
-        if self.strangers.came(from, reason, Instant::now()) {
+        self.metrics.rejected_peers.inc();
+        if self.rejected_peers.record(from, reason, Instant::now()) {
             tracing::warn!(%from, reason, "connection refused");
         }
     }

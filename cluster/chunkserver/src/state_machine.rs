@@ -16,14 +16,14 @@ pub mod transfer;
 use crate::blocking::{blocking, to_completion};
 use crate::metrics::Metrics;
 use crate::store::map::Slot;
-use crate::store::shortages::Waiting;
-use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, Unsynced};
+use crate::store::shortages::WaitGuard;
+use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, UnsyncedChanges};
 use bytes::Bytes;
 use checkpoint::map_file::MapFile;
 use checkpoint::{Meta, boot_id};
 use command::{Command, encode_answer};
 use fence::FenceTable;
-use freshness::{Ages, Changed, Newest};
+use freshness::{ChunkIndexes, Freshness, PieceIndexes};
 use futures_util::future::{BoxFuture, join_all};
 use spline_process::shortage::Shortage;
 use spline_raft::{
@@ -39,8 +39,8 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
-use transfer::incoming::{Arriving, Incoming};
-use transfer::{Sink, Source, Staged};
+use transfer::incoming::{Incoming, IncomingMaps};
+use transfer::{Sink, Source, StagedTransfer};
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
@@ -49,15 +49,15 @@ const SHORT_RETRY: Duration = Duration::from_millis(500);
 const READ_AHEAD: usize = 64;
 
 /// What the files of a replica have. Its maps have claimed their slots.
-pub struct Found {
+pub struct ReplicaFiles {
     /// The last checkpoint.
     pub meta: Meta,
-    /// Chunks that were arriving with a snapshot.
-    pub arriving: Arriving,
+    /// Chunks that were arriving with a replica transfer.
+    pub arriving: IncomingMaps,
     map_file: MapFile,
 }
 
-impl Found {
+impl ReplicaFiles {
     /// Reads the files in `dir`, and claims the slots that they name. Blocks.
     ///
     /// # Errors
@@ -68,8 +68,10 @@ impl Found {
             // An older build has made it since the machine started. See `boot_id`.
             meta.boot = boot_id();
             meta.maps.extend(map_file.maps.clone());
-            let ages = map_file.ages.clone();
-            if let Err(error) = meta.record(&mut map_file, &ages, dir, copyset, disk.level.get()) {
+            let freshness = map_file.freshness.clone();
+            if let Err(error) =
+                meta.record(&mut map_file, &freshness, dir, copyset, disk.level.get())
+            {
                 tracing::warn!(
                     %copyset,
                     %error,
@@ -80,7 +82,7 @@ impl Found {
             (meta, map_file) = Meta::open(dir, copyset)?;
         }
 
-        let mut arriving = Arriving::load(dir, copyset, meta.position)?;
+        let mut arriving = IncomingMaps::load(dir, copyset, meta.position)?;
         // The process before may have died between a rename and its sync. Older files must not come
         // back once their slots are used again.
         std::fs::File::open(dir)?.sync_all()?;
@@ -116,7 +118,7 @@ pub struct Shared {
     pub replay_until: AtomicU64,
     /// What a checksum mismatch means while the log is applied again.
     replay: Merge,
-    /// The index of the last entry that was given to `apply`, or that came with a snapshot.
+    /// The index of the last entry that was given to `apply`, or that came with a replica transfer.
     pub begun: AtomicU64,
     /// Held while damaged blocks are repaired.
     pub repairing: tokio::sync::Mutex<()>,
@@ -131,10 +133,10 @@ pub struct Shared {
     /// The last durable checkpoint, without its maps.
     durable: Mutex<Meta>,
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a
-    /// snapshot.
+    /// replica transfer.
     recording: Mutex<MapFile>,
     incoming: Arc<tokio::sync::Mutex<Incoming>>,
-    ages: Mutex<Ages>,
+    freshness: Mutex<Freshness>,
 }
 
 impl Shared {
@@ -142,15 +144,15 @@ impl Shared {
     pub fn new(
         copyset: CopysetId,
         dir: PathBuf,
-        found: Found,
+        found: ReplicaFiles,
         disk: Arc<Disk>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let Found { meta: mut durable, arriving, map_file } = found;
+        let ReplicaFiles { meta: mut durable, arriving, map_file } = found;
         let store = ChunkStore::new(disk, copyset, &std::mem::take(&mut durable.maps));
         let incoming = Arc::new(Incoming::new(&store, arriving).into());
         let fence = RwLock::new(durable.fence.clone());
-        let ages = map_file.ages.iter().map(|(id, age)| (*id, [*age; _]));
+        let freshness = map_file.freshness.iter().map(|(id, changed_at)| (*id, [*changed_at; _]));
         let is_same_boot = !durable.boot.is_empty()
             && [boot_id(), checkpoint::plain_boot_id()].contains(&durable.boot);
         let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
@@ -167,7 +169,7 @@ impl Shared {
             freed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),
             metrics,
-            ages: Mutex::new(Ages::since(index_of(durable.position), ages)),
+            freshness: Mutex::new(Freshness::since(index_of(durable.position), freshness)),
             durable: Mutex::new(durable),
             recording: Mutex::new(map_file),
             incoming,
@@ -188,7 +190,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The chunks of a snapshot that is arriving.
+    /// The chunks of a replica transfer that is arriving.
     async fn incoming(&self) -> OwnedMutexGuard<Incoming> {
         Arc::clone(&self.incoming).lock_owned().await
     }
@@ -211,12 +213,12 @@ impl Shared {
     }
 
     /// For each piece of a chunk, an index after which no entry has changed it.
-    pub fn changed(&self, chunk: ChunkId) -> Changed {
-        self.ages().of(chunk)
+    pub fn changed(&self, chunk: ChunkId) -> PieceIndexes {
+        self.freshness().of(chunk)
     }
 
-    fn ages(&self) -> MutexGuard<'_, Ages> {
-        self.ages.lock().expect("no panic under the lock")
+    fn freshness(&self) -> MutexGuard<'_, Freshness> {
+        self.freshness.lock().expect("no panic under the lock")
     }
 
     /// The cluster's level, which decides in which versions files and log entries are written.
@@ -236,29 +238,35 @@ impl Shared {
     /// Replaces the checkpoint's file. After a crash of the machine, slots may be torn until the
     /// whole log was applied again. A checkpoint before that names no boot, or the next process
     /// would take torn blocks for damaged.
-    fn save(&self, meta: &Meta, map_file: &mut MapFile, ages: &Newest) -> io::Result<()> {
+    fn save(
+        &self,
+        meta: &Meta,
+        map_file: &mut MapFile,
+        freshness: &ChunkIndexes,
+    ) -> io::Result<()> {
         let until = self.replay_until.load(Ordering::Acquire);
         let is_mixed =
             self.replay == Merge::Mixed && meta.position.is_none_or(|at| at.index < until);
         let meta = if is_mixed { &Meta { boot: Bytes::new(), ..meta.clone() } } else { meta };
-        meta.record(map_file, ages, &self.dir, self.copyset, self.level())
+        meta.record(map_file, freshness, &self.dir, self.copyset, self.level())
     }
 
-    /// Makes a checkpoint durable, unless a snapshot has brought a newer one since. Blocks.
+    /// Makes a checkpoint durable, unless a replica transfer has brought a newer one since. Blocks.
     fn record(&self, meta: &Meta) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
         if self.durable().position <= meta.position {
-            let ages = self.ages().newest(meta.living());
-            self.save(meta, &mut map_file, &ages)?;
+            let freshness = self.freshness().newest(meta.living());
+            self.save(meta, &mut map_file, &freshness)?;
             self.set_durable(meta);
         }
         Ok(())
     }
 
-    /// Makes the checkpoint of a snapshot durable. May be called again after an error. Blocks.
-    fn record_snapshot(&self, meta: &Meta, ages: &Ages) -> io::Result<()> {
+    /// Makes the checkpoint of a replica transfer durable. May be called again after an error.
+    /// Blocks.
+    fn record_transfer(&self, meta: &Meta, freshness: &Freshness) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
-        self.save(meta, &mut map_file, &ages.newest(meta.living()))?;
+        self.save(meta, &mut map_file, &freshness.newest(meta.living()))?;
         self.set_durable(meta);
         Ok(())
     }
@@ -267,7 +275,7 @@ impl Shared {
 /// The state machine that raft drives.
 pub struct CopysetMachine {
     shared: Arc<Shared>,
-    staged: Arc<Mutex<Option<Staged>>>,
+    staged: Arc<Mutex<Option<StagedTransfer>>>,
 }
 
 impl CopysetMachine {
@@ -307,7 +315,7 @@ impl StateMachine for CopysetMachine {
                 }
             }
 
-            self.shared.ages().applied = self.shared.begun.load(Ordering::Acquire);
+            self.shared.freshness().applied = self.shared.begun.load(Ordering::Acquire);
             self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
             Ok(answers)
         })
@@ -377,7 +385,7 @@ impl StateMachine for CopysetMachine {
 
 /// A checkpoint that is being made: the changed chunks and the fence at its position.
 struct Job {
-    unsynced: Unsynced,
+    unsynced: UnsyncedChanges,
     fence: FenceTable,
     shared: Arc<Shared>,
 }
@@ -399,7 +407,7 @@ impl CheckpointJob for Job {
 
             patiently(&shared, Work::Checkpoint, || unsynced.persist()).await?;
             let record = || async {
-                let _turn = shared.store.disk().recording.lock().await;
+                let _guard = shared.store.disk().recording.lock().await;
                 let (shared, meta) = (Arc::clone(&shared), Arc::clone(&meta));
                 Ok(blocking(move || shared.record(&meta)).await?)
             };
@@ -427,7 +435,7 @@ async fn patiently<T, F: Future<Output = Result<T, StoreError>>>(
     kind: Work,
     work: impl Fn() -> F,
 ) -> io::Result<T> {
-    let mut waiting: Option<Waiting<'_>> = None;
+    let mut waiting: Option<WaitGuard<'_>> = None;
     let done = loop {
         let shortage = match work().await {
             Err(StoreError::Short(shortage)) => shortage,

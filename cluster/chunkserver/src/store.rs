@@ -22,13 +22,13 @@ pub mod slabs;
 pub mod slot_io;
 
 pub use chunk::{Chunk, Merge};
-pub use chunk_store::{ChunkStore, Maps, Unsynced};
+pub use chunk_store::{ChunkStore, Maps, UnsyncedChanges};
 pub use map_history::MapId;
 pub use slabs::{Reservation, Slabs};
 pub use slot_io::{Miss, SlotIo};
 
 use prometheus_client::metrics::counter::Counter;
-use shortages::Waits;
+use shortages::ShortageWaits;
 use spline_process::shortage::Shortage;
 use spline_types::ClusterLevel;
 use std::fs::File;
@@ -103,16 +103,16 @@ pub struct Disk {
     /// Number of checkpoints that are being made.
     checkpoints: AtomicUsize,
     /// Work that waits because the machine lacks something.
-    pub waits: Waits,
+    pub waits: ShortageWaits,
     /// Held while a checkpoint writes its files, so that checkpoints leave a blocking thread to
     /// other work.
     pub recording: tokio::sync::Mutex<()>,
 }
 
 /// Held while a checkpoint is made.
-pub struct Checkpointing(Arc<Disk>);
+pub struct CheckpointGuard(Arc<Disk>);
 
-impl Drop for Checkpointing {
+impl Drop for CheckpointGuard {
     fn drop(&mut self) {
         self.0.checkpoints.fetch_sub(1, Ordering::Relaxed);
     }
@@ -130,7 +130,7 @@ impl Disk {
             level,
             kept_files: Mutex::default(),
             checkpoints: AtomicUsize::default(),
-            waits: Waits::default(),
+            waits: ShortageWaits::default(),
             recording: tokio::sync::Mutex::default(),
         });
         disk.keep_files();
@@ -138,9 +138,9 @@ impl Disk {
     }
 
     /// Notes that a checkpoint begins. It ends when the result is dropped.
-    pub fn checkpointing(self: &Arc<Self>) -> Checkpointing {
+    pub fn checkpointing(self: &Arc<Self>) -> CheckpointGuard {
         self.checkpoints.fetch_add(1, Ordering::Relaxed);
-        Checkpointing(Arc::clone(self))
+        CheckpointGuard(Arc::clone(self))
     }
 
     /// Whether a checkpoint is being made and does not wait for disk space. It will then shorten

@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 const PATIENCE: Duration = Duration::from_secs(60);
 const COPYSET: u32 = 1;
 /// Number of heartbeats whose answers do not name the replicas, which must be kept all the same.
-const UNWANTED_BEATS: u32 = 35;
+const UNWANTED_HEARTBEATS: u32 = 35;
 
 #[derive(Default)]
 struct State {
@@ -161,8 +161,8 @@ impl Cluster for Mds {
         state.addresses.insert(request.chunkserver_id, request.address);
         state.zones.insert(request.zone);
         let mut reply = pb::HeartbeatReply { interval_ms: 50, ..pb::HeartbeatReply::default() };
-        if let Some(beats) = &mut state.replaced {
-            *beats += 1;
+        if let Some(heartbeats) = &mut state.replaced {
+            *heartbeats += 1;
             return Ok(state.named(reply));
         }
         state.scrubs.extend(request.scrub.map(|report| (request.chunkserver_id, report)));
@@ -373,7 +373,7 @@ async fn io_fencing_restart_and_a_lost_server() {
     // kept.
     mds.state.lock().expect("test").replaced = Some(0);
     let end = Instant::now() + PATIENCE;
-    while mds.state.lock().expect("test").replaced < Some(UNWANTED_BEATS * 3) {
+    while mds.state.lock().expect("test").replaced < Some(UNWANTED_HEARTBEATS * 3) {
         assert!(Instant::now() < end, "nobody asks it");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

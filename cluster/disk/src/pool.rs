@@ -1,6 +1,6 @@
 //! The engine for hosts that forbid io_uring: a few threads that make blocking system calls.
 
-use crate::request::{Operation, Request, Waiting};
+use crate::request::{Operation, PendingRequests, Request};
 use rustix::io::{ReadWriteFlags, pread, pwritev2, retry_on_intr};
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex, mpsc};
@@ -27,7 +27,7 @@ impl Pool {
     }
 
     /// Serves requests until it is dropped.
-    pub(crate) async fn run(self, waiting: Waiting) {
+    pub(crate) async fn run(self, waiting: PendingRequests) {
         tokio::join!(self.urgent.run(waiting.urgent), self.others.run(waiting.others));
     }
 }

@@ -2,9 +2,9 @@
 //! engine is behind it.
 
 use crate::metrics::Metrics;
-use crate::request::{Operation, Request, Waiting};
+use crate::request::{Operation, PendingRequests, Request};
 use crate::timing::{DiskSpeed, Timing};
-use crate::timing::{Timed, lock};
+use crate::timing::{TimingGuard, lock};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
@@ -67,7 +67,7 @@ impl fmt::Debug for DiskQueue {
 }
 
 impl DiskQueue {
-    pub(crate) fn new(runtime: Handle) -> (Self, Waiting) {
+    pub(crate) fn new(runtime: Handle) -> (Self, PendingRequests) {
         let (urgent, urgent_waiting) = mpsc::unbounded_channel();
         let (others, others_waiting) = mpsc::unbounded_channel();
         let queue = Self {
@@ -79,7 +79,7 @@ impl DiskQueue {
             timing: Arc::new(Mutex::new(Timing::new(Instant::now()))),
             faults: None,
         };
-        (queue, Waiting { urgent: urgent_waiting, others: others_waiting })
+        (queue, PendingRequests { urgent: urgent_waiting, others: others_waiting })
     }
 
     /// Returns a handle for tests that asks `faults` before each request. It answers how many bytes
@@ -212,9 +212,9 @@ impl DiskQueue {
         Ok(())
     }
 
-    async fn admit(&self, access: Access) -> io::Result<(usize, Timed)> {
+    async fn admit(&self, access: Access) -> io::Result<(usize, TimingGuard)> {
         let ticket = lock(&self.timing).begin(access.kind, access.bytes, Instant::now());
-        let timed = Timed(Arc::clone(&self.timing), ticket);
+        let timed = TimingGuard(Arc::clone(&self.timing), ticket);
         match &self.faults {
             Some(faults) => Ok((faults(access).await?.min(access.bytes), timed)),
             None => Ok((access.bytes, timed)),
@@ -227,11 +227,11 @@ impl DiskQueue {
         file: &Arc<File>,
         at: u64,
         operation: Operation,
-        _timed: Timed,
+        _timing: TimingGuard,
     ) -> io::Result<(usize, AlignedBuffer)> {
         let (done, outcome) = oneshot::channel();
         // A request that is not taken drops its sender.
-        let _ = lane.send(Request { file: Arc::clone(file), at, operation, done, _timed });
+        let _ = lane.send(Request { file: Arc::clone(file), at, operation, done, _timing });
 
         let (result, buffer) =
             outcome.await.map_err(|_| io::Error::other("the IO thread has stopped"))?;

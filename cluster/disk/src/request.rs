@@ -2,7 +2,7 @@
 //! harm.
 
 use crate::AlignedBuffer;
-use crate::timing::Timed;
+use crate::timing::TimingGuard;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;
@@ -28,12 +28,12 @@ pub(crate) struct Request {
     pub(crate) operation: Operation,
     /// Gets the bytes transferred, and the buffer of a read.
     pub(crate) done: oneshot::Sender<(io::Result<usize>, AlignedBuffer)>,
-    pub(crate) _timed: Timed,
+    pub(crate) _timing: TimingGuard,
 }
 
 /// The requests that wait for an engine. Each has a caller that waits for it, and the callers have
 /// limits (`bounded`).
-pub(crate) struct Waiting {
+pub(crate) struct PendingRequests {
     /// Durable writes. They are the log's, for which every guest waits, so they pass the others.
     pub(crate) urgent: mpsc::UnboundedReceiver<Request>,
     pub(crate) others: mpsc::UnboundedReceiver<Request>,

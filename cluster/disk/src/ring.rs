@@ -3,7 +3,7 @@
 //! call submits them all.
 
 use crate::metrics::Metrics;
-use crate::request::{Operation, Request, Waiting};
+use crate::request::{Operation, PendingRequests, Request};
 use io_uring::{IoUring, Probe, opcode, squeue, types};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::io;
@@ -72,7 +72,11 @@ impl Ring {
     }
 
     /// Serves requests until the kernel accepts no more, and returns why.
-    pub(crate) async fn run(mut self, mut waiting: Waiting, wakeup: Arc<Wakeup>) -> io::Error {
+    pub(crate) async fn run(
+        mut self,
+        mut waiting: PendingRequests,
+        wakeup: Arc<Wakeup>,
+    ) -> io::Error {
         // SAFETY: the ring keeps its descriptor open, and is dropped after this function's
         // variables.
         let poller = match unsafe {

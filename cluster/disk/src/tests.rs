@@ -26,7 +26,7 @@ fn pattern(blocks: usize) -> Bytes {
 }
 
 #[test]
-fn more_requests_than_the_ring_holds_are_all_carried_out() {
+fn more_requests_than_the_ring_holds_are_all_executed() {
     with_each_engine(async |queue, file| {
         let data = pattern(300);
         let write = async |block: usize| {

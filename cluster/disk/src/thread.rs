@@ -16,7 +16,7 @@ const BLOCKING_THREADS: usize = 2;
 /// the default of tokio.
 const TASKS_PER_POLL: u32 = 256;
 
-/// What carries out the requests of a [`DiskQueue`].
+/// What executes the requests of a [`DiskQueue`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Engine {
     /// io_uring; threads if the host forbids it.

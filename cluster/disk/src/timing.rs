@@ -186,9 +186,9 @@ impl Timing {
 }
 
 /// Times a request until it is dropped.
-pub(crate) struct Timed(pub(crate) Arc<Mutex<Timing>>, pub(crate) Ticket);
+pub(crate) struct TimingGuard(pub(crate) Arc<Mutex<Timing>>, pub(crate) Ticket);
 
-impl Drop for Timed {
+impl Drop for TimingGuard {
     fn drop(&mut self) {
         lock(&self.0).end(self.1, Instant::now());
     }

@@ -1,8 +1,8 @@
 //! Bundles: several small commands in one log entry.
 //!
-//! Tied by `proposal_rounds`, untied by the state machine's adapter. A log entry has fixed costs: a record,
-//! a place in two replication streams, a wake-up at each step. A bundle pays them once for all its
-//! commands, which are applied in order and answered one by one. Pure.
+//! Tied by `proposal_rounds`, untied by the state machine's adapter. A log entry has fixed costs: a
+//! record, a place in two replication streams, a wake-up at each step. A bundle pays them once for
+//! all its commands, which are applied in order and answered one by one. Pure.
 //!
 //! Layout, little-endian, in the entry's payload (its meta is empty): count u32 | per command: meta
 //! length u32, payload length u32 | per command: meta, payload. A changed layout needs a new kind

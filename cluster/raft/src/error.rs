@@ -27,7 +27,7 @@ pub enum RaftError {
     Refused(String),
 }
 
-/// Why a proposal or a read was not carried out.
+/// Why a proposal or a read was not executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This replica does not lead; the command is certainly not in the log.

@@ -105,8 +105,8 @@ impl Promise {
     }
 
     /// Returns true if a request for a vote may go to the core. [`Promise::vote_ended`] must then
-    /// follow the core's answer, and only that. `transfer_from` is the leader in whose name the vote
-    /// is asked for. `forced` says that the core ignores its own lease.
+    /// follow the core's answer, and only that. `transfer_from` is the leader in whose name the
+    /// vote is asked for. `forced` says that the core ignores its own lease.
     pub(crate) fn vote_begins(
         &self,
         candidate: NodeId,

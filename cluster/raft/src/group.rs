@@ -372,8 +372,8 @@ impl Group {
     /// Adds and removes members. New members first become learners and catch up by log or snapshot;
     /// one joint change then gives them their vote. Returns when all is done, and waits for a new
     /// member that can not be reached. Parts that are already done are skipped. A change that an
-    /// earlier leader left half done is completed first. A leader that removes itself transfers leadership
-    /// afterwards.
+    /// earlier leader left half done is completed first. A leader that removes itself transfers
+    /// leadership afterwards.
     ///
     /// # Errors
     /// `NotLeader`; `Refused` if another change is under way or no member would be left.

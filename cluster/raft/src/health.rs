@@ -1,8 +1,8 @@
 //! Whether this host's disk or network is so much worse than its peers' that it should lead
 //! nothing.
 //!
-//! `leader_transfer` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell each other
-//! their [`PeerHealth`] in the answers to heartbeats. Has no side effects.
+//! `leader_transfer` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell
+//! each other their [`PeerHealth`] in the answers to heartbeats. Has no side effects.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -437,8 +437,8 @@ impl RaftHost {
         self.0.health.set_thresholds(thresholds);
     }
 
-    /// While a host is demoted, it stands last for election, and its peers transfer leadership to it only if
-    /// they must.
+    /// While a host is demoted, it stands last for election, and its peers transfer leadership to
+    /// it only if they must.
     pub fn set_demoted(&self, is_demoted: bool) {
         self.0.health.is_demoted.store(is_demoted, Ordering::Relaxed);
     }

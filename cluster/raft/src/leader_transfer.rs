@@ -64,7 +64,8 @@ async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
         .collect()
 }
 
-/// Notes the symptom that the peers confirm, and transfers the leadership of each group in which they do.
+/// Notes the symptom that the peers confirm, and transfers the leadership of each group in which
+/// they do.
 fn act(host: &HostState, peers: &HashMap<HostId, PeerHealth>) {
     // Taken again: after a pause of this process, requests only seemed to be overdue.
     let own = suspicion(host);

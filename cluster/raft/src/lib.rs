@@ -4,15 +4,15 @@
 //! encodings, leases, and checkpoints and snapshots as opaque items. Must never know: what a
 //! command means, chunk files, volumes, the metadata server.
 //!
-//! Modules in the order in which a proposal passes them: [`group`] → `proposal_quota` → `proposal_rounds` (and
-//! `bundle`) → `replica` → openraft → `log_store` → [`wal`] here, and `network` to the followers →
-//! openraft → [`state_machine`] → `group` again, with the answer. `replica` describes where
-//! openraft is entered and where it calls back.
+//! Modules in the order in which a proposal passes them: [`group`] → `proposal_quota` →
+//! `proposal_rounds` (and `bundle`) → `replica` → openraft → `log_store` → [`wal`] here, and
+//! `network` to the followers → openraft → [`state_machine`] → `group` again, with the answer.
+//! `replica` describes where openraft is entered and where it calls back.
 //!
-//! [`host`] owns them all. `ticker` is their clock, `follower_lease` what followers have promised their
-//! leader; both read `clock`. `leader_transfer` gives up leaderships if the host's `health` is bad.
-//! `checkpoints` keeps logs short. `snapshot` copies whole states. [`blob_store`] is where the log
-//! leaves large data to the user. `codec` has the encodings, `types` openraft's parameters.
+//! [`host`] owns them all. `ticker` is their clock, `follower_lease` what followers have promised
+//! their leader; both read `clock`. `leader_transfer` gives up leaderships if the host's `health`
+//! is bad. `checkpoints` keeps logs short. `snapshot` copies whole states. [`blob_store`] is where
+//! the log leaves large data to the user. `codec` has the encodings, `types` openraft's parameters.
 //! [`command`] and [`error`] are the vocabulary.
 
 pub mod blob_store;

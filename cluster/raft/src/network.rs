@@ -2,10 +2,10 @@
 //! connection.
 //!
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
-//! connections, [`reachability`] knows which peers are lost, [`stream`] sends the pipelined appends,
-//! [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receive`] handles the requests
-//! that arrive. `bounded`: a stream has at most [`stream::WINDOW_MESSAGES`] unanswered messages,
-//! [`request_quota`] limits what is accepted from peers, and a silent connection is cut.
+//! connections, [`reachability`] knows which peers are lost, [`stream`] sends the pipelined
+//! appends, [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receive`] handles the
+//! requests that arrive. `bounded`: a stream has at most [`stream::WINDOW_MESSAGES`] unanswered
+//! messages, [`request_quota`] limits what is accepted from peers, and a silent connection is cut.
 
 pub(crate) mod acks;
 pub(crate) mod heartbeats;

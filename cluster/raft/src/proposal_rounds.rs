@@ -6,9 +6,9 @@
 //! per group, and one sync per host. For that reason all groups of a host start their rounds
 //! together. Must not know what a proposal means.
 //!
-//! `bounded`: a group's queue holds [`QUEUE`] proposals. Large proposals neither wait nor make others
-//! wait. A round that takes longer than [`ROUND_WAIT`] is not waited for, so that a group without a
-//! majority does not stop the other groups.
+//! `bounded`: a group's queue holds [`QUEUE`] proposals. Large proposals neither wait nor make
+//! others wait. A round that takes longer than [`ROUND_WAIT`] is not waited for, so that a group
+//! without a majority does not stop the other groups.
 
 use std::iter::Peekable;
 use std::ops::RangeInclusive;

@@ -294,8 +294,8 @@ impl Inbound {
         }
     }
 
-    /// Returns `current`, locked and empty. The old sink is dropped first, because two sinks must not write to
-    /// one place.
+    /// Returns `current`, locked and empty. The old sink is dropped first, because two sinks must
+    /// not write to one place.
     async fn free(&self) -> Result<MutexGuard<'_, Option<Transfer>>, String> {
         let mut current = self.current.lock().await;
         drop(self.installing.try_lock().map_err(|_| INSTALLING)?);

@@ -313,8 +313,8 @@ fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
     end + LEASE_SLACK + delay(&others)
 }
 
-/// A node's position in the group's order of preference. Each group rotates the order, so that leaders
-/// spread over the hosts.
+/// A node's position in the group's order of preference. Each group rotates the order, so that
+/// leaders spread over the hosts.
 pub(crate) fn rank(group: GroupId, node: NodeId, voters: &[NodeId]) -> u32 {
     let mut sorted = voters.to_vec();
     sorted.sort_unstable();

@@ -4,12 +4,12 @@
 //! Called by the log store of each group. Must not know: raft terms, the meaning of votes and
 //! commands.
 //!
-//! The modules in the order in which a record passes them: `admission` (admits it before it is proposed,
-//! which matters on a full disk) → the handle below → `state` (readable from here on) →
-//! `pending_blobs` (an [`BlobStore`] stores its large data) → `queue` → `committer` → [`format`] →
-//! [`disk`]. `segment_preparer` keeps segments ready. `reader` reads entries that are no longer in the
-//! cache. `recovery` rebuilds the state from the files. `space_needs` tells other users of the disk what
-//! the log needs.
+//! The modules in the order in which a record passes them: `admission` (admits it before it is
+//! proposed, which matters on a full disk) → the handle below → `state` (readable from here on) →
+//! `pending_blobs` (a [`BlobStore`] stores its large data) → `queue` → `committer` → [`format`] →
+//! [`disk`]. `segment_preparer` keeps segments ready. `reader` reads entries that are no longer in
+//! the cache. `recovery` rebuilds the state from the files. `space_needs` tells other users of the
+//! disk what the log needs.
 //!
 //! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of
 //! [`WalConfig`]).
@@ -94,7 +94,7 @@ impl Wal {
         config: WalConfig,
         metrics: &mut Registry,
     ) -> Result<(Wal, RecoveredLogs), WalError> {
-        config.check()?;
+        config.ensure_valid()?;
         let found = recovery::recover(disk.as_ref(), &config)?;
         // Guests must not be able to guess this number, or their data could pass for a batch. std's
         // hasher gets its keys from the system.

@@ -1,7 +1,7 @@
-//! Directories of older versions, which are taken over also if the first attempt was interrupted.
+//! Directories of older versions, which are converted also if the first attempt was interrupted.
 
 use super::*;
-use crate::state_machine::Found;
+use crate::state_machine::ReplicaFiles;
 use crate::store::slot_io::tests::{Running, wait};
 use crate::store::{ChunkStore, Disk, StoreError, checksum};
 use prometheus_client::metrics::counter::Counter;
@@ -84,7 +84,7 @@ fn chunks_lie_where_they_lay() {
     let replica = older(dir.path());
     // The first attempt was interrupted after it had written everything.
     for _ in 0..2 {
-        take_over(dir.path(), Level::FIRST).expect("takes over");
+        convert(dir.path(), Level::FIRST).expect("converts");
         assert!(
             replica.join(META).exists() && replica.join(CHUNKS).exists(),
             "an older build can still start"
@@ -105,7 +105,7 @@ fn chunks_lie_where_they_lay() {
     }
     let running = Running::open(&dir.path().join("pool"), 0);
     let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
-    let found = Found::load(&disk, COPYSET, &replica).expect("loads");
+    let found = ReplicaFiles::load(&disk, COPYSET, &replica).expect("loads");
     disk.slabs.serve(true);
     assert_eq!(found.meta.position.map(|position| position.index), Some(3));
     let store = ChunkStore::new(disk, COPYSET, &found.meta.maps);

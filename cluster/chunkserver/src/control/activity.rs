@@ -76,7 +76,7 @@ impl Activity {
                 tokio::time::sleep(pause).await;
                 let (syncs, total, now) =
                     (self.log.take_syncs(), self.written_once.get(), Instant::now());
-                let report = figures(self.id, syncs, total - bypassed, since, now);
+                let report = activity_report(self.id, syncs, total - bypassed, since, now);
                 (since, bypassed) = (now, total);
                 pause = report_disk(&mds, cluster.as_ref(), report).await;
             }
@@ -86,7 +86,7 @@ impl Activity {
 }
 
 /// The report of a period in which `bypassed` bytes were written outside of the log.
-fn figures(
+fn activity_report(
     id: ChunkserverId,
     syncs: Syncs,
     bypassed: u64,
@@ -113,7 +113,7 @@ mod tests {
     fn a_disk_that_hangs_is_slow_and_not_idle() {
         let (since, ms) = (Instant::now(), Duration::from_millis);
         let told = |syncs| {
-            let it = figures(ChunkserverId::new(1), syncs, 1000, since, since + ms(2000));
+            let it = activity_report(ChunkserverId::new(1), syncs, 1000, since, since + ms(2000));
             (it.sync_us, it.slowest_sync_us, it.write_bytes_per_second)
         };
         let busy =

@@ -24,7 +24,7 @@ const OLD_FILE: &str = "addresses.json";
 
 /// The address and identity of a chunkserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct PeerAddress {
     /// Its id.
     pub id: u32,
     /// `host:port`.
@@ -45,7 +45,7 @@ pub struct Revision {
 
 /// What was saved in earlier runs; empty if there was none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct SavedCluster {
     /// The newest state of the metadata that this server has heard of.
     pub seen: Revision,
     /// The cluster's level.
@@ -55,7 +55,7 @@ pub struct Told {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Kept<P> {
+struct ClusterFile<P> {
     format: u32,
     #[serde(flatten)]
     seen: Revision,
@@ -66,16 +66,16 @@ struct Kept<P> {
 }
 
 #[derive(Deserialize)]
-struct KeptLevel {
+struct ClusterFileLevel {
     #[serde(default)]
     level: u32,
 }
 
 /// Returns the address book for raft. Host names are looked up. A name that can not be resolved is
 /// left out and logged.
-pub(crate) fn resolve(book: &[Place]) -> HashMap<HostId, Address> {
+pub(crate) fn resolve(book: &[PeerAddress]) -> HashMap<HostId, Address> {
     let mut addresses = HashMap::new();
-    for Place { id, address, store } in book {
+    for PeerAddress { id, address, store } in book {
         match address.to_socket_addrs().ok().and_then(|mut found| found.next()) {
             Some(socket) => {
                 let address = Address { socket, store: store.clone() };
@@ -91,8 +91,9 @@ pub(crate) fn resolve(book: &[Place]) -> HashMap<HostId, Address> {
 ///
 /// # Errors
 /// If the disk fails.
-pub fn save(dir: &Path, seen: Revision, level: Level, book: &[Place]) -> std::io::Result<()> {
-    let kept = Kept { format: VERSIONS.at(level), seen, level: level.get(), chunkservers: book };
+pub fn save(dir: &Path, seen: Revision, level: Level, book: &[PeerAddress]) -> std::io::Result<()> {
+    let kept =
+        ClusterFile { format: VERSIONS.at(level), seen, level: level.get(), chunkservers: book };
     replace_file(dir, FILE, &serde_json::to_vec(&kept)?)
 }
 
@@ -101,24 +102,29 @@ pub fn save(dir: &Path, seen: Revision, level: Level, book: &[Place]) -> std::io
 /// # Errors
 /// If the cluster has a level that this build does not know. It may then be unable to read other
 /// files in the directory too.
-pub fn load(dir: &Path) -> Result<Told, String> {
+pub fn load(dir: &Path) -> Result<SavedCluster, String> {
     let read = |name| std::fs::read(dir.join(name)).ok();
     let file = read(FILE);
     // If a part can not be read, the metadata server will tell it again.
-    let level = file.as_ref().and_then(|bytes| serde_json::from_slice::<KeptLevel>(bytes).ok());
+    let level =
+        file.as_ref().and_then(|bytes| serde_json::from_slice::<ClusterFileLevel>(bytes).ok());
     let level = level.map_or(Level::FIRST, |kept| Level::new(kept.level));
     level.is_known()?;
-    let kept = file.and_then(|bytes| match serde_json::from_slice::<Kept<Vec<Place>>>(&bytes) {
-        Ok(kept) if VERSIONS.read(kept.format).is_some() => Some((kept.seen, kept.chunkservers)),
-        _ => None,
+    let kept = file.and_then(|bytes| {
+        match serde_json::from_slice::<ClusterFile<Vec<PeerAddress>>>(&bytes) {
+            Ok(kept) if VERSIONS.read(kept.format).is_some() => {
+                Some((kept.seen, kept.chunkservers))
+            }
+            _ => None,
+        }
     });
     let older = || {
         let addresses: BTreeMap<u32, String> = serde_json::from_slice(&read(OLD_FILE)?).ok()?;
-        let place = |(id, address)| Place { id, address, store: String::new() };
-        Some((Revision::default(), addresses.into_iter().map(place).collect()))
+        let peer = |(id, address)| PeerAddress { id, address, store: String::new() };
+        Some((Revision::default(), addresses.into_iter().map(peer).collect()))
     };
     let (seen, book) = kept.or_else(older).unwrap_or_default();
-    Ok(Told { seen, level, book: resolve(&book) })
+    Ok(SavedCluster { seen, level, book: resolve(&book) })
 }
 
 #[cfg(test)]
@@ -128,19 +134,22 @@ mod tests {
     #[test]
     fn the_address_book_survives_a_restart() {
         let dir = tempfile::tempdir().expect("tempdir");
-        assert_eq!(load(dir.path()), Ok(Told::default()));
+        assert_eq!(load(dir.path()), Ok(SavedCluster::default()));
         std::fs::write(dir.path().join(OLD_FILE), br#"{"1":"127.0.0.1:6800"}"#).expect("writes");
         let old = load(dir.path()).expect("loads");
         assert_eq!(
             old.book.get(&HostId(1)).map(|at| (at.socket.port(), at.store.as_str())),
             Some((6800, ""))
         );
-        let book = vec![Place { id: 1, address: "127.0.0.1:6801".into(), store: "u".into() }];
+        let book = vec![PeerAddress { id: 1, address: "127.0.0.1:6801".into(), store: "u".into() }];
         let seen = Revision { history: 1, revision: 9 };
         save(dir.path(), seen, Level::NAMED, &book).expect("saves");
         let golden = br#"{"format":1,"history":1,"revision":9,"level":1,"chunkservers":[{"id":1,"address":"127.0.0.1:6801","store":"u"}]}"#;
         assert_eq!(std::fs::read(dir.path().join(FILE)).expect("written"), golden);
-        assert_eq!(load(dir.path()), Ok(Told { seen, level: Level::NAMED, book: resolve(&book) }));
+        assert_eq!(
+            load(dir.path()),
+            Ok(SavedCluster { seen, level: Level::NAMED, book: resolve(&book) })
+        );
         assert_eq!(resolve(&book).len(), 1);
         std::fs::write(dir.path().join(FILE), br#"{"format":7,"level":9,"more":1}"#)
             .expect("writes");

@@ -14,7 +14,7 @@ use super::messages::{CopysetReport, Digests, Orders, Report, Usage};
 use super::orders::{OrderExecutor, OrderStatus};
 use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, chunkserver_of};
-use crate::replica::registry::{Copysets, Standing};
+use crate::replica::registry::{Copysets, ReplicaStatus};
 use crate::replica::scrub::Scrub;
 use crate::service::rejected_peers::RejectedPeers;
 use spline_raft::{NodeId, Role};
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use transport::{MdsClient, MdsError};
-use usage::Reported;
+use usage::ReportedUsage;
 
 /// The allowed interval between heartbeats. The metadata server chooses one.
 const INTERVAL: std::ops::RangeInclusive<Duration> =
@@ -43,7 +43,7 @@ pub struct Heartbeat {
     /// The uuid of its directory.
     pub store_uuid: String,
     /// Connections that were refused.
-    pub strangers: Arc<RejectedPeers>,
+    pub rejected_peers: Arc<RejectedPeers>,
     /// The address that others use to reach this server.
     pub address: SocketAddr,
     /// The configured failure domain; empty means the one with which it registered.
@@ -76,7 +76,7 @@ impl Heartbeat {
             started: Instant::now(),
             was_answered: false,
         };
-        let mut usage = Reported::default();
+        let mut usage = ReportedUsage::default();
         let mut interval = Duration::from_secs(1);
         // Heartbeats in a row that have failed.
         let mut failures = 0_u32;
@@ -183,11 +183,11 @@ impl Heartbeat {
 
         let all = self.copysets.all();
         let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, orders));
-        let absent = orders.absent.iter().map(|(id, (replica, standing))| CopysetReport {
+        let absent = orders.absent.iter().map(|(id, (replica, replica_status))| CopysetReport {
             id: *id,
             replica: *replica,
-            lost: *standing == Standing::Lost,
-            stopped: *standing == Standing::Stopped,
+            lost: *replica_status == ReplicaStatus::Lost,
+            stopped: *replica_status == ReplicaStatus::Stopped,
             ..CopysetReport::default()
         });
         let copysets: Vec<_> = here.chain(absent).collect();
@@ -205,7 +205,7 @@ impl Heartbeat {
         Report {
             id: self.id,
             store_uuid: self.store_uuid.clone(),
-            refusals: self.strangers.lately(Instant::now()),
+            refusals: self.rejected_peers.lately(Instant::now()),
             address: self.address.to_string(),
             zone: self.zone.clone(),
             digests: orders.digests,

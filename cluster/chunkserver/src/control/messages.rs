@@ -4,8 +4,8 @@
 //! The heartbeat makes reports, [`super::orders`] executes orders. Plain data. Must not know:
 //! generated types.
 
-use super::address_book::Place;
-use crate::replica::scrub::{Progress, Wanted};
+use super::address_book::PeerAddress;
+use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
@@ -94,7 +94,7 @@ pub struct CopysetReport {
     pub usage: Usage,
     /// Replicas that the log can not bring up to date.
     pub awaiting_snapshot: Vec<ReplicaId>,
-    /// Bytes of snapshots that this replica has sent.
+    /// Bytes of replica transfers that this replica has sent.
     pub copied: u64,
     /// Volumes that this copyset was ordered to remove and that are gone.
     pub reclaimed: Vec<VolumeId>,
@@ -108,7 +108,7 @@ pub struct Orders {
     /// Time to the next heartbeat.
     pub interval: Duration,
     /// The addresses of all chunkservers.
-    pub book: Vec<Place>,
+    pub book: Vec<PeerAddress>,
     /// Replicas on this server that are no longer members.
     pub removed: Vec<(CopysetId, ReplicaId)>,
     /// Replicas that this server should hold.
@@ -122,7 +122,7 @@ pub struct Orders {
     /// The cluster's level.
     pub level: Level,
     /// The check of all blocks that an operator has asked for.
-    pub scrub: Wanted,
+    pub scrub: ScrubRequest,
     /// Identify `book` and `assignments`. A list is left out if the report had its digest.
     pub digests: Digests,
     /// Copysets whose usage the next report must have whole.

@@ -7,11 +7,11 @@
 
 mod eras;
 
-use super::address_book::{Place, Revision, resolve, save};
+use super::address_book::{PeerAddress, Revision, resolve, save};
 use super::messages::{Assignment, Digests, EraOrder, Operator, Orders};
 use crate::blocking::blocking;
 use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
-use crate::replica::registry::{Copysets, Standing};
+use crate::replica::registry::{Copysets, ReplicaStatus};
 use crate::replica::scrub::Scrub;
 use crate::replica::server_state::ServerState;
 use crate::state_machine::command::Command;
@@ -78,7 +78,7 @@ pub(super) struct OrderStatus {
     /// Identify the address book and the assignments that are here.
     pub(super) digests: Digests,
     /// Replicas that should be here but do not run.
-    pub(super) absent: BTreeMap<CopysetId, (ReplicaId, Standing)>,
+    pub(super) absent: BTreeMap<CopysetId, (ReplicaId, ReplicaStatus)>,
     /// Deleted volumes whose removal was ordered. It is reported when it is done.
     pub(super) reclaims: BTreeMap<CopysetId, BTreeSet<VolumeId>>,
     eras: Arc<AppliedOrders>,
@@ -109,7 +109,7 @@ pub(crate) struct OrderExecutor {
     /// Notified when a change of members, leader or snapshots is done.
     changed: Arc<Notify>,
     assignments: Arc<[Assignment]>,
-    book: Vec<Place>,
+    book: Vec<PeerAddress>,
     /// The revision of the metadata that was saved last, and when.
     saved: Option<(Revision, Instant)>,
     /// Removed replicas, and since when they have heard from no leader.
@@ -207,7 +207,7 @@ impl OrderExecutor {
         self.step_aside();
     }
 
-    async fn update_book(&mut self, book: Vec<Place>) {
+    async fn update_book(&mut self, book: Vec<PeerAddress>) {
         let peers = book.clone();
         let resolved =
             tokio::task::spawn_blocking(move || resolve(&peers)).await.unwrap_or_default();
@@ -253,7 +253,7 @@ impl OrderExecutor {
     async fn release_unlogged(&mut self, removed: &[(CopysetId, ReplicaId)]) {
         for (id, replica) in self.copysets.unlogged() {
             // The metadata server names only reported replicas as removed.
-            self.status.absent.entry(id).or_insert((replica, Standing::Lost));
+            self.status.absent.entry(id).or_insert((replica, ReplicaStatus::Lost));
 
             let is_removed = removed.contains(&(id, replica));
             if let Err(error) = self.copysets.let_go(id, replica, is_removed).await {
@@ -292,7 +292,7 @@ impl OrderExecutor {
             // removed first. If the assigned one is a member already, it was here and is lost.
             Some(_) if joins => return,
             Some(_) => {
-                self.status.absent.insert(id, (replica, Standing::Lost));
+                self.status.absent.insert(id, (replica, ReplicaStatus::Lost));
                 return;
             }
             // The previous replica is being deleted.
@@ -301,13 +301,13 @@ impl OrderExecutor {
             }
             None => match self.create(assignment).await {
                 Ok(Ok(copyset)) => copyset,
-                Ok(Err(standing)) => {
-                    self.status.absent.insert(id, (replica, standing));
+                Ok(Err(replica_status)) => {
+                    self.status.absent.insert(id, (replica, replica_status));
                     return;
                 }
                 Err(error) => {
                     let error = format!("{error:#}");
-                    self.status.absent.insert(id, (replica, Standing::Stopped));
+                    self.status.absent.insert(id, (replica, ReplicaStatus::Stopped));
                     return tracing::error!(
                         copyset = %id, error, "assigned replica could not be created"
                     );
@@ -331,18 +331,18 @@ impl OrderExecutor {
     async fn create(
         &self,
         assignment: &Assignment,
-    ) -> anyhow::Result<Result<Arc<Copyset>, Standing>> {
+    ) -> anyhow::Result<Result<Arc<Copyset>, ReplicaStatus>> {
         let Assignment { id, replica, joins, .. } = *assignment;
-        match self.copysets.standing(id, replica) {
-            Standing::New if joins || replica.number() == 0 => {
+        match self.copysets.replica_status(id, replica) {
+            ReplicaStatus::New if joins || replica.number() == 0 => {
                 self.copysets.create(id, replica).await.map(Ok)
             }
-            Standing::Stopped => Ok(Err(Standing::Stopped)),
-            Standing::Unlogged => Ok(Err(Standing::Lost)),
-            Standing::New | Standing::Lost => {
+            ReplicaStatus::Stopped => Ok(Err(ReplicaStatus::Stopped)),
+            ReplicaStatus::Unlogged => Ok(Err(ReplicaStatus::Lost)),
+            ReplicaStatus::New | ReplicaStatus::Lost => {
                 tracing::error!(copyset = %id, %replica, "replica is lost, it will be replaced");
                 self.copysets.forget(id, replica.number()).await?;
-                Ok(Err(Standing::Lost))
+                Ok(Err(ReplicaStatus::Lost))
             }
         }
     }
@@ -547,7 +547,7 @@ impl OrderExecutor {
                 let me = self.id;
                 let full = Arc::clone(&full);
                 self.change(id, Work::Space, "step aside, the disk is full", move |_| async move {
-                    copyset.hand_on_for_room(|id| id != me && !full.contains(&id)).await
+                    copyset.transfer_leadership_for_room(|id| id != me && !full.contains(&id)).await
                 });
             }
         }

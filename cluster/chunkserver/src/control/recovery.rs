@@ -8,7 +8,7 @@
 pub mod catalogue;
 pub mod transport;
 
-use crate::control::address_book::{Place, resolve};
+use crate::control::address_book::{PeerAddress, resolve};
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
 use crate::replica::server_state::ServerState;
@@ -32,23 +32,23 @@ const INVENTORIES_MAX: usize = 32;
 
 /// What a metadata server wants. The default is nothing.
 #[derive(Debug, Default)]
-struct Question {
-    /// The number of its census.
-    census: u64,
+struct RecoveryRequest {
+    /// The number of its inventory round; 0 if it takes no inventory.
+    inventory_round: u64,
     copysets: Vec<CopysetId>,
     /// Empty: all.
     volumes: BTreeSet<VolumeId>,
     /// Addresses that are newer than the heartbeat's.
-    book: Vec<Place>,
+    book: Vec<PeerAddress>,
     keep: Option<Catalogue>,
     wants_catalogue: bool,
 }
 
-/// The answer to a census.
+/// The answer to an inventory round.
 #[derive(Debug, Default)]
-struct Holdings {
-    census: u64,
-    book: Vec<Place>,
+struct RecoveryReport {
+    inventory_round: u64,
+    book: Vec<PeerAddress>,
     /// Each with whether it has never heard from a leader.
     replicas: Vec<(CopysetId, NodeId, bool)>,
     inventories: Vec<Inventory>,
@@ -61,13 +61,13 @@ struct Inventory {
     /// No acknowledged write is missing.
     is_complete: bool,
     status: GroupStatus,
-    volumes: BTreeMap<VolumeId, Stored>,
+    volumes: BTreeMap<VolumeId, VolumeInventory>,
     deleted: Vec<VolumeId>,
 }
 
 /// What a replica has of a volume.
 #[derive(Debug, Default)]
-struct Stored {
+struct VolumeInventory {
     epoch: Epoch,
     /// By segment, a bit for each chunk that the volume or a snapshot has.
     chunks: HashMap<u32, u64>,
@@ -78,7 +78,7 @@ struct Stored {
     whole: HashMap<u32, u64>,
 }
 
-impl Stored {
+impl VolumeInventory {
     fn add(&mut self, index: u32, cover: Option<&Cover>, is_kept: bool) {
         if u64::from(index) >= VOLUME_BYTES_MAX / u64::from(CHUNK_BYTES) {
             // Beyond the largest volume lies only the cover by which a gateway marks a clone.
@@ -112,19 +112,19 @@ impl RecoveryReporter {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let mut kept = self.load().await.revision;
-        let mut question = Question::default();
-        // How far replicas without a leader were when they told this census.
-        let mut told = HashMap::new();
+        let mut request = RecoveryRequest::default();
+        // How far replicas without a leader were when they reported in this inventory round.
+        let mut reported = HashMap::new();
         loop {
-            let catalogue = match question.wants_catalogue {
+            let catalogue = match request.wants_catalogue {
                 true => self.load().await,
                 false => Catalogue { revision: kept, data: Vec::new() },
             };
             kept = catalogue.revision;
-            let holdings = self.holdings(&question, &mut told).await;
-            let has_more = holdings.inventories.len() == INVENTORIES_MAX;
+            let report = self.build_report(&request, &mut reported).await;
+            let has_more = report.inventories.len() == INVENTORIES_MAX;
             // The heartbeat tells the operator if no metadata server answers.
-            let mut next = self.mds.attend(catalogue, holdings).await.unwrap_or_default();
+            let mut next = self.mds.report(catalogue, report).await.unwrap_or_default();
             if let Some(catalogue) = next.keep.take() {
                 let (dir, revision) = (self.data_dir.clone(), catalogue.revision);
                 if let Ok(Err(error)) = spawn_blocking(move || catalogue.save(&dir)).await {
@@ -136,13 +136,13 @@ impl RecoveryReporter {
                 kept = revision;
             }
             self.learn(std::mem::take(&mut next.book)).await;
-            if next.census != question.census {
-                told.clear();
+            if next.inventory_round != request.inventory_round {
+                reported.clear();
             }
-            let is_new = next.census != question.census
-                || (question.copysets.is_empty() && !next.copysets.is_empty());
-            let is_busy = next.census != 0 && (is_new || has_more || next.wants_catalogue);
-            question = next;
+            let is_new = next.inventory_round != request.inventory_round
+                || (request.copysets.is_empty() && !next.copysets.is_empty());
+            let is_busy = next.inventory_round != 0 && (is_new || has_more || next.wants_catalogue);
+            request = next;
             tokio::time::sleep(if is_busy { BUSY_PAUSE } else { PAUSE }).await;
         }
     }
@@ -152,13 +152,13 @@ impl RecoveryReporter {
         spawn_blocking(move || Catalogue::load(&dir)).await.unwrap_or_default()
     }
 
-    /// Adds addresses to the book. Heartbeats bring none until the census ends, which may need them
-    /// for an election.
-    async fn learn(&self, places: Vec<Place>) {
-        if places.is_empty() {
+    /// Adds addresses to the book. Heartbeats bring none until the inventory round ends, which may
+    /// need them for an election.
+    async fn learn(&self, peers: Vec<PeerAddress>) {
+        if peers.is_empty() {
             return;
         }
-        let found = spawn_blocking(move || resolve(&places)).await.unwrap_or_default();
+        let found = spawn_blocking(move || resolve(&peers)).await.unwrap_or_default();
         let before = self.server.book.load_full();
         if found.iter().any(|(host, address)| before.get(host) != Some(address)) {
             let book: HashMap<_, _> = (*before).clone().into_iter().chain(found).collect();
@@ -167,17 +167,20 @@ impl RecoveryReporter {
         }
     }
 
-    async fn holdings(
+    async fn build_report(
         &self,
-        question: &Question,
-        told: &mut HashMap<CopysetId, Option<LogPosition>>,
-    ) -> Holdings {
-        let mut holdings = Holdings { census: question.census, ..Holdings::default() };
-        if question.census == 0 {
-            return holdings;
+        request: &RecoveryRequest,
+        reported: &mut HashMap<CopysetId, Option<LogPosition>>,
+    ) -> RecoveryReport {
+        let mut report = RecoveryReport {
+            inventory_round: request.inventory_round,
+            ..RecoveryReport::default()
+        };
+        if request.inventory_round == 0 {
+            return report;
         }
         for (host, address) in self.server.book.load().iter() {
-            holdings.book.push(Place {
+            report.book.push(PeerAddress {
                 id: host.0,
                 address: address.socket.to_string(),
                 store: address.store.clone(),
@@ -189,21 +192,21 @@ impl RecoveryReporter {
             let status = copyset.group().status();
             let is_blank =
                 status.last_log.into_iter().chain(status.applied).all(|last| last.index == 0);
-            holdings.replicas.push((*id, copyset.group().node(), is_blank));
+            report.replicas.push((*id, copyset.group().node(), is_blank));
         }
-        holdings.replicas.extend(
+        report.replicas.extend(
             self.copysets
                 .unlogged()
                 .into_iter()
                 .map(|(id, replica)| (id, NodeId(replica.get()), false)),
         );
-        let wanted: Vec<_> = all.iter().filter(|(id, _)| question.copysets.contains(id)).collect();
+        let wanted: Vec<_> = all.iter().filter(|(id, _)| request.copysets.contains(id)).collect();
         let leases = futures_util::future::join_all(
             wanted.iter().map(|(_, copyset)| copyset.group().read_lease()),
         )
         .await;
         for ((id, copyset), lease) in wanted.into_iter().zip(leases) {
-            if holdings.inventories.len() == INVENTORIES_MAX {
+            if report.inventories.len() == INVENTORIES_MAX {
                 break;
             }
             let status = copyset.group().status();
@@ -214,23 +217,23 @@ impl RecoveryReporter {
                     let has_applied = status.applied.is_some_and(|applied| applied.index > 0);
                     !is_led
                         && has_applied
-                        && told.insert(*id, status.applied) != Some(status.applied)
+                        && reported.insert(*id, status.applied) != Some(status.applied)
                 }
             };
             if is_due {
                 // A lease that has ended meanwhile does no harm: the replica has all that was
-                // acknowledged when the census began.
-                holdings.inventories.push(inventory(
+                // acknowledged when the inventory round began.
+                report.inventories.push(inventory(
                     *id,
                     copyset,
                     status,
                     lease.is_ok(),
-                    &question.volumes,
+                    &request.volumes,
                 ));
                 tokio::task::yield_now().await;
             }
         }
-        holdings
+        report
     }
 }
 
@@ -242,7 +245,7 @@ fn inventory(
     only: &BTreeSet<VolumeId>,
 ) -> Inventory {
     let is_wanted = |volume: &VolumeId| only.is_empty() || only.contains(volume);
-    let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, Stored>::new());
+    let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, VolumeInventory>::new());
     for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
         let map = store.get(key).map(|chunk| chunk.map());
         let cover = map.as_ref().and_then(|map| map.history.cover.as_deref());
@@ -269,7 +272,7 @@ mod tests {
 
     #[test]
     fn only_a_living_chunk_without_any_gap_is_whole() {
-        let (mut stored, mut begun) = (Stored::default(), Cover::NONE);
+        let (mut stored, mut begun) = (VolumeInventory::default(), Cover::NONE);
         begun.add(ChunkRange::new(0, CHUNK_BYTES - 4096).expect("a range"));
         stored.add(0, Some(&begun), false);
         stored.add(1, Some(&Cover::ALL), true);
@@ -283,7 +286,7 @@ mod tests {
 
     #[test]
     fn the_mark_of_a_clone_is_a_cover_but_no_chunk() {
-        let mut stored = Stored::default();
+        let mut stored = VolumeInventory::default();
         stored.add(u32::MAX - 1, Some(&Cover::NONE), false);
         assert_eq!((stored.chunks.len(), stored.covers_end), (0, 1));
     }

@@ -8,8 +8,8 @@
 mod eras;
 pub mod reads;
 
-use crate::replica::leader_transfer::Asked;
-use crate::replica::repair::{self, Hashes, Progress, Unrepaired};
+use crate::replica::leader_transfer::TransferAttempts;
+use crate::replica::repair::{self, Hashes, Progress, RepairFailure};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
@@ -59,20 +59,21 @@ pub struct Copyset {
     fencing: tokio::sync::Mutex<()>,
     /// Replicas that were asked to lead because a block is damaged here. Held while leadership is
     /// transferred.
-    asked_for_data: tokio::sync::Mutex<Asked>,
+    asked_for_data: tokio::sync::Mutex<TransferAttempts>,
     /// Replicas that were asked to lead because the disk is full here. Held while leadership is
     /// transferred.
-    asked_for_room: tokio::sync::Mutex<Asked>,
+    asked_for_room: tokio::sync::Mutex<TransferAttempts>,
 }
 
 impl Copyset {
     /// Makes a replica with its running group. From now on, lost chunks are copied from its peers.
     pub fn new(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) -> Self {
-        let filling = repair::fill_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let restoring =
+            repair::restore_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let freeing = eras::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
         tokio::spawn(async move {
-            stop.run_until_cancelled(futures_util::future::join(filling, freeing)).await
+            stop.run_until_cancelled(futures_util::future::join(restoring, freeing)).await
         });
         Self {
             shared,
@@ -116,7 +117,7 @@ impl Copyset {
         self.group.status().leader.map(chunkserver_of)
     }
 
-    /// Carries out one request.
+    /// Executes one request.
     ///
     /// # Errors
     /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and
@@ -131,7 +132,7 @@ impl Copyset {
         }
 
         let overloaded = |_| Fault::Unavailable(Unavailable::Overloaded);
-        let _turn = self.inflight.try_acquire().map_err(overloaded)?;
+        let _permit = self.inflight.try_acquire().map_err(overloaded)?;
         let carried = if matches!(command.op, ChunkOp::Read | ChunkOp::Peek) {
             command.range.length() as usize
         } else {
@@ -202,7 +203,7 @@ impl Copyset {
     ///
     /// # Errors
     /// If the block is still damaged.
-    pub async fn repair(&self, chunk: MapId, block: u32) -> Result<(), Unrepaired> {
+    pub async fn repair(&self, chunk: MapId, block: u32) -> Result<(), RepairFailure> {
         repair::repair(&self.shared, &self.group, &self.server, chunk, block).await
     }
 
@@ -239,7 +240,7 @@ impl Copyset {
     }
 
     async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
-        self.check_view(&command)?;
+        self.ensure_valid_view(&command)?;
         let only_covers = command.op == ChunkOp::Fill && payload.is_empty();
         let _room = if only_covers { None } else { self.reserve(&command)? };
         // What it has to read is read before it is logged, so that no other write waits for that.
@@ -252,7 +253,7 @@ impl Copyset {
 
     /// Reserves space for the parts of the chunk that the command writes for the first time or must
     /// copy; `None` if there are none. This happens before the command is logged, because every
-    /// replica must carry out a logged entry.
+    /// replica must apply a logged entry.
     fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
         let store = &self.shared.store;
         let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
@@ -290,7 +291,7 @@ impl Copyset {
     async fn read(&self, command: ChunkCommand) -> Result<Outcome, Fault> {
         for _ in 0..READ_TRIES {
             let lease = self.group.read_lease().await.map_err(fault_of)?;
-            self.check_view(&command)?;
+            self.ensure_valid_view(&command)?;
             if command.view.snapshot && !self.is_sealed(&command) {
                 Box::pin(self.seal(&command)).await?;
                 continue;
@@ -306,7 +307,7 @@ impl Copyset {
             let outcome = self.read_repairing(command).await;
             // A map that was dropped meanwhile has read as zeros.
             if !has_session {
-                self.check_view(&command)?;
+                self.ensure_valid_view(&command)?;
             }
             // If the process was suspended in between, the data may be out of date.
             if lease.still_held() {
@@ -331,10 +332,10 @@ impl Copyset {
                 Ok(()) => outcome = Box::pin(reads::answer(&self.shared.store, &command)).await,
                 // A replica that lags could not lead in place of this one, and the data may not be
                 // lost.
-                Err(Unrepaired::NotYet) => {
+                Err(RepairFailure::NotYet) => {
                     return Ok(Err(Fault::Unavailable(Unavailable::Overloaded)));
                 }
-                Err(Unrepaired::NoSource) => break,
+                Err(RepairFailure::NoSource) => break,
             }
         }
         outcome
@@ -353,13 +354,13 @@ impl Copyset {
             );
             return fault_of_store(error);
         }
-        let mut asked = self.asked_for_data.lock().await;
+        let mut attempts = self.asked_for_data.lock().await;
         // Several reads may fail together. The first of them has then transferred leadership
         // already.
         if self.group.status().role != Role::Leader {
             return Fault::Unavailable(Unavailable::NotLeader);
         }
-        let Some(next) = asked.next_new(self.successors(), Instant::now()) else {
+        let Some(next) = attempts.next_new(self.transfer_targets(), Instant::now()) else {
             return Fault::Corrupt;
         };
         let copyset = self.shared.copyset;
@@ -385,14 +386,14 @@ impl Copyset {
     ///
     /// # Errors
     /// As [`Group::transfer_leadership`].
-    pub async fn hand_on_for_room(
+    pub async fn transfer_leadership_for_room(
         &self,
         has_room: impl Fn(ChunkserverId) -> bool,
     ) -> Result<(), RaftError> {
-        let mut asked = self.asked_for_room.lock().await;
-        let successors =
-            self.successors().into_iter().filter(|node| has_room(chunkserver_of(*node)));
-        match asked.next(successors, Instant::now()) {
+        let mut attempts = self.asked_for_room.lock().await;
+        let transfer_targets =
+            self.transfer_targets().into_iter().filter(|node| has_room(chunkserver_of(*node)));
+        match attempts.next(transfer_targets, Instant::now()) {
             Some(next) => self.group.transfer_leadership(next).await,
             None => Ok(()),
         }
@@ -400,7 +401,7 @@ impl Copyset {
 
     /// Returns the voters that this leader can reach. A dead one would leave the copyset without a
     /// leader for a while.
-    fn successors(&self) -> Vec<NodeId> {
+    fn transfer_targets(&self) -> Vec<NodeId> {
         let GroupStatus { mut voters, leader, .. } = self.group.status();
         voters.retain(|voter| Some(*voter) != leader && self.server.host.is_connected(*voter));
         voters
@@ -420,8 +421,8 @@ impl Copyset {
         self.fence().epoch(command.chunk.volume)
     }
 
-    fn check_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
-        self.fence().check_view(command)
+    fn ensure_valid_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
+        self.fence().ensure_valid_view(command)
     }
 
     fn fence(&self) -> RwLockReadGuard<'_, FenceTable> {
@@ -460,7 +461,7 @@ fn fault_of(error: ProposeError) -> Fault {
         ProposeError::NotLeader { .. } => Fault::Unavailable(Unavailable::NotLeader),
         ProposeError::Overloaded => Fault::Unavailable(Unavailable::Overloaded),
         ProposeError::LogFull => Fault::NoSpace,
-        // The command may still be carried out, and `Unreachable` tells the client so.
+        // The command may still be applied, and `Unreachable` tells the client so.
         ProposeError::Unknown | ProposeError::Stopped => {
             Fault::Unavailable(Unavailable::Unreachable)
         }

@@ -1,8 +1,8 @@
-//! Chooses the replica to which a leader transfers leadership: one that was never asked, or else the
-//! one asked longest ago.
+//! Chooses the replica to which a leader transfers leadership: one that was never asked, or else
+//! the one asked longest ago.
 //!
-//! Used by the copyset, with one list for each reason to transfer leadership. Pure: knows neither raft nor
-//! the clock. Invariants: `bounded` (one entry per recently asked candidate).
+//! Used by the copyset, with one list for each reason to transfer leadership. Pure: knows neither
+//! raft nor the clock. Invariants: `bounded` (one entry per recently asked candidate).
 
 use spline_raft::NodeId;
 use std::collections::HashMap;
@@ -14,9 +14,9 @@ pub const LATELY: Duration = Duration::from_secs(30);
 
 /// The replicas that were asked to lead, and when.
 #[derive(Default)]
-pub struct Asked(HashMap<NodeId, Instant>);
+pub struct TransferAttempts(HashMap<NodeId, Instant>);
 
-impl Asked {
+impl TransferAttempts {
     /// Returns the candidate that was never asked, or else the one asked longest ago. It counts as
     /// asked from `now` on.
     pub fn next(
@@ -30,7 +30,7 @@ impl Asked {
         Some(next)
     }
 
-    /// Like [`Asked::next`], but only returns a candidate that was not asked [`LATELY`].
+    /// Like [`TransferAttempts::next`], but only returns a candidate that was not asked [`LATELY`].
     pub fn next_new(
         &mut self,
         candidates: impl IntoIterator<Item = NodeId>,
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn each_is_asked_once_before_the_data_is_given_up() {
-        let (mut asked, start) = (Asked::default(), Instant::now());
+        let (mut asked, start) = (TransferAttempts::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(asked.next_new([A, B], at(0)), Some(A));
         assert_eq!(asked.next_new([A, B], at(1)), Some(B));
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn the_one_asked_longest_ago_is_next() {
-        let (mut asked, start) = (Asked::default(), Instant::now());
+        let (mut asked, start) = (TransferAttempts::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(asked.next([B], at(0)), Some(B));
         assert_eq!(asked.next([B, A], at(1)), Some(A));

@@ -14,11 +14,11 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, node_of};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
-use crate::state_machine::{CopysetMachine, Found, Shared};
+use crate::state_machine::{CopysetMachine, ReplicaFiles, Shared};
 use crate::store::Disk;
 use crate::store::map::Slot;
 use anyhow::Context;
-use directories::Places;
+use directories::ReplicaDirectories;
 use spline_raft::{GroupId, RaftError, RaftHost};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ const LOADERS: usize = 4;
 
 /// The state of a replica that should be here but does not run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum ReplicaStatus {
     /// It was never here.
     New,
     /// Its files are here, but it could not be started.
@@ -61,7 +61,7 @@ pub struct Copysets {
     unlogged: Mutex<BTreeSet<(CopysetId, ReplicaId)>>,
     running: RwLock<BTreeMap<CopysetId, Arc<Copyset>>>,
     /// What the files of replicas have that were not started yet.
-    found: Mutex<BTreeMap<(CopysetId, u32), Found>>,
+    found: Mutex<BTreeMap<(CopysetId, u32), ReplicaFiles>>,
     /// The slots of replicas that could not be started. Nobody else may use them as long as the
     /// files are there.
     idle: Mutex<BTreeMap<(CopysetId, u32), Vec<Slot>>>,
@@ -102,7 +102,7 @@ impl Copysets {
     /// # Errors
     /// If the directory can not be read.
     pub fn claim_slots(&self) -> anyhow::Result<()> {
-        let Places { replicas, gone } = Places::read(&self.dir)?;
+        let ReplicaDirectories { replicas, gone } = ReplicaDirectories::read(&self.dir)?;
         *self.gone() = gone;
         let replicas =
             Vec::from_iter(replicas.into_iter().filter(|(id, number)| !self.is_gone(*id, *number)));
@@ -133,7 +133,7 @@ impl Copysets {
     fn load_found(&self, id: CopysetId, number: u32) -> io::Result<()> {
         let dir = self.dir.join(directories::replica(id, number));
         if dir.join(FILE_NAME).exists() {
-            let found = Found::load(&self.disk, id, &dir)?;
+            let found = ReplicaFiles::load(&self.disk, id, &dir)?;
             self.found.lock().expect("no panic under the lock").insert((id, number), found);
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Copysets {
     /// # Errors
     /// If the directory can not be read or written.
     pub async fn start_found(&self) -> anyhow::Result<()> {
-        let replicas = self.places().await?.replicas;
+        let replicas = self.directories().await?.replicas;
         let newest: BTreeMap<CopysetId, u32> =
             replicas.iter().copied().filter(|(id, number)| !self.is_gone(*id, *number)).collect();
         for id in self.host.logged().into_iter().map(|group| CopysetId::new(group.0)) {
@@ -172,7 +172,7 @@ impl Copysets {
     }
 
     /// Returns the state of a replica that should be here but does not run.
-    pub fn standing(&self, id: CopysetId, replica: ReplicaId) -> Standing {
+    pub fn replica_status(&self, id: CopysetId, replica: ReplicaId) -> ReplicaStatus {
         let number = replica.number();
         let has_log = self.host.has_log(GroupId(id.get()));
         let gone = self.gone().get(&id).copied();
@@ -180,13 +180,13 @@ impl Copysets {
         // previous one is deleted.
         let is_its_log = has_log && (number == 0 || gone == Some(number - 1));
         if self.unlogged.lock().expect("no panic under the lock").contains(&(id, replica)) {
-            Standing::Unlogged
+            ReplicaStatus::Unlogged
         } else if self.path(id, replica).join(FILE_NAME).exists() {
-            Standing::Stopped
+            ReplicaStatus::Stopped
         } else if is_its_log || self.is_gone(id, number) {
-            Standing::Lost
+            ReplicaStatus::Lost
         } else {
-            Standing::New
+            ReplicaStatus::New
         }
     }
 
@@ -199,7 +199,7 @@ impl Copysets {
         if let Some(before) = replica.number().checked_sub(1) {
             self.forget(id, before).await?;
             for (_, number) in
-                self.places().await?.replicas.into_iter().filter(|(other, _)| *other == id)
+                self.directories().await?.replicas.into_iter().filter(|(other, _)| *other == id)
             {
                 self.clear_leftovers(id, ReplicaId::new(self.id, number)).await?;
             }
@@ -220,21 +220,21 @@ impl Copysets {
     /// # Errors
     /// If the disk fails.
     pub async fn forget(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
-        self.bury(id, number).await?;
+        self.leave_tombstone(id, number).await?;
         let is_newer = |(other, newer): &(CopysetId, u32)| *other == id && *newer > number;
         if self.host.has_log(GroupId(id.get()))
-            && !self.places().await?.replicas.iter().any(is_newer)
+            && !self.directories().await?.replicas.iter().any(is_newer)
         {
             self.host.remove_group(GroupId(id.get())).await?;
         }
         Ok(())
     }
 
-    async fn bury(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
+    async fn leave_tombstone(&self, id: CopysetId, number: u32) -> anyhow::Result<()> {
         let before = self.gone().get(&id).copied();
         if before.is_none_or(|before| before < number) {
             let dir = self.dir.clone();
-            blocking(move || directories::bury(&dir, id, number, before)).await?;
+            blocking(move || directories::leave_tombstone(&dir, id, number, before)).await?;
             self.gone().insert(id, number);
         }
         Ok(())
@@ -248,7 +248,7 @@ impl Copysets {
         let Some(copyset) = self.get(id) else { return Ok(()) };
         let replica = ReplicaId::from_raw(copyset.group().node().0);
         // If the process dies after this, the next start completes the removal.
-        self.bury(id, replica.number()).await?;
+        self.leave_tombstone(id, replica.number()).await?;
         self.running.write().expect("no panic under the lock").remove(&id);
         copyset.shared().stop.cancel();
         self.host.remove_group(GroupId(id.get())).await?;
@@ -257,8 +257,8 @@ impl Copysets {
         Ok(())
     }
 
-    /// Stops replicas whose logs have turned out to be damaged. They are [`Standing::Unlogged`]
-    /// from then on, and so are replaced.
+    /// Stops replicas whose logs have turned out to be damaged. They are
+    /// [`ReplicaStatus::Unlogged`] from then on, and so are replaced.
     pub async fn retire_damaged(&self) {
         for (id, copyset) in
             self.all().into_iter().filter(|(_, copyset)| copyset.group().is_damaged())
@@ -278,7 +278,7 @@ impl Copysets {
         }
     }
 
-    /// Returns the replicas that are [`Standing::Unlogged`].
+    /// Returns the replicas that are [`ReplicaStatus::Unlogged`].
     pub fn unlogged(&self) -> Vec<(CopysetId, ReplicaId)> {
         self.unlogged.lock().expect("no panic under the lock").iter().copied().collect()
     }
@@ -308,9 +308,9 @@ impl Copysets {
         self.clear_leftovers(id, replica).await
     }
 
-    async fn places(&self) -> io::Result<Places> {
+    async fn directories(&self) -> io::Result<ReplicaDirectories> {
         let dir = self.dir.clone();
-        blocking(move || Places::read(&dir)).await
+        blocking(move || ReplicaDirectories::read(&dir)).await
     }
 
     fn gone(&self) -> MutexGuard<'_, BTreeMap<CopysetId, u32>> {
@@ -372,7 +372,7 @@ impl Copysets {
             Some(found) => found,
             None => {
                 let (disk, dir) = (Arc::clone(&self.disk), dir.clone());
-                blocking(move || Found::load(&disk, id, &dir)).await?
+                blocking(move || ReplicaFiles::load(&disk, id, &dir)).await?
             }
         };
         let key = (id, replica.number());
@@ -448,5 +448,5 @@ impl Copysets {
 /// # Errors
 /// If the directory can not be read.
 pub fn are_there(dir: &Path, host: &RaftHost) -> std::io::Result<bool> {
-    Ok(!Places::read(dir)?.replicas.is_empty() || host.logged().is_empty())
+    Ok(!ReplicaDirectories::read(dir)?.replicas.is_empty() || host.logged().is_empty())
 }

@@ -48,7 +48,7 @@ use tokio::time::Instant;
 /// rare, so each request makes a new connection.
 const PEEK_LIMIT: Duration = Duration::from_secs(1);
 /// Longest wait while other blocks of the copyset are repaired.
-const TURN_LIMIT: Duration = Duration::from_secs(5);
+const LOCK_LIMIT: Duration = Duration::from_secs(5);
 /// How often to check whether a replica has caught up with the other.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// Bytes that are requested at once if no checksums are known.
@@ -60,7 +60,7 @@ const LOST_RETRY: Duration = Duration::from_secs(2);
 
 /// Why a block is still damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Unrepaired {
+pub enum RepairFailure {
     /// No peer that answers has the block, or the disk here has failed.
     NoSource,
     /// A peer may have it once one of the two has caught up with the other.
@@ -207,10 +207,10 @@ pub async fn repair(
     server: &ServerState,
     id: MapId,
     block: u32,
-) -> Result<(), Unrepaired> {
-    let _turn = tokio::time::timeout(TURN_LIMIT, shared.repairing.lock())
+) -> Result<(), RepairFailure> {
+    let _guard = tokio::time::timeout(LOCK_LIMIT, shared.repairing.lock())
         .await
-        .map_err(|_| Unrepaired::NotYet)?;
+        .map_err(|_| RepairFailure::NotYet)?;
     let Some(chunk) = shared.store.get(id) else { return Ok(()) };
 
     let damage = Damage { shared, group, chunk, block };
@@ -222,13 +222,13 @@ pub async fn repair(
             %error,
             "could not repair a damaged block"
         );
-        Err(Unrepaired::NoSource)
+        Err(RepairFailure::NoSource)
     })
 }
 
 /// Restores the chunks of which a slab was missing at the start, one chunk of the server at a time.
 /// Ends after the last one.
-pub async fn fill_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
+pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
     // Chunks that were deleted after the checkpoint are not lost. That is known once the log has
     // been applied again.
     while !shared.store.lost().is_empty() && !is_replayed(&shared, &group) {
@@ -245,8 +245,8 @@ pub async fn fill_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerStat
     while !lost.is_empty() {
         let mut left = Vec::new();
         for id in lost {
-            let _turn = server.filling.lock().await;
-            if !fill_chunk(&shared, &group, &server, id).await {
+            let _guard = server.restoring.lock().await;
+            if !restore_chunk(&shared, &group, &server, id).await {
                 left.push(id);
             }
         }
@@ -266,7 +266,12 @@ pub fn is_replayed(shared: &Shared, group: &Group) -> bool {
     applied >= shared.replay_until.load(Ordering::Acquire)
 }
 
-async fn fill_chunk(shared: &Arc<Shared>, group: &Group, server: &ServerState, id: MapId) -> bool {
+async fn restore_chunk(
+    shared: &Arc<Shared>,
+    group: &Group,
+    server: &ServerState,
+    id: MapId,
+) -> bool {
     let pieces = (0..CHUNK_BYTES).step_by(PIECE_BYTES as usize);
     for range in pieces.filter_map(|at| ChunkRange::new(at, PIECE_BYTES)) {
         while let Err(error) = shared.store.read(id, range).await {
@@ -289,7 +294,7 @@ struct Damage<'a> {
 
 impl Damage<'_> {
     /// Asks all peers at once, so that one that lags or hangs delays nothing.
-    async fn repair(&self, server: &ServerState) -> Result<Result<(), Unrepaired>, StoreError> {
+    async fn repair(&self, server: &ServerState) -> Result<Result<(), RepairFailure>, StoreError> {
         let block = self.block;
         self.chunk.watch(block);
         let is_unknown = self.chunk.is_unknown(block).await?;
@@ -304,7 +309,7 @@ impl Damage<'_> {
                     (peer, self.fetch(&caller, begun, is_unknown).await)
                 })
                 .collect();
-        let (mut why, mut refused) = (Unrepaired::NoSource, Vec::new());
+        let (mut why, mut refused) = (RepairFailure::NoSource, Vec::new());
         while let Some((peer, answer)) = answers.next().await {
             match answer {
                 Ok((first, bytes)) => {
@@ -321,7 +326,7 @@ impl Damage<'_> {
 
         // A peer that lags may yet have bytes that match the checksum.
         for (peer, bytes) in
-            refused.into_iter().filter(|_| !is_unknown && why == Unrepaired::NoSource)
+            refused.into_iter().filter(|_| !is_unknown && why == RepairFailure::NoSource)
         {
             if self.chunk.repair(block, &bytes, Proof::Bytes).await? {
                 self.report(1, peer);
@@ -348,7 +353,7 @@ impl Damage<'_> {
         peer: &Caller,
         begun: u64,
         is_unknown: bool,
-    ) -> Result<(u32, Bytes), Unrepaired> {
+    ) -> Result<(u32, Bytes), RepairFailure> {
         let peek = |offset, length| async move {
             ask(self.shared, peer, self.chunk.key(), ChunkRange::new(offset, length)?).await
         };
@@ -361,11 +366,11 @@ impl Damage<'_> {
         let piece = is_unknown.then_some((at / PIECE_BYTES * PIECE_BYTES, PIECE_BYTES));
         for (offset, length) in piece.into_iter().chain([(at, CHUNK_BLOCK_BYTES)]) {
             let Some(bytes) = peek(offset, length).await else { continue };
-            let begun_there = there().await.ok_or(Unrepaired::NoSource)?.begun;
+            let begun_there = there().await.ok_or(RepairFailure::NoSource)?.begun;
             catch_up(begun_there, || std::future::ready(Some(self.progress()))).await?;
             return Ok((offset / CHUNK_BLOCK_BYTES, bytes));
         }
-        Err(Unrepaired::NoSource)
+        Err(RepairFailure::NoSource)
     }
 
     /// Writes what a peer has sent. Returns how many blocks were repaired, or 0 if the damaged one
@@ -374,8 +379,8 @@ impl Damage<'_> {
         if !is_unknown {
             return self.chunk.repair(self.block, &bytes, Proof::Checksum).await.map(usize::from);
         }
-        let filled = fill_sharing(self.shared, &self.chunk, first, &bytes).await?;
-        Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { filled.max(1) })
+        let restored = restore_sharing(self.shared, &self.chunk, first, &bytes).await?;
+        Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { restored.max(1) })
     }
 
     fn progress(&self) -> Progress {
@@ -387,20 +392,20 @@ impl Damage<'_> {
 async fn catch_up<F: Future<Output = Option<Progress>>>(
     index: u64,
     progress: impl Fn() -> F,
-) -> Result<(), Unrepaired> {
+) -> Result<(), RepairFailure> {
     let end = Instant::now() + PEEK_LIMIT;
-    while progress().await.ok_or(Unrepaired::NoSource)?.applied < index {
+    while progress().await.ok_or(RepairFailure::NoSource)?.applied < index {
         if Instant::now() >= end {
-            return Err(Unrepaired::NotYet);
+            return Err(RepairFailure::NotYet);
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Ok(())
 }
 
-/// Fills unknown blocks from `first` on, if possible with slots of the chunk's other maps. Returns
-/// how many.
-async fn fill_sharing(
+/// Restores unknown blocks from `first` on, if possible with slots of the chunk's other maps.
+/// Returns how many.
+async fn restore_sharing(
     shared: &Shared,
     chunk: &Chunk,
     first: u32,
@@ -408,10 +413,10 @@ async fn fill_sharing(
 ) -> Result<usize, StoreError> {
     let mut others = shared.store.keys_of(chunk.id());
     others.retain(|key| *key != chunk.key());
-    // Maps are filled from the oldest on, and most have most in common with the one before.
+    // Maps are restored from the oldest on, and most have most in common with the one before.
     others.sort_by_key(|key| (*key > chunk.key(), std::cmp::Reverse(*key)));
 
-    let mut filled = 0;
+    let mut restored = 0;
     let blocks = first..first + bytes.len() as u32 / CHUNK_BLOCK_BYTES;
     for key in others {
         let Some(other) = shared.store.get(key) else { continue };
@@ -420,10 +425,10 @@ async fn fill_sharing(
                 let _still = shared.store.still();
                 chunk.share_equal(&other, part, first, bytes)
             };
-            filled += shared.store.disk().io.retry(share).await?;
+            restored += shared.store.disk().io.retry(share).await?;
         }
     }
-    Ok(filled + shared.store.fill_unknown(chunk, first, bytes).await?)
+    Ok(restored + shared.store.restore_unknown(chunk, first, bytes).await?)
 }
 
 /// Sends a peek to a peer, and returns the answer.

@@ -13,14 +13,14 @@ mod checked_slots;
 mod comparison;
 mod findings;
 
-pub use findings::Unsound;
+pub use findings::FindingTotals;
 
 use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
 use crate::store::map::{PARTS, Parts, parts_of};
 use crate::store::{Chunk, MapId};
-use checked_slots::Seen;
+use checked_slots::CheckedSlots;
 use comparison::{bytes_differ, checksums_differ};
 use findings::Findings;
 use spline_raft::{NodeId, Role};
@@ -50,7 +50,7 @@ const COMPARE_COST: u64 = 128 << 10;
 
 /// A check that an operator has asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Wanted {
+pub struct ScrubRequest {
     /// Its number; 0 if none was ever asked for.
     pub number: u64,
     /// Only this volume.
@@ -63,7 +63,7 @@ pub struct Wanted {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     /// The check.
-    pub wanted: Wanted,
+    pub wanted: ScrubRequest,
     /// Bytes that were checked.
     pub checked: u64,
     /// Bytes that there are to check.
@@ -82,7 +82,7 @@ pub struct Progress {
     /// Whether the check has ended.
     pub is_done: bool,
     /// What remains wrong after this and all other checks, also those in the background.
-    pub unsound: Unsound,
+    pub unsound: FindingTotals,
 }
 
 /// The scrubbing of one server.
@@ -91,7 +91,7 @@ pub struct Scrub {
     metrics: Arc<Metrics>,
     /// Most bytes per second that are read in the background; 0: nothing is.
     background: u64,
-    wanted: watch::Sender<Wanted>,
+    wanted: watch::Sender<ScrubRequest>,
     progress: Mutex<Progress>,
     findings: Mutex<Findings>,
 }
@@ -106,18 +106,18 @@ struct Pass {
     silent: HashMap<NodeId, Instant>,
     /// Until when to wait for replicas that still apply their logs again.
     patient_until: Instant,
-    seen: Seen,
+    seen: CheckedSlots,
 }
 
 /// What is read of a map to compare it: what was checked, so that a shared slot counts once.
 #[derive(Clone, Copy)]
-struct Read {
+struct ComparedParts {
     /// The holes are among them, because another replica may have data there.
     parts: Parts,
     bytes: u64,
 }
 
-impl Read {
+impl ComparedParts {
     fn of(chunk: &Chunk, runs: &[Range<u32>]) -> Self {
         let map = chunk.map();
         let holes = (0..PARTS).filter(|part| map.blocks(*part) == 0);
@@ -155,7 +155,7 @@ impl Scrub {
     }
 
     /// Asks for a check. It replaces an older one. Asking again for the same one does nothing.
-    pub fn ask(&self, wanted: Wanted) {
+    pub fn ask(&self, wanted: ScrubRequest) {
         self.wanted.send_if_modified(|known| {
             let is_new = wanted.number > known.number;
             if is_new {
@@ -181,7 +181,8 @@ impl Scrub {
                 if wanted.number > 0 && !self.is_done(wanted.number) {
                     self.check(wanted).await;
                 } else if self.background > 0 {
-                    self.check(Wanted { rate: self.background, ..Wanted::default() }).await;
+                    self.check(ScrubRequest { rate: self.background, ..ScrubRequest::default() })
+                        .await;
                     tokio::time::sleep(PAUSE).await;
                 } else {
                     std::future::pending::<()>().await;
@@ -202,7 +203,7 @@ impl Scrub {
     }
 
     /// Checks all replicas once.
-    async fn check(&self, wanted: Wanted) {
+    async fn check(&self, wanted: ScrubRequest) {
         let is_wanted = |volume: VolumeId| wanted.volume.is_none_or(|wanted| wanted == volume);
         let all = self.copysets.all();
         let bytes = |copyset: &Copyset| -> u64 {
@@ -228,7 +229,7 @@ impl Scrub {
             free_at: Instant::now(),
             silent: HashMap::new(),
             patient_until: Instant::now() + REPLAY_LIMIT,
-            seen: Seen::default(),
+            seen: CheckedSlots::default(),
         };
         let mut is_full = wanted.volume.is_none();
         for at in 0..all.len() {
@@ -297,7 +298,7 @@ impl Scrub {
     ) -> Progress {
         let mut found = Progress::default();
         let (runs, parts) = pass.seen.add(chunk.id(), &chunk.map());
-        let read = Read::of(chunk, &runs);
+        let read = ComparedParts::of(chunk, &runs);
         for blocks in runs {
             let bytes = chunk.present(&blocks) * u64::from(CHUNK_BLOCK_BYTES);
             if bytes == 0 {
@@ -344,7 +345,7 @@ impl Scrub {
         id: CopysetId,
         copyset: &Copyset,
         chunk: MapId,
-        read: Read,
+        read: ComparedParts,
         pass: &mut Pass,
     ) -> (u64, u64) {
         let status = copyset.group().status();

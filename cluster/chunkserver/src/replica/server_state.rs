@@ -20,7 +20,7 @@ pub struct ServerState {
     /// The identity of this server.
     pub identity: Identity,
     /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
-    pub filling: tokio::sync::Mutex<()>,
+    pub restoring: tokio::sync::Mutex<()>,
     /// Held during a checkpoint that frees space. A deletion reaches many copysets at once, and
     /// each checkpoint syncs.
     pub freeing: tokio::sync::Mutex<()>,
@@ -39,7 +39,7 @@ impl ServerState {
             full: ArcSwap::default(),
             book: ArcSwap::default(),
             identity,
-            filling: tokio::sync::Mutex::default(),
+            restoring: tokio::sync::Mutex::default(),
             freeing: tokio::sync::Mutex::default(),
         }
     }

@@ -19,32 +19,32 @@ const REMIND_EVERY: Duration = Duration::from_secs(600);
 
 /// The refused connections and the reasons.
 #[derive(Debug, Default)]
-pub struct RejectedPeers(Mutex<VecDeque<Stranger>>);
+pub struct RejectedPeers(Mutex<VecDeque<Rejection>>);
 
 #[derive(Debug)]
-struct Stranger {
+struct Rejection {
     from: IpAddr,
     reason: String,
-    told: Instant,
+    logged_at: Instant,
     last: Instant,
 }
 
 impl RejectedPeers {
     /// Notes a connection that was refused at `now`. Returns whether it should be logged.
-    pub fn came(&self, from: IpAddr, reason: &str, now: Instant) -> bool {
+    pub fn record(&self, from: IpAddr, reason: &str, now: Instant) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(same) =
             known.iter_mut().find(|known| known.from == from && known.reason == reason)
         {
             same.last = now;
-            let is_due = now.saturating_duration_since(same.told) >= REMIND_EVERY;
-            same.told = if is_due { now } else { same.told };
+            let is_due = now.saturating_duration_since(same.logged_at) >= REMIND_EVERY;
+            same.logged_at = if is_due { now } else { same.logged_at };
             return is_due;
         }
         if known.len() == KEPT {
             known.pop_front();
         }
-        known.push_back(Stranger { from, reason: reason.to_owned(), told: now, last: now });
+        known.push_back(Rejection { from, reason: reason.to_owned(), logged_at: now, last: now });
         true
     }
 
@@ -64,19 +64,19 @@ mod tests {
 
     #[test]
     fn each_is_told_once_and_forgotten_when_it_stays_away() {
-        let (strangers, start) = (RejectedPeers::default(), Instant::now());
+        let (rejected_peers, start) = (RejectedPeers::default(), Instant::now());
         let from = |last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last));
-        assert!(strangers.came(from(1), "another cluster", start));
-        assert!(!strangers.came(from(1), "another cluster", start + LATELY));
-        assert!(strangers.came(from(2), "another cluster", start));
-        assert_eq!(strangers.lately(start + LATELY), ["from 10.0.0.1: another cluster"]);
+        assert!(rejected_peers.record(from(1), "another cluster", start));
+        assert!(!rejected_peers.record(from(1), "another cluster", start + LATELY));
+        assert!(rejected_peers.record(from(2), "another cluster", start));
+        assert_eq!(rejected_peers.lately(start + LATELY), ["from 10.0.0.1: another cluster"]);
         assert!(
-            strangers.came(from(1), "another cluster", start + REMIND_EVERY),
+            rejected_peers.record(from(1), "another cluster", start + REMIND_EVERY),
             "it is still there"
         );
         for last in 3..=200 {
-            strangers.came(from(last), "another cluster", start);
+            rejected_peers.record(from(last), "another cluster", start);
         }
-        assert_eq!(strangers.lately(start).len(), KEPT);
+        assert_eq!(rejected_peers.lately(start).len(), KEPT);
     }
 }

@@ -1,7 +1,7 @@
 //! What the other end of a connection may ask of this chunkserver. The service asks here for each
 //! frame.
 //!
-//! Must not know: how a request is carried out.
+//! Must not know: how a request is executed.
 
 use crate::denial::Denial;
 use crate::replica::registry::Copysets;
@@ -21,7 +21,7 @@ pub enum Rights {
     All,
     /// Chunk requests.
     Gateway,
-    /// Those of a backup and a flatten: it reads snapshots and fills clones.
+    /// Those of a backup and a flatten: it reads snapshots and copies blocks up into clones.
     Worker,
     /// Raft, and a look at a replica to repair or compare its own, in the copysets of which it is a
     /// member.

@@ -8,7 +8,7 @@ use crate::state_machine::blobs;
 use crate::state_machine::command::{Command, decode_eras, fits};
 use crate::state_machine::fence::FenceTable;
 use crate::store::Merge;
-use crate::store::chunk_store::{Change, Placed};
+use crate::store::chunk_store::{Change, PartsInSlots};
 use spline_raft::{LogCommand, LogPosition};
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Epoch, Era, Fault, Invalid, VolumeId};
 use std::any::Any;
@@ -16,7 +16,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 /// The outer error stops the replica. The inner one is the answer, which is equal on all replicas.
-type Applied = io::Result<Result<(), Fault>>;
+type ApplyResult = io::Result<Result<(), Fault>>;
 
 impl CopysetMachine {
     /// Reads what the changes of a batch need, all at once. One after the other, each would wait
@@ -31,7 +31,11 @@ impl CopysetMachine {
         self.shared.read_ahead(misses).await;
     }
 
-    pub(super) async fn apply_one(&self, position: LogPosition, logged: &LogCommand) -> Applied {
+    pub(super) async fn apply_one(
+        &self,
+        position: LogPosition,
+        logged: &LogCommand,
+    ) -> ApplyResult {
         let invalid = |why| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -45,7 +49,7 @@ impl CopysetMachine {
             }
             Command::DeleteVolume(volume) => {
                 self.fence(|fence| fence.delete(volume));
-                self.shared.ages().forget(volume);
+                self.shared.freshness().forget(volume);
                 self.free(move |shared| shared.store.delete_volume(volume))
             }
             Command::Seal { volume, era } => {
@@ -67,7 +71,7 @@ impl CopysetMachine {
         }
     }
 
-    async fn change(&self, index: u64, command: ChunkCommand, logged: &LogCommand) -> Applied {
+    async fn change(&self, index: u64, command: ChunkCommand, logged: &LogCommand) -> ApplyResult {
         let shared = &self.shared;
         if !command.op.modifies() || !fits(&command, logged.payload.len()) {
             return Ok(Err(Fault::Invalid(Invalid::Flags)));
@@ -82,7 +86,7 @@ impl CopysetMachine {
         // A discard of a whole empty volume must not take memory.
         if command.op != ChunkOp::Discard || command.view.layered || shared.store.has(command.chunk)
         {
-            shared.ages().note(command.chunk, command.range, index);
+            shared.freshness().note(command.chunk, command.range, index);
         }
         let replaying = index <= shared.replay_until.load(Ordering::Acquire);
         let merge = if replaying { shared.replay } else { Merge::Verified };
@@ -95,11 +99,11 @@ impl CopysetMachine {
         };
 
         let io = &shared.store.disk().io;
-        let carry_out = || async {
+        let apply = || async {
             io.until_room(false).await?;
-            io.retry(|| shared.store.carry_out(&change)).await
+            io.retry(|| shared.store.apply(&change)).await
         };
-        patiently(shared, Work::Entry, carry_out).await
+        patiently(shared, Work::Entry, apply).await
     }
 
     fn roll_back(
@@ -109,14 +113,14 @@ impl CopysetMachine {
         snapshot: Era,
         epoch: Epoch,
         era: Era,
-    ) -> Applied {
+    ) -> ApplyResult {
         let now = match self.fence(|fence| fence.begin_rollback(volume, snapshot, epoch, era)) {
             Ok(Some(now)) => now,
             other => return Ok(other.map(drop)),
         };
         for chunk in self.shared.store.chunks_of(volume) {
             if self.shared.store.roll_back(chunk, snapshot, now) {
-                self.shared.ages().note(chunk, ChunkRange::whole(), index);
+                self.shared.freshness().note(chunk, ChunkRange::whole(), index);
             }
         }
         self.shared.metrics.rollbacks.inc();
@@ -125,7 +129,7 @@ impl CopysetMachine {
     }
 
     /// Runs work that removes maps, and asks for the checkpoint that frees their slots.
-    fn free(&self, remove: impl FnOnce(&Shared)) -> Applied {
+    fn free(&self, remove: impl FnOnce(&Shared)) -> ApplyResult {
         let before = self.shared.store.ending();
         remove(&self.shared);
         if self.shared.store.ending() > before {
@@ -140,7 +144,7 @@ impl CopysetMachine {
 }
 
 /// The whole parts of an entry's data, if the log has put them into slots.
-fn placed(logged: &LogCommand) -> Option<Placed<'_>> {
+fn placed(logged: &LogCommand) -> Option<PartsInSlots<'_>> {
     let parts = (&**logged.blob_ref.get()?.1 as &dyn Any).downcast_ref::<blobs::Parts>()?;
-    Some(Placed { first: parts.first, slots: &parts.slots, sums: &parts.sums })
+    Some(PartsInSlots { first: parts.first, slots: &parts.slots, sums: &parts.sums })
 }

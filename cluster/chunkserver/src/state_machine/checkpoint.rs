@@ -1,6 +1,6 @@
 //! The copyset's checkpoint file: the fence and the maps of all chunks at one position of the log.
 //!
-//! Called by the state machine and the snapshot. Must not know: how chunks are stored.
+//! Called by the state machine and the replica transfer. Must not know: how chunks are stored.
 //!
 //! The file is written under a temporary name, synced, renamed over the old one, and the directory
 //! is synced. So after a crash there is either the old checkpoint or the new one, complete. Fence
@@ -26,7 +26,7 @@
 
 pub mod map_file;
 
-use super::freshness::Newest;
+use super::freshness::ChunkIndexes;
 use crate::state_machine::fence::eras::{Eras, Living};
 use crate::state_machine::fence::{FenceTable, Mark};
 use crate::store::checksum::crc32c;
@@ -245,12 +245,13 @@ impl Meta {
     pub fn record(
         &self,
         map_file: &mut MapFile,
-        ages: &Newest,
+        freshness: &ChunkIndexes,
         dir: &Path,
         copyset: CopysetId,
         level: Level,
     ) -> io::Result<()> {
-        let Prefix { number, bytes } = map_file.store(&self.maps, ages, dir, copyset, level)?;
+        let Prefix { number, bytes } =
+            map_file.store(&self.maps, freshness, dir, copyset, level)?;
         let section = [number, bytes].map(u64::to_le_bytes).concat();
         replace_file(dir, FILE_NAME, &self.encode_with((MAP_FILE, &section), copyset, level))?;
         if let Err(error) = map_file.remove_others(dir) {
@@ -578,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_strangers_are_refused() {
+    fn damage_and_foreign_files_are_refused() {
         let bytes = meta().encode(CopysetId::new(5), Level::FIRST);
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();
@@ -603,7 +604,7 @@ mod tests {
         meta()
             .record(
                 &mut MapFile::default(),
-                &Newest::new(),
+                &ChunkIndexes::new(),
                 dir.path(),
                 CopysetId::new(5),
                 Level::FIRST,

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused() {
+    fn unknown_commands_are_refused() {
         for bad in [&[][..], &[1], &[2, 2], &[1, 9], &[1, 3, 0], &[1, 1, 0, 0]] {
             assert!(Command::decode(bad).is_err(), "{bad:?}");
         }

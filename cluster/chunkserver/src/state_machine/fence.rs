@@ -1,4 +1,4 @@
-//! The fence decides which commands come too late to be carried out. Pure; part of the replicated
+//! The fence decides which commands come too late to be applied. Pure; part of the replicated
 //! state.
 //!
 //! Called by the state machine in `apply`, and by the copyset to refuse early. Must not know chunks
@@ -46,7 +46,7 @@ impl FenceTable {
         self.eras.insert(volume, eras);
     }
 
-    /// Decides about a change of a chunk, and returns when it happens. A fill has no session and
+    /// Decides about a change of a chunk, and returns when it happens. A copy-up has no session and
     /// begins no era.
     ///
     /// # Errors
@@ -54,7 +54,9 @@ impl FenceTable {
     pub fn admit(&mut self, command: &ChunkCommand) -> Result<Moment, Fault> {
         let volume = command.chunk.volume;
         if command.op == ChunkOp::Fill {
-            return self.check_view(command).map(|()| self.eras_of(volume).moment(Era::FIRST));
+            return self
+                .ensure_valid_view(command)
+                .map(|()| self.eras_of(volume).moment(Era::FIRST));
         }
         self.judge(volume, command.fence)?;
         Ok(self.enter(volume, command.view.era))
@@ -110,7 +112,7 @@ impl FenceTable {
     ///
     /// # Errors
     /// `Gone` for a snapshot, else `Fenced`.
-    pub fn check_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
+    pub fn ensure_valid_view(&self, command: &ChunkCommand) -> Result<(), Fault> {
         let volume = command.chunk.volume;
         if command.view.snapshot {
             let lives =
@@ -123,7 +125,10 @@ impl FenceTable {
             ChunkOp::Read | ChunkOp::Status => command.fence.epoch.get() > 0,
             _ => true,
         };
-        self.check_epoch(volume, if has_session { command.fence.epoch } else { self.epoch(volume) })
+        self.ensure_current_epoch(
+            volume,
+            if has_session { command.fence.epoch } else { self.epoch(volume) },
+        )
     }
 
     /// The eras of a volume.
@@ -144,7 +149,7 @@ impl FenceTable {
     /// attempt of the current session. No caller waits for that attempt; if one did, it would have
     /// to try again.
     pub fn judge(&mut self, volume: VolumeId, tag: FenceTag) -> Result<(), Fault> {
-        self.check_epoch(volume, tag.epoch)?;
+        self.ensure_current_epoch(volume, tag.epoch)?;
         let mark = self.marks.entry(volume).or_default();
         if tag.epoch > mark.epoch {
             *mark = Mark { epoch: tag.epoch, floor: tag.floor };
@@ -161,7 +166,7 @@ impl FenceTable {
     /// # Errors
     /// `Fenced` if the epoch is old or the volume was deleted.
     pub fn advance(&mut self, volume: VolumeId, epoch: Epoch) -> Result<(), Fault> {
-        self.check_epoch(volume, epoch)?;
+        self.ensure_current_epoch(volume, epoch)?;
         let mark = self.marks.entry(volume).or_default();
         if epoch > mark.epoch {
             *mark = Mark { epoch, floor: Seq::default() };
@@ -173,7 +178,7 @@ impl FenceTable {
     ///
     /// # Errors
     /// `Fenced`.
-    pub fn check_epoch(&self, volume: VolumeId, epoch: Epoch) -> Result<(), Fault> {
+    pub fn ensure_current_epoch(&self, volume: VolumeId, epoch: Epoch) -> Result<(), Fault> {
         if self.deleted.contains(&volume) || epoch < self.epoch(volume) {
             return Err(Fault::Fenced);
         }

@@ -1,9 +1,10 @@
 //! When each piece of a chunk was last changed, as an index of the log. Checkpoints keep the newest
 //! index of each chunk.
 //!
-//! Told by the state machine, asked by the snapshot. Pure. Equal checksums do not prove that a
-//! replica has a piece already: a block that ends with its own crc32c, as ext4's extent blocks do,
-//! has the same checksum whatever it contains. The log's indexes prove it (`replicas_identical`).
+//! Told by the state machine, asked by the replica transfer. Pure. Equal checksums do not prove
+//! that a replica has a piece already: a block that ends with its own crc32c, as ext4's extent
+//! blocks do, has the same checksum whatever it contains. The log's indexes prove it
+//! (`replicas_identical`).
 
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
@@ -13,30 +14,30 @@ use std::collections::BTreeMap;
 const PIECE_BYTES: u32 = PIECE_BLOCKS * CHUNK_BLOCK_BYTES;
 
 /// For each piece of a chunk, an index after which no entry has changed it.
-pub type Changed = [u64; PIECES as usize];
+pub type PieceIndexes = [u64; PIECES as usize];
 
 /// For each chunk, an index after which no entry has changed it.
-pub type Newest = BTreeMap<ChunkId, u64>;
+pub type ChunkIndexes = BTreeMap<ChunkId, u64>;
 
-/// The ages of a replica's pieces: 256 bytes for each chunk.
+/// The freshness of a replica's pieces: 256 bytes for each chunk.
 #[derive(Clone)]
-pub struct Ages {
+pub struct Freshness {
     /// Chunks that are not listed were not changed after this entry.
     since: u64,
     /// Entries up to here are applied completely.
     pub applied: u64,
-    chunks: BTreeMap<ChunkId, Changed>,
+    chunks: BTreeMap<ChunkId, PieceIndexes>,
 }
 
-impl Ages {
-    /// The ages of a state that comes from a checkpoint or a snapshot at this index, as far as they
-    /// are `known`.
-    pub fn since(index: u64, known: impl Iterator<Item = (ChunkId, Changed)>) -> Self {
+impl Freshness {
+    /// The freshness of a state that comes from a checkpoint or a replica transfer at this index,
+    /// as far as it is `known`.
+    pub fn since(index: u64, known: impl Iterator<Item = (ChunkId, PieceIndexes)>) -> Self {
         Self { since: index, applied: index, chunks: known.collect() }
     }
 
     /// Returns what a checkpoint keeps of these chunks.
-    pub fn newest<'a>(&self, chunks: impl Iterator<Item = &'a ChunkId>) -> Newest {
+    pub fn newest<'a>(&self, chunks: impl Iterator<Item = &'a ChunkId>) -> ChunkIndexes {
         chunks.map(|id| (*id, self.of(*id).into_iter().fold(0, u64::max))).collect()
     }
 
@@ -54,7 +55,7 @@ impl Ages {
     }
 
     /// Returns when the pieces of a chunk were last changed, at the latest.
-    pub fn of(&self, chunk: ChunkId) -> Changed {
+    pub fn of(&self, chunk: ChunkId) -> PieceIndexes {
         self.chunks.get(&chunk).copied().unwrap_or([self.since; PIECES as usize])
     }
 }

@@ -38,7 +38,7 @@ impl Replica {
             Meta::default().save(dir, COPYSET, Level::FIRST).expect("is created");
         }
         let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
-        let found = Found::load(&disk, COPYSET, dir).expect("opens");
+        let found = ReplicaFiles::load(&disk, COPYSET, dir).expect("opens");
         disk.slabs.serve(true);
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
         let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
@@ -243,7 +243,7 @@ fn equals(from: &Replica, to: &Replica) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_another_transfer_replaced_is_not_installed() {
+async fn a_transfer_that_another_replaced_is_not_installed() {
     let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
     let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
     to.checkpoint(3).await;
@@ -267,7 +267,7 @@ async fn a_snapshot_that_another_transfer_replaced_is_not_installed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_adopted_whole_or_not_at_all() {
+async fn a_transfer_is_adopted_whole_or_not_at_all() {
     for is_saved in [false, true] {
         let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
         let dir = dirs[1].path();
@@ -315,7 +315,7 @@ async fn only_pieces_that_differ_are_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_that_ends_after_a_snapshot_came_does_not_go_back_behind_it() {
+async fn a_checkpoint_that_ends_after_a_transfer_came_does_not_go_back_behind_it() {
     let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
     let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
     let job = to.machine.begin_checkpoint();
@@ -370,7 +370,7 @@ async fn a_full_disk_makes_apply_wait_and_not_differ() {
 }
 
 /// The slab that has the beginning of a chunk, and where that is.
-fn place_of(replica: &Replica, chunk: ChunkId) -> (std::path::PathBuf, u64) {
+fn location_of(replica: &Replica, chunk: ChunkId) -> (std::path::PathBuf, u64) {
     let map = replica.shared.store.get(chunk).expect("exists").map();
     let Start::At(slot, 0) = map.runs(0..1)[0].start else { panic!("is not there") };
     let slab = replica.shared.store.disk().slabs.find(slot).expect("is there");
@@ -393,7 +393,7 @@ async fn a_chunk_whose_slab_is_gone_is_damaged_and_not_zeros() {
         assert_eq!(replica.apply(index, write(id, 1, index, 1, 4096), &BLOCK).await, Ok(()));
     }
     replica.checkpoint(3).await;
-    let (slab, _) = place_of(&replica, chunk(1, 0));
+    let (slab, _) = location_of(&replica, chunk(1, 0));
     drop(replica);
     std::fs::remove_file(slab).expect("is there");
 
@@ -479,7 +479,7 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
             assert_eq!(replica.apply(index, write(id, 1, index, 1, 4096), &BLOCK).await, Ok(()));
         }
         replica.checkpoint(2).await;
-        let (slab, at) = place_of(&replica, ids[0]);
+        let (slab, at) = location_of(&replica, ids[0]);
         let flip = || {
             let file = std::fs::OpenOptions::new().write(true).open(&slab);
             file.expect("opens").write_all_at(&[4], at + 100).expect("flips");
@@ -530,7 +530,7 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
 async fn a_write_that_is_held_up_holds_up_nobody_else() {
     let (dir, (open, is_open)) =
         (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
-    let gate = move |access: spline_disk::Access| {
+    let faults = move |access: spline_disk::Access| {
         let mut is_open = is_open.clone();
         async move {
             is_open
@@ -541,7 +541,7 @@ async fn a_write_that_is_held_up_holds_up_nobody_else() {
         }
     };
     let running =
-        Running::on(opened(&dir.path().join("pool"), 1, 0), |queue| queue.with_faults(gate));
+        Running::on(opened(&dir.path().join("pool"), 1, 0), |queue| queue.with_faults(faults));
     let mut replica = Replica::on(dir.path(), running);
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 4096), &BLOCK).await, Ok(()));
     replica.checkpoint(1).await;

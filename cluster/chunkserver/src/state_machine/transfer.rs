@@ -3,7 +3,7 @@
 //! Called by raft through the state machine. Must not know: the network, throttling.
 //!
 //! The manifest names every chunk with digests of its pieces, and their
-//! [ages](super::freshness). The receiver asks only for pieces that differ or are newer
+//! [freshness](super::freshness). The receiver asks only for pieces that differ or are newer
 //! than its own, so an interrupted copy continues where it stopped. Arriving data is collected in
 //! [`super::transfer::incoming`], and replaces the old state at once when everything is durable. So
 //! old log entries that are applied meanwhile never touch new content. The fence comes with its
@@ -21,7 +21,7 @@ use super::checkpoint::{Meta, boot_id};
 use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
-use crate::state_machine::freshness::{Ages, Changed};
+use crate::state_machine::freshness::{Freshness, PieceIndexes};
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, Maps, StoreError};
 use bytes::Bytes;
@@ -35,22 +35,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
-/// A snapshot that was received completely.
-pub struct Staged {
+/// A replica transfer that was received completely.
+pub struct StagedTransfer {
     /// The position that it covers.
     pub position: Option<LogPosition>,
     /// The fence at that position.
     pub fence: FenceTable,
     /// When its pieces were last changed.
-    pub ages: Ages,
+    pub freshness: Freshness,
     /// The number of its transfer.
     transfer: u64,
     recipes: BTreeMap<MapId, Recipe>,
 }
 
-impl Staged {
-    /// Makes the snapshot durable and puts it in the place of the old state. May be called again
-    /// after an error.
+impl StagedTransfer {
+    /// Makes the replica transfer durable and puts it in the place of the old state. May be called
+    /// again after an error.
     ///
     /// # Errors
     /// If another transfer has begun since, or if the disk fails or is full.
@@ -60,14 +60,15 @@ impl Staged {
         checkpoint: &Checkpoint,
     ) -> Result<(), StoreError> {
         let mut incoming = shared.incoming().await;
-        incoming.check(self.transfer)?;
+        incoming.ensure_current(self.transfer)?;
         let maps = self.put_together(incoming.persist(&shared.store).await?)?;
 
         let Checkpoint { position, membership } = checkpoint.clone();
         let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
-        let (to, ages) = (Arc::clone(shared), self.ages.clone());
-        let (meta, ages) =
-            blocking(move || to.record_snapshot(&meta, &ages).map(|()| (meta, ages))).await?;
+        let (to, freshness) = (Arc::clone(shared), self.freshness.clone());
+        let (meta, freshness) =
+            blocking(move || to.record_transfer(&meta, &freshness).map(|()| (meta, freshness)))
+                .await?;
 
         let (mut chunks, mut shares) = (incoming.take(&shared.dir).await?, Vec::new());
         for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
@@ -76,7 +77,7 @@ impl Staged {
         }
         shares.iter().for_each(|share| shared.store.drop_spare(share));
         shared.store.replace(chunks);
-        *shared.ages() = ages;
+        *shared.freshness() = freshness;
         Ok(())
     }
 
@@ -97,12 +98,12 @@ impl Staged {
 /// The receiving side.
 pub struct Sink {
     shared: Arc<Shared>,
-    staged: Arc<Mutex<Option<Staged>>>,
-    work: Arc<tokio::sync::Mutex<Gathering>>,
+    staged: Arc<Mutex<Option<StagedTransfer>>>,
+    work: Arc<tokio::sync::Mutex<PartialTransfer>>,
 }
 
 #[derive(Default)]
-struct Gathering {
+struct PartialTransfer {
     manifest: Manifest,
     transfer: u64,
     /// Chunks that are being received, each with one bit for each missing piece.
@@ -111,7 +112,7 @@ struct Gathering {
 
 impl Sink {
     /// Makes a receiver that stores its result in `staged`.
-    pub fn new(shared: Arc<Shared>, staged: Arc<Mutex<Option<Staged>>>) -> Self {
+    pub fn new(shared: Arc<Shared>, staged: Arc<Mutex<Option<StagedTransfer>>>) -> Self {
         Self { shared, staged, work: Arc::default() }
     }
 }
@@ -145,26 +146,28 @@ impl SnapshotSink for Sink {
                     "snapshot ended before it was received completely: chunk={id}"
                 )));
             }
-            let Gathering { manifest: Manifest { position, fence, chunks }, transfer, .. } =
-                gathering;
-            let ages = Ages::since(
+            let PartialTransfer {
+                manifest: Manifest { position, fence, chunks }, transfer, ..
+            } = gathering;
+            let freshness = Freshness::since(
                 index_of(position),
-                chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk).filter_map(ages_of),
+                chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk).filter_map(freshness_of),
             );
             let recipes =
                 chunks.into_iter().filter_map(|entry| Some((entry.id, entry.recipe?))).collect();
-            self.shared.incoming().await.check(transfer)?;
+            self.shared.incoming().await.ensure_current(transfer)?;
             *self.staged.lock().expect("no panic under the lock") =
-                Some(Staged { position, fence, ages, transfer, recipes });
+                Some(StagedTransfer { position, fence, freshness, transfer, recipes });
             Ok(())
         }))
     }
 }
 
-/// The ages of a chunk. Each of its entries tells those of its own pieces.
-fn ages_of(family: &[Entry]) -> Option<(ChunkId, Changed)> {
-    let newest =
-        |one: Changed, other: Changed| std::array::from_fn(|piece| one[piece].max(other[piece]));
+/// The freshness of a chunk. Each of its entries tells that of its own pieces.
+fn freshness_of(family: &[Entry]) -> Option<(ChunkId, PieceIndexes)> {
+    let newest = |one: PieceIndexes, other: PieceIndexes| {
+        std::array::from_fn(|piece| one[piece].max(other[piece]))
+    };
     Some((
         family.first()?.id.chunk,
         family.iter().filter_map(|entry| entry.changed).reduce(newest)?,
@@ -172,13 +175,16 @@ fn ages_of(family: &[Entry]) -> Option<(ChunkId, Changed)> {
 }
 
 /// Compares the manifest with the chunks that are here, and returns the missing items.
-async fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gathering, Vec<u32>)> {
+async fn begin(
+    shared: &Arc<Shared>,
+    manifest: Manifest,
+) -> io::Result<(PartialTransfer, Vec<u32>)> {
     let mut incoming = shared.incoming().await;
     // What has arrived keeps its position until all of it was compared, because that may fail.
     let before = incoming.position();
     incoming.begin(before.or(manifest.position).min(manifest.position), &shared.dir).await?;
     if before > manifest.position && manifest.level().max(shared.level()) >= Level::SNAPSHOTS {
-        // It may be of a later era than this snapshot.
+        // It may be of a later era than this replica transfer.
         incoming.keep_only(&BTreeSet::new(), &shared.store);
     }
     let mut partial = BTreeMap::new();
@@ -200,7 +206,7 @@ async fn begin(shared: &Arc<Shared>, manifest: Manifest) -> io::Result<(Gatherin
     );
     let transfer = incoming.begin(manifest.position, &shared.dir).await?;
     incoming.save(&shared.store, &shared.dir, shared.copyset).await?;
-    Ok((Gathering { manifest, transfer, partial }, wanted))
+    Ok((PartialTransfer { manifest, transfer, partial }, wanted))
 }
 
 /// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece
@@ -210,7 +216,7 @@ async fn prepare(
     incoming: &mut Incoming,
     entry: &Entry,
 ) -> Result<u32, StoreError> {
-    let (store, applied) = (&shared.store, shared.ages().applied);
+    let (store, applied) = (&shared.store, shared.freshness().applied);
     let living = MapId::from(entry.id.chunk);
     let mut best = (store.chunk(entry.id, Arc::default()), entry.pieces);
     // A map that is not kept here yet stems from the living one.
@@ -253,7 +259,7 @@ async fn usable(
     Ok((copy, wrong & entry.pieces))
 }
 
-impl Gathering {
+impl PartialTransfer {
     async fn take_item(&mut self, shared: &Shared, item: u32, bytes: &Bytes) -> io::Result<()> {
         let piece = item % PIECES;
         let entry = self.manifest.chunks.get((item / PIECES) as usize);
@@ -263,7 +269,7 @@ impl Gathering {
         let (sums, data) = decode_item(bytes, piece)
             .map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
         let mut incoming = shared.incoming().await;
-        incoming.check(self.transfer)?;
+        incoming.ensure_current(self.transfer)?;
         let Some(chunk) = incoming.get(id) else { return Ok(()) };
 
         let io = &shared.store.disk().io;

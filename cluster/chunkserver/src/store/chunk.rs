@@ -1,7 +1,7 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
-//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it, [`slot_sharing`]
-//! shares slots. Must not know: which copyset it belongs to, what a log is.
+//! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it,
+//! [`slot_sharing`] shares slots. Must not know: which copyset it belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
 //! and checksums, syncs them, and has the map as it was when the checkpoint began. After a crash
@@ -11,7 +11,7 @@
 //! bytes without one are as the checkpoint left them. Only one operation reads old bytes: merging a
 //! part into a block (read-modify-write). If the old bytes do not match their checksum, the block
 //! is damaged. It is marked [`checksum::DAMAGED`], durably before its bytes change, until it is
-//! written whole or filled from a peer. So no reader ever gets its damaged bytes.
+//! written whole or restored from a peer. So no reader ever gets its damaged bytes.
 //!
 //! While the log is applied again, the meaning of a mismatch depends on the crash. After a crash of
 //! the machine it means nothing ([`Merge::Mixed`]). After a crash of the process alone, no block is
@@ -29,9 +29,9 @@ mod slot_sharing;
 mod writes;
 
 use super::checksum::{self, DAMAGED};
-use super::map::{Map, PART_BLOCKS, Place, Run, Slot, Start, part_of};
+use super::map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of};
 use super::map_history::{History, MapId};
-use super::slot_io::{Address, Miss, Page, Stored};
+use super::slot_io::{Address, Miss, Page, StoredBlock};
 use super::{SlotIo, StoreError};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use spline_types::{ChunkId, ChunkRange, Era, Extent};
@@ -145,16 +145,22 @@ impl Chunk {
     }
 
     /// Returns those of some blocks of one part that are there, from memory.
-    fn stored(&self, map: &Map, blocks: &Range<u32>) -> Result<Vec<(u32, Stored)>, StoreError> {
+    fn stored(
+        &self,
+        map: &Map,
+        blocks: &Range<u32>,
+    ) -> Result<Vec<(u32, StoredBlock)>, StoreError> {
         let there = || blocks.clone().filter(|block| map.has(*block));
         let (Some(first), Some(last)) = (there().next(), there().next_back()) else {
             return Ok(Vec::new());
         };
         let count = (last - first + 1) as usize;
 
-        let stored = match map.place(part_of(first)) {
-            Place::At(slot) => self.io.cached(Address::new(slot, first % PART_BLOCKS), count)?,
-            Place::Nowhere | Place::Lost => vec![Stored { bytes: None, sum: DAMAGED }; count],
+        let stored = match map.location(part_of(first)) {
+            Location::At(slot) => self.io.cached(Address::new(slot, first % PART_BLOCKS), count)?,
+            Location::Nowhere | Location::Lost => {
+                vec![StoredBlock { bytes: None, sum: DAMAGED }; count]
+            }
         };
         Ok((first..).zip(stored).filter(|(block, _)| map.has(*block)).collect())
     }
@@ -281,7 +287,7 @@ impl Chunk {
     }
 
     fn mark_damaged(&self, state: &mut State, block: u32) -> Option<Page> {
-        let Place::At(slot) = state.map.place(part_of(block)) else { return None };
+        let Location::At(slot) = state.map.location(part_of(block)) else { return None };
         self.io.set_sums(Address::new(slot, block % PART_BLOCKS), &[DAMAGED]);
         self.note_written(state, slot);
         Some(Page::of(slot))

@@ -5,7 +5,7 @@
 //!
 //! A chunk that does not exist reads as zeros. A chunk without blocks and cover does not exist. If
 //! a slab is missing at the start, the parts that were in it are lost: their blocks count as
-//! damaged until they are written or filled from a peer.
+//! damaged until they are written or restored from a peer.
 //!
 //! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
 //! begins in [`apply`], a read in [`views`]. [`space`] counts slots.
@@ -15,9 +15,9 @@ mod snapshots;
 mod space;
 mod views;
 
-pub use apply::{Change, Placed};
+pub use apply::{Change, PartsInSlots};
 pub use space::Need;
-pub use views::Viewed;
+pub use views::ChunkView;
 
 use super::chunk::{Changes, Chunk, Damaged, Merge};
 use super::map::{Map, Slot};
@@ -47,12 +47,12 @@ pub struct ChunkStore {
     changes: Arc<Changes>,
     chunks: RwLock<Chunks>,
     /// Held while the content of a chunk changes, and while a checkpoint begins.
-    turn: Mutex<()>,
-    counted: Mutex<BTreeMap<ChunkId, space::Counted>>,
+    change_lock: Mutex<()>,
+    counted: Mutex<BTreeMap<ChunkId, space::SlotCount>>,
 }
 
 /// What a checkpoint must make durable, captured by [`ChunkStore::unsynced`].
-pub struct Unsynced {
+pub struct UnsyncedChanges {
     disk: Arc<Disk>,
     /// Chunks with doubtful blocks.
     doubtful: Vec<Arc<Chunk>>,
@@ -85,7 +85,7 @@ impl Drop for Visit {
     }
 }
 
-impl Unsynced {
+impl UnsyncedChanges {
     /// Marks unexplained blocks as damaged. Called if the checkpoint covers all entries that are
     /// applied again after a start.
     pub fn end_doubts(&mut self) {
@@ -117,12 +117,19 @@ impl ChunkStore {
             (*id, Arc::new(Chunk::new(*id, Arc::clone(map), &disk.io, &changes)))
         };
         let chunks = RwLock::new(maps.iter().map(chunk).collect());
-        Self { disk, copyset, changes, chunks, turn: Mutex::default(), counted: Mutex::default() }
+        Self {
+            disk,
+            copyset,
+            changes,
+            chunks,
+            change_lock: Mutex::default(),
+            counted: Mutex::default(),
+        }
     }
 
     /// Keeps the content of all chunks as it is until the result is dropped.
     pub fn still(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock().expect("no panic under the lock")
+        self.change_lock.lock().expect("no panic under the lock")
     }
 
     /// Makes a chunk that does not belong to the store. The slots in `map` have a name for it.
@@ -210,30 +217,30 @@ impl ChunkStore {
         read
     }
 
-    /// As [`Chunk::fill_unknown`]. Returns how many blocks are sound again.
+    /// As [`Chunk::restore_unknown`]. Returns how many blocks are sound again.
     ///
     /// # Errors
     /// `Short`; `Io`.
-    pub async fn fill_unknown(
+    pub async fn restore_unknown(
         &self,
         chunk: &Chunk,
         first: u32,
         bytes: &Bytes,
     ) -> Result<usize, StoreError> {
-        let mut filled = 0;
-        let fill = || {
+        let mut restored = 0;
+        let restore = || {
             let _still = self.still();
-            let outcome = chunk.fill_unknown(first, bytes, &mut filled);
-            if filled > 0 {
+            let outcome = chunk.restore_unknown(first, bytes, &mut restored);
+            if restored > 0 {
                 self.remove_if_empty(chunk);
             }
             outcome
         };
         let io = &self.disk.io;
         io.until_room(false).await?;
-        io.persist(&io.retry(|| chunk.prefill_unknown(first, bytes)).await?).await?;
-        io.retry(fill).await?;
-        Ok(filled)
+        io.persist(&io.retry(|| chunk.prepare_restore(first, bytes)).await?).await?;
+        io.retry(restore).await?;
+        Ok(restored)
     }
 
     /// Writes `payload` at `range`. The chunk is created if it does not exist.
@@ -335,7 +342,7 @@ impl ChunkStore {
     }
 
     /// Returns what a checkpoint must make durable. Cheap.
-    pub fn unsynced(&self) -> Unsynced {
+    pub fn unsynced(&self) -> UnsyncedChanges {
         let _still = self.still();
         let left = std::mem::take(&mut *self.changes.left.lock().expect("no panic under the lock"));
         let pages =
@@ -343,7 +350,13 @@ impl ChunkStore {
         let chunks = self.shared();
         let maps = chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
         let doubtful = chunks.values().filter(|chunk| chunk.has_doubts()).cloned().collect();
-        Unsynced { disk: Arc::clone(&self.disk), doubtful, pages, left: Mutex::new(left), maps }
+        UnsyncedChanges {
+            disk: Arc::clone(&self.disk),
+            doubtful,
+            pages,
+            left: Mutex::new(left),
+            maps,
+        }
     }
 
     /// Gives all space back. The store must not be used afterwards, and nothing durable may name

@@ -32,7 +32,7 @@ pub struct Slot(pub u32);
 
 /// Where a part lies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Place {
+pub enum Location {
     /// It has no data.
     Nowhere,
     /// Its slab is missing, so all its blocks are damaged.
@@ -46,7 +46,7 @@ pub enum Place {
 pub enum Start {
     /// The blocks are not there.
     Nowhere,
-    /// As [`Place::Lost`].
+    /// As [`Location::Lost`].
     Lost,
     /// In this slot, after so many of its blocks.
     At(Slot, u32),
@@ -133,11 +133,11 @@ impl Default for Map {
 
 impl Map {
     /// Where a part lies.
-    pub fn place(&self, part: usize) -> Place {
+    pub fn location(&self, part: usize) -> Location {
         match self.slots[part] {
-            NOWHERE => Place::Nowhere,
-            LOST => Place::Lost,
-            slot => Place::At(Slot(slot)),
+            NOWHERE => Location::Nowhere,
+            LOST => Location::Lost,
+            slot => Location::At(Slot(slot)),
         }
     }
 
@@ -210,10 +210,10 @@ impl Map {
     pub fn runs(&self, blocks: Range<u32>) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for block in blocks {
-            let start = match (self.has(block), self.place(part_of(block))) {
-                (false, _) | (_, Place::Nowhere) => Start::Nowhere,
-                (true, Place::Lost) => Start::Lost,
-                (true, Place::At(slot)) => Start::At(slot, block % PART_BLOCKS),
+            let start = match (self.has(block), self.location(part_of(block))) {
+                (false, _) | (_, Location::Nowhere) => Start::Nowhere,
+                (true, Location::Lost) => Start::Lost,
+                (true, Location::At(slot)) => Start::At(slot, block % PART_BLOCKS),
             };
             match runs.last_mut() {
                 Some(run) if run.next() == start => run.blocks.end += 1,

@@ -9,17 +9,17 @@ use std::sync::{Mutex, MutexGuard};
 
 /// For each kind of shortage, how many replicas wait.
 #[derive(Default)]
-pub struct Waits(Mutex<[usize; Shortage::ALL.len()]>);
+pub struct ShortageWaits(Mutex<[usize; Shortage::ALL.len()]>);
 
 /// Held while something waits.
-pub struct Waiting<'a> {
-    waits: &'a Waits,
+pub struct WaitGuard<'a> {
+    waits: &'a ShortageWaits,
     shortage: Shortage,
 }
 
-impl Waits {
+impl ShortageWaits {
     /// Notes that work waits until `shortage` ends.
-    pub fn enter(&self, shortage: Shortage) -> Waiting<'_> {
+    pub fn enter(&self, shortage: Shortage) -> WaitGuard<'_> {
         let mut counts = self.counts();
         counts[shortage as usize] += 1;
         if counts[shortage as usize] == 1 {
@@ -28,7 +28,7 @@ impl Waits {
                 what = %shortage, remedy, "the machine lacks something, replicas wait for it"
             );
         }
-        Waiting { waits: self, shortage }
+        WaitGuard { waits: self, shortage }
     }
 
     /// Whether any work waits until `shortage` ends.
@@ -46,14 +46,14 @@ impl Waits {
     }
 }
 
-impl Waiting<'_> {
+impl WaitGuard<'_> {
     /// The shortage that is waited for.
     pub fn shortage(&self) -> Shortage {
         self.shortage
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         let mut counts = self.waits.counts();
         counts[self.shortage as usize] -= 1;

@@ -101,12 +101,12 @@ pub struct Slab {
 }
 
 /// A sync of a slab that is under way.
-pub struct Syncing<'a> {
+pub struct SyncGuard<'a> {
     synced: MutexGuard<'a, u64>,
     writes: u64,
 }
 
-impl Syncing<'_> {
+impl SyncGuard<'_> {
     /// Notes that the writes before it are durable.
     pub fn succeeded(mut self) {
         *self.synced = self.writes;
@@ -206,10 +206,11 @@ impl Slab {
 
     /// Waits for the turn to sync the file. Returns `None` if all writes that had ended before this
     /// call are durable by then.
-    pub async fn begin_sync(&self) -> Option<Syncing<'_>> {
+    pub async fn begin_sync(&self) -> Option<SyncGuard<'_>> {
         let needed = self.writes.load(Ordering::Acquire);
         let synced = self.synced.lock().await;
-        (*synced < needed).then(|| Syncing { synced, writes: self.writes.load(Ordering::Acquire) })
+        (*synced < needed)
+            .then(|| SyncGuard { synced, writes: self.writes.load(Ordering::Acquire) })
     }
 
     /// Where a block begins.
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn places_and_names() {
+    fn offsets_and_names() {
         assert_eq!(Slab::bytes(16_384), 4096 + (1 << 20) + (1 << 30));
         let made = Slab::of(Path::new("slab-00000100"), Kind::Made, 256, 256);
         assert_eq!(

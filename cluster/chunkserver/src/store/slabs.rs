@@ -1,9 +1,9 @@
 //! The slabs of a data directory, and which of their slots are free.
 //!
 //! Called by [`super::chunk`], which takes slots and gives them back. Must not know: chunks,
-//! copysets, the log. [`free_slots`] decides which slots to take, [`preallocator`] makes slabs before
-//! they are needed, [`reservation`] refuses changes for which there is no room, [`files`] opens
-//! them.
+//! copysets, the log. [`free_slots`] decides which slots to take, [`preallocator`] makes slabs
+//! before they are needed, [`reservation`] refuses changes for which there is no room, [`files`]
+//! opens them.
 //!
 //! *free_without_names*: a slot is free when nothing names it. Names are counted in memory. At a
 //! start everything that has names claims its slots, and only then does [`Slabs::serve`] let others
@@ -28,7 +28,7 @@ use super::StoreError;
 use super::map::{Map, Slot};
 use super::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use arc_swap::ArcSwap;
-use free_slots::Space;
+use free_slots::FreeSlots;
 use preallocator::SLAB_SLOTS;
 use prometheus_client::metrics::counter::Counter;
 use rustix::fs::statvfs;
@@ -130,7 +130,7 @@ pub struct Slabs {
 
 #[derive(Default)]
 struct State {
-    space: Space,
+    space: FreeSlots,
     /// The first slot of the next slab.
     next: u32,
     /// Whether all names are known, so that slots can be taken.
@@ -338,8 +338,8 @@ impl Slabs {
     /// # Errors
     /// `Short` if no slab can be made now; `Io`.
     pub async fn until_free(&self, count: u64) -> Result<(), StoreError> {
-        struct Owed<'a>(&'a Slabs);
-        impl Drop for Owed<'_> {
+        struct DemandGuard<'a>(&'a Slabs);
+        impl Drop for DemandGuard<'_> {
             fn drop(&mut self) {
                 self.0.lock().owed -= 1;
             }
@@ -351,7 +351,7 @@ impl Slabs {
             state.owed += 1;
             state.refusals
         };
-        let _owed = Owed(self);
+        let _owed = DemandGuard(self);
         self.changed.notify_all();
 
         let is_pending = |state: &State| {
@@ -372,7 +372,7 @@ impl Slabs {
         if state.space.free() >= count {
             Ok(())
         } else {
-            Err(state.refused.unwrap_or(Refused::Short(Shortage::Space)).into())
+            Err(state.refused.unwrap_or(Refused::Short(Shortage::FreeSlots)).into())
         }
     }
 

@@ -24,7 +24,7 @@ pub use flush_holds::Hold;
 pub use metrics::Metrics;
 
 use super::map::Slot;
-use super::shortages::Waits;
+use super::shortages::ShortageWaits;
 use super::slab::Slab;
 use super::{Slabs, StoreError};
 use crate::config::CACHE_BYTES_MIN;
@@ -63,7 +63,7 @@ const FETCHES: usize = 64;
 /// Most slabs that a round syncs for one checkpoint.
 const ROUND_SLABS: usize = 16;
 
-/// What an operation needs before it can be carried out.
+/// What an operation needs before it can be applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Miss {
     /// So many blocks of a slot from this one on, with their checksums.
@@ -78,7 +78,7 @@ pub enum Miss {
 
 /// A block as its slot has it, or will have it.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoredBlock {
     /// `None` if the disk can not read it.
     pub bytes: Option<Bytes>,
     /// The checksum that it should have.
@@ -100,7 +100,7 @@ pub struct SlotIo {
     /// Wakes those that wait for the flusher: it has written something, or can not.
     progress: Notify,
     /// What the flusher waits for.
-    waits: Waits,
+    waits: ShortageWaits,
     holds: Arc<Holds>,
 }
 
@@ -185,7 +185,7 @@ impl SlotIo {
             fetches: Semaphore::new(FETCHES),
             work: Notify::new(),
             progress: Notify::new(),
-            waits: Waits::default(),
+            waits: ShortageWaits::default(),
             holds: Arc::default(),
         });
         io.queue.runtime().spawn(Flusher::new(Arc::clone(&io), log).run());
@@ -232,13 +232,13 @@ impl SlotIo {
     ///
     /// # Errors
     /// `Missed`.
-    pub fn cached(&self, first: Address, count: usize) -> Result<Vec<Stored>, StoreError> {
+    pub fn cached(&self, first: Address, count: usize) -> Result<Vec<StoredBlock>, StoreError> {
         let mut memory = self.memory();
         let blocks: Option<Vec<_>> = first.run(count).map(|at| memory.block(at)).collect();
         let Some((blocks, sums)) = blocks.zip(memory.sums.get(first, count).ok()) else {
             return Err(StoreError::Missed(Miss::Blocks(first, count)));
         };
-        Ok(blocks.into_iter().zip(sums).map(|(bytes, sum)| Stored { bytes, sum }).collect())
+        Ok(blocks.into_iter().zip(sums).map(|(bytes, sum)| StoredBlock { bytes, sum }).collect())
     }
 
     /// Notes a read that begins at this block, and returns whether it is worth caching.

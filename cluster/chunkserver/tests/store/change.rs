@@ -10,8 +10,8 @@ use spline_types::{
     VolumeId,
 };
 
-/// Changes stay in four parts, so that they often meet. These lie in two pieces of a raft snapshot,
-/// and in two eighths.
+/// Changes stay in four parts, so that they often meet. These lie in two pieces of a replica
+/// transfer, and in two eighths.
 const START: u32 = 30 * PART;
 const BYTES: u32 = 4 * PART;
 

@@ -203,7 +203,7 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_repaired() {
                     .expect("exists")
                     .repair(block, &vec![1; BLOCK as usize].into(), Proof::Checksum)
                     .await
-                    .expect("mends")
+                    .expect("repairs")
             );
         }
         for view in [snapshot(1), snapshot(2), era(3)] {

@@ -1,10 +1,10 @@
 //! The store and the log together: power cuts under a real ext4, and a random model of three
 //! replicas.
 //!
-//! Tests: [`model`], [`slot_references`], [`eras`], and the power cuts in [`system`]. They write [`change`]s
-//! to a [`server`], which has raft, or to a [`replica`], for which the test plays raft. [`history`]
-//! checks the data of a replica, [`audit`] the names of slots. [`volume`] adds snapshots, rollbacks
-//! and a layer to the model and to the power cuts.
+//! Tests: [`model`], [`slot_references`], [`eras`], and the power cuts in [`system`]. They write
+//! [`change`]s to a [`server`], which has raft, or to a [`replica`], for which the test plays raft.
+//! [`history`] checks the data of a replica, [`audit`] the names of slots. [`volume`] adds
+//! snapshots, rollbacks and a layer to the model and to the power cuts.
 //!
 //! A write on its way down: ext4 → [`device`] (a loop device) → [`fuse`] → [`recording`]. The
 //! product has no hooks for this.
@@ -35,10 +35,10 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Makes the other tests wait. A program that one test starts holds all open files for a moment, so
 /// another test could neither unmount its disk nor lock its log again.
 fn alone() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    static LOCK: Mutex<()> = Mutex::new(());
+    let guard = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     server::IS_BEFORE_CHECKSUM_LOG.store(false, std::sync::atomic::Ordering::Relaxed);
-    turn
+    guard
 }
 
 /// Prints the seed. It repeats the choices of a test, but not the order in which threads reach the

@@ -1,6 +1,6 @@
 //! Three replicas get the same changes. Each logs, truncates, applies, keeps maps, makes
-//! checkpoints, purges, restarts and takes raft snapshots at random times of its own. At the same
-//! entry they must have the same content and digests.
+//! checkpoints, purges, restarts and takes replica transfers at random times of its own. At the
+//! same entry they must have the same content and digests.
 
 use crate::change::{Change, Entry, chunk};
 use crate::history::{CHUNKS, History};
@@ -18,9 +18,9 @@ const KEPT_MAX: usize = 3;
 pub(crate) struct Model {
     history: History,
     pub(crate) replicas: Vec<Replica>,
-    /// For each replica the last entry of which its slots may have data. After a restart or a raft
-    /// snapshot that is more than it has applied, and its chunks are a mixture until it has caught
-    /// up.
+    /// For each replica the last entry of which its slots may have data. After a restart or a
+    /// replica transfer that is more than it has applied, and its chunks are a mixture until it has
+    /// caught up.
     pub(crate) newest: [u64; 3],
     installed: usize,
 }
@@ -44,7 +44,7 @@ impl Model {
         }
     }
 
-    /// A step that can also happen while a raft snapshot is under way.
+    /// A step that can also happen while a replica transfer is under way.
     async fn work(&mut self, who: usize, rng: &mut StdRng) {
         let replica = &mut self.replicas[who];
         match rng.random_range(0..16) {
@@ -101,7 +101,7 @@ impl Model {
         assert_eq!(self.replicas[who].logged, logged, "entries are lost");
     }
 
-    /// Sends a raft snapshot while both replicas go on. Some transfers are interrupted.
+    /// Sends a replica transfer while both replicas go on. Some transfers are interrupted.
     async fn snapshot(&mut self, from: usize, to: usize, rng: &mut StdRng) {
         let (checkpoint, mut source) = self.replicas[from].source();
         let index = checkpoint.position.map_or(0, |position| position.index);
@@ -180,7 +180,7 @@ fn three_replicas_have_equal_digests() {
 
 /// The receiver would lack the cover that the second write needs.
 #[test]
-fn a_raft_snapshot_does_not_begin_before_the_deletion_of_a_clone() {
+fn a_replica_transfer_does_not_begin_before_the_deletion_of_a_clone() {
     let (_alone, dir) = (alone(), Replica::directory());
     let to_clone = |change: Change| {
         let mut command = change.command(COPYSET);

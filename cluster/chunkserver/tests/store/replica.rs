@@ -10,8 +10,8 @@ use prometheus_client::registry::Registry;
 use spline_chunkserver::state_machine::blobs::LargeWrites;
 use spline_chunkserver::state_machine::checkpoint::Meta;
 use spline_chunkserver::state_machine::command::encode_answer;
-use spline_chunkserver::state_machine::transfer::incoming::Arriving;
-use spline_chunkserver::state_machine::{CopysetMachine, Found, Shared};
+use spline_chunkserver::state_machine::transfer::incoming::IncomingMaps;
+use spline_chunkserver::state_machine::{CopysetMachine, ReplicaFiles, Shared};
 use spline_chunkserver::store::{Chunk, Slabs, StoreError};
 use spline_disk::{AccessKind, IoThread};
 use spline_raft::wal::{Wal, WalDone, WalEntry};
@@ -74,7 +74,7 @@ impl Replica {
         });
         let (disk, metrics) = open_disk(dir, queue);
         wal.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
-        let found = Found::load(&disk, COPYSET, dir).expect("loads");
+        let found = ReplicaFiles::load(&disk, COPYSET, dir).expect("loads");
         disk.slabs.serve(true);
         until("free slots", async || disk.slabs.usage().free > 0).await;
         let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
@@ -97,7 +97,7 @@ impl Replica {
         replica
     }
 
-    /// Goes on from the durable checkpoint. That of a raft snapshot may be ahead of the log.
+    /// Goes on from the durable checkpoint. That of a replica transfer may be ahead of the log.
     pub(crate) fn follow_checkpoint(&mut self) {
         self.applied = self.checkpointed();
         if self.logged < self.applied {
@@ -174,7 +174,7 @@ impl Replica {
         self.applied = upto;
     }
 
-    /// Begins to send a raft snapshot, as raft does.
+    /// Begins to send a replica transfer, as raft does.
     pub(crate) fn source(&self) -> (Checkpoint, Box<dyn SnapshotSource>) {
         let applied = position(self.applied);
         match self.machine.exact_source(applied) {
@@ -210,7 +210,7 @@ impl Replica {
         audit.maps("a chunk", &self.shared.store.unsynced().maps);
         audit.maps(
             "an arriving chunk",
-            &Arriving::load(dir, COPYSET, meta.position).expect("loads").maps,
+            &IncomingMaps::load(dir, COPYSET, meta.position).expect("loads").maps,
         );
         for (_, chunk) in &self.kept {
             audit.maps("a kept map", &[(chunk.key(), chunk.map())].into());

@@ -73,13 +73,13 @@ pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
     let mut meta = Meta { boot: Bytes::from_static(b"earlier"), ..meta };
     // With the same maps, the map file stays as the cut has left it.
     meta.maps.extend(map_file.maps.clone());
-    let ages = map_file.ages.clone();
-    meta.record(&mut map_file, &ages, dir, copyset, Level::FIRST).expect("saves");
+    let freshness = map_file.freshness.clone();
+    meta.record(&mut map_file, &freshness, dir, copyset, Level::FIRST).expect("saves");
 }
 
 pub(crate) struct Server {
     copysets: Copysets,
-    blob_store: Arc<Watched>,
+    blob_store: Arc<WatchedBlobStore>,
     pub(crate) state: Arc<ServerState>,
     pub(crate) metrics: Arc<Metrics>,
     _io: IoThread,
@@ -110,7 +110,7 @@ impl Server {
             RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
         let (disk, metrics) = open_disk(dir, io.queue().clone());
-        let blob_store = Arc::new(Watched {
+        let blob_store = Arc::new(WatchedBlobStore {
             real: LargeWrites::new(&disk.io, &metrics),
             named: Mutex::default(),
         });
@@ -166,19 +166,19 @@ impl Server {
 
 /// The real blob store, and what the log has claimed from it at the start. The host does not show
 /// its log.
-struct Watched {
+struct WatchedBlobStore {
     real: LargeWrites,
     /// Weak, because holding them would keep their slots from being used again.
     named: Mutex<Vec<Weak<dyn Blob>>>,
 }
 
-impl Watched {
+impl WatchedBlobStore {
     fn named(&self) -> Vec<Arc<dyn Blob>> {
         self.named.lock().expect("test").iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-impl BlobStore for Watched {
+impl BlobStore for WatchedBlobStore {
     fn blob(&self, command: &LogCommand) -> Option<Range<usize>> {
         self.real.blob(command)
     }

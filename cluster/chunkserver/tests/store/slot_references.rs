@@ -148,7 +148,7 @@ fn a_flipped_bit_reaches_neither_a_guest_nor_a_follower() {
 }
 
 #[test]
-fn an_interrupted_raft_snapshot_names_no_free_slot() {
+fn an_interrupted_replica_transfer_names_no_free_slot() {
     with_a_part(async |mut replica| {
         let dir = Replica::directory();
         let mut leader = Replica::open(dir.path()).await;

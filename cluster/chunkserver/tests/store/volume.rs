@@ -90,7 +90,7 @@ impl Volume {
             }
             .into(),
             9..11 => Command::Seal { volume, era: self.cut() }.into(),
-            11..16 => self.fill(rng),
+            11..16 => self.copy_up(rng),
             16..21 => {
                 let era = self.cut();
                 self.change(era, rng)
@@ -147,7 +147,7 @@ impl Volume {
         entry
     }
 
-    fn fill(&mut self, rng: &mut StdRng) -> Entry {
+    fn copy_up(&mut self, rng: &mut StdRng) -> Entry {
         let at = rng.random_range(0..4 * PART / BLOCK) * BLOCK;
         let length = (rng.random_range(1..40) * BLOCK).min(4 * PART - at);
         let range = ChunkRange::new(window().offset() + at, length).expect("inside");

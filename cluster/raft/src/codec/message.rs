@@ -5,15 +5,15 @@
 //!
 //! - Request: version u8 | message u8 | group u32 | replica u64 | body.
 //! - Reply: version u8 | reply u8 | body.
-//! - Heartbeats have no body, and their group and replica are 0. Payload: heartbeats. Payload of the reply:
-//!   positions u32 …
+//! - Heartbeats have no body, and their group and replica are 0. Payload: heartbeats. Payload of
+//!   the reply: positions u32 …
 //! - Vote's body: vote | optional last position | optional leader. Pre-vote's body: the first two
 //!   of these.
 //! - Append's body: vote | optional previous position | optional commit | first index u64 | entries
 //!   u32 { header u32 | meta u32 | payload u32 } … Its payload: all entry headers, then all command
 //!   metas, then the command payloads, each in order.
-//! - Heartbeats and appends may end with a byte 1: their leader relies on half of the lease. Builds that
-//!   do not know the byte ignore it, and promise the whole lease.
+//! - Heartbeats and appends may end with a byte 1: their leader relies on half of the lease. Builds
+//!   that do not know the byte ignore it, and promise the whole lease.
 //! - The body of the reply to heartbeats, from level 4 on: service time in µs u32 | demoted u8 |
 //!   unreached hosts u32 …
 

@@ -77,8 +77,8 @@ impl Acks {
 
     /// The latest moment at which every one of `configs` (two while the membership changes) had a
     /// majority that accepts `leader`, which is `me`. `None` if there was no such moment, or if
-    /// `me` is no longer in any config: such a leader transfers leadership without telling this record. `now`
-    /// is when a node last heard itself.
+    /// `me` is no longer in any config: such a leader transfers leadership without telling this
+    /// record. `now` is when a node last heard itself.
     pub(crate) fn quorum(
         &self,
         leader: LeaderId,

@@ -49,7 +49,8 @@ pub(crate) struct Peers {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-/// One peer. Calls read `connection_state`. `connecting` lets one task connect while others wait for it.
+/// One peer. Calls read `connection_state`. `connecting` lets one task connect while others wait
+/// for it.
 pub(crate) struct Peer {
     me: Identity,
     role: Role,
@@ -373,8 +374,7 @@ impl Link {
         }
     }
 
-    /// Ends the connection. Every waiter learns that its request may or may not have been carried
-    /// out.
+    /// Ends the connection. Every waiter learns that its request may or may not have been executed.
     pub(crate) fn fail(&self) {
         self.broken.store(true, Ordering::Release);
         self.stop.notify_one();

@@ -17,7 +17,7 @@ use super::request_quota::RequestQuota;
 use crate::codec::message::{Reply, Request};
 use crate::member::Member;
 
-/// Carries out `request` on `member` and sends the reply; refuses it if `request_quota` has no room.
+/// Executes `request` on `member` and sends the reply; refuses it if `request_quota` has no room.
 pub(crate) fn dispatch(
     member: Arc<Member>,
     request: Request,

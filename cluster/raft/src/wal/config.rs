@@ -120,7 +120,7 @@ impl WalConfig {
     }
 
     /// Returns an error if the limits contradict each other.
-    pub(super) fn check(&self) -> Result<(), WalError> {
+    pub(super) fn ensure_valid(&self) -> Result<(), WalError> {
         let rules = [
             (self.segment_bytes.is_multiple_of(4096), "segment_bytes must be a multiple of 4096"),
             (self.segment_bytes >= 16 << 10, "segment_bytes must be at least 16384"),
@@ -279,7 +279,11 @@ mod tests {
         ];
         for (disk, segment, limit, usual) in cases {
             let config = WalConfig::on_disk_of(disk, segment);
-            assert!(config.check().is_ok(), "disk={disk} segment={segment}: {:?}", config.check());
+            assert!(
+                config.ensure_valid().is_ok(),
+                "disk={disk} segment={segment}: {:?}",
+                config.ensure_valid()
+            );
             assert_eq!((config.limit_bytes, config.usual_bytes()), (limit, usual), "disk={disk}");
             assert!(config.max_bytes >= usual);
         }

@@ -339,7 +339,8 @@ impl<'a> RawRecord<'a> {
         Some((start..start + length, token, rest))
     }
 
-    /// Returns an entry with its whole payload. `blob` is what lay outside of the log, at `blob_ref`.
+    /// Returns an entry with its whole payload. `blob` is what lay outside of the log, at
+    /// `blob_ref`.
     pub fn to_entry(self, blob: &[u8], blob_ref: BlobRef) -> Option<WalEntry> {
         let (range, _, rest) = self.split_payload()?;
         let (before, after) = rest.split_at_checked(range.start)?;

@@ -93,7 +93,7 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<Recovery, W
         runs.iter().filter(|run| run.first.is_some()).map(|run| run.oldest).max().unwrap_or(0);
     let (freed, chain): (Vec<Run>, Vec<Run>) =
         runs.into_iter().partition(|run| run.segment.generation < oldest);
-    check_chain(&chain, oldest)?;
+    ensure_unbroken(&chain, oldest)?;
     // Only a batch proves to which log a file belongs. Segments without a batch may be deleted or
     // recycled before the strays are, and the next recovery would then find a file that it must
     // refuse. So this recovery refuses it already.
@@ -237,7 +237,7 @@ fn holds_batch(bytes: &[u8], log: Option<u64>, oldest: u64) -> bool {
 
 /// Checks that the chain starts with the oldest needed segment and has every batch, and that no two
 /// segments have the same generation.
-fn check_chain(chain: &[Run], oldest: u64) -> Result<(), WalError> {
+fn ensure_unbroken(chain: &[Run], oldest: u64) -> Result<(), WalError> {
     let twice = |pair: &&[Run]| pair[0].segment.generation == pair[1].segment.generation;
     if let Some(pair) = chain.windows(2).find(twice) {
         return corrupt(&pair[1].segment, 0);

@@ -191,7 +191,7 @@ impl State {
         mut done: WalDone,
         config: &WalConfig,
     ) -> Result<(), (WalDone, io::Error)> {
-        let checked = self.check(group, &entries, config);
+        let checked = self.ensure_appendable(group, &entries, config);
         if let Err(error) = checked {
             return Err((done, error));
         }
@@ -224,7 +224,12 @@ impl State {
         Ok(())
     }
 
-    fn check(&self, group: GroupId, entries: &[WalEntry], config: &WalConfig) -> io::Result<()> {
+    fn ensure_appendable(
+        &self,
+        group: GroupId,
+        entries: &[WalEntry],
+        config: &WalConfig,
+    ) -> io::Result<()> {
         let Some(first) = entries.first() else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "append of no entries"));
         };

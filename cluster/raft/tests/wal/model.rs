@@ -92,7 +92,7 @@ pub(crate) fn entry(index: u64, bytes: usize, fill: u8) -> WalEntry {
     WalEntry { index, header: Bytes::from(index.to_be_bytes().to_vec()), command }
 }
 
-/// A random operation. Its indexes are adjusted when it is carried out.
+/// A random operation. Its indexes are adjusted when it is applied.
 #[derive(Clone, Debug)]
 enum RandomOp {
     Append { group: u32, count: u64, bytes: usize },

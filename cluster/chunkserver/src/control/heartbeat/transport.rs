@@ -3,12 +3,12 @@
 //! Called by the heartbeat and at the first start. Must not know: the meaning of reports and
 //! orders.
 
-use crate::control::address_book::{Place, Revision};
+use crate::control::address_book::{PeerAddress, Revision};
 use crate::control::messages::{
     Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report,
 };
 use crate::data_dir::Identity;
-use crate::replica::scrub::{Progress, Wanted};
+use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
@@ -51,7 +51,7 @@ pub enum MdsError {
 
 /// What a new directory gets when it registers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Registered {
+pub struct Registration {
     /// Its id.
     pub id: ChunkserverId,
     /// The cluster's id.
@@ -107,7 +107,7 @@ impl MdsClient {
         zone: &str,
         identity: &Identity,
         election_max_ms: u64,
-    ) -> Result<Registered, MdsError> {
+    ) -> Result<Registration, MdsError> {
         let request = pb::RegisterRequest {
             newest_level: Level::newest().get(),
             address: address.to_owned(),
@@ -133,7 +133,7 @@ impl MdsClient {
         self.cluster = cluster;
         let level = Level::new(reply.level);
         level.is_known().map_err(MdsError::Refused)?;
-        Ok(Registered {
+        Ok(Registration {
             id: ChunkserverId::new(reply.chunkserver_id),
             cluster: reply.cluster_id,
             level,
@@ -320,7 +320,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         digests: Digests { book: reply.book_digest, assignments: reply.assignments_digest },
         usage_wanted: reply.usage_wanted.into_iter().map(CopysetId::new).collect(),
         book: (reply.chunkservers.into_iter())
-            .map(|c| Place { id: c.id, address: c.address, store: c.store_uuid })
+            .map(|c| PeerAddress { id: c.id, address: c.address, store: c.store_uuid })
             .collect(),
         removed: (reply.removed.into_iter())
             .map(|removed| (CopysetId::new(removed.copyset), ReplicaId::from_raw(removed.replica)))
@@ -340,7 +340,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
             slow_factor: told.slow_factor,
             loss_percent: told.loss_percent,
         }),
-        scrub: reply.scrub.map_or_else(Wanted::default, |scrub| Wanted {
+        scrub: reply.scrub.map_or_else(ScrubRequest::default, |scrub| ScrubRequest {
             number: scrub.number,
             volume: (scrub.volume_id > 0).then(|| VolumeId::new(scrub.volume_id)),
             rate: scrub.bytes_per_second,

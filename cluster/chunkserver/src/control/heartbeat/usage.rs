@@ -11,13 +11,13 @@ use std::collections::HashMap;
 
 /// What was reported of the copysets that are led here.
 #[derive(Default)]
-pub(super) struct Reported {
+pub(super) struct ReportedUsage {
     last_version: u64,
     /// The term and the whole usage.
     copysets: HashMap<CopysetId, (u64, Usage)>,
 }
 
-impl Reported {
+impl ReportedUsage {
     /// Replaces whole usage by its changes, where there was a report in the same term.
     pub(super) fn shorten(&mut self, reports: &mut [CopysetReport]) {
         self.last_version += 1;
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     fn sent(
-        reported: &mut Reported,
+        reported: &mut ReportedUsage,
         term: u64,
         pairs: &[(u64, u64)],
     ) -> (u64, u64, Vec<(u64, u64)>) {
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn only_changes_are_sent_until_the_whole_is_wanted() {
-        let reported = &mut Reported::default();
+        let reported = &mut ReportedUsage::default();
         let (first, second) = ([(1, 10), (2, 20), (3, 30)], [(1, 10), (3, 31), (4, 40)]);
         assert_eq!(sent(reported, 1, &first), (0, 1, first.to_vec()));
         assert_eq!(sent(reported, 1, &first), (1, 1, vec![]));

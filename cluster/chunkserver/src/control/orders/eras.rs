@@ -1,7 +1,7 @@
 //! Executes orders about snapshots: lists of the living ones, and rollbacks.
 //!
-//! Called by [`super::OrderExecutor`]. The metadata server repeats an order until a leader reports it
-//! as done, and an order that is logged twice does no harm. `bounded`: only orders of the last
+//! Called by [`super::OrderExecutor`]. The metadata server repeats an order until a leader reports
+//! it as done, and an order that is logged twice does no harm. `bounded`: only orders of the last
 //! answer are remembered. Must not know: what an order does to chunks.
 
 use crate::control::messages::{EraChange, EraOrder};

@@ -1,9 +1,9 @@
 //! The call of the [`RecoveryReporter`](super::RecoveryReporter). Generated types stop here. Must
-//! not know: what questions and answers mean.
+//! not know: what requests and reports mean.
 
 use super::catalogue::Catalogue;
-use super::{Holdings, Inventory, Question, Stored};
-use crate::control::address_book::{Place, Revision};
+use super::{Inventory, RecoveryReport, RecoveryRequest, VolumeInventory};
+use crate::control::address_book::{PeerAddress, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
@@ -43,12 +43,12 @@ impl Mds {
     }
 
     /// `None` if no server answers, or its build does not know the call.
-    pub(super) async fn attend(
+    pub(super) async fn report(
         &self,
         Catalogue { revision, data }: Catalogue,
-        holdings: Holdings,
-    ) -> Option<Question> {
-        let address = |Place { id, address, store }| pb::ChunkserverAddress {
+        report: RecoveryReport,
+    ) -> Option<RecoveryRequest> {
+        let address = |PeerAddress { id, address, store }| pb::ChunkserverAddress {
             id,
             address,
             store_uuid: store,
@@ -61,16 +61,16 @@ impl Mds {
                 revision: revision.revision,
                 data,
             }),
-            census: holdings.census,
-            book: holdings.book.into_iter().map(address).collect(),
-            replicas: (holdings.replicas.into_iter())
+            census: report.inventory_round,
+            book: report.book.into_iter().map(address).collect(),
+            replicas: (report.replicas.into_iter())
                 .map(|(copyset, node, blank)| pb::HeldReplica {
                     copyset: copyset.get(),
                     replica: node.0,
                     blank,
                 })
                 .collect(),
-            inventories: holdings.inventories.into_iter().map(inventory).collect(),
+            inventories: report.inventories.into_iter().map(inventory).collect(),
         };
         let call = Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless };
         let asked = self.leader.ask(call, message, |channel, request| async move {
@@ -84,14 +84,14 @@ impl Mds {
             .inspect_err(|failure| tracing::debug!(?failure, "no catalogue and no census"))
             .ok()?
             .message;
-        Some(Question {
-            census: reply.census,
+        Some(RecoveryRequest {
+            inventory_round: reply.census,
             copysets: reply.copysets.into_iter().map(CopysetId::new).collect(),
             volumes: reply.volumes.into_iter().map(VolumeId::new).collect(),
             book: reply
                 .book
                 .into_iter()
-                .map(|at| Place { id: at.id, address: at.address, store: at.store_uuid })
+                .map(|at| PeerAddress { id: at.id, address: at.address, store: at.store_uuid })
                 .collect(),
             keep: (reply.catalogue).map(|pb::Catalogue { history, revision, data }| Catalogue {
                 revision: Revision { history, revision },
@@ -103,7 +103,7 @@ impl Mds {
 }
 
 fn stored(
-    (id, Stored { epoch, chunks, eras, covers_end, whole }): (VolumeId, Stored),
+    (id, VolumeInventory { epoch, chunks, eras, covers_end, whole }): (VolumeId, VolumeInventory),
 ) -> pb::StoredVolume {
     let eras = eras.as_ref();
     pb::StoredVolume {

@@ -65,10 +65,10 @@ impl Copyset {
             return Err(Fault::Invalid(Invalid::Flags));
         }
         self.group.read_lease().await.map_err(fault_of)?;
-        self.check_view(&command)?;
+        self.ensure_valid_view(&command)?;
         self.seal(&command).await?;
         let changes = self.shared.store.changes(command.chunk.volume, command.view.era, base);
-        self.check_view(&command)?;
+        self.ensure_valid_view(&command)?;
         Ok(Outcome::Data(vec![encode_changes(&changes)]))
     }
 
@@ -94,7 +94,7 @@ pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<Se
     loop {
         shared.freed.notified().await;
         let removed_at = shared.begun.load(std::sync::atomic::Ordering::Acquire);
-        let _turn = turn_to_free(&shared, &server).await;
+        let _guard = lock_for_freeing(&shared, &server).await;
         if group.status().applied.is_none_or(|applied| applied.index < removed_at) {
             shared.freed.notify_one();
         } else if shared.store.ending() > 0 && group.save().await.is_err() {
@@ -106,15 +106,18 @@ pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<Se
 /// Waits for the pause and for other copysets, unless the disk is full. Until the checkpoint,
 /// writes still copy what the removed maps shared. If one of them finds no slot, the checkpoint can
 /// not begin any more.
-async fn turn_to_free<'a>(shared: &Shared, server: &'a ServerState) -> Option<MutexGuard<'a, ()>> {
-    let mut turn = std::pin::pin!(async {
+async fn lock_for_freeing<'a>(
+    shared: &Shared,
+    server: &'a ServerState,
+) -> Option<MutexGuard<'a, ()>> {
+    let mut guard = std::pin::pin!(async {
         tokio::time::sleep(FREEING_PAUSE).await;
         server.freeing.lock().await
     });
     loop {
-        let turn = tokio::time::timeout(FULL_LOOK_EVERY, &mut turn).await.ok();
-        if turn.is_some() || shared.store.disk().slabs.full() {
-            return turn;
+        let guard = tokio::time::timeout(FULL_LOOK_EVERY, &mut guard).await.ok();
+        if guard.is_some() || shared.store.disk().slabs.full() {
+            return guard;
         }
     }
 }

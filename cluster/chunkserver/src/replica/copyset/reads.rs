@@ -3,7 +3,7 @@
 //! Called by the copyset. Must not know: leases, fences, repairing.
 
 use super::Outcome;
-use crate::store::chunk_store::Viewed;
+use crate::store::chunk_store::ChunkView;
 use crate::store::{ChunkStore, StoreError};
 use spline_types::{ChunkCommand, ChunkOp, Cover, Extent, Fault, Invalid};
 use spline_wire::chunk::encode_extents;
@@ -33,7 +33,7 @@ pub async fn answer(
 
 async fn answer_from(
     store: &ChunkStore,
-    viewed: &Viewed,
+    viewed: &ChunkView,
     command: &ChunkCommand,
 ) -> Result<Result<Outcome, Fault>, StoreError> {
     let ChunkCommand { op, range, view, .. } = *command;

@@ -19,18 +19,18 @@ const GONE: &str = "gone";
 
 /// The replicas that are named there.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Places {
+pub(crate) struct ReplicaDirectories {
     /// Replicas that have a directory, as copyset and number, in order.
     pub(crate) replicas: Vec<(CopysetId, u32)>,
     /// For each copyset that was here, the highest number of a replica that is gone.
     pub(crate) gone: BTreeMap<CopysetId, u32>,
 }
 
-impl Places {
+impl ReplicaDirectories {
     /// Reads `dir`, and creates it if it does not exist.
     pub(crate) fn read(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        let mut places = Self::default();
+        let mut directories = Self::default();
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name();
             let parts: Vec<&str> = name.to_str().unwrap_or_default().split('.').collect();
@@ -43,18 +43,18 @@ impl Places {
                 numbers.and_then(|(id, number)| Some((id.parse().ok()?, number.parse().ok()?)));
             match numbers {
                 Some((id, number)) if parts.len() == 3 => {
-                    let highest = places.gone.entry(CopysetId::new(id)).or_insert(number);
+                    let highest = directories.gone.entry(CopysetId::new(id)).or_insert(number);
                     *highest = number.max(*highest);
                 }
-                Some((id, number)) => places.replicas.push((CopysetId::new(id), number)),
+                Some((id, number)) => directories.replicas.push((CopysetId::new(id), number)),
                 None if name == STORE || name.to_string_lossy().starts_with(QUARANTINE) => {}
                 None => {
                     tracing::warn!(path = %dir.join(name).display(), "not a copyset, left alone")
                 }
             }
         }
-        places.replicas.sort_unstable();
-        Ok(places)
+        directories.replicas.sort_unstable();
+        Ok(directories)
     }
 }
 
@@ -68,7 +68,12 @@ pub(crate) fn replica(id: CopysetId, number: u32) -> String {
 }
 
 /// Notes durably that a replica was here and is gone. `before` is the number noted until now.
-pub(crate) fn bury(dir: &Path, id: CopysetId, number: u32, before: Option<u32>) -> io::Result<()> {
+pub(crate) fn leave_tombstone(
+    dir: &Path,
+    id: CopysetId,
+    number: u32,
+    before: Option<u32>,
+) -> io::Result<()> {
     let name = |number| dir.join(format!("{id}.{number}.{GONE}"));
     File::create(name(number))?;
     if let Some(before) = before.filter(|before| *before != number) {
@@ -88,12 +93,12 @@ mod tests {
             fs::create_dir(dir.path().join(name)).expect("makes");
         }
         let id = CopysetId::new;
-        bury(dir.path(), id(7), 0, None).expect("buries");
-        bury(dir.path(), id(7), 1, Some(0)).expect("buries");
-        bury(dir.path(), id(9), 2, None).expect("buries");
-        let places = Places::read(dir.path()).expect("reads");
-        assert_eq!(places.replicas, [(id(7), 0), (id(7), 1), (id(12), 3)]);
-        assert_eq!(places.gone, [(id(7), 1), (id(9), 2)].into());
+        leave_tombstone(dir.path(), id(7), 0, None).expect("saves");
+        leave_tombstone(dir.path(), id(7), 1, Some(0)).expect("saves");
+        leave_tombstone(dir.path(), id(9), 2, None).expect("saves");
+        let directories = ReplicaDirectories::read(dir.path()).expect("reads");
+        assert_eq!(directories.replicas, [(id(7), 0), (id(7), 1), (id(12), 3)]);
+        assert_eq!(directories.gone, [(id(7), 1), (id(9), 2)].into());
         assert!(!dir.path().join("7.0.gone").exists(), "one for each copyset");
         assert_eq!((replica(id(7), 0), replica(id(7), 2)), ("7".to_owned(), "7.2".to_owned()));
     }

@@ -3,20 +3,20 @@
 //! Called by [`super::Scrub`]. Pure. Must not know: how a block is checked.
 
 use crate::store::chunk::PIECE_BLOCKS;
-use crate::store::map::{Map, PART_BLOCKS, PARTS, Parts, Place, Slot, part_of};
+use crate::store::map::{Location, Map, PART_BLOCKS, PARTS, Parts, Slot, part_of};
 use spline_types::ChunkId;
 use std::collections::HashMap;
 use std::ops::Range;
 
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct CheckedSlots {
     chunk: Option<ChunkId>,
     blocks: HashMap<Slot, u16>,
     /// Parts with damage. Repairing may have helped only one map.
     doubted: Parts,
 }
 
-impl Seen {
+impl CheckedSlots {
     /// Returns the blocks of a map that must be read, in runs within a piece, and how many of its
     /// parts no map before had.
     pub(super) fn add(&mut self, chunk: ChunkId, map: &Map) -> (Vec<Range<u32>>, u64) {
@@ -25,10 +25,10 @@ impl Seen {
         }
         let (mut runs, mut new) = (Vec::<Range<u32>>::new(), 0);
         for part in 0..PARTS {
-            let before = match map.place(part) {
-                Place::Nowhere => continue,
-                Place::Lost => 0,
-                Place::At(slot) => {
+            let before = match map.location(part) {
+                Location::Nowhere => continue,
+                Location::Lost => 0,
+                Location::At(slot) => {
                     let seen = self.blocks.entry(slot).or_default();
                     std::mem::replace(seen, *seen | map.blocks(part))
                 }
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_shared_slot_is_read_again_only_for_more_blocks_or_after_damage() {
-        let (mut seen, mut map) = (Seen::default(), Map::default());
+        let (mut seen, mut map) = (CheckedSlots::default(), Map::default());
         let chunk = ChunkId { volume: Default::default(), index: Default::default() };
         (0..9).for_each(|part| map.put(part, Slot(part as u32), 1));
         assert_eq!(seen.add(chunk, &map), (vec![0..128, 128..144], 9));

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The sum of the findings of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Unsound {
+pub struct FindingTotals {
     /// Damaged blocks that no peer could repair.
     pub blocks: u64,
     /// Chunks that have other data on another replica.
@@ -58,9 +58,9 @@ impl Findings {
         self.is_complete |= is_full;
     }
 
-    pub(super) fn sum(&self) -> Unsound {
+    pub(super) fn sum(&self) -> FindingTotals {
         let (blocks, chunks) = (self.damaged.values().sum(), self.differing.len() as u64);
-        Unsound { blocks, chunks, is_complete: self.is_complete }
+        FindingTotals { blocks, chunks, is_complete: self.is_complete }
     }
 }
 
@@ -85,9 +85,9 @@ mod tests {
         }
         findings.note(copyset, chunk(0), &Progress { unread: 4096, uncompared: 1, ..clean });
         findings.end_check(false, |_, _| true);
-        assert_eq!(findings.sum(), Unsound { blocks: 4, chunks: 2, is_complete: false });
+        assert_eq!(findings.sum(), FindingTotals { blocks: 4, chunks: 2, is_complete: false });
         findings.note(copyset, chunk(0), &clean);
         findings.end_check(true, |_, id| id == chunk(0));
-        assert_eq!(findings.sum(), Unsound { blocks: 0, chunks: 0, is_complete: true });
+        assert_eq!(findings.sum(), FindingTotals { blocks: 0, chunks: 0, is_complete: true });
     }
 }

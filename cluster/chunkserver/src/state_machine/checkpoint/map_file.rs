@@ -11,12 +11,12 @@
 //! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset
 //! u32 | file number u64 | changed chunks as in the checkpoint | count u32, (volume u64, index
 //! u32)* of removed chunks | count u32, (volume u64, index u32, log index u64)* of chunks whose
-//! [age](crate::state_machine::freshness) has changed | from version 2 on count u32,
+//! [freshness](crate::state_machine::freshness) has changed | from version 2 on count u32,
 //! (volume u64, index u32, end u64)* of removed kept maps | crc32c u32 from the magic on. Zeros
 //! fill it up to a multiple of 4096 bytes, so that no sector is written twice.
 
 use super::{checked, put_chunk, put_count, put_maps, take_chunk, take_count, take_maps};
-use crate::state_machine::freshness::Newest;
+use crate::state_machine::freshness::ChunkIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut};
@@ -59,7 +59,7 @@ pub struct MapFile {
     /// What all records say together. The chunks share these maps until they change them.
     pub maps: Maps,
     /// When the chunks were last changed.
-    pub ages: Newest,
+    pub freshness: ChunkIndexes,
 }
 
 impl MapFile {
@@ -80,7 +80,7 @@ impl MapFile {
         Ok(file)
     }
 
-    /// Makes `maps` and `ages` durable, and returns what a checkpoint must name for them. What
+    /// Makes `maps` and `freshness` durable, and returns what a checkpoint must name for them. What
     /// earlier ones name stays valid. May be called again after an error. Blocks.
     ///
     /// # Errors
@@ -88,18 +88,18 @@ impl MapFile {
     pub fn store(
         &mut self,
         maps: &Maps,
-        ages: &Newest,
+        freshness: &ChunkIndexes,
         dir: &Path,
         copyset: CopysetId,
         level: Level,
     ) -> io::Result<Prefix> {
-        if *maps != self.maps || *ages != self.ages {
+        if *maps != self.maps || *freshness != self.freshness {
             let Prefix { number, bytes } = self.prefix;
             let limit = (2 * self.first_bytes).min(maps.len() as u64 * BYTES_PER_MAP_MAX);
             let is_new = bytes == 0 || bytes >= REPLACED_FROM.max(limit);
             let (number, at, before) =
                 if is_new { (number + 1, 0, &Self::default()) } else { (number, bytes, &*self) };
-            let record = encode(before, maps, ages, copyset, number, level);
+            let record = encode(before, maps, freshness, copyset, number, level);
             let file = File::options()
                 .write(true)
                 .create(is_new)
@@ -114,7 +114,7 @@ impl MapFile {
             self.prefix = Prefix { number, bytes: at + record.len() as u64 };
         }
         self.maps.clone_from(maps);
-        self.ages.clone_from(ages);
+        self.freshness.clone_from(freshness);
         Ok(self.prefix)
     }
 
@@ -152,10 +152,10 @@ impl MapFile {
             for _ in 0..take_count(&mut body, 12)? {
                 let id = take_chunk(&mut body)?;
                 self.maps.remove(&id.into());
-                self.ages.remove(&id);
+                self.freshness.remove(&id);
             }
             for _ in 0..take_count(&mut body, 20)? {
-                self.ages.insert(take_chunk(&mut body)?, body.get_u64_le());
+                self.freshness.insert(take_chunk(&mut body)?, body.get_u64_le());
             }
             if version >= 2 {
                 for _ in 0..take_count(&mut body, 20)? {
@@ -183,7 +183,7 @@ fn name(number: u64) -> String {
 fn encode(
     before: &MapFile,
     after: &Maps,
-    ages: &Newest,
+    freshness: &ChunkIndexes,
     copyset: CopysetId,
     number: u64,
     level: Level,
@@ -200,11 +200,14 @@ fn encode(
     put_maps(&mut body, &changed.map(|(id, map)| (*id, Arc::clone(map))).collect());
     put_count(&mut body, removed.len());
     removed.into_iter().for_each(|id| put_chunk(&mut body, id.chunk));
-    let aged: Vec<_> = ages.iter().filter(|(id, age)| before.ages.get(id) != Some(age)).collect();
-    put_count(&mut body, aged.len());
-    for (id, age) in aged {
+    let refreshed: Vec<_> = freshness
+        .iter()
+        .filter(|(id, changed_at)| before.freshness.get(id) != Some(changed_at))
+        .collect();
+    put_count(&mut body, refreshed.len());
+    for (id, changed_at) in refreshed {
         put_chunk(&mut body, *id);
-        body.put_u64_le(*age);
+        body.put_u64_le(*changed_at);
     }
     if level >= Level::SNAPSHOTS {
         put_count(&mut body, dropped.len());
@@ -242,9 +245,9 @@ mod tests {
             let dir = tempfile::tempdir()?;
             let (dir, mut file) = (dir.path(), MapFile::default());
             let mut maps: Maps = (0..at_rest).map(|index| chunk(index, index)).collect();
-            let mut last = file.store(&maps, &Newest::new(), dir, COPYSET, Level::FIRST)?;
+            let mut last = file.store(&maps, &ChunkIndexes::new(), dir, COPYSET, Level::FIRST)?;
             assert_eq!(
-                file.store(&maps, &Newest::new(), dir, COPYSET, Level::FIRST)?,
+                file.store(&maps, &ChunkIndexes::new(), dir, COPYSET, Level::FIRST)?,
                 last,
                 "nothing has changed"
             );
@@ -253,7 +256,7 @@ mod tests {
                 let before = maps.clone();
                 maps.extend([chunk(0, 9000 + round)]);
                 maps.pop_last();
-                let next = file.store(&maps, &Newest::new(), dir, COPYSET, Level::FIRST)?;
+                let next = file.store(&maps, &ChunkIndexes::new(), dir, COPYSET, Level::FIRST)?;
                 assert_eq!(MapFile::load(dir, COPYSET, last)?.maps, before);
                 file.remove_others(dir)?;
                 file = MapFile::load(dir, COPYSET, next)?;
@@ -275,7 +278,7 @@ mod tests {
         let (dir, mut file) = (tempfile::tempdir()?, MapFile::default());
         let mut store = |count| {
             let maps = (0..count).map(|index| chunk(index, index)).collect();
-            file.store(&maps, &Newest::new(), dir.path(), COPYSET, Level::FIRST)
+            file.store(&maps, &ChunkIndexes::new(), dir.path(), COPYSET, Level::FIRST)
         };
         assert!(store(1500)?.bytes > REPLACED_FROM);
         assert_eq!(store(5)?, Prefix { number: 2, bytes: RECORD_STEP as u64 });
@@ -287,7 +290,7 @@ mod tests {
         let maps = Maps::from([(MapId { until: Era::new(4), ..chunk(7, 1).0 }, Arc::default())]);
         let mut file =
             MapFile { maps, prefix: Prefix { number: 3, bytes: 4096 }, ..MapFile::default() };
-        let record = encode(&file, &Maps::new(), &Newest::new(), COPYSET, 3, Level::MANAGED);
+        let record = encode(&file, &Maps::new(), &ChunkIndexes::new(), COPYSET, 3, Level::MANAGED);
         assert_eq!(
             record[12..64],
             *[2, 5, 3, 0, 0, 0, 0, 1, 2, 0, 7, 4, 0].map(u32::to_le_bytes).as_flattened()
@@ -301,7 +304,7 @@ mod tests {
         let record = encode(
             &before,
             &Maps::new(),
-            &Newest::from([(chunk(8, 1).0.chunk, 9)]),
+            &ChunkIndexes::from([(chunk(8, 1).0.chunk, 9)]),
             COPYSET,
             3,
             Level::FIRST,

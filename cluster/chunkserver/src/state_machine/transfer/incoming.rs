@@ -1,10 +1,11 @@
-//! Chunks that arrive with a snapshot, until it is complete and takes the place of the old state.
+//! Chunks that arrive with a replica transfer, until it is complete and takes the place of the old
+//! state.
 //!
-//! The snapshot puts chunks here, the state machine takes them. Must not know: the network, which
-//! pieces are on their way.
+//! The replica transfer puts chunks here, the state machine takes them. Must not know: the network,
+//! which pieces are on their way.
 //!
 //! A chunk that the replica has already is not sent: a copy of it is put here, which costs no
-//! space. So old log entries that are applied meanwhile never touch the snapshot
+//! space. So old log entries that are applied meanwhile never touch the replica transfer
 //! (`replicas_identical`). What has arrived is also named by a file, so that a restart does not
 //! lose it. That file may be older than the chunks here, because the next transfer compares all
 //! chunks with the sender's anyway. But it must not name a slot that is free, so it is deleted
@@ -44,16 +45,17 @@ const SAVES_MAX: usize = 32;
 
 /// What the file names.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Arriving {
-    /// The position that the snapshot covers.
+pub struct IncomingMaps {
+    /// The position that the replica transfer covers.
     pub position: Option<LogPosition>,
     /// Its chunks that have arrived.
     pub maps: Maps,
 }
 
-impl Arriving {
-    /// Reads the file in `dir`. A missing file names nothing. A file whose snapshot the checkpoint
-    /// at `installed` covers is deleted: the same slots must not have two names for ever.
+impl IncomingMaps {
+    /// Reads the file in `dir`. A missing file names nothing. A file whose replica transfer the
+    /// checkpoint at `installed` covers is deleted: the same slots must not have two names for
+    /// ever.
     ///
     /// # Errors
     /// If it can not be read, decoded or deleted.
@@ -84,7 +86,7 @@ impl Arriving {
 pub struct Incoming {
     /// Number of the transfer.
     transfer: u64,
-    /// The position that its snapshot covers.
+    /// The position that its replica transfer covers.
     position: Option<LogPosition>,
     chunks: BTreeMap<MapId, Arc<Chunk>>,
     /// Chunks that have arrived since the file was written.
@@ -95,13 +97,13 @@ pub struct Incoming {
 impl Incoming {
     /// Makes the chunks that a transfer before the start has left, whose maps have claimed their
     /// slots.
-    pub fn new(store: &ChunkStore, Arriving { position, maps }: Arriving) -> Self {
+    pub fn new(store: &ChunkStore, IncomingMaps { position, maps }: IncomingMaps) -> Self {
         let has_file = !maps.is_empty();
         let chunks = maps.into_iter().map(|(id, map)| (id, store.chunk(id, map))).collect();
         Self { position, chunks, has_file, ..Self::default() }
     }
 
-    /// Begins another transfer, of a snapshot that covers the log up to `position`. Returns its
+    /// Begins another transfer, which covers the log up to `position`. Returns its
     /// number.
     ///
     /// # Errors
@@ -117,7 +119,7 @@ impl Incoming {
     ///
     /// # Errors
     /// If another one has begun, or if the log has overtaken it.
-    pub fn check(&self, transfer: u64) -> io::Result<()> {
+    pub fn ensure_current(&self, transfer: u64) -> io::Result<()> {
         if self.transfer == transfer {
             return Ok(());
         }
@@ -137,8 +139,8 @@ impl Incoming {
         self.transfer
     }
 
-    /// Notes that entries up to `applied` are being applied. If the snapshot ends before that, raft
-    /// will not install it any more, and its chunks are given up.
+    /// Notes that entries up to `applied` are being applied. If the replica transfer ends before
+    /// that, raft will not install it any more, and its chunks are given up.
     ///
     /// # Errors
     /// If the file can not be deleted.
@@ -219,7 +221,7 @@ impl Incoming {
         if self.chunks.is_empty() {
             return Ok(());
         }
-        let arriving = Arriving { position: self.position, maps: self.persist(store).await? };
+        let arriving = IncomingMaps { position: self.position, maps: self.persist(store).await? };
         self.has_file = true;
         let (dir, level) = (dir.to_owned(), store.disk().level.get());
         blocking(move || replace_file(&dir, FILE_NAME, &encode(&arriving, copyset, level))).await
@@ -247,7 +249,7 @@ impl Incoming {
     }
 }
 
-fn encode(arriving: &Arriving, copyset: CopysetId, level: Level) -> Vec<u8> {
+fn encode(arriving: &IncomingMaps, copyset: CopysetId, level: Level) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u32_le(VERSIONS.at(level));
     out.put_u32_le(copyset.get());
@@ -258,13 +260,13 @@ fn encode(arriving: &Arriving, copyset: CopysetId, level: Level) -> Vec<u8> {
     out
 }
 
-fn decode(bytes: &[u8], copyset: CopysetId) -> Result<Arriving, String> {
+fn decode(bytes: &[u8], copyset: CopysetId) -> Result<IncomingMaps, String> {
     let (_, mut body) = checked(bytes, MAGIC, &VERSIONS)?;
     let found = body.try_get_u32_le().map_err(|_| "too short")?;
     if found != copyset.get() {
         return Err(format!("of another copyset: found={found} expected={copyset}"));
     }
-    Ok(Arriving { position: take_position(&mut body)?, maps: take_maps(&mut body)? })
+    Ok(IncomingMaps { position: take_position(&mut body)?, maps: take_maps(&mut body)? })
 }
 
 #[cfg(test)]
@@ -279,7 +281,7 @@ mod tests {
         map.put(0, Slot(6), 3);
         let id = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) }.into();
         let position = Some(LogPosition { term: 2, node: 3, index: 4 });
-        let arriving = Arriving { position, maps: Maps::from([(id, Arc::new(map))]) };
+        let arriving = IncomingMaps { position, maps: Maps::from([(id, Arc::new(map))]) };
         let bytes = encode(&arriving, CopysetId::new(5), Level::FIRST);
         let start = b"SPLCSINC\x01\0\0\0\x05\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x01\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\x01";
         assert_eq!(bytes[..start.len()], *start);
@@ -292,16 +294,16 @@ mod tests {
     }
 
     #[test]
-    fn an_installed_snapshot_does_not_arrive_again() {
+    fn an_installed_transfer_does_not_arrive_again() {
         let dir = tempfile::tempdir().expect("tempdir");
         let copyset = CopysetId::new(5);
         let at = |index| Some(LogPosition { term: 1, node: 1, index });
-        let arriving = Arriving { position: at(4), maps: Maps::new() };
-        let load = |installed| Arriving::load(dir.path(), copyset, installed).expect("loads");
+        let arriving = IncomingMaps { position: at(4), maps: Maps::new() };
+        let load = |installed| IncomingMaps::load(dir.path(), copyset, installed).expect("loads");
         replace_file(dir.path(), FILE_NAME, &encode(&arriving, copyset, Level::FIRST))
             .expect("writes");
         assert_eq!(load(at(3)), arriving);
-        assert_eq!(load(at(4)), Arriving::default());
-        assert_eq!(load(at(3)), Arriving::default(), "the file is deleted");
+        assert_eq!(load(at(4)), IncomingMaps::default());
+        assert_eq!(load(at(3)), IncomingMaps::default(), "the file is deleted");
     }
 }

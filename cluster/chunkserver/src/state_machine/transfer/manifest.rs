@@ -1,4 +1,4 @@
-//! The bytes of a snapshot: its manifest and its items.
+//! The bytes of a replica transfer: its manifest and its items.
 //!
 //! Written by [`super::Source`], read by [`super::Sink`]. Must not know: where data lies.
 //!
@@ -21,7 +21,7 @@ use crate::state_machine::checkpoint::{
     take_fence, take_position,
 };
 use crate::state_machine::fence::FenceTable;
-use crate::state_machine::freshness::Changed;
+use crate::state_machine::freshness::PieceIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, StoreError};
@@ -53,7 +53,7 @@ pub(super) struct Entry {
     pub(super) digests: [u32; PIECES as usize],
     /// `None` if the sender does not tell it. All pieces are sent then, because equal digests prove
     /// nothing.
-    pub(super) changed: Option<Changed>,
+    pub(super) changed: Option<PieceIndexes>,
     /// `None` if the pieces are the whole chunk.
     pub(super) recipe: Option<Recipe>,
 }

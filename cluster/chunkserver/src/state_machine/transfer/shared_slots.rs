@@ -1,14 +1,14 @@
 //! Takes the maps of a chunk apart so that each slot is sent once, and puts them together again.
 //!
-//! Called by both sides of a snapshot. Pure. A slot belongs to the *share* of the oldest map that
-//! names it, with all blocks that any map has there. Shares travel like chunks. A map's *recipe*
-//! says in which share each of its parts is.
+//! Called by both sides of a replica transfer. Pure. A slot belongs to the *share* of the oldest
+//! map that names it, with all blocks that any map has there. Shares travel like chunks. A map's
+//! *recipe* says in which share each of its parts is.
 //!
 //! Recipe, little-endian: history | count u32, (parts u16, blocks u16, how many maps back the share
 //! is u32)*.
 
 use crate::state_machine::checkpoint::{put_count, take_count};
-use crate::store::map::{Map, PARTS, Place, Slot};
+use crate::store::map::{Location, Map, PARTS, Slot};
 use crate::store::map_history::History;
 use bytes::{Buf, BufMut};
 use std::sync::Arc;
@@ -34,20 +34,20 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
         .iter()
         .map(|map| (Map::default(), Recipe { history: map.history.clone(), runs: Vec::new() }))
         .collect();
-    let mut owners: Vec<(Place, usize)> = Vec::new();
+    let mut owners: Vec<(Location, usize)> = Vec::new();
     for part in 0..PARTS {
         owners.clear();
         for (number, map) in family.iter().enumerate() {
-            let (place, blocks) = (map.place(part), map.blocks(part));
+            let (location, blocks) = (map.location(part), map.blocks(part));
             let owner = owners
                 .iter()
-                .rfind(|(known, _)| *known == place)
+                .rfind(|(known, _)| *known == location)
                 .map_or(number, |(_, owner)| *owner);
-            if owner == number && matches!(place, Place::At(_)) {
-                owners.push((place, number));
+            if owner == number && matches!(location, Location::At(_)) {
+                owners.push((location, number));
             }
             let share = &mut apart[owner].0;
-            put(share, part, place, blocks | share.blocks(part));
+            put(share, part, location, blocks | share.blocks(part));
             let (origin, runs) =
                 (Origin { blocks, back: (number - owner) as u32 }, &mut apart[number].1.runs);
             match runs.last_mut() {
@@ -59,11 +59,11 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
     apart
 }
 
-fn put(map: &mut Map, part: usize, place: Place, blocks: u16) {
-    match place {
-        Place::Nowhere => {}
-        Place::At(slot) => map.put(part, slot, blocks),
-        Place::Lost => {
+fn put(map: &mut Map, part: usize, location: Location, blocks: u16) {
+    match location {
+        Location::Nowhere => {}
+        Location::At(slot) => map.put(part, slot, blocks),
+        Location::Lost => {
             map.put(part, Slot(0), blocks);
             map.lose(part);
         }
@@ -81,7 +81,7 @@ impl Recipe {
                 .iter()
                 .nth_back(back as usize)
                 .filter(|share| share.blocks(part) & blocks == blocks)?;
-            put(&mut map, part, share.place(part), blocks);
+            put(&mut map, part, share.location(part), blocks);
         }
         Some(map)
     }

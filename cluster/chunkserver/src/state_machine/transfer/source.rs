@@ -1,4 +1,4 @@
-//! The sending side of a snapshot.
+//! The sending side of a replica transfer.
 //!
 //! Made by the state machine between two batches, then read by raft. Must not know: what the
 //! receiver has.
@@ -32,28 +32,28 @@ pub struct Source {
     shared: Arc<Shared>,
     manifest: Manifest,
     /// Until the manifest is made.
-    chunks: Option<Vec<Captured>>,
+    chunks: Option<Vec<ChunkCapture>>,
     /// What is yet to be sent, by its number in the manifest.
     unsent: BTreeMap<u32, Content>,
 }
 
 /// A chunk when the transfer began.
-enum Captured {
+enum ChunkCapture {
     Plain(ChunkId),
-    Exact { keys: Vec<MapId>, maps: Vec<Arc<Map>>, names: Arc<Names> },
+    Exact { keys: Vec<MapId>, maps: Vec<Arc<Map>>, names: Arc<SlotPins> },
 }
 
 /// Where the pieces of an entry are read.
 #[derive(Clone)]
 enum Content {
     Plain(ChunkId),
-    Share { key: MapId, share: Arc<Map>, _names: Arc<Names> },
+    Share { key: MapId, share: Arc<Map>, _names: Arc<SlotPins> },
 }
 
 /// Keeps slots as they are until it is dropped.
-struct Names(Arc<Slabs>, Vec<Slot>);
+struct SlotPins(Arc<Slabs>, Vec<Slot>);
 
-impl Drop for Names {
+impl Drop for SlotPins {
     fn drop(&mut self) {
         self.0.end_names(self.1.drain(..));
     }
@@ -105,17 +105,17 @@ fn is_plain(shared: &Shared, key: MapId) -> bool {
 }
 
 /// `apply` waits for this, so it only names the slots.
-fn capture(shared: &Shared, family: &[MapId]) -> Captured {
+fn capture(shared: &Shared, family: &[MapId]) -> ChunkCapture {
     if let [key] = family
         && is_plain(shared, *key)
     {
-        return Captured::Plain(key.chunk);
+        return ChunkCapture::Plain(key.chunk);
     }
     let (mut keys, mut maps, mut slots) = (Vec::new(), Vec::<Arc<Map>>::new(), Vec::new());
     for chunk in family.iter().filter_map(|key| shared.store.get(*key)) {
         let map = chunk.map();
         let is_new = |(part, _): &(usize, Slot)| {
-            maps.last().is_none_or(|older| older.place(*part) != map.place(*part))
+            maps.last().is_none_or(|older| older.location(*part) != map.location(*part))
         };
         slots.extend(map.slots().filter(is_new).map(|(_, slot)| slot));
         keys.push(chunk.key());
@@ -123,7 +123,7 @@ fn capture(shared: &Shared, family: &[MapId]) -> Captured {
     }
     let slabs = Arc::clone(&shared.store.disk().slabs);
     slabs.add_names(slots.iter().copied());
-    Captured::Exact { keys, maps, names: Arc::new(Names(slabs, slots)) }
+    ChunkCapture::Exact { keys, maps, names: Arc::new(SlotPins(slabs, slots)) }
 }
 
 impl Content {
@@ -150,7 +150,7 @@ impl Content {
     }
 }
 
-impl Captured {
+impl ChunkCapture {
     /// The maps to send.
     fn into_contents(self) -> Vec<(MapId, Content, Option<Recipe>)> {
         match self {
@@ -169,10 +169,11 @@ impl Captured {
     }
 }
 
-/// Lists chunks for a snapshot that covers the log up to `index`. Reads all their checksums.
+/// Lists chunks for a replica transfer that covers the log up to `index`. Reads all their
+/// checksums.
 async fn list(
     shared: &Shared,
-    chunks: Vec<Captured>,
+    chunks: Vec<ChunkCapture>,
     index: u64,
 ) -> io::Result<(Vec<Entry>, Vec<Content>)> {
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
@@ -187,7 +188,7 @@ async fn list(
             let pieces =
                 digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
             // The receiver gets later changes from the log.
-            let changed = Some(shared.ages().of(id.chunk).map(|changed| changed.min(index)));
+            let changed = Some(shared.freshness().of(id.chunk).map(|changed| changed.min(index)));
             if pieces != 0 || recipe.is_some() {
                 entries.push(Entry { id, digest, pieces, digests, changed, recipe });
                 contents.push(content);

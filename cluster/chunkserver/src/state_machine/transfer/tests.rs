@@ -1,10 +1,10 @@
-//! Copies of replicas amid cuts, fills, lists and rollbacks. A copy must end as a replica that has
-//! applied the whole log.
+//! Copies of replicas amid cuts, copy-ups, lists and rollbacks. A copy must end as a replica that
+//! has applied the whole log.
 
 use super::*;
 use crate::metrics::Metrics;
 use crate::state_machine::command::{Command, encode_eras};
-use crate::state_machine::{CopysetMachine, Found};
+use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
 use crate::store::map::{Map, Slot};
 use crate::store::map_history::History;
@@ -105,7 +105,7 @@ impl Replica {
     fn open(dir: Arc<TempDir>) -> Self {
         let running = Running::open(&dir.path().join("pool"), 0);
         let disk = Disk::new(Arc::clone(&running.io), Default::default(), Default::default());
-        let found = Found::load(&disk, COPYSET, dir.path()).expect("loads");
+        let found = ReplicaFiles::load(&disk, COPYSET, dir.path()).expect("loads");
         disk.slabs.serve(true);
         let (applied, metrics) =
             (index_of(found.meta.position), Arc::new(Metrics::register(&mut Default::default())));
@@ -263,12 +263,14 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
 #[tokio::test(flavor = "multi_thread")]
 async fn what_happens_during_a_copy_does_not_get_into_it() {
     let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
-    let [write, fill] =
+    let [write, copy_up] =
         [ChunkOp::Write, ChunkOp::Fill].map(|op| move |nth: usize| Event::Change(op, BLOCKS[nth]));
-    [write(3), Event::Cut, write(3), fill(0)].into_iter().for_each(|event| log.add(CLONE, event));
+    [write(3), Event::Cut, write(3), copy_up(0)]
+        .into_iter()
+        .for_each(|event| log.add(CLONE, event));
     from.apply(&log).await;
     let (source, then) = (from.source().await, from.state());
-    for event in [write(0), fill(1), Event::RollBack(0), Event::Delete(0), write(3)] {
+    for event in [write(0), copy_up(1), Event::RollBack(0), Event::Delete(0), write(3)] {
         log.add(CLONE, event);
         from.apply(&log).await;
         from.save().await;

@@ -9,8 +9,8 @@
 use super::{BLOCK, Chunk, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
-use crate::store::map::{PART_BLOCKS, Parts, Place, Run, Start, part_of, parts_of, within};
-use crate::store::slot_io::{Address, Stored};
+use crate::store::map::{Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within};
+use crate::store::slot_io::{Address, StoredBlock};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use futures_util::future::try_join_all;
@@ -32,7 +32,7 @@ pub struct Blocks {
 }
 
 /// Neighbouring blocks that were read. Damaged ones come alone.
-struct Loaded {
+struct BlockRun {
     first: u32,
     data: Bytes,
     sums: Vec<u32>,
@@ -94,7 +94,7 @@ impl Chunk {
     /// `Short`; `Io`.
     pub async fn export(&self, blocks: Range<u32>) -> Result<Blocks, StoreError> {
         let mut out = Blocks::default();
-        for Loaded { first, data, sums, .. } in self.load(blocks).await? {
+        for BlockRun { first, data, sums, .. } in self.load(blocks).await? {
             out.sums.extend((first..).zip(sums));
             out.data.push(data);
         }
@@ -129,7 +129,7 @@ impl Chunk {
     }
 
     /// Returns the blocks of a range that are there, in order.
-    async fn load(&self, blocks: Range<u32>) -> Result<Vec<Loaded>, StoreError> {
+    async fn load(&self, blocks: Range<u32>) -> Result<Vec<BlockRun>, StoreError> {
         let (mut runs, releases) = {
             let state = self.shared();
             (state.map.runs(blocks), self.releases.load(Ordering::SeqCst))
@@ -150,18 +150,18 @@ impl Chunk {
         &self,
         Run { blocks, start }: &Run,
         releases: u64,
-    ) -> Result<Vec<Loaded>, StoreError> {
+    ) -> Result<Vec<BlockRun>, StoreError> {
         if let Start::At(slot, skip) = *start
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
             && self.matches(blocks.start, &data, &sums)
             && self.releases.load(Ordering::SeqCst) == releases
         {
-            return Ok(vec![Loaded { first: blocks.start, data, sums, is_sound: true }]);
+            return Ok(vec![BlockRun { first: blocks.start, data, sums, is_sound: true }]);
         }
         Box::pin(self.load_again(blocks)).await
     }
 
-    async fn load_again(&self, blocks: &Range<u32>) -> Result<Vec<Loaded>, StoreError> {
+    async fn load_again(&self, blocks: &Range<u32>) -> Result<Vec<BlockRun>, StoreError> {
         let load = |part| async move {
             let blocks = within(part, blocks).0;
             // It is the disk that is judged, and a failure to read must not be remembered.
@@ -180,21 +180,21 @@ impl Chunk {
     }
 
     fn address(&self, block: u32) -> Option<Address> {
-        let Place::At(slot) = self.shared().map.place(part_of(block)) else { return None };
+        let Location::At(slot) = self.shared().map.location(part_of(block)) else { return None };
         Some(Address::new(slot, block % PART_BLOCKS))
     }
 
     /// Returns blocks of one part from memory.
-    fn judge(&self, blocks: &Range<u32>) -> Result<Vec<Loaded>, StoreError> {
+    fn judge(&self, blocks: &Range<u32>) -> Result<Vec<BlockRun>, StoreError> {
         let state = self.shared();
-        let judge = |(block, Stored { bytes, sum }): (u32, Stored)| {
+        let judge = |(block, StoredBlock { bytes, sum }): (u32, StoredBlock)| {
             if bytes.is_none() {
                 tracing::error!(chunk = %self.id, block, "the disk can not read a block");
             }
             let sum =
                 if bytes.is_none() || state.doubtful.contains(&block) { DAMAGED } else { sum };
             let data = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
-            Loaded {
+            BlockRun {
                 first: block,
                 is_sound: self.matches(block, &data, &[sum]),
                 data,
@@ -216,7 +216,7 @@ impl Chunk {
     }
 
     /// Returns the bytes of `range`, of which these blocks are there.
-    fn assemble(&self, range: ChunkRange, all: Vec<Loaded>) -> Result<Vec<Bytes>, StoreError> {
+    fn assemble(&self, range: ChunkRange, all: Vec<BlockRun>) -> Result<Vec<Bytes>, StoreError> {
         if let Some(damaged) = all.iter().find(|loaded| !loaded.is_sound) {
             return Err(StoreError::Corrupt { chunk: self.key(), block: damaged.first });
         }
@@ -224,7 +224,7 @@ impl Chunk {
         let (mut at, end) = (range.offset() as usize, (range.offset() + range.length()) as usize);
         let zeros = |bytes: usize| (bytes > 0).then(|| Bytes::from(vec![0; bytes]));
         let mut pieces = Vec::with_capacity(all.len());
-        for Loaded { first, mut data, .. } in all {
+        for BlockRun { first, mut data, .. } in all {
             let start = first as usize * BLOCK;
             pieces.extend(zeros(start.saturating_sub(at)));
 

@@ -3,7 +3,7 @@
 //! Called for replica transfers and by repairing. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
-use crate::store::map::{Map, Place, within};
+use crate::store::map::{Location, Map, within};
 use crate::store::map_history::History;
 use crate::store::{MapId, StoreError};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Chunk {
         Self::new(key, Arc::new(map), &self.io, &self.changes)
     }
 
-    /// Like [`Chunk::fill_unknown`], for a part of which no block is known: if `other` has these
+    /// Like [`Chunk::restore_unknown`], for a part of which no block is known: if `other` has these
     /// bytes there, its slot is shared. Returns how many blocks are sound again. The store must be
     /// kept still.
     ///
@@ -36,7 +36,8 @@ impl Chunk {
     ) -> Result<usize, StoreError> {
         let (mut state, theirs) = (self.exclusive(), other.shared());
         let given = first..first + (bytes.len() / BLOCK) as u32;
-        let (Place::At(slot), (all, u16::MAX)) = (theirs.map.place(part), within(part, &given))
+        let (Location::At(slot), (all, u16::MAX)) =
+            (theirs.map.location(part), within(part, &given))
         else {
             return Ok(0);
         };

@@ -64,14 +64,14 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
     });
     let (dir, (open, is_open)) =
         (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
-    let gate = move |access: Access| {
+    let faults = move |access: Access| {
         let mut is_open = is_open.clone();
         async move {
             let _ = is_open.wait_for(|is_open| *is_open || access.kind != AccessKind::Read).await;
             Ok(access.bytes)
         }
     };
-    let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(gate));
+    let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(faults));
     running.io.slabs.serve(true);
 
     for is_removed in [false, true] {
@@ -87,7 +87,7 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
             chunk.clear_blocks(0..1);
         }
         let other = written(&running.io, 2, Arc::clone(&map), &theirs);
-        assert_eq!(other.map().place(0), map.place(0));
+        assert_eq!(other.map().location(0), map.location(0));
         open.send_replace(true);
         assert!(
             wait(read).expect("reads").concat() == [0; BLOCK][..],

@@ -8,9 +8,9 @@
 use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
-use crate::store::map::{PART_BLOCKS, PARTS, Parts, Place, Slot, part_of, parts_of, within};
+use crate::store::map::{Location, PART_BLOCKS, PARTS, Parts, Slot, part_of, parts_of, within};
 use crate::store::map_history::Moment;
-use crate::store::slot_io::{Address, Miss, Page, Stored};
+use crate::store::slot_io::{Address, Miss, Page, StoredBlock};
 use bytes::{Buf, Bytes};
 use spline_types::ChunkRange;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub struct Damaged(pub u32);
 
 /// A block after a part was merged into it.
-struct Merged {
+struct MergedBlock {
     block: u32,
     bytes: Bytes,
     verdict: Verdict,
@@ -44,7 +44,7 @@ struct Target {
     part: usize,
     slot: Slot,
     /// If the slot is new, the part's other blocks, which it gets.
-    copy: Option<Vec<(u32, Stored)>>,
+    copy: Option<Vec<(u32, StoredBlock)>>,
 }
 
 impl Chunk {
@@ -93,7 +93,7 @@ impl Chunk {
     pub fn misses(&self, range: ChunkRange, now: Moment) -> Vec<Miss> {
         let (state, blocks) = (self.shared(), blocks_of(range));
         let mut parts = parts_of(&blocks);
-        let is_copied = |part: &usize| matches!(state.map.place(*part), Place::At(slot) if state.map.history.is_needed(now) || self.io.slabs.is_shared(slot));
+        let is_copied = |part: &usize| matches!(state.map.location(*part), Location::At(slot) if state.map.history.is_needed(now) || self.io.slabs.is_shared(slot));
 
         let copies = [parts.next(), parts.next_back()].into_iter().flatten().filter(is_copied);
         let copies = copies.map(|part| self.other_blocks(&state, part, &blocks));
@@ -195,12 +195,12 @@ impl Chunk {
     ) -> Result<bool, StoreError> {
         let put = || {
             let state = self.exclusive();
-            let Place::At(slot) = state.map.place(part_of(block)) else { return Ok(None) };
+            let Location::At(slot) = state.map.location(part_of(block)) else { return Ok(None) };
             let (stored_sum, sum) = (
                 self.sums(&state.map, block..block + 1)?[0],
                 checksum::of_block(self.id, block, bytes),
             );
-            let is_same = |(_, stored): &(u32, Stored)| stored.bytes.as_ref() == Some(bytes);
+            let is_same = |(_, stored): &(u32, StoredBlock)| stored.bytes.as_ref() == Some(bytes);
 
             let fits = bytes.len() == BLOCK
                 && state.map.has(block)
@@ -222,16 +222,16 @@ impl Chunk {
         self.io.persist(&[page].into()).await.map(|()| true)
     }
 
-    /// Puts the bytes that [`Chunk::fill_unknown`] would write in place, but not their checksums.
-    /// Returns the pages to persist before that call. Otherwise a power cut could leave damaged
-    /// bytes without their mark, and a merge would take them for a torn write.
+    /// Puts the bytes that [`Chunk::restore_unknown`] would write in place, but not their
+    /// checksums. Returns the pages to persist before that call. Otherwise a power cut could leave
+    /// damaged bytes without their mark, and a merge would take them for a torn write.
     ///
     /// # Errors
     /// `Missed`.
-    pub fn prefill_unknown(&self, first: u32, bytes: &Bytes) -> Result<BTreeSet<Page>, StoreError> {
+    pub fn prepare_restore(&self, first: u32, bytes: &Bytes) -> Result<BTreeSet<Page>, StoreError> {
         let (state, mut pages) = (self.exclusive(), BTreeSet::new());
-        for (block, sum, bytes) in self.fillable(&state, first, bytes)? {
-            if let Place::At(slot) = state.map.place(part_of(block))
+        for (block, sum, bytes) in self.restorable(&state, first, bytes)? {
+            if let Location::At(slot) = state.map.location(part_of(block))
                 && !self.io.slabs.is_shared(slot)
             {
                 self.io.put(state.address(block), &bytes, &[sum]);
@@ -243,7 +243,7 @@ impl Chunk {
 
     /// Returns each unknown block for which `bytes` is still right, with its stored checksum and
     /// its part of `bytes`.
-    fn fillable(
+    fn restorable(
         &self,
         state: &State,
         first: u32,
@@ -257,20 +257,20 @@ impl Chunk {
         Ok(open.map(|((block, sum), part)| (block, sum, bytes.slice_ref(part))).collect())
     }
 
-    /// Fills unknown blocks from `first` on with `bytes`: whole blocks of another replica that was
-    /// in the same state as this one. Blocks that were written in part since [`Chunk::watch`] are
-    /// left out. Adds to `filled` how many blocks are sound again.
+    /// Restores unknown blocks from `first` on with `bytes`: whole blocks of another replica that
+    /// was in the same state as this one. Blocks that were written in part since [`Chunk::watch`]
+    /// are left out. Adds to `restored` how many blocks are sound again.
     ///
     /// # Errors
     /// `Missed`. It must then be called again.
-    pub fn fill_unknown(
+    pub fn restore_unknown(
         &self,
         first: u32,
         bytes: &Bytes,
-        filled: &mut usize,
+        restored: &mut usize,
     ) -> Result<(), StoreError> {
         let mut state = self.exclusive();
-        for (block, _, bytes) in self.fillable(&state, first, bytes)? {
+        for (block, _, bytes) in self.restorable(&state, first, bytes)? {
             // Where eras count, all replicas must agree on when a map is empty.
             if bytes == ZERO_BLOCK[..] && state.map.history.is_plain() && !self.key().is_kept() {
                 self.clear(&mut state, part_of(block), 1 << (block % PART_BLOCKS));
@@ -280,7 +280,7 @@ impl Chunk {
                 let sum = checksum::of_block(self.id, block, &bytes);
                 self.put(&mut state, block, bytes, &[sum]);
             }
-            *filled += 1;
+            *restored += 1;
         }
         Ok(())
     }
@@ -293,7 +293,7 @@ impl Chunk {
         offset: u32,
         part: &[u8],
         merge: Merge,
-    ) -> Result<Merged, StoreError> {
+    ) -> Result<MergedBlock, StoreError> {
         let block = offset / CHUNK_BLOCK_BYTES;
         let mut bytes = ZERO_BLOCK.to_vec();
         let mut mismatch = None;
@@ -324,14 +324,14 @@ impl Chunk {
             (Some(kept), Merge::Kept) if kept != sum => Verdict::Doubtful(kept),
             _ => Verdict::Sound(sum),
         };
-        Ok(Merged { block, bytes: bytes.into(), verdict })
+        Ok(MergedBlock { block, bytes: bytes.into(), verdict })
     }
 
     /// Misses until it is durable that a block is damaged, if its bytes are about to change in
     /// place.
-    fn ensure_marked(&self, state: &mut State, merged: &Merged) -> Result<(), StoreError> {
+    fn ensure_marked(&self, state: &mut State, merged: &MergedBlock) -> Result<(), StoreError> {
         if merged.verdict == (Verdict::Damaged { is_marked: false })
-            && matches!(state.map.place(part_of(merged.block)), Place::At(slot) if !self.io.slabs.is_shared(slot))
+            && matches!(state.map.location(part_of(merged.block)), Location::At(slot) if !self.io.slabs.is_shared(slot))
             && let Some(page) = self.mark_damaged(state, merged.block)
         {
             return Err(StoreError::Missed(Miss::Durable(page)));
@@ -360,7 +360,7 @@ impl Chunk {
         );
         for Target { part, slot, copy } in targets {
             if let Some(copy) = copy {
-                self.copy(state.map.place(part), slot, copy);
+                self.copy(state.map.location(part), slot, copy);
             }
             self.enter(
                 state,
@@ -380,8 +380,8 @@ impl Chunk {
         targets: &mut Vec<Target>,
     ) -> Result<(), StoreError> {
         for part in parts_of(blocks) {
-            let (slot, copy) = match state.map.place(part) {
-                Place::At(slot) if !self.io.slabs.is_shared(slot) => (Some(slot), None),
+            let (slot, copy) = match state.map.location(part) {
+                Location::At(slot) if !self.io.slabs.is_shared(slot) => (Some(slot), None),
                 _ => {
                     let copy = self.other_blocks(state, part, blocks)?;
                     (self.io.slabs.take(wanted(state, targets.last(), part), part), Some(copy))
@@ -401,7 +401,7 @@ impl Chunk {
         state: &State,
         part: usize,
         written: &Range<u32>,
-    ) -> Result<Vec<(u32, Stored)>, StoreError> {
+    ) -> Result<Vec<(u32, StoredBlock)>, StoreError> {
         if state.map.blocks(part) & !within(part, written).1 == 0 {
             return Ok(Vec::new());
         }
@@ -414,12 +414,12 @@ impl Chunk {
 
     /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still
     /// be repaired.
-    fn copy(&self, from: Place, to: Slot, blocks: Vec<(u32, Stored)>) {
-        if let Place::At(from) = from {
+    fn copy(&self, from: Location, to: Slot, blocks: Vec<(u32, StoredBlock)>) {
+        if let Location::At(from) = from {
             self.io.slabs.copied.inc_by((blocks.len() * BLOCK) as u64);
             self.io.forget(Address::new(from, 0), PART_BLOCKS as usize);
         }
-        for (block, Stored { bytes, sum }) in blocks {
+        for (block, StoredBlock { bytes, sum }) in blocks {
             // Where the disk can not read a block, zeros are written, which do not match its
             // checksum.
             let bytes = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
@@ -443,7 +443,7 @@ impl Chunk {
         &self,
         state: &mut State,
         is_new: bool,
-        Merged { block, bytes, verdict }: Merged,
+        MergedBlock { block, bytes, verdict }: MergedBlock,
     ) -> Option<Damaged> {
         let sum = match verdict {
             Verdict::Sound(sum) | Verdict::Doubtful(sum) => sum,
@@ -480,12 +480,12 @@ impl Chunk {
         bits: u16,
         is_new: bool,
     ) {
-        let before = state.map.place(part);
+        let before = state.map.location(part);
         if is_new || state.map.blocks(part) != bits {
             Arc::make_mut(&mut state.map).put(part, slot, bits);
         }
         self.note_written(state, slot);
-        if let (true, Place::At(before)) = (is_new, before) {
+        if let (true, Location::At(before)) = (is_new, before) {
             self.leave(before);
         }
     }
@@ -520,16 +520,16 @@ fn wanted(state: &State, before: Option<&Target>, part: usize) -> Option<Slot> {
     if let Some(before) = before {
         return Some(Slot(before.slot.0 + (part - before.part) as u32));
     }
-    let near = |other: usize| match state.map.place(other) {
-        Place::At(slot) => (slot.0 + part as u32).checked_sub(other as u32).map(Slot),
-        Place::Nowhere | Place::Lost => None,
+    let near = |other: usize| match state.map.location(other) {
+        Location::At(slot) => (slot.0 + part as u32).checked_sub(other as u32).map(Slot),
+        Location::Nowhere | Location::Lost => None,
     };
     (0..part).rev().chain(part + 1..PARTS).find_map(near)
 }
 
 impl State {
     fn address(&self, block: u32) -> Address {
-        let Place::At(slot) = self.map.place(part_of(block)) else {
+        let Location::At(slot) = self.map.location(part_of(block)) else {
             unreachable!("the part was given a slot")
         };
         Address::new(slot, block % PART_BLOCKS)

@@ -1,4 +1,4 @@
-//! Carries out a logged change: judges it by the cover, keeps the map for snapshots, notes the era,
+//! Applies a logged change: judges it by the cover, keeps the map for snapshots, notes the era,
 //! writes, and covers.
 //!
 //! Called by the state machine, one change at a time. Must not know: the log, sessions. Every
@@ -19,10 +19,10 @@ use std::sync::Arc;
 pub struct Change<'a> {
     /// What to do.
     pub command: &'a ChunkCommand,
-    /// The data of a write or a fill.
+    /// The data of a write or a copy-up.
     pub payload: &'a Bytes,
     /// The whole parts of the payload, if they lie in slots already.
-    pub placed: Option<Placed<'a>>,
+    pub placed: Option<PartsInSlots<'a>>,
     /// When it happens.
     pub now: Moment,
     /// What a checksum mismatch means.
@@ -31,7 +31,7 @@ pub struct Change<'a> {
 
 /// Whole parts that lie in slots.
 #[derive(Clone, Copy)]
-pub struct Placed<'a> {
+pub struct PartsInSlots<'a> {
     /// The first part.
     pub first: usize,
     /// The slot of each part.
@@ -41,12 +41,12 @@ pub struct Placed<'a> {
 }
 
 impl ChunkStore {
-    /// Carries out a change. The inner error is `Uncovered`, if it writes a part of a block without
+    /// Applies a change. The inner error is `Uncovered`, if it writes a part of a block without
     /// cover. Nothing is changed then.
     ///
     /// # Errors
-    /// As [`ChunkStore::write`]. The change must then be carried out again.
-    pub fn carry_out(&self, change: &Change<'_>) -> Result<Result<(), Fault>, StoreError> {
+    /// As [`ChunkStore::write`]. The change must then be applied again.
+    pub fn apply(&self, change: &Change<'_>) -> Result<Result<(), Fault>, StoreError> {
         let ChunkCommand { chunk: id, op, range, view, .. } = *change.command;
         let found = self.get(id);
         let is_layered = view.layered || op == ChunkOp::Fill;
@@ -114,7 +114,7 @@ impl ChunkStore {
         match (command.op, placed) {
             (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, merge),
             _ if payload.is_empty() => self.discard(id, range, merge),
-            (_, Some(Placed { first, slots, sums })) if range == command.range => {
+            (_, Some(PartsInSlots { first, slots, sums })) if range == command.range => {
                 write(start, first as u32 * CHUNK_PART_BYTES)?;
                 write((first + slots.len()) as u32 * CHUNK_PART_BYTES, range.end())?;
                 self.put_parts(id, first, slots, sums)

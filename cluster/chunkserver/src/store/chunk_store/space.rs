@@ -6,7 +6,7 @@
 
 use super::ChunkStore;
 use crate::store::chunk::partial_blocks;
-use crate::store::map::{Map, PARTS, Place, parts_of};
+use crate::store::map::{Location, Map, PARTS, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, Cover, Era, VolumeId};
@@ -25,7 +25,7 @@ pub struct Need {
 
 /// The slots of a chunk that has several maps. Each heartbeat asks, so they are counted again only
 /// after a change.
-pub(super) struct Counted {
+pub(super) struct SlotCount {
     /// A map to which a weak pointer exists moves when it changes.
     maps: Vec<Weak<Map>>,
     slots: u64,
@@ -44,7 +44,7 @@ impl ChunkStore {
                 only.parts().into()
             } else {
                 let maps: Vec<_> = chunks.iter().map(|chunk| chunk.map()).collect();
-                let is_same = |known: &Counted| {
+                let is_same = |known: &SlotCount| {
                     known.maps.iter().map(Weak::as_ptr).eq(maps.iter().map(Arc::as_ptr))
                 };
                 let known = before.remove(&id).filter(is_same).unwrap_or_else(|| count(&maps));
@@ -62,18 +62,18 @@ impl ChunkStore {
         let mut need = Need::default();
         let mut write = |range| {
             for part in parts_of(&Cover::blocks_of(range)) {
-                match map.place(part) {
-                    Place::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
+                match map.location(part) {
+                    Location::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
                     _ if map.history.is_needed(now) => need.lasting += 1,
-                    place @ Place::At(slot)
+                    location @ Location::At(slot)
                         if !map.history.is_plain() && self.disk.slabs.is_shared(slot) =>
                     {
-                        match self.is_kept(id, part, place) {
+                        match self.is_kept(id, part, location) {
                             true => need.lasting += 1,
                             false => need.passing += 1,
                         }
                     }
-                    Place::At(_) | Place::Lost => {}
+                    Location::At(_) | Location::Lost => {}
                 }
             }
         };
@@ -86,23 +86,25 @@ impl ChunkStore {
     }
 
     /// Whether a kept map has a part in this place.
-    fn is_kept(&self, chunk: ChunkId, part: usize, place: Place) -> bool {
+    fn is_kept(&self, chunk: ChunkId, part: usize, location: Location) -> bool {
         let kept = MapId { chunk, until: Era::default() }..chunk.into();
-        self.shared().range(kept).rev().any(|(_, kept)| kept.map().place(part) == place)
+        self.shared().range(kept).rev().any(|(_, kept)| kept.map().location(part) == location)
     }
 }
 
-fn count(maps: &[Arc<Map>]) -> Counted {
-    let mut places = Vec::new();
+fn count(maps: &[Arc<Map>]) -> SlotCount {
+    let mut locations = Vec::new();
     let mut slots = 0;
     for part in 0..PARTS {
-        places.extend(
-            maps.iter().map(|map| map.place(part)).filter(|place| *place != Place::Nowhere),
+        locations.extend(
+            maps.iter()
+                .map(|map| map.location(part))
+                .filter(|location| *location != Location::Nowhere),
         );
-        places.sort_unstable();
-        places.dedup();
-        slots += places.len() as u64;
-        places.clear();
+        locations.sort_unstable();
+        locations.dedup();
+        slots += locations.len() as u64;
+        locations.clear();
     }
-    Counted { maps: maps.iter().map(Arc::downgrade).collect(), slots }
+    SlotCount { maps: maps.iter().map(Arc::downgrade).collect(), slots }
 }

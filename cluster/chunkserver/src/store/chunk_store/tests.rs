@@ -144,12 +144,12 @@ fn apply_model(model: &mut [u8], op: &Op) {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let place = (0u32..AREA as u32, prop_oneof![4 => 1u32..20_000, 1 => 60_000u32..150_000])
+    let location = (0u32..AREA as u32, prop_oneof![4 => 1u32..20_000, 1 => 60_000u32..150_000])
         .prop_map(|(at, len)| (at, len.min(AREA as u32 - at)));
     prop_oneof![
-        5 => (place.clone(), 1u8..).prop_map(|((at, len), byte)| Op::Write(at, len, byte)),
-        1 => place.clone().prop_map(|(at, len)| Op::Zero(at, len)),
-        2 => place.prop_map(|(at, len)| Op::Discard(at, len)),
+        5 => (location.clone(), 1u8..).prop_map(|((at, len), byte)| Op::Write(at, len, byte)),
+        1 => location.clone().prop_map(|(at, len)| Op::Zero(at, len)),
+        2 => location.prop_map(|(at, len)| Op::Discard(at, len)),
         1 => Just(Op::DiscardAll),
         2 => Just(Op::Checkpoint),
         1 => Just(Op::Keep),
@@ -316,7 +316,10 @@ fn a_block_loses_its_mark_only_when_the_disk_has_its_new_bytes() {
 
     let chunk = bench.store.get(id()).expect("exists");
     chunk.watch(0);
-    assert_eq!(wait(bench.store.fill_unknown(&chunk, 0, &vec![1; 4096].into())).expect("fills"), 1);
+    assert_eq!(
+        wait(bench.store.restore_unknown(&chunk, 0, &vec![1; 4096].into())).expect("fills"),
+        1
+    );
     let (_, slot) = chunk.map().slots().next().expect("has one");
     let (slab, mut found) = (bench.slabs.find(slot).expect("is there"), [0; 4096]);
     std::fs::File::open(slab.path())
@@ -429,7 +432,8 @@ fn repairing_a_removed_chunk_leaves_the_next_one() {
     bench.store.remove(id());
     write(2);
     assert_eq!(
-        wait(bench.store.fill_unknown(&before, 0, &vec![1; 4096].into())).expect("fills nothing"),
+        wait(bench.store.restore_unknown(&before, 0, &vec![1; 4096].into()))
+            .expect("fills nothing"),
         0
     );
     assert_eq!(bench.read(0, 4096).expect("reads"), [2; 4096]);

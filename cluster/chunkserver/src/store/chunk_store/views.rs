@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 /// A chunk as a view had it at one moment. The living map may be kept and then changed while it is
 /// looked at.
-pub struct Viewed {
+pub struct ChunkView {
     id: ChunkId,
     view: View,
     candidate: Option<(Arc<Chunk>, Arc<Map>)>,
 }
 
-impl Viewed {
+impl ChunkView {
     /// The chunk and its map; `None` if the view has none.
     pub fn found(&self) -> Option<(&Chunk, &Map)> {
         let (chunk, map) = self.candidate.as_ref()?;
@@ -29,13 +29,13 @@ impl Viewed {
 impl ChunkStore {
     /// Returns a chunk as a view has it now. What is read from it counts only if it [is
     /// current](ChunkStore::is_current) afterwards.
-    pub fn view(&self, id: ChunkId, view: View) -> Viewed {
+    pub fn view(&self, id: ChunkId, view: View) -> ChunkView {
         let candidate = self.candidate(id, view).map(|chunk| (Arc::clone(&chunk), chunk.map()));
-        Viewed { id, view, candidate }
+        ChunkView { id, view, candidate }
     }
 
     /// Whether the view still means the same map. For a living snapshot that changes once.
-    pub fn is_current(&self, viewed: &Viewed) -> bool {
+    pub fn is_current(&self, viewed: &ChunkView) -> bool {
         let Some((chunk, _)) = &viewed.candidate else { return true };
         self.candidate(viewed.id, viewed.view).is_some_and(|again| Arc::ptr_eq(&again, chunk))
     }

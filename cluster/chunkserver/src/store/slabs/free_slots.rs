@@ -20,7 +20,7 @@ type Bits = [u64; STEP as usize / 64];
 
 /// The free slots of all slabs.
 #[derive(Default)]
-pub(super) struct Space {
+pub(super) struct FreeSlots {
     slabs: BTreeMap<u32, Arc<Slab>>,
     /// By number: the first slot divided by [`STEP`].
     groups: BTreeMap<u32, Bits>,
@@ -32,7 +32,7 @@ pub(super) struct Space {
     all: u64,
 }
 
-impl Space {
+impl FreeSlots {
     /// The number of free slots.
     pub(super) fn free(&self) -> u64 {
         self.free
@@ -78,7 +78,7 @@ impl Space {
 
     /// Frees a slot.
     pub(super) fn give(&mut self, slot: Slot) {
-        let (group, at) = place(slot);
+        let (group, at) = position(slot);
         let Some(bits) = self.groups.get_mut(&group) else { return };
         debug_assert!(!is_set(bits, at), "a slot is freed once");
         bits[at / 64] |= 1 << (at % 64);
@@ -106,11 +106,11 @@ impl Space {
     ) -> Option<Vec<Slot>> {
         let run = |start: Slot| (start.0..start.0 + count as u32).map(Slot);
         let is_free = |start: &Slot| run(*start).all(|slot| self.is_free(slot));
-        let place = |group: &u32| Slot(group * STEP + first as u32);
+        let position = |group: &u32| Slot(group * STEP + first as u32);
         // The lowest first: slots that were in use before have their place on disk, which makes
         // syncs shorter.
-        let whole = || self.whole.first().map(place);
-        let shared = || self.partial.iter().take(GROUPS_TRIED).map(place).find(is_free);
+        let whole = || self.whole.first().map(position);
+        let shared = || self.partial.iter().take(GROUPS_TRIED).map(position).find(is_free);
         let slots: Vec<_> = match wanted.filter(is_free).or_else(whole).or_else(shared) {
             Some(start) => run(start).collect(),
             None => {
@@ -129,7 +129,7 @@ impl Space {
 
     /// Whether a slot is free.
     fn is_free(&self, slot: Slot) -> bool {
-        let (group, at) = place(slot);
+        let (group, at) = position(slot);
         self.groups.get(&group).is_some_and(|bits| is_set(bits, at))
     }
 
@@ -141,7 +141,7 @@ impl Space {
     }
 
     fn remove(&mut self, slot: Slot) {
-        let (group, at) = place(slot);
+        let (group, at) = position(slot);
         if let Some(bits) = self.groups.get_mut(&group) {
             bits[at / 64] &= !(1 << (at % 64));
             self.free -= 1;
@@ -191,7 +191,7 @@ fn groups(slab: &Slab) -> std::ops::Range<u32> {
     slab.first / STEP..(slab.first + slab.slots) / STEP
 }
 
-fn place(slot: Slot) -> (u32, usize) {
+fn position(slot: Slot) -> (u32, usize) {
     (slot.0 / STEP, (slot.0 % STEP) as usize)
 }
 

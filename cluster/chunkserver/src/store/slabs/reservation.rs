@@ -1,6 +1,6 @@
 //! Space for changes that are about to be logged, so that no more is promised than there is.
 //!
-//! The copyset calls this before it logs a change, because a logged entry must be carried out. Must
+//! The copyset calls this before it logs a change, because a logged entry must be applied. Must
 //! not know: the log. A reservation covers only this disk. Of the peers' disks only the reports of
 //! the metadata server are known. Invariants: `bounded`.
 
@@ -76,6 +76,6 @@ impl Slabs {
         if missing == 0 || missing <= self.limit.saturating_sub(all).min(self.room()) {
             return Ok(());
         }
-        Err(StoreError::Short(Shortage::Space))
+        Err(StoreError::Short(Shortage::FreeSlots))
     }
 }

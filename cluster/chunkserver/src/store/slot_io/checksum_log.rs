@@ -162,8 +162,8 @@ impl ChecksumLog {
     /// Takes as many changes from the front of `changes` as one append may have. Returns where to
     /// write what, durably, before the next one.
     pub(super) fn append(&mut self, changes: &mut &[(Address, u32)], level: Level) -> (u64, Bytes) {
-        let place = self.head % self.records;
-        let records = (self.records / 8).min(self.records - place) as usize;
+        let position = self.head % self.records;
+        let records = (self.records / 8).min(self.records - position) as usize;
         let taken;
         (taken, *changes) = changes.split_at(changes.len().min(records * RECORD_ENTRIES));
         self.pages.extend(taken.iter().map(|(at, _)| at.page()));
@@ -177,7 +177,7 @@ impl ChecksumLog {
             );
             self.head += 1;
         }
-        (place * RECORD_BYTES as u64, bytes.freeze())
+        (position * RECORD_BYTES as u64, bytes.freeze())
     }
 }
 

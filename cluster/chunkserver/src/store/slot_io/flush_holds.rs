@@ -8,12 +8,12 @@ use tokio::sync::Notify;
 /// The holds of one disk.
 #[derive(Default)]
 pub(super) struct Holds {
-    open: Mutex<Open>,
+    open: Mutex<OpenHolds>,
     dropped: Notify,
 }
 
 #[derive(Default)]
-struct Open {
+struct OpenHolds {
     numbers: BTreeSet<u64>,
     last: u64,
 }
@@ -51,7 +51,7 @@ impl Holds {
         }
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
+    fn open(&self) -> MutexGuard<'_, OpenHolds> {
         self.open.lock().expect("no panic under the lock")
     }
 }

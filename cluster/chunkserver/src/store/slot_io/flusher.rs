@@ -14,7 +14,7 @@ use crate::store::StoreError;
 use crate::store::address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
 use crate::store::map::Slot;
-use crate::store::shortages::Waiting;
+use crate::store::shortages::WaitGuard;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use spline_disk::AlignedBuffer;
@@ -212,7 +212,7 @@ fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError
     work: impl Fn(T) -> F + Copy + Send + Sync + 'a,
 ) -> BoxFuture<'a, Result<(), StoreError>> {
     let until_done = move |item| async move {
-        let mut _waiting: Option<Waiting<'_>> = None;
+        let mut _waiting: Option<WaitGuard<'_>> = None;
         loop {
             let shortage = match work(item).await {
                 Err(StoreError::Short(shortage)) => shortage,

@@ -74,7 +74,7 @@ impl Bench {
     /// Returns a bench whose writes wait until the sender says true.
     fn stalled() -> (Self, watch::Sender<bool>) {
         let (open, is_open) = watch::channel(false);
-        let gate = move |access: Access| {
+        let faults = move |access: Access| {
             let mut is_open = is_open.clone();
             async move {
                 let _ =
@@ -82,7 +82,7 @@ impl Bench {
                 Ok(access.bytes)
             }
         };
-        (Self::new(gate), open)
+        (Self::new(faults), open)
     }
 
     fn put(&self, skip: usize, byte: u8) {

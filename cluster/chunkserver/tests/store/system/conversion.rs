@@ -5,7 +5,7 @@ use crate::device::Device;
 use crate::server::{io_thread, open_disk};
 use crate::{PATIENCE, alone, runtime, seeded, wait};
 use spline_chunkserver::data_dir::DataDir;
-use spline_chunkserver::state_machine::Found;
+use spline_chunkserver::state_machine::ReplicaFiles;
 use spline_chunkserver::store::ChunkStore;
 use spline_chunkserver::{Config, compat};
 use spline_harness::tool::Tool;
@@ -23,16 +23,16 @@ const ARCHIVE: &str =
 const COPYSETS: [CopysetId; 2] = [CopysetId::new(1), CopysetId::new(5)];
 
 #[test]
-fn a_takeover_that_is_cut_at_any_point_loses_nothing() {
+fn a_conversion_that_is_cut_at_any_point_loses_nothing() {
     let (_alone, mut rng) = (alone(), seeded());
     let (device, empty) = Device::new();
     let (files, older) = device.run(empty, |dir| {
         unpack(dir);
         older_files(dir)
     });
-    // That an undisturbed takeover has the right data is tested with the whole cluster of the
+    // That an undisturbed conversion has the right data is tested with the whole cluster of the
     // archive.
-    let (expected, _) = device.run(older.latest.clone(), take_over_and_read);
+    let (expected, _) = device.run(older.latest.clone(), convert_and_read);
     assert!(!expected.is_empty());
     let ((), mut recording) = device.run(older.latest, start_and_kill);
     let mut ways_back = 0;
@@ -46,7 +46,7 @@ fn a_takeover_that_is_cut_at_any_point_loses_nothing() {
                 );
                 ways_back += 1;
             }
-            assert!(take_over_and_read(dir) == expected, "wrong data: point={point}");
+            assert!(convert_and_read(dir) == expected, "wrong data: point={point}");
         });
     }
     println!("cuts={} ways_back={ways_back}", recording.end() + 1);
@@ -98,17 +98,19 @@ fn older_files(dir: &Path) -> BTreeMap<PathBuf, u64> {
 }
 
 /// Does what a start does with the store, and returns all parts that have data.
-fn take_over_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
+fn convert_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
     if !DataDir::open(dir).expect("opens").has_slabs() {
-        compat::take_over(dir, Level::FIRST).expect("takes over");
+        compat::convert(dir, Level::FIRST).expect("converts");
     }
     compat::clean_up(dir).expect("cleans up");
     let io = io_thread();
     let (disk, _) = open_disk(dir, io.queue().clone());
     let mut parts = BTreeMap::new();
     for id in COPYSETS {
-        let maps =
-            Found::load(&disk, id, &dir.join(format!("copysets/{id}"))).expect("loads").meta.maps;
+        let maps = ReplicaFiles::load(&disk, id, &dir.join(format!("copysets/{id}")))
+            .expect("loads")
+            .meta
+            .maps;
         let store = ChunkStore::new(disk.clone(), id, &maps);
         for (chunk, map) in maps {
             for (part, _) in map.slots() {

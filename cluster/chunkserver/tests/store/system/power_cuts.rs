@@ -235,8 +235,8 @@ async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Co
     (contents, volumes[found].content.clone())
 }
 
-/// A lone server never truncates its log and gets no raft snapshot. The first replica of the model
-/// does both.
+/// A lone server never truncates its log and gets no replica transfer. The first replica of the
+/// model does both.
 #[test]
 fn a_follower_keeps_what_it_has_acknowledged() {
     let (_alone, mut rng) = (alone(), seeded());
