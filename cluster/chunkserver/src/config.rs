@@ -144,12 +144,14 @@ impl Config {
         );
         let listening = [("listen", Some(listen)), ("metrics_listen", self.metrics_listen()?)];
         address::check_distinct(&listening).map_err(Error::msg)?;
+
         let is_plain =
             self.zone.len() <= ZONE_BYTES_MAX && !self.zone.chars().any(char::is_control);
         ensure!(
             is_plain,
             "zone must have at most {ZONE_BYTES_MAX} bytes and no control characters"
         );
+
         self.log_segment()?;
         let capacity = self.capacity()?;
         let rate = self.snapshot_rate()?;
@@ -165,6 +167,7 @@ impl Config {
         within("checkpoint_log", self.checkpoint_log()?, CHECKPOINT_LOG_MIN, u64::MAX)?;
         within("spare_chunks", self.spare_chunks.into(), 0, SPARE_CHUNKS_MAX)?;
         within("election_max_ms", self.election_max_ms, 1, ELECTION_MAX_MS)?;
+
         let times = [self.raft_heartbeat_ms, self.election_min_ms, self.election_max_ms];
         ensure!(
             times[0] > 0 && times.is_sorted_by(|shorter, longer| shorter < longer),

@@ -90,6 +90,7 @@ impl DataDir {
                 path.display()
             )
         })?;
+
         let identity = match fs::read(path.join(IDENTITY)) {
             Ok(bytes) => {
                 parse(&bytes).with_context(|| format!("path={}", path.join(IDENTITY).display()))?
@@ -103,6 +104,7 @@ impl DataDir {
                     .with_context(|| format!("path={}", path.join(IDENTITY).display()));
             }
         };
+
         let data = Self { path: path.to_owned(), _lock: lock, identity };
         match data.identity.chunkserver_id {
             0 => data.finish_quarantine()?,
@@ -117,6 +119,7 @@ impl DataDir {
         let is_marked = self.is_marked();
         // This file is written at the first heartbeat. Before that, some parts may not exist yet.
         let has_served = is_marked || self.path.join("addresses.json").exists();
+
         for part in PARTS.map(|part| self.path.join(part)) {
             let found = match fs::read_to_string(part.join(STORE)) {
                 Ok(store) => Some(store.trim().to_owned()),
@@ -132,6 +135,7 @@ impl DataDir {
                 None if part.ends_with(LOG) => !is_empty(&part) || !has_served,
                 None => part.is_dir() || !has_served,
             };
+
             anyhow::ensure!(
                 is_ours,
                 "a part of the data directory is {}; is its disk mounted? If it is lost for good, \
@@ -447,6 +451,7 @@ mod tests {
                 .registered(ChunkserverId::new(7), "c", 1000, Level::FIRST)
                 .expect("saves");
         }
+
         let refused = || open(0).err().expect("refused").to_string();
         for part in PARTS.map(|part| dirs[0].path().join(part)) {
             let away = dirs[0].path().join("away");
@@ -464,6 +469,7 @@ mod tests {
             fs::rename(&away, &part).expect("it is mounted again");
             open(0).expect("opens");
         }
+
         fs::remove_file(dirs[0].path().join(IDENTITY)).expect("removes");
         assert!(refused().contains("files but no identity.json"), "{}", refused());
     }
@@ -475,20 +481,24 @@ mod tests {
             br#"{"format":2,"store_uuid":"u","chunkserver_id":3,"cluster_id":"c","election_max_ms":1000}"#;
         fs::write(dir.path().join(IDENTITY), golden).expect("writes");
         fs::write(dir.path().join("addresses.json"), b"{}").expect("writes");
+
         let make = |part: &str| fs::create_dir(dir.path().join(part)).expect("makes");
         make("pool");
         make("copysets");
         let refused =
             DataDir::open(dir.path()).err().expect("its log is on another disk").to_string();
         assert!(refused.contains("raft"), "{refused}");
+
         make("raft");
         let refused = DataDir::open(dir.path()).err().expect("its disk is not mounted").to_string();
         assert!(refused.contains("raft"), "{refused}");
         fs::write(dir.path().join("raft/0.wal"), b"log").expect("writes");
+
         let mut data = DataDir::open(dir.path()).expect("opens");
         assert!(!data.is_marked());
         data.mark().expect("marks");
         drop(data);
+
         let mut data = DataDir::open(dir.path()).expect("opens");
         assert!(data.is_marked() && !data.has_slabs());
         data.mark_converted(Level::FIRST).expect("saves");

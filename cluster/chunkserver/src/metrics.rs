@@ -124,6 +124,7 @@ impl Metrics {
             relays: Gauge::default(),
             level: Gauge::default(),
         };
+
         let registry = registry.sub_registry_with_prefix("spline_chunkserver");
         let m = &metrics;
         registry.register(
@@ -156,6 +157,7 @@ impl Metrics {
             "bytes of large writes that were not written to the log first",
             m.written_once.clone(),
         );
+
         registry.register("checksum_errors", "damaged blocks found", m.checksum_errors.clone());
         registry.register("scrubbed_bytes", "bytes checked by scrubbing", m.scrubbed.clone());
         registry.register(
@@ -173,9 +175,11 @@ impl Metrics {
             "chunks with parts missing at a start",
             m.lost_chunks.clone(),
         );
+
         registry.register("fenced", "logged commands refused by the fence", m.fenced.clone());
         registry.register("seals", "snapshots sealed for their first read", m.seals.clone());
         registry.register("rollbacks", "rollbacks carried out by replicas", m.rollbacks.clone());
+
         registry.register("copysets", "replicas on this server", m.copysets.clone());
         registry.register("relays", "connections relayed to other chunkservers", m.relays.clone());
         registry.register("leaders", "replicas on this server that lead", m.leaders.clone());
@@ -211,6 +215,7 @@ impl Metrics {
             "requests that their sender may not make",
             m.denied.clone(),
         );
+
         // Each series starts at 0, so that its first event shows as an increase.
         let _ = (
             [true, false].map(|is_tls| m.frames(is_tls)),
@@ -221,6 +226,7 @@ impl Metrics {
             "time for which the IO thread has not answered",
             m.stalled.clone(),
         );
+
         registry.register("cluster_level", "the cluster's level", m.level.clone());
         metrics
     }

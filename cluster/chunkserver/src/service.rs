@@ -134,6 +134,7 @@ impl Service {
                 Err(_) if is_denied => return Ok(()),
                 accepted => accepted?,
             };
+
         let mut running = FuturesUnordered::new();
         let mut stopped = std::pin::pin!(self.stop.cancelled());
         let mut withdrawn = std::pin::pin!(self.copysets.host().withdrawn());
@@ -155,10 +156,12 @@ impl Service {
                 frame = receiver.next(), if running.len() < REQUESTS => frame,
                 () = sender.keep_alive(), if running.len() >= REQUESTS => continue,
             };
+
             let Ok(Some(frame)) = frame else { break frame.map(drop) };
             if let Err(reason) = rights.hold(&self.trust, &peer) {
                 break Err(WireError::NotForUs { reason });
             }
+
             frames.inc();
             match frame.kind {
                 Kind::ChunkRequest => {
@@ -194,6 +197,7 @@ impl Service {
                 }
             }
         };
+
         // A change that was proposed must keep its reserved space until it is applied.
         drop(receiver);
         while running.next().await.is_some() {}
@@ -224,6 +228,7 @@ impl Service {
             // guest.
             return (Reply::failed(Fault::Unavailable(Unavailable::NotLeader)), Vec::new());
         }
+
         let copyset = self.copysets.get(command.copyset);
         let result = match &copyset {
             Some(copyset) => {
@@ -238,6 +243,7 @@ impl Service {
             result.as_ref().map(drop).map_err(|fault| *fault),
             start.elapsed(),
         );
+
         match result {
             Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
             Ok(Outcome::Data(data)) => (Reply::DONE, data),

@@ -153,9 +153,11 @@ impl Shared {
         let incoming = Arc::new(Incoming::new(&store, arriving).into());
         let fence = RwLock::new(durable.fence.clone());
         let freshness = map_file.freshness.iter().map(|(id, changed_at)| (*id, [*changed_at; _]));
+
         let is_same_boot = !durable.boot.is_empty()
             && [boot_id(), checkpoint::plain_boot_id()].contains(&durable.boot);
         let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
+
         Self {
             copyset,
             dir,

@@ -160,11 +160,13 @@ impl Cluster for Mds {
             request.copysets.iter().any(|copyset| !copyset.reclaimed_volumes.is_empty());
         state.addresses.insert(request.chunkserver_id, request.address);
         state.zones.insert(request.zone);
+
         let mut reply = pb::HeartbeatReply { interval_ms: 50, ..pb::HeartbeatReply::default() };
         if let Some(heartbeats) = &mut state.replaced {
             *heartbeats += 1;
             return Ok(state.named(reply));
         }
+
         state.scrubs.extend(request.scrub.map(|report| (request.chunkserver_id, report)));
         reply.scrub = state.scrub;
         let book = state.addresses.iter();
@@ -175,6 +177,7 @@ impl Cluster for Mds {
                 ..Default::default()
             })
             .collect();
+
         if let Some(report) = request.copysets.first() {
             assert_eq!(
                 report.usage_from, 0,
@@ -185,12 +188,14 @@ impl Cluster for Mds {
                 .extend(Some(report.members.clone()).filter(|members| !members.is_empty()));
             state.reports.insert(request.chunkserver_id, report.clone());
         }
+
         if let (true, Some(change)) = (leads, state.change.clone()) {
             reply.operators.push(pb::Operator {
                 copyset: COPYSET,
                 change: Some(pb::operator::Change::Members(change)),
             });
         }
+
         if state.grows || state.ids.len() == self.members as usize {
             let assignment = pb::CopysetAssignment {
                 id: COPYSET,
@@ -512,15 +517,18 @@ async fn another_election_time_than_the_clusters_ends_the_start() {
         election_max_ms: 5000,
         ..Config::default()
     };
+
     let start_longer = || async {
         let started = Chunkserver::start(longer.clone(), &mut Registry::default()).await;
         format!("{:#}", started.err().expect("is refused"))
     };
+
     let refused = start_longer().await;
     assert!(
         refused.contains("no agreement with the metadata server: not the cluster's: cluster=1000"),
         "{refused}"
     );
+
     start(dir.path(), at, "127.0.0.1:0").await.shutdown().await;
     // From now on the chunkserver knows the election time itself.
     serving.abort();

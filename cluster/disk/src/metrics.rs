@@ -28,6 +28,7 @@ impl Metrics {
         registry.register("written_bytes", "bytes written to the disk", self.written_bytes.clone());
         registry.register("syncs", "syncs, apart from those of the log", self.syncs.clone());
         registry.register("errors", "reads, writes and syncs that failed", self.errors.clone());
+
         registry.register(
             "submissions",
             "system calls that submitted requests",

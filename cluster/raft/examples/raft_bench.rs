@@ -80,6 +80,7 @@ async fn host(dir: PathBuf, id: u32) -> (RaftHost, SocketAddr) {
         .expect("host opens");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
     let address = listener.local_addr().expect("bound");
+
     let serving = host.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -106,6 +107,7 @@ async fn leaders(hosts: &[RaftHost], count: u32) -> Vec<Group> {
     let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let mut leaders = Vec::new();
     let mut groups = Vec::new();
+
     for id in 0..count {
         let mut replicas = Vec::new();
         for (host, node) in hosts.iter().zip(&members) {
@@ -120,6 +122,7 @@ async fn leaders(hosts: &[RaftHost], count: u32) -> Vec<Group> {
         }
         groups.push(replicas);
     }
+
     for replicas in groups {
         loop {
             if let Some(leader) = replicas.iter().find(|group| group.status().role == Role::Leader)
@@ -136,6 +139,7 @@ async fn leaders(hosts: &[RaftHost], count: u32) -> Vec<Group> {
 async fn measure(leaders: &[Group], in_flight: usize, bytes: usize, time: Duration) {
     let done = Arc::new(AtomicU64::new(0));
     let payload = Bytes::from(vec![7; bytes]);
+
     let (cpu_before, begun) = (cpu(), Instant::now());
     let workers: Vec<_> = (0..in_flight)
         .map(|i| {
@@ -159,11 +163,13 @@ async fn measure(leaders: &[Group], in_flight: usize, bytes: usize, time: Durati
             })
         })
         .collect();
+
     let mut latencies = Vec::new();
     for worker in workers {
         latencies.extend(worker.await.unwrap_or_default());
     }
     latencies.sort_unstable();
+
     let (count, wall) = (done.load(Ordering::Relaxed), begun.elapsed());
     let spent = cpu() - cpu_before;
     let percentile =

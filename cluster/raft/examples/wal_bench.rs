@@ -94,11 +94,13 @@ fn plain(base: &Path, time: Duration) -> anyhow::Result<Row> {
         .write(true)
         .custom_flags(direct)
         .open(&path)?;
+
     let zeros = AlignedBuffer::zeroed(1 << 20);
     for at in 0..SIZE >> 20 {
         file.write_all_at(zeros.as_ref(), at << 20)?;
     }
     file.sync_all()?;
+
     let buffer = AlignedBuffer::zeroed(PAYLOAD + 512);
     let length = buffer.as_ref().len() as u64;
     let started = (Instant::now(), cpu()?);
@@ -110,6 +112,7 @@ fn plain(base: &Path, time: Duration) -> anyhow::Result<Row> {
         times.push(begun.elapsed());
         offset = (offset + length) % (SIZE - length) / 512 * 512;
     }
+
     let row = row("plain".to_owned(), started, times);
     std::fs::remove_file(path)?;
     row
@@ -121,6 +124,7 @@ fn log(base: &Path, depth: u64, time: Duration) -> anyhow::Result<Row> {
     let (wal, _) = Wal::open(&path, WalConfig::default(), &mut Registry::default())?;
     let (sender, receiver) = mpsc::channel();
     let payload = Bytes::from(vec![0x5a; PAYLOAD]);
+
     let append = |group: u64, index: u64| {
         let command = LogCommand::new(Bytes::from_static(&[0; 64]), payload.clone());
         let entry = WalEntry { index, header: Bytes::from_static(&[0; 25]), command };
@@ -133,6 +137,7 @@ fn log(base: &Path, depth: u64, time: Duration) -> anyhow::Result<Row> {
     };
     append(0, 0);
     receiver.recv()?.3?;
+
     let started = (Instant::now(), cpu()?);
     let mut times = Vec::new();
     (1..=depth).for_each(|group| append(group, 0));
@@ -150,6 +155,7 @@ fn log(base: &Path, depth: u64, time: Duration) -> anyhow::Result<Row> {
             flying -= 1;
         }
     }
+
     let row = row(format!("log {depth} in flight"), started, times);
     wal.close();
     std::fs::remove_dir_all(path)?;

@@ -153,6 +153,7 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
     let _one = member.checkpointing.lock().await;
     let mut raft = member.raft.clone();
     let Some(applied) = member.applied() else { return Ok(()) };
+
     // An existing checkpoint will do if it covers everything that is to be purged.
     let target = match purge {
         Purge::Upto(index) => applied.min(index),
@@ -174,12 +175,14 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
             }
             _ => {}
         }
+
         // Every change of the replica's state ends this wait.
         let changed = tokio::time::timeout_at(ask_at, raft.changed()).await;
         if let Ok(Err(_)) = changed {
             return Err(RaftError::Stopped("replica stopped".to_owned()));
         }
     };
+
     let upto = match purge {
         Purge::All => Some(built.index),
         Purge::Usual(bytes) => member

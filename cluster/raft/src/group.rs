@@ -279,6 +279,7 @@ impl Group {
             ServerState::Learner => Role::Learner,
             ServerState::Shutdown => Role::Stopped,
         };
+
         // A leader that was restarted names itself until a new one is elected.
         let leader = raft.current_leader.map(NodeId);
         let leader =
@@ -383,6 +384,7 @@ impl Group {
             return Err(RaftError::NotLeader(status.leader));
         }
         self.leave_joint().await?;
+
         let status = self.status();
         if !add.is_empty() {
             self.member.has_grown.store(true, Ordering::Release);
@@ -397,6 +399,7 @@ impl Group {
                 )));
             }
         }
+
         let now = self.status();
         let mut voters: BTreeSet<u64> = now.voters.iter().chain(add).map(|node| node.0).collect();
         voters.retain(|node| !remove.contains(&NodeId(*node)));
@@ -407,6 +410,7 @@ impl Group {
             self.renew_for_change().await?;
             self.member.replica.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
         }
+
         let left: BTreeSet<u64> = self
             .status()
             .learners
@@ -439,10 +443,12 @@ impl Group {
                 "leadership can only go to a voter, node={to}"
             )));
         }
+
         // From here on the followers may vote for `to` although this replica's lease still runs, so
         // it must not read under that lease.
         self.member.acks.begin_leader_transfer(status.term);
         self.member.replica.transfer(to.0).await?;
+
         let mut raft = self.member.raft.clone();
         let from = self.member.node.0;
         let term = status.term;
@@ -466,6 +472,7 @@ impl Group {
                     .map_err(|_| RaftError::Stopped("replica stopped".to_owned()))?;
             }
         };
+
         let timeout =
             || RaftError::Refused(format!("leadership was not taken over in time, node={to}"));
         tokio::time::timeout(TRANSFER_LIMIT, wait).await.unwrap_or_else(|_| Err(timeout()))

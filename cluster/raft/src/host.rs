@@ -285,6 +285,7 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
             "raft timings do not fit together, they must grow: {times:?}"
         )));
     }
+
     // The longest election timeout is the core's lease. Without its ticks, the other two times only
     // limit how long it waits for answers, so they are as long as it allows.
     let lease = (Lease::Half.of(config.election_max).as_millis() as u64).max(3);
@@ -334,11 +335,13 @@ impl RaftHost {
             election_min: config.election_min,
             lease: config.election_max,
         };
+
         // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but other
         // hosts of the same process may.
         let wal_config = WalConfig { level: config.level.clone(), ..config.wal.clone() };
         let wal = Wal::open(&config.dir, wal_config, metrics);
         let (wal, _recovered) = wal.map_err(std::io::Error::other)?;
+
         let metrics = Arc::new(Metrics::register(metrics));
         let share = proposal_quota::share(config.wal.queue_bytes);
         let runtime =
@@ -362,6 +365,7 @@ impl RaftHost {
             members: RwLock::default(),
             changing: tokio::sync::Mutex::new(()),
         });
+
         state.runtime.spawn(ticker::run(Arc::downgrade(&state)));
         state.runtime.spawn(leader_transfer::run(Arc::downgrade(&state)));
         Ok(RaftHost(state))

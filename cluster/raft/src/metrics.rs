@@ -52,6 +52,7 @@ impl Metrics {
             registry.register(format!("spline_raft_{name}"), help, counter.clone());
             counter
         };
+
         let metrics = Metrics {
             proposals: counter("proposals", "Commands proposed here"),
             proposals_refused: counter(
@@ -114,6 +115,7 @@ impl Metrics {
             propose_seconds: Histogram::new(exponential_buckets(20e-6, 2.0, 20)),
             round_proposals: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
         };
+
         let latency = metrics.propose_seconds.clone();
         registry.register("spline_raft_propose_seconds", "Time from proposal to answer", latency);
         let lost = metrics.peers_lost.clone();

@@ -315,6 +315,7 @@ mod tests {
         let address =
             Address { socket: listener.local_addr().expect("bound"), store: String::new() };
         peers.set_addresses([(HostId(2), address)].into());
+
         let (promise, throttle) =
             (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
         let leader = LeaderId { term: 5, node_id: 3 };
@@ -328,6 +329,7 @@ mod tests {
             throttle,
         };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
+
         let limit = Duration::from_secs(20);
         let vote = Vote { leader_id: LeaderId { term: 6, node_id: 1 }, committed: false };
         let peer = async {
@@ -354,6 +356,7 @@ mod tests {
             }
             named
         };
+
         let ask = async {
             for leadership_transfer in [true, false] {
                 let mut request = VoteRequest::new(vote, None);
@@ -361,6 +364,7 @@ mod tests {
                 client.vote(request, RPCOption::new(limit)).await.expect("is answered");
             }
         };
+
         let (named, ()) = tokio::join!(peer, ask);
         assert_eq!(named, [Some(leader), None]);
     }

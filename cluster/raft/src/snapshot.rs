@@ -80,6 +80,7 @@ pub(crate) async fn send(
     };
     let session = session_number(to.group);
     let mut sending = receivers.begin(to.node, snapshot.meta.last_log_id.map_or(0, |id| id.index));
+
     let mut manifest = source.manifest().await.map_err(failed)?;
     while manifest.len() > MANIFEST_STEP {
         let front = Request::SnapshotItem {
@@ -89,6 +90,7 @@ pub(crate) async fn send(
         };
         written(Some(link.call(to, front, ITEM_LIMIT).await))?;
     }
+
     let begin = Request::SnapshotBegin { vote, session, meta: snapshot.meta, manifest };
     let needed = match link.call(to, begin, ITEM_LIMIT).await.map_err(failed)? {
         Reply::Needs(items) => items,
@@ -96,6 +98,7 @@ pub(crate) async fn send(
         other => return Err(failed(format!("{other:?}"))),
     };
     tracing::info!(group = %to.group, to = %to.node, items = needed.len(), "sending a snapshot");
+
     if sending.needs(needed.len()) && !is_slow(link) {
         tracing::warn!(
             group = %to.group,
@@ -104,6 +107,7 @@ pub(crate) async fn send(
              snapshot_rate"
         );
     }
+
     let mut on_the_way = FuturesUnordered::new();
     let mut taken = Duration::ZERO;
     for item in needed {
@@ -113,16 +117,19 @@ pub(crate) async fn send(
         let begun = Instant::now();
         let data = source.read(item).await.map_err(failed)?;
         let read = Instant::now();
+
         let send_at = throttle.next_send_time(data.len(), taken, read);
         if send_at > read {
             tokio::time::sleep_until(send_at).await;
         }
         let waited = read.elapsed();
+
         metrics.snapshot_items_sent.inc();
         metrics.snapshot_bytes_sent.inc_by(data.len() as u64);
         receivers.count(data.len() as u64);
         sending.sent();
         on_the_way.push(link.call(to, Request::SnapshotItem { session, item, data }, ITEM_LIMIT));
+
         // Requests of clients use the same connection, and must not queue behind several items.
         let has_clients = throttle.has_clients(metrics.client_requests(), Instant::now());
         while on_the_way.len() >= if has_clients { 1 } else { ITEMS_IN_FLIGHT } {
@@ -130,11 +137,13 @@ pub(crate) async fn send(
         }
         taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
+
     drop(source);
     sending.stop_pacing();
     while let Some(reply) = on_the_way.next().await {
         written(Some(reply))?;
     }
+
     match link.call(to, Request::SnapshotFinish { session }, FINISH_LIMIT).await.map_err(failed)? {
         Reply::Installed(vote) => {
             sending.installed();

@@ -93,6 +93,7 @@ impl Clock {
             self.next_heartbeat = now + host.timing.heartbeat;
             host.peers.cut_silent();
         }
+
         let mut next = now + PAUSE_MAX;
         let mut followers = Followers::new();
         let mut leads = false;
@@ -112,9 +113,11 @@ impl Clock {
                 }
             }
         }
+
         for (peer, led) in followers {
             tokio::spawn(heartbeats::send(host.peers.peer(peer), led, host.timing.lease));
         }
+
         if now >= self.next_greeting {
             self.next_greeting = now + GREET_EVERY;
             greet_peers(host, &members);
@@ -128,6 +131,7 @@ impl Clock {
         if self.is_pressed {
             next = next.min(self.next_checkpoint);
         }
+
         if leads { next.min(self.next_heartbeat) } else { next }
     }
 }
@@ -179,6 +183,7 @@ fn look(member: &Member, now: Moment) -> NextAction {
     if raft.state == ServerState::Leader {
         return NextAction::Leader;
     }
+
     // The common case: the leader was heard recently. Decided without an allocation.
     if let Some(given) = member.promise.to_other(member.node)
         && now < given.until
@@ -186,6 +191,7 @@ fn look(member: &Member, now: Moment) -> NextAction {
     {
         return NextAction::Later(given.until);
     }
+
     let voters: Vec<NodeId> = raft.membership_config.voter_ids().map(NodeId).collect();
     // A voter whose removal is not committed may alone have that entry. The others can not win
     // against its log, so it must stand.
@@ -212,12 +218,14 @@ fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
         poke(member, member.replica.heartbeat());
         return true;
     }
+
     let heartbeat = |node| Heartbeat {
         to: To { group: member.id, node },
         leader: member.node,
         term: leader.term,
         committed,
     };
+
     let peers = raft.membership_config.membership().nodes().map(|(node, _)| NodeId(*node));
     let mut any = false;
     for peer in peers.filter(|node| *node != member.node) {

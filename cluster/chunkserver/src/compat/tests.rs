@@ -82,6 +82,7 @@ fn older(dir: &Path) -> PathBuf {
 fn chunks_lie_where_they_lay() {
     let dir = tempfile::tempdir().expect("tempdir");
     let replica = older(dir.path());
+
     // The first attempt was interrupted after it had written everything.
     for _ in 0..2 {
         convert(dir.path(), Level::FIRST).expect("converts");
@@ -90,6 +91,7 @@ fn chunks_lie_where_they_lay() {
             "an older build can still start"
         );
     }
+
     for _ in 0..2 {
         clean_up(dir.path()).expect("cleans up");
         let names = |dir: &Path| {
@@ -103,12 +105,14 @@ fn chunks_lie_where_they_lay() {
         assert_eq!(names(&replica), ["checkpoint"]);
         assert_eq!(names(&dir.path().join("pool")), ["chunk-00000000", "chunk-00000200"]);
     }
+
     let running = Running::open(&dir.path().join("pool"), 0);
     let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
     let found = ReplicaFiles::load(&disk, COPYSET, &replica).expect("loads");
     disk.slabs.serve(true);
     assert_eq!(found.meta.position.map(|position| position.index), Some(3));
     let store = ChunkStore::new(disk, COPYSET, &found.meta.maps);
+
     let read = |index, block: u32| {
         let range = ChunkRange::new(block * 4096, 4096).expect("inside");
         wait(store.read(id(index), range)).map(Vec::from)

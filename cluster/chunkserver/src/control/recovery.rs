@@ -115,6 +115,7 @@ impl RecoveryReporter {
         let mut request = RecoveryRequest::default();
         // How far replicas without a leader were when they reported in this inventory round.
         let mut reported = HashMap::new();
+
         loop {
             let catalogue = match request.wants_catalogue {
                 true => self.load().await,
@@ -123,8 +124,10 @@ impl RecoveryReporter {
             kept = catalogue.revision;
             let report = self.build_report(&request, &mut reported).await;
             let has_more = report.inventories.len() == INVENTORIES_MAX;
+
             // The heartbeat tells the operator if no metadata server answers.
             let mut next = self.mds.report(catalogue, report).await.unwrap_or_default();
+
             if let Some(catalogue) = next.keep.take() {
                 let (dir, revision) = (self.data_dir.clone(), catalogue.revision);
                 if let Ok(Err(error)) = spawn_blocking(move || catalogue.save(&dir)).await {
@@ -136,6 +139,7 @@ impl RecoveryReporter {
                 kept = revision;
             }
             self.learn(std::mem::take(&mut next.book)).await;
+
             if next.inventory_round != request.inventory_round {
                 reported.clear();
             }
@@ -179,6 +183,7 @@ impl RecoveryReporter {
         if request.inventory_round == 0 {
             return report;
         }
+
         for (host, address) in self.server.book.load().iter() {
             report.book.push(PeerAddress {
                 id: host.0,
@@ -186,6 +191,7 @@ impl RecoveryReporter {
                 store: address.store.clone(),
             });
         }
+
         let all = self.copysets.all();
         for (id, copyset) in &all {
             // The first entry is written before the first election.
@@ -200,6 +206,7 @@ impl RecoveryReporter {
                 .into_iter()
                 .map(|(id, replica)| (id, NodeId(replica.get()), false)),
         );
+
         let wanted: Vec<_> = all.iter().filter(|(id, _)| request.copysets.contains(id)).collect();
         let leases = futures_util::future::join_all(
             wanted.iter().map(|(_, copyset)| copyset.group().read_lease()),
@@ -209,6 +216,7 @@ impl RecoveryReporter {
             if report.inventories.len() == INVENTORIES_MAX {
                 break;
             }
+
             let status = copyset.group().status();
             let is_due = match lease {
                 Ok(_) => status.is_settled,
@@ -220,6 +228,7 @@ impl RecoveryReporter {
                         && reported.insert(*id, status.applied) != Some(status.applied)
                 }
             };
+
             if is_due {
                 // A lease that has ended meanwhile does no harm: the replica has all that was
                 // acknowledged when the inventory round began.

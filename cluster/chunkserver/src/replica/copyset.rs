@@ -354,6 +354,7 @@ impl Copyset {
             );
             return fault_of_store(error);
         }
+
         let mut attempts = self.asked_for_data.lock().await;
         // Several reads may fail together. The first of them has then transferred leadership
         // already.
@@ -363,6 +364,7 @@ impl Copyset {
         let Some(next) = attempts.next_new(self.transfer_targets(), Instant::now()) else {
             return Fault::Corrupt;
         };
+
         let copyset = self.shared.copyset;
         match self.group.transfer_leadership(next).await {
             Ok(()) => {

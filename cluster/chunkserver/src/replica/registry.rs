@@ -366,6 +366,7 @@ impl Copysets {
                 "replica was being removed, its last files are deleted now: copyset={id}"
             );
         }
+
         let known =
             self.found.lock().expect("no panic under the lock").remove(&(id, replica.number()));
         let found = match known {
@@ -384,6 +385,7 @@ impl Copysets {
                  copyset={id}"
             );
         }
+
         let shared = Arc::new(Shared::new(
             id,
             dir,
@@ -405,6 +407,7 @@ impl Copysets {
             }
             started => started?,
         };
+
         // Entries that are in the log now may have been applied before the start.
         let until = group.status().last_log.map_or(0, |position| position.index);
         shared.replay_until.store(until, Ordering::Release);

@@ -234,6 +234,7 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
     while !shared.store.lost().is_empty() && !is_replayed(&shared, &group) {
         tokio::time::sleep(REPLAY_LOOK_EVERY).await;
     }
+
     let mut lost = shared.store.lost();
     shared.metrics.lost_chunks.inc_by(lost.len() as u64);
     if !lost.is_empty() {
@@ -242,6 +243,7 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
             %copyset, chunks = lost.len(), "parts of chunks are missing, they are copied from peers"
         );
     }
+
     while !lost.is_empty() {
         let mut left = Vec::new();
         for id in lost {
@@ -250,6 +252,7 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
                 left.push(id);
             }
         }
+
         // A cut or a rollback may have copied a map with lost parts meanwhile.
         lost = left.into_iter().chain(shared.store.lost()).collect();
         lost.sort_unstable();

@@ -211,11 +211,13 @@ impl Scrub {
             usage.into_iter().filter(|(volume, _)| is_wanted(*volume)).map(|(_, bytes)| bytes).sum()
         };
         let total = all.iter().map(|(_, copyset)| bytes(copyset)).sum();
+
         let is_asked = wanted.number > 0;
         if is_asked {
             *self.lock() = Progress { wanted, total, ..Progress::default() };
             tracing::info!(bytes = total, "checking all blocks, as asked");
         }
+
         // After a restart the background check begins elsewhere, so that every replica has its
         // turn.
         let first = if is_asked || all.is_empty() {
@@ -232,6 +234,7 @@ impl Scrub {
             seen: CheckedSlots::default(),
         };
         let mut is_full = wanted.volume.is_none();
+
         for at in 0..all.len() {
             let (id, copyset) = &all[(first + at) % all.len()];
             // Until the log is applied again, data may be newer than its checksums.
@@ -248,6 +251,7 @@ impl Scrub {
                 }
                 continue;
             }
+
             for chunk in
                 copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume))
             {
@@ -268,10 +272,12 @@ impl Scrub {
                 }
             }
         }
+
         let exists = |id, chunk| {
             self.copysets.get(id).is_some_and(|copyset| copyset.shared().store.has(chunk))
         };
         self.findings().end_check(is_full && pass.silent.is_empty(), exists);
+
         if is_asked {
             let mut progress = self.lock();
             progress.is_done = true;
@@ -299,6 +305,7 @@ impl Scrub {
         let mut found = Progress::default();
         let (runs, parts) = pass.seen.add(chunk.id(), &chunk.map());
         let read = ComparedParts::of(chunk, &runs);
+
         for blocks in runs {
             let bytes = chunk.present(&blocks) * u64::from(CHUNK_BLOCK_BYTES);
             if bytes == 0 {
@@ -319,6 +326,7 @@ impl Scrub {
                     continue;
                 }
             };
+
             for block in bad {
                 found.damaged += 1;
                 self.metrics.checksum_errors.inc();
@@ -329,6 +337,7 @@ impl Scrub {
                 found.repaired += u64::from(copyset.repair(chunk.key(), block).await.is_ok());
             }
         }
+
         // The usage counts whole parts.
         let all = parts * u64::from(CHUNK_PART_BYTES);
         found.checked = all.saturating_sub(found.unread);

@@ -248,6 +248,7 @@ fn decode(token: &[u8], slabs: &Arc<Slabs>) -> Result<Parts, String> {
             "unknown version of a token, upgrade this chunkserver: version={version}"
         ));
     }
+
     let volume = VolumeId::new(body.try_get_u64_le().map_err(short)?);
     let index = ChunkIndex::new(body.try_get_u32_le().map_err(short)?);
     let first = body.try_get_u16_le().map_err(short)?.into();
@@ -255,6 +256,7 @@ fn decode(token: &[u8], slabs: &Arc<Slabs>) -> Result<Parts, String> {
     if body.len() != count * (4 + 4 * PART_BLOCKS as usize) {
         return Err(format!("token has the wrong length: parts={count} bytes={}", body.len()));
     }
+
     let slots = (0..count).map(|_| Slot(body.get_u32_le())).collect();
     let sums = (0..count * PART_BLOCKS as usize).map(|_| body.get_u32_le()).collect();
     let chunk = ChunkId { volume, index };

@@ -220,11 +220,13 @@ mod tests {
         let fence = Command::Fence { volume, epoch };
         let meta = fence.encode(Bytes::new(), Level::FIRST).meta;
         assert_eq!(meta[..], [1, 2, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+
         let delete = Command::DeleteVolume(volume);
         assert_eq!(
             delete.encode(Bytes::new(), Level::FIRST).meta[..],
             [1, 3, 7, 0, 0, 0, 0, 0, 0, 0]
         );
+
         let chunk = Command::Chunk(ChunkCommand {
             copyset: CopysetId::new(1),
             chunk: ChunkId { volume, index: ChunkIndex::new(2) },
@@ -233,6 +235,7 @@ mod tests {
             fence: FenceTag { epoch, seq: Seq::new(5), floor: Seq::new(4) },
             view: spline_types::View::PLAIN,
         });
+
         for command in [fence, delete, chunk] {
             assert_eq!(
                 Command::decode(&command.encode(Bytes::new(), Level::FIRST).meta),

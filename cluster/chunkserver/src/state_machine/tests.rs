@@ -438,6 +438,7 @@ async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
         assert_eq!(replica.apply(index, write(id, 1, index, 1, 4096), &BLOCK).await, Ok(()));
     }
     replica.checkpoint(3).await;
+
     for taken in [1, 2, 3] {
         // The chunk is emptied part by part, as a whole, and by deleting its volume.
         let entries = [
@@ -449,6 +450,7 @@ async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
         for (index, command) in entries {
             assert_eq!(replica.apply(index, command, b"").await, Ok(()), "{taken}");
         }
+
         for id in ids {
             assert_eq!(replica.read(id, 4096), [0; 4096], "{id} {taken}");
         }
@@ -460,6 +462,7 @@ async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
                 "its space is of use to others"
             );
         }
+
         drop(replica);
         replica = Replica::open(dir.path());
     }

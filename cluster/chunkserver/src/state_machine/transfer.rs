@@ -187,6 +187,7 @@ async fn begin(
         // It may be of a later era than this replica transfer.
         incoming.keep_only(&BTreeSet::new(), &shared.store);
     }
+
     let mut partial = BTreeMap::new();
     let mut wanted = Vec::new();
     for (number, entry) in (0u32..).zip(&manifest.chunks) {
@@ -204,6 +205,7 @@ async fn begin(
         &manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(),
         &shared.store,
     );
+
     let transfer = incoming.begin(manifest.position, &shared.dir).await?;
     incoming.save(&shared.store, &shared.dir, shared.copyset).await?;
     Ok((PartialTransfer { manifest, transfer, partial }, wanted))

@@ -148,6 +148,7 @@ impl History {
                 "map has unknown content, upgrade this chunkserver: flags={flags}"
             ));
         }
+
         let mut history = Self::PLAIN;
         if flags & ERAS != 0 {
             for era in std::iter::once(&mut history.since).chain(&mut history.changed) {

@@ -223,12 +223,14 @@ impl Slabs {
                 None => {}
             }
         }
+
         let next = found.iter().map(|slab| after(slab)).max().unwrap_or(0);
         let limit = if limits.capacity == 0 { u64::MAX } else { limits.capacity / SLOT_BYTES };
         let disk = disk_bytes(dir)?;
         let share = (disk / DISK_SHARE / SLOT_BYTES).min(limit);
         let largest =
             u32::try_from(share).unwrap_or(u32::MAX).clamp(STEP, SLAB_SLOTS.1) / STEP * STEP;
+
         let slabs = Arc::new(Self {
             copied: Counter::default(),
             dir: dir.to_owned(),
@@ -252,6 +254,7 @@ impl Slabs {
             files: limits.files.max(FILES_MIN),
         });
         slabs.enter(&mut slabs.lock(), found);
+
         let weak = Arc::downgrade(&slabs);
         let thread = std::thread::Builder::new()
             .name("slabs".into())

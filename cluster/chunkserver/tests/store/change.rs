@@ -82,6 +82,7 @@ impl Change {
             8..11 => ChunkOp::WriteZeroes,
             _ => ChunkOp::Write,
         };
+
         // Less than a block, whole blocks, whole parts, parts with something before and after.
         let (unit, units) = match rng.random_range(0..10) {
             0..4 => (1, 1..BLOCK),
@@ -91,6 +92,7 @@ impl Change {
         };
         let length = unit * rng.random_range(units);
         let at = unit * rng.random_range(0..=(BYTES - length) / unit);
+
         let mut payload = Vec::new();
         if op == ChunkOp::Write {
             // With a prime length, the pattern differs in each block.
@@ -99,6 +101,7 @@ impl Change {
             payload = pattern.repeat(length as usize / pattern.len() + 1);
             payload.truncate(length as usize);
         }
+
         Self {
             chunk,
             op,

@@ -110,6 +110,7 @@ impl Model {
         if !is_wanted(self) {
             return;
         }
+
         let mut sink = self.replicas[to].machine.snapshot_sink().expect("a sink");
         for item in sink.begin(source.manifest().await.expect("lists")).await.expect("begins") {
             while rng.random() {
@@ -125,6 +126,7 @@ impl Model {
             sink.write(item, data).await.expect("writes");
         }
         sink.finish().await.expect("finishes");
+
         let replica = &mut self.replicas[to];
         replica.truncate();
         replica.machine.installed(checkpoint).await.expect("installs");

@@ -67,6 +67,7 @@ impl Replica {
         let config = WalConfig { cache_bytes: 0, ..short_log(&io) };
         let (wal, _) =
             Wal::open(&dir.join("raft"), config, &mut Registry::default()).expect("the log opens");
+
         let (tell, last_access) = watch::channel(None);
         let queue = io.queue().with_faults(move |access| {
             tell.send_replace(Some(access.kind));
@@ -74,6 +75,7 @@ impl Replica {
         });
         let (disk, metrics) = open_disk(dir, queue);
         wal.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
+
         let found = ReplicaFiles::load(&disk, COPYSET, dir).expect("loads");
         disk.slabs.serve(true);
         until("free slots", async || disk.slabs.usage().free > 0).await;
@@ -90,6 +92,7 @@ impl Replica {
             job: None,
             _io: io,
         };
+
         let committed = replica.entries().into_iter().rfind(|entry| entry.header != STALE);
         replica.logged = committed.map_or(0, |entry| entry.index);
         replica.follow_checkpoint();

@@ -115,6 +115,7 @@ impl Server {
             named: Mutex::default(),
         });
         host.attach(blob_store.clone());
+
         let state = Arc::new(ServerState::new(host.clone(), Identity::default()));
         let copysets = Copysets::new(
             host,
@@ -124,6 +125,7 @@ impl Server {
             dir.join("copysets"),
             ID,
         );
+
         copysets.claim_slots().expect("claims");
         // Also entries that are not applied again: a follower may still need them.
         for blob in blob_store.named() {

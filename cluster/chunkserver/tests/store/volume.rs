@@ -184,11 +184,13 @@ impl Volume {
             self.snapshots.keys().filter(|era| eras.living.has(**era)).eq(&self.living),
             "wrong list: {eras:?}"
         );
+
         ensure!(self.reads(shared, None)?, "clone_is_its_model");
         for era in &self.living {
             ensure!(self.reads(shared, Some(*era))?, "snapshot_never_changes: era={era}");
             self.unchanged_is_equal(shared, *era)?;
         }
+
         for id in shared.store.keys().into_iter().filter(|id| id.chunk.volume >= Self::first().id) {
             let serves = shared.store.get(id).expect("is there").map().history.since..id.until;
             let is_needed = if id.is_kept() {

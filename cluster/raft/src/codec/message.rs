@@ -134,6 +134,7 @@ impl Request {
         meta.put_u8(self.number());
         meta.put_u32_le(to.group.0);
         meta.put_u64_le(to.node.0);
+
         let mut payload = Vec::new();
         match self {
             Request::Append(append, lease) => {
@@ -176,6 +177,7 @@ impl Request {
                 payload.push(bytes.freeze());
             }
         }
+
         Frame { kind: Kind::RaftRequest, request, meta: meta.freeze(), payload }
     }
 
@@ -200,6 +202,7 @@ impl Request {
         let number = reader.u8("message")?;
         let to = to(&mut reader)?;
         let payload = frame.into_payload();
+
         let request = match number {
             1 => Request::Append(append(&mut reader, payload)?, lease(&reader)),
             2 => {
@@ -337,6 +340,7 @@ fn append(reader: &mut Reader<'_>, payload: Bytes) -> Result<AppendRequest, Deco
     if u64::from(count) > ENTRIES_MAX {
         return Err(DecodeError::Value { what: "entries", value: count.into() });
     }
+
     let mut sizes = Vec::with_capacity(count as usize);
     for _ in 0..count {
         sizes.push(
@@ -344,6 +348,7 @@ fn append(reader: &mut Reader<'_>, payload: Bytes) -> Result<AppendRequest, Deco
                 .map(|n| n as usize),
         );
     }
+
     let mut rest = payload;
     let headers =
         sizes.iter().map(|size| take(&mut rest, size[0])).collect::<Result<Vec<_>, _>>()?;
@@ -353,6 +358,7 @@ fn append(reader: &mut Reader<'_>, payload: Bytes) -> Result<AppendRequest, Deco
         let command = LogCommand::new(meta, take(&mut rest, size[2])?);
         entries.push(decode_entry(index, header, command)?);
     }
+
     // openraft requires entries that directly follow the previous one, so a message with a gap must
     // not reach it.
     let expected = prev_log_id.as_ref().map_or(0, |id| id.index.saturating_add(1));
@@ -375,6 +381,7 @@ impl Reply {
         let mut meta = BytesMut::with_capacity(64);
         meta.put_u8(MESSAGE.at(level) as u8);
         meta.put_u8(self.number());
+
         let mut payload = Vec::new();
         match self {
             Reply::Appended | Reply::Conflict | Reply::TransferTaken | Reply::ItemWritten => {}
@@ -396,6 +403,7 @@ impl Reply {
                 meta.put_slice(&reason.as_bytes()[..end]);
             }
         }
+
         Frame { kind: Kind::RaftReply, request, meta: meta.freeze(), payload }
     }
 
@@ -419,6 +427,7 @@ impl Reply {
         let meta = frame.meta.clone();
         let mut reader = Reader(&meta);
         reader.version("reply", &MESSAGE)?;
+
         Ok(match reader.u8("reply")? {
             1 => Reply::Appended,
             2 => Reply::Conflict,

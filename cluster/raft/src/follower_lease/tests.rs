@@ -307,6 +307,7 @@ proptest! {
         // A newer leader exists only if a majority has let the older one's lease end.
         let mut newest = (0, 0);
         let mut given: Vec<(LeaderId, Moment)> = Vec::new();
+
         for event in events {
             let voted = match event {
                 Event::Append(term, node) => {
@@ -357,6 +358,7 @@ proptest! {
                     None
                 }
             };
+
             if let Some((candidate, transfer_from)) = voted {
                 for (to, until) in &given {
                     let is_over = now >= *until || rank(*to) < newest;

@@ -54,11 +54,13 @@ fn held_lease(member: &Member) -> Option<LeaderId> {
     if !is_ready || member.is_transferring_leadership(leader.term) {
         return None;
     }
+
     // The cached state may lag behind a vote that this replica has given since. The log has every
     // vote before it counts.
     if member.log.vote().is_none_or(|vote| vote.leader_id != leader) {
         return None;
     }
+
     // A single voter needs no lease: no other node can be elected without its vote.
     let is_alone = || {
         let mut voters = raft.membership_config.voter_ids();
@@ -67,6 +69,7 @@ fn held_lease(member: &Member) -> Option<LeaderId> {
     if !member.has_grown.load(Ordering::Acquire) && is_alone() {
         return Some(leader);
     }
+
     let acked = member.quorum_heard(&raft)?;
     (acked.elapsed() < member.timing.read_lease()).then_some(leader)
 }
@@ -84,6 +87,7 @@ impl Group {
             return Ok(ReadLease { leased: Some((member.clone(), leader)) });
         }
         self.require_leader()?;
+
         let begun = Moment::now();
         let mut failed = member.round.lock().await;
         if let Some(leader) = held_lease(member) {
@@ -91,6 +95,7 @@ impl Group {
             return Ok(ReadLease { leased: Some((member.clone(), leader)) });
         }
         self.require_leader()?;
+
         let outcome =
             if failed.is_some_and(|at| at >= begun) { Err(()) } else { self.read_round().await };
         match outcome {

@@ -135,6 +135,7 @@ mod tests {
         let quorum = |configs: &[BTreeSet<u64>], term| {
             acks.quorum(leader(term), NodeId(1), configs, at(100))
         };
+
         let one = [three.clone()];
         assert_eq!(quorum(&one, 5), None, "nobody has answered");
         acks.note(NodeId(2), leader(5), at(10));
@@ -147,12 +148,15 @@ mod tests {
             "the better of two; an old answer that comes late changes nothing"
         );
         assert_eq!(quorum(&one, 6), None, "another term");
+
         let joint = [three, [1, 4, 5].into()];
         assert_eq!(quorum(&joint, 5), None);
         acks.note(NodeId(5), leader(5), at(15));
         assert_eq!(quorum(&joint, 5), Some(at(15)));
+
         assert_eq!(quorum(&[[1].into()], 9), Some(at(100)), "alone");
         assert_eq!(quorum(&[[2, 3].into()], 5), None, "no longer a voter");
+
         acks.note(NodeId(5), leader(4), at(90));
         assert_eq!(quorum(&joint, 5), Some(at(15)), "a late answer to an older leadership");
         assert!(

@@ -162,10 +162,12 @@ impl Peer {
         if let Some(link) = self.live() {
             return Ok(link);
         }
+
         let _one = self.connecting.lock().await;
         if let Some(link) = self.live() {
             return Ok(link);
         }
+
         let address = {
             let connection_state = lock(&self.connection_state);
             if connection_state.retry_at.is_some_and(|at| Instant::now() < at) {
@@ -176,9 +178,11 @@ impl Peer {
                 .clone()
                 .ok_or_else(|| format!("peer has no address, peer={}", self.host()))?
         };
+
         let to = Party { id: self.host().0, store: address.store.clone() };
         let greeting = Greeting { from: self.me.clone(), to };
         let made = spline_wire::connect(address.socket, self.role, &greeting, CONNECT_LIMIT).await;
+
         let mut connection_state = lock(&self.connection_state);
         match made {
             Ok((sender, receiver)) if connection_state.address.as_ref() == Some(&address) => {
@@ -327,6 +331,7 @@ impl Link {
             loss: Mutex::default(),
             health: Mutex::default(),
         });
+
         let reading = link.clone();
         tokio::spawn(async move {
             tokio::select! {

@@ -132,10 +132,12 @@ mod tests {
         admission.set(80 * KIB);
         assert!(admission.admit(1).is_none(), "more is under way than fits");
         drop(unlimited);
+
         let alone = admission.admit(80 * KIB).expect("a large one goes alone");
         assert!(admission.admit(1).is_none());
         drop(alone);
         assert!(admission.admit(80 * KIB + 1).is_none(), "it does not fit at all");
+
         let (first, second) =
             (admission.admit(40 * KIB).expect("fits"), admission.admit(30 * KIB).expect("fits"));
         let mut waiting = Box::pin(admission.admit_within(40 * KIB, Duration::from_secs(1)));
@@ -147,6 +149,7 @@ mod tests {
             "not for ever"
         );
         drop(second);
+
         let mut waiting = Box::pin(admission.admit_within(200 * KIB, Duration::from_secs(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
         admission.set(300 * KIB);

@@ -42,6 +42,7 @@ impl Metrics {
             ready: Gauge::default(),
             free: Gauge::default(),
         };
+
         let m = &metrics;
         registry.register(
             "spline_wal_sync_seconds",

@@ -289,12 +289,14 @@ mod tests {
         queue.push(entry(4, 7, 4000));
         queue.push(op(4, Record::Truncate(7)));
         queue.push(op(4, Record::Purge(6, state.clone())));
+
         let room =
             Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
         let expected = vec![(2, Record::Vote(state.clone())), (3, Record::Purge(6, state))];
         assert_eq!(taken(queue.pick(room)), expected);
         assert!(matches!(queue.pick(room), Pick::Nothing));
         assert!(matches!(queue.pick(Room { scarce: false, ..room }), Pick::Nothing));
+
         let kept = taken(queue.pick(Room {
             bytes: 1 << 20,
             reserve: 0,

@@ -162,11 +162,13 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
         damaged: (bytes.len() as u64) < header.bytes,
         seen: Vec::new(),
     };
+
     while let Some(batch) = bytes.get(run.end as usize..).and_then(BatchHeader::decode) {
         let ours = batch.log == header.log && batch.generation == generation;
         if !ours || run.first.is_some_and(|_| batch.sequence != run.next) {
             break;
         }
+
         let start = run.end as usize;
         let body = &bytes[start..start + batch.length as usize];
         // The oldest needed segment never goes back, and is never younger than the batch's own
@@ -176,12 +178,14 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
             run.damaged = true;
             break;
         }
+
         run.first.get_or_insert(batch.sequence);
         run.next = batch.sequence + 1;
         run.last = run.end;
         run.end += u64::from(batch.length);
         run.oldest = batch.oldest;
     }
+
     let rest = bytes.get(run.end as usize..).unwrap_or_default();
     run.damaged |=
         holds_batch_of(rest, |batch| batch.log == header.log && batch.generation == generation);

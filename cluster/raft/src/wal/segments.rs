@@ -173,6 +173,7 @@ impl Segments {
         if let Some(at) = self.free.iter().position(misfit) {
             return SegmentWork::Delete(self.free.swap_remove(at));
         }
+
         if self.ready.len() < config.spare_segments as usize {
             if let Some(at) = self.free.iter().position(idle) {
                 let segment = self.free.swap_remove(at);
@@ -187,6 +188,7 @@ impl Segments {
             self.at_limit = true;
             return SegmentWork::Wait(Some(config.retry));
         }
+
         match self.free.iter().position(idle) {
             Some(at) if self.total_bytes() > config.usual_bytes() => {
                 SegmentWork::Delete(self.free.swap_remove(at))

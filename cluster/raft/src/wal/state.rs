@@ -195,6 +195,7 @@ impl State {
         if let Err(error) = checked {
             return Err((done, error));
         }
+
         let owner = self.groups.entry(group).or_default();
         let last = entries.len().saturating_sub(1);
         owner.queued += entries.len() as u64;
@@ -219,6 +220,7 @@ impl State {
                 Op::new(group, Record::Entry(entry), stamp, done),
             );
         }
+
         let groups = &self.groups;
         self.cache.clean(|line| cell(groups, line).is_some_and(|cell| cell.cached.is_some()));
         Ok(())
@@ -236,6 +238,7 @@ impl State {
         if let Some(owner) = self.groups.get(&group) {
             owner.view.accepts(first.index)?;
         }
+
         for (expected, entry) in (first.index..).zip(entries) {
             let length = entry_length(entry) as u64;
             if entry.index != expected || length > config.max_entry_bytes() {
@@ -249,6 +252,7 @@ impl State {
                 ));
             }
         }
+
         let bytes = self.queue.bytes() + self.pending_blobs.bytes();
         if bytes > config.queue_bytes {
             return Err(io::Error::new(
@@ -286,6 +290,7 @@ impl State {
         let generation = location.generation;
         let owner = self.groups.entry(op.group).or_default();
         owner.queued = owner.queued.saturating_sub(1);
+
         match &op.record {
             Record::Entry(entry) => {
                 owner.footprint.entry(entry.index, generation);
@@ -303,6 +308,7 @@ impl State {
             Record::Purge(upto, _) => owner.footprint.purge(*upto, generation),
             Record::Remove => owner.footprint.remove(),
         }
+
         if owner.is_empty() {
             self.groups.remove(&op.group);
         }
@@ -380,6 +386,7 @@ impl State {
         max_bytes: u64,
     ) -> Vec<EntrySource> {
         let Some(owner) = self.groups.get(&group) else { return Vec::new() };
+
         let mut bytes = 0;
         let mut found = Vec::new();
         for index in from.max(owner.view.first())..to.min(owner.view.next()) {
@@ -401,6 +408,7 @@ impl State {
                 }
                 (None, None) => break,
             };
+
             bytes += length;
             if bytes > max_bytes && !found.is_empty() {
                 break;
@@ -507,6 +515,7 @@ mod tests {
         let state = State::new(HashMap::new(), segments, 0);
         let shared = Arc::new(Shared::new(config, Metrics::new(&mut Registry::default()), state));
         let room = LogSpaceNeeds(shared.clone());
+
         assert!(matches!(shared.lock().segments.next_work(&shared.config), SegmentWork::Wait(_)));
         shared.note_spare(&shared.lock());
         while !shared.is_stuck() {
@@ -514,6 +523,7 @@ mod tests {
         }
         assert!(!shared.is_full(), "checkpoints will bring room");
         assert_eq!(room.missing(), 0, "more of the disk is of no use");
+
         // The same when the disk has no more space.
         shared.lock().segments.refused();
         assert!(shared.is_full());

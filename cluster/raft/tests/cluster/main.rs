@@ -42,10 +42,12 @@ fn acked_is_durable_when_all_hosts_die_at_once() {
         let all: Vec<&Node> = nodes.iter().collect();
         write(&all, i % 5, &format!("value {i}"));
     }
+
     let writes: u64 = (0..5)
         .map(|register| nodes[leader(&nodes.iter().collect::<Vec<_>>())].shared.writes(register))
         .sum();
     assert_eq!(writes, 50);
+
     let ids: Vec<(NodeId, _)> = nodes.into_iter().map(|node| (node.id, node.kill())).collect();
     let nodes: Vec<Node> = ids
         .into_iter()
@@ -54,6 +56,7 @@ fn acked_is_durable_when_all_hosts_die_at_once() {
         .collect();
     let all: Vec<&Node> = nodes.iter().collect();
     introduce(&all);
+
     let at = leader(&all);
     for register in 0..5u64 {
         assert_eq!(
@@ -74,6 +77,7 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
     let mut nodes = three(&dirs);
     let all: Vec<&Node> = nodes.iter().collect();
     write(&all, 0, "first");
+
     let node = &nodes[leader(&all)];
     let entries = || node.group.status().last_log.expect("there is a log").index;
     let (before, group) = (entries(), node.group.clone());
@@ -84,6 +88,7 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
         });
         futures_util::future::join_all(proposals).await
     });
+
     let told: Vec<u64> =
         answers.iter().map(|answer| answer.clone().expect("written").get_u64_le()).collect();
     assert!(entries() - before <= WRITES / 4, "{WRITES} small writes at once share entries");
@@ -101,6 +106,7 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
             .expect("there are writes")
             .to_string()
     });
+
     let is_right = |node: &Node| {
         let values = (node.shared.value(0)?, node.shared.value(1)?);
         let writes = (node.shared.writes(0), node.shared.writes(1));
@@ -108,6 +114,7 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
         (is_last && writes == (WRITES / 2 + 1, WRITES / 2)).then_some(())
     };
     nodes.iter().for_each(|node| until("a replica has all writes", || is_right(node)));
+
     let known: Vec<_> = nodes.drain(..).map(|node| (node.id, node.kill())).collect();
     for (dir, (id, address)) in dirs.iter().zip(known) {
         nodes.push(Node::start(dir.path().to_owned(), id, Some(address)));
@@ -213,6 +220,7 @@ fn proposals_that_would_overfill_the_log_wait() {
     let group = node.group.clone();
     node.run(async move { group.bootstrap(&[NodeId(1)]).await.unwrap() });
     leader(&[&node]);
+
     let value = "x".repeat(4 << 10);
     let all: Vec<_> =
         (0..256).map(|register| (node.group.clone(), command(register, &value))).collect();
@@ -227,6 +235,7 @@ fn proposals_that_would_overfill_the_log_wait() {
             }
         }
     });
+
     let answers = node.run(futures_util::future::join_all(all));
     assert_ne!(node.role(), Role::Stopped);
     for (register, answer) in (0..).zip(answers) {

@@ -192,6 +192,7 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
         let (name, found) = batches(&other);
         Bytes::from(other[&name][found[0].0..found[0].0 + 512].repeat(6))
     };
+
     let (done, receiver) = WalDone::oneshot();
     // A header of 48 and one of 32 bytes, and 432 bytes of data, put the copy at the start of the
     // next sector.
@@ -202,6 +203,7 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
     };
     wal.append(GroupId(1), vec![forged], done);
     receiver.blocking_recv().unwrap().unwrap();
+
     let mut image = disk.image();
     let start = found[3].0 + found[3].1;
     let file = image.get_mut(&name).unwrap();

@@ -74,6 +74,7 @@ fn a_purge_makes_room_while_entries_wait_for_it() {
     let (wal, _) = open(&disk, config()).unwrap();
     let mut waiting: Vec<_> = (0..60).map(|index| append(&wal, 1, index, 1000)).collect();
     let (mut durable, mut purged) = (0, 0);
+
     // Three segments hold about 25 of these entries. Each purge of durable entries lets more in.
     // There is one purge at a time, because a queue of many would take the room.
     for (index, receiver) in waiting.drain(..).enumerate() {
@@ -95,6 +96,7 @@ fn a_purge_makes_room_while_entries_wait_for_it() {
             }
         }
     }
+
     wal.close();
     let (wal, recovered) = open(&SimDisk::new(disk.image()), config()).unwrap();
     assert_eq!(Model::of(&wal, &recovered).next(1), 60);

@@ -290,6 +290,7 @@ fn live(
     let disk = SimDisk::new(image);
     let (wal, recovered) = open_with_blobs(&disk, config()).expect("a crash is no corruption");
     assert_eq!(Model::of(&wal, &recovered), *model);
+
     if let Some((after, mask)) = cut {
         disk.cut_power(after, mask);
     }
@@ -302,6 +303,7 @@ fn live(
     if life.dead.is_empty() && cut.is_none() {
         check_nothing_is_left_over(&disk, config());
     }
+
     let image = disk.image();
     let (wal, recovered) =
         open_with_blobs(&SimDisk::new(image.clone()), config()).expect("a crash is no corruption");

@@ -61,6 +61,7 @@ pub fn run(input: &[u8]) -> Image {
     let mut input = Input(input);
     let mut segments: Vec<Segment> = Vec::new();
     let mut sequence = 1;
+
     while !input.0.is_empty() {
         let step = input.byte();
         if step % 8 == 0 || segments.is_empty() {
@@ -70,6 +71,7 @@ pub fn run(input: &[u8]) -> Image {
             segments.push(segment(&mut input, segments.len() as u64 + 1));
             continue;
         }
+
         let Some(segment) = segments.last_mut() else { break };
         match step % 8 {
             1..=3 => batch(&mut input, segment, &mut sequence, step % 8 == 3),
@@ -129,6 +131,7 @@ fn batch(input: &mut Input<'_>, segment: &mut Segment, sequence: &mut u64, raw: 
         5 => header.records = input.number() as u32,
         _ => {}
     }
+
     let mut buffer = AlignedBuffer::default();
     start_batch(&mut buffer);
     if raw {
@@ -140,6 +143,7 @@ fn batch(input: &mut Input<'_>, segment: &mut Segment, sequence: &mut u64, raw: 
         }
     }
     debug_assert!(buffer.as_ref().len() >= BATCH_HEADER);
+
     *sequence = header.sequence.wrapping_add(1);
     finish_batch(&mut buffer, header);
     put(segment, buffer.as_ref());

@@ -117,6 +117,7 @@ impl MdsClient {
             election_max_ms,
             keeps_zone: zone.is_empty(),
         };
+
         let send =
             |channel, request| async move { ClusterClient::new(channel).register(request).await };
         let answer = self.leader.ask(self.call(), request, send).await?;
@@ -124,6 +125,7 @@ impl MdsClient {
         if reply.chunkserver_id == 0 {
             return Err(MdsError::Unavailable("the metadata server gave id 0".into()));
         }
+
         // An older server does not name its cluster with each answer, but does so in this one.
         let cluster = reply.cluster_id.parse().ok();
         if let Some(own) = &self.cluster {
@@ -131,6 +133,7 @@ impl MdsClient {
                 .map_err(|other| MdsError::OtherCluster { other, address: answer.address })?;
         }
         self.cluster = cluster;
+
         let level = Level::new(reply.level);
         level.is_known().map_err(MdsError::Refused)?;
         Ok(Registration {
@@ -300,6 +303,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         members: a.members.into_iter().map(ReplicaId::from_raw).collect(),
         bootstrap: a.bootstrap,
     };
+
     let ids = |raw: &[u64]| raw.iter().copied().map(ReplicaId::from_raw).collect();
     let operator = |operator: pb::Operator| {
         let copyset = CopysetId::new(operator.copyset);
@@ -315,6 +319,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
             }
         })
     };
+
     Orders {
         interval: Duration::from_millis(reply.interval_ms),
         digests: Digests { book: reply.book_digest, assignments: reply.assignments_digest },

@@ -72,6 +72,7 @@ impl Mds {
                 .collect(),
             inventories: report.inventories.into_iter().map(inventory).collect(),
         };
+
         let call = Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless };
         let asked = self.leader.ask(call, message, |channel, request| async move {
             RecoveryClient::new(channel)
@@ -84,6 +85,7 @@ impl Mds {
             .inspect_err(|failure| tracing::debug!(?failure, "no catalogue and no census"))
             .ok()?
             .message;
+
         Some(RecoveryRequest {
             inventory_round: reply.census,
             copysets: reply.copysets.into_iter().map(CopysetId::new).collect(),

@@ -31,6 +31,7 @@ impl ReplicaDirectories {
     pub(crate) fn read(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let mut directories = Self::default();
+
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name();
             let parts: Vec<&str> = name.to_str().unwrap_or_default().split('.').collect();
@@ -41,6 +42,7 @@ impl ReplicaDirectories {
             };
             let numbers =
                 numbers.and_then(|(id, number)| Some((id.parse().ok()?, number.parse().ok()?)));
+
             match numbers {
                 Some((id, number)) if parts.len() == 3 => {
                     let highest = directories.gone.entry(CopysetId::new(id)).or_insert(number);
@@ -53,6 +55,7 @@ impl ReplicaDirectories {
                 }
             }
         }
+
         directories.replicas.sort_unstable();
         Ok(directories)
     }

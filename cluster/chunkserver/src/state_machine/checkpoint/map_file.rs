@@ -192,14 +192,17 @@ fn encode(
     let (dropped, removed): (Vec<_>, Vec<_>) = gone.partition(|id| id.is_kept());
     // The log may bring snapshots before the heartbeat tells their level.
     let level = if dropped.is_empty() { level } else { level.max(Level::SNAPSHOTS) };
+
     let mut body = MAGIC.to_vec();
     body.put_u32_le(VERSIONS.at(level));
     body.put_u32_le(copyset.get());
     body.put_u64_le(number);
+
     let changed = after.iter().filter(|(id, map)| before.maps.get(id) != Some(map));
     put_maps(&mut body, &changed.map(|(id, map)| (*id, Arc::clone(map))).collect());
     put_count(&mut body, removed.len());
     removed.into_iter().for_each(|id| put_chunk(&mut body, id.chunk));
+
     let refreshed: Vec<_> = freshness
         .iter()
         .filter(|(id, changed_at)| before.freshness.get(id) != Some(changed_at))
@@ -209,6 +212,7 @@ fn encode(
         put_chunk(&mut body, *id);
         body.put_u64_le(*changed_at);
     }
+
     if level >= Level::SNAPSHOTS {
         put_count(&mut body, dropped.len());
         for id in dropped {
@@ -217,6 +221,7 @@ fn encode(
         }
     }
     body.put_u32_le(crc32c(&body));
+
     let mut record = Vec::new();
     put_count(&mut record, body.len());
     record.append(&mut body);
@@ -311,12 +316,14 @@ mod tests {
         );
         let golden = b"\x48\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0";
         assert_eq!(record, [&golden[..], &crc32c(&golden[4..]).to_le_bytes(), &[0; 4020]].concat());
+
         let read = |bytes: &[u8], number| {
             MapFile { prefix: Prefix { number, bytes: 4096 }, ..MapFile::default() }
                 .decode(bytes, COPYSET)
         };
         assert_eq!(read(&record, 3), Ok(()));
         assert!(read(&record, 4).is_err() && read(&record[..4095], 3).is_err());
+
         for at in 0..76 {
             let mut bad = record.clone();
             bad[at] ^= 8;

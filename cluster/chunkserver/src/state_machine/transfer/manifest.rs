@@ -104,6 +104,7 @@ impl Manifest {
         out.put_u32_le(copyset.get());
         put_position(&mut out, self.position);
         put_fence(&mut out, &self.fence);
+
         put_count(&mut out, self.chunks.len());
         for entry in &self.chunks {
             put_chunk(&mut out, entry.id.chunk);
@@ -119,6 +120,7 @@ impl Manifest {
                 out.put_u64_le(entry.changed.map_or(u64::MAX, |changed| changed[piece as usize]))
             });
         }
+
         if version >= ERAS {
             put_eras(&mut out, &self.fence);
             for entry in &self.chunks {
@@ -126,6 +128,7 @@ impl Manifest {
                 entry.recipe.iter().for_each(|recipe| recipe.encode(&mut out));
             }
         }
+
         let crc = crc32c(&out);
         out.put_u32_le(crc);
         out.into()
@@ -147,6 +150,7 @@ impl Manifest {
         if found != copyset.get() {
             return Err(format!("of another copyset: found={found} expected={copyset}"));
         }
+
         let position = take_position(&mut body)?;
         let mut fence = take_fence(&mut body)?;
         let mut chunks = (0..take_count(&mut body, ENTRY_BYTES)?)
@@ -167,6 +171,7 @@ impl Manifest {
                 })
             })
             .collect::<Result<Vec<Entry>, String>>()?;
+
         if !body.is_empty() {
             for entry in &mut chunks {
                 for piece in entry.present() {
@@ -182,6 +187,7 @@ impl Manifest {
                 }
             }
         }
+
         if version >= ERAS {
             take_eras(&mut body, &mut fence)?;
             for family in chunks.chunk_by_mut(|one, next| one.id.chunk == next.id.chunk) {

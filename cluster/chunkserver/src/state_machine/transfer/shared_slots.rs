@@ -34,6 +34,7 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
         .iter()
         .map(|map| (Map::default(), Recipe { history: map.history.clone(), runs: Vec::new() }))
         .collect();
+
     let mut owners: Vec<(Location, usize)> = Vec::new();
     for part in 0..PARTS {
         owners.clear();
@@ -46,6 +47,7 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
             if owner == number && matches!(location, Location::At(_)) {
                 owners.push((location, number));
             }
+
             let share = &mut apart[owner].0;
             put(share, part, location, blocks | share.blocks(part));
             let (origin, runs) =
@@ -56,6 +58,7 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
             }
         }
     }
+
     apart
 }
 

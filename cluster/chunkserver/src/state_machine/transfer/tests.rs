@@ -45,6 +45,7 @@ impl Log {
         let (number, volume) = (self.entries.len() as u64 + 1, VolumeId::new(id));
         let (ended, living) = self.volumes.entry(id).or_default();
         let (era, epoch) = (Era::new(*ended + 1), Epoch::new(number));
+
         let (command, payload) = match event {
             Event::Change(op, block) => {
                 // Ends with its own crc, so that all versions of a block have one checksum.
@@ -84,6 +85,7 @@ impl Log {
                 return living.push(era);
             }
         };
+
         self.entries.push(command.encode(payload, Level::SNAPSHOTS));
     }
 }
@@ -236,6 +238,7 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
     [0, 128, 256].into_iter().for_each(|block| log.add(1, write(block)));
     from.apply(&log).await;
     assert_eq!(to.receive(from.source().await, 2).await.ok(), Some(3));
+
     let (_, mut plain) = from.source().await;
     plain.manifest().await.expect("lists");
     [Event::Cut, write(256), Event::Cut, write(256)]
@@ -248,8 +251,10 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
         Some(3),
         "the versions of the last piece"
     );
+
     let mut to = to.restart();
     assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(3));
+
     [Event::Delete(0), write(256)].into_iter().for_each(|event| log.add(1, event));
     from.apply(&log).await;
     assert_eq!(
@@ -340,6 +345,7 @@ fn golden_bytes_of_a_manifest_with_shared_slots() {
         .map(entry)
         .collect();
     let manifest = Manifest { chunks, ..Manifest::default() };
+
     let words =
         |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let recipe = |back| [vec![1, 0], words(&[2, 0x3_0001, back, 255, 0])].concat();
@@ -349,6 +355,7 @@ fn golden_bytes_of_a_manifest_with_shared_slots() {
         [words(&[2, 4]), vec![0; 33], entries, recipe(0), recipe(1)].concat(),
     );
     assert_eq!(bytes[..bytes.len() - 4], golden);
+
     assert_eq!(Manifest::decode(&bytes, COPYSET), Ok(manifest));
     assert!(Recipe::decode(&mut &recipe(1)[1..], 0).is_err(), "the oldest map borrows nothing");
     assert_eq!(Manifest::default().encode(COPYSET)[0], 1, "the build before reads a plain one");

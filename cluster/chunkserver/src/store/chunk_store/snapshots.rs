@@ -48,6 +48,7 @@ impl ChunkStore {
         if wanted.as_ref().is_some_and(|chunk| !chunk.key().is_kept()) {
             return false;
         }
+
         let mut history = History::new(now.era, false);
         if let Some(living) = self.get(id) {
             self.keep(&living, now);
@@ -55,6 +56,7 @@ impl ChunkStore {
             history = History::new(now.era, before.cover.is_some());
             history.changed = before.changed.map(|era| if era > snapshot { now.era } else { era });
         }
+
         let next = match wanted {
             Some(wanted) => {
                 history.cover.clone_from(&wanted.map().history.cover);
@@ -70,6 +72,7 @@ impl ChunkStore {
                 return existed;
             }
         };
+
         next.set_history(history);
         let before = self.exclusive().insert(id.into(), next);
         before.iter().for_each(|before| self.leave(before));

@@ -59,6 +59,7 @@ impl ChunkStore {
     pub fn missing(&self, command: &ChunkCommand, now: Moment) -> Need {
         let ChunkCommand { chunk: id, op, range, .. } = *command;
         let map = self.get(id).map(|chunk| chunk.map()).unwrap_or_default();
+
         let mut need = Need::default();
         let mut write = |range| {
             for part in parts_of(&Cover::blocks_of(range)) {
@@ -77,6 +78,7 @@ impl ChunkStore {
                 }
             }
         };
+
         if op == ChunkOp::Discard {
             partial_blocks(range).for_each(write)
         } else {

@@ -169,6 +169,7 @@ proptest! {
         let mut since = Vec::new();
         // Points in time that share slots with the chunk, each with the content that it must keep.
         let mut kept = Vec::new();
+
         for op in &ops {
             match op {
                 Op::Checkpoint => {
@@ -194,12 +195,14 @@ proptest! {
                     since.push(op.clone());
                 }
             }
+
             prop_assert!(bench.read(0, AREA as u32).expect("reads") == model);
             for (chunk, content) in &kept {
                 prop_assert!(
                     wait(chunk.read(range(0, AREA as u32))).expect("reads").concat() == *content
                 );
             }
+
             let mut at = 0;
             let chunk = bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
             for extent in chunk.extents(range(0, AREA as u32)) {
@@ -209,6 +212,7 @@ proptest! {
             }
             prop_assert_eq!(at, AREA);
         }
+
         // Nothing is left over once all names have ended.
         kept.iter().for_each(|(chunk, _)| bench.store.drop_spare(chunk));
         bench.store.remove(id());

@@ -54,6 +54,7 @@ impl Slabs {
         if claimed == 0 && self.take_back() {
             return true;
         }
+
         // So much is left that no new slab is needed soon.
         if self.remove_idle(2 * self.wanted_free()) {
             return true;
@@ -62,6 +63,7 @@ impl Slabs {
             self.topped_up(&mut self.lock());
             return false;
         }
+
         let made = self.make();
         let mut state = self.lock();
         match made {
@@ -87,6 +89,7 @@ impl Slabs {
                 }
             }
         }
+
         let again = state.refused.is_none();
         drop(state);
         self.notify();
@@ -118,6 +121,7 @@ impl Slabs {
         {
             return Err(Errno::NOSPC.into());
         }
+
         let (new, path) = (self.dir.join("new-slab"), self.dir.join(Kind::Made.name(first)));
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
@@ -129,6 +133,7 @@ impl Slabs {
         let ready = ready
             .and_then(|()| fs::rename(&new, &path))
             .and_then(|()| File::open(&self.dir)?.sync_all());
+
         match ready.and_then(|()| Slab::open(&path, Kind::Made, first)) {
             Ok(slab) => Ok(Arc::new(slab)),
             Err(error) => {

@@ -116,6 +116,7 @@ fn the_log_comes_first() {
     let slabs = Slabs::open(dir.path(), limits, ClusterLevel::default(), claim).expect("opens");
     slabs.serve(true);
     until("spare space", || slabs.usage().free >= 2 * CHUNK);
+
     // More than any disk has.
     needs[0].store(1 << 60, Relaxed);
     let ready = slabs.usage().free / SLOT_BYTES;
@@ -128,9 +129,11 @@ fn the_log_comes_first() {
     );
     assert!(matches!(slabs.reserve(2), Err(StoreError::Short(Shortage::FreeSlots))));
     let owed = take(&slabs, 2);
+
     needs[0].store(0, Relaxed);
     until("room again", || !slabs.full());
     slabs.end_names(taken.into_iter().chain(owed));
+
     needs[1].store(1 << 60, Relaxed);
     until("slabs without data made way", || slabs.usage().free == 0);
 }

@@ -40,6 +40,7 @@ impl Metrics {
             "memory of checksums whose pages are not written yet",
             self.changed_bytes.clone(),
         );
+
         registry.register(
             "checksum_log_bytes",
             "bytes appended to the checksum log",

@@ -34,6 +34,7 @@ fn a_conversion_that_is_cut_at_any_point_loses_nothing() {
     // archive.
     let (expected, _) = device.run(older.latest.clone(), convert_and_read);
     assert!(!expected.is_empty());
+
     let ((), mut recording) = device.run(older.latest, start_and_kill);
     let mut ways_back = 0;
     for point in 0..=recording.end() {
@@ -49,6 +50,7 @@ fn a_conversion_that_is_cut_at_any_point_loses_nothing() {
             assert!(convert_and_read(dir) == expected, "wrong data: point={point}");
         });
     }
+
     println!("cuts={} ways_back={ways_back}", recording.end() + 1);
     assert!((1..recording.end()).contains(&ways_back), "cuts lie on both sides of the last step");
 }
@@ -103,8 +105,10 @@ fn convert_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
         compat::convert(dir, Level::FIRST).expect("converts");
     }
     compat::clean_up(dir).expect("cleans up");
+
     let io = io_thread();
     let (disk, _) = open_disk(dir, io.queue().clone());
+
     let mut parts = BTreeMap::new();
     for id in COPYSETS {
         let maps = ReplicaFiles::load(&disk, id, &dir.join(format!("copysets/{id}")))
@@ -122,6 +126,7 @@ fn convert_and_read(dir: &Path) -> BTreeMap<(ChunkId, usize), Vec<u8>> {
             }
         }
     }
+
     disk.slabs.stop();
     parts
 }

@@ -77,12 +77,14 @@ fn a_server_keeps_what_it_has_acknowledged() {
     IS_BEFORE_CHECKSUM_LOG.store(true, Ordering::Relaxed);
     let create = |dir: &Path| runtime().block_on(async { Server::create(dir).await.stop().await });
     let new = (device.run(empty, create).1.latest, (vec![zeros(); CHUNKS], Volume::first()));
+
     let (mut next, mut runs, mut number) = (new.clone(), 0, 0);
     while number < cuts() {
         let (image, contents) = if runs % RUNS_OF_A_DISK == 0 { new.clone() } else { next.clone() };
         // The level is raised after the first run on each filesystem.
         IS_BEFORE_CHECKSUM_LOG.store(runs % RUNS_OF_A_DISK == 0, Ordering::Relaxed);
         runs += 1;
+
         // A run's choices must not depend on how long the recordings before it were.
         let mut rng = StdRng::from_rng(&mut rng);
         let (versions, mut recording) = device.run(image, |dir| {
@@ -90,6 +92,7 @@ fn a_server_keeps_what_it_has_acknowledged() {
                 tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
             threads.expect("a runtime").block_on(run(&device, dir, contents, &mut rng))
         });
+
         let points = recording.points(CUTS_OF_A_RUN.min(cuts() - number), &mut rng);
         let goes_on = points[rng.random_range(0..points.len())];
         for point in points {
@@ -104,6 +107,7 @@ fn a_server_keeps_what_it_has_acknowledged() {
             }
         }
     }
+
     println!("cuts={number} runs={runs}");
 }
 
@@ -121,6 +125,7 @@ async fn run(
 ) -> Versions {
     let server = Server::boot(dir).await;
     let (ask, mut asked) = mpsc::unbounded_channel();
+
     let write = async |number,
                        mut content: Bytes,
                        mut rng: StdRng,
@@ -152,6 +157,7 @@ async fn run(
             .map(|(number, content)| write(number, content, StdRng::from_rng(rng), ask.clone())),
     );
     drop(ask);
+
     let with_eras = async {
         let mut versions = vec![Version { content: volume.clone(), sent: 0, acknowledged: 0 }];
         for _ in 0..CHANGES {
@@ -161,11 +167,13 @@ async fn run(
         }
         versions
     };
+
     let checkpoints = async {
         while let Some(id) = asked.recv().await {
             server.copyset(id).group().checkpoint().await.expect("makes a checkpoint");
         }
     };
+
     let (versions, volumes, ()) = join3(writers, with_eras, checkpoints).await;
     assert!(server.metrics.written_once.get() > 0, "no large write went to slots");
     server.stop().await;
@@ -243,6 +251,7 @@ fn a_follower_keeps_what_it_has_acknowledged() {
     let (device, empty) = Device::new();
     IS_BEFORE_CHECKSUM_LOG.store(true, Ordering::Relaxed);
     let new = device.run(empty, Replica::create).1.latest;
+
     let (cuts, mut number) = (cuts().div_ceil(5), 0);
     while number < cuts {
         let mut rng = StdRng::from_rng(&mut rng);
@@ -264,6 +273,7 @@ fn a_follower_keeps_what_it_has_acknowledged() {
                 model.finish().await
             })
         });
+
         for point in recording.points(CUTS_OF_A_RUN.min(cuts - number), &mut rng) {
             number += 1;
             let _cut = Cut { number, point };
@@ -276,6 +286,7 @@ fn a_follower_keeps_what_it_has_acknowledged() {
             });
         }
     }
+
     println!("cuts={number}");
 }
 
