@@ -21,10 +21,15 @@ use crate::state_machine::checkpoint::replace_file;
 
 /// Versions of the data directory.
 const VERSIONS: Versions = Versions::new(&[
-    (SLABS, Level::FIRST), // pool/ has the data of all chunks, in slabs; checkpoint in place of meta
-    (MARKED, Level::FIRST), // each part names the store; identity.json the one that it replaces; cluster.json in place of addresses.json
-    (AGREED, Level::FIRST), // identity.json names the cluster's election time
-    (1, Level::FIRST),      // identity.json, raft/, pool/, copysets/, addresses.json
+    // pool/ has the data of all chunks, in slabs; checkpoint in place of meta
+    (SLABS, Level::FIRST),
+    // each part names the store; identity.json the one that it replaces; cluster.json in place of
+    // addresses.json
+    (MARKED, Level::FIRST),
+    // identity.json names the cluster's election time
+    (AGREED, Level::FIRST),
+    // identity.json, raft/, pool/, copysets/, addresses.json
+    (1, Level::FIRST),
 ]);
 const SLABS: u32 = 4;
 const MARKED: u32 = 3;

@@ -236,7 +236,9 @@ impl Chunkserver {
     pub async fn failed(&self) -> String {
         tokio::select! {
             why = self.copysets.host().failed() => format!("write-ahead log failed: {why}"),
-            why = self.copysets.disk().slabs.failed() => format!("chunks could not be synced: {why}"),
+            why = self.copysets.disk().slabs.failed() => {
+                format!("chunks could not be synced: {why}")
+            }
         }
     }
 

@@ -84,7 +84,9 @@ impl Service {
                             let _permit = permit;
                             match service.serve(stream).await {
                                 Ok(()) => {}
-                                Err(WireError::NotForUs { reason }) => service.refused(peer.ip(), &reason),
+                                Err(WireError::NotForUs { reason }) => {
+                                    service.refused(peer.ip(), &reason)
+                                }
                                 Err(error) => tracing::info!(%peer, %error, "connection ended"),
                             }
                         });

@@ -112,8 +112,12 @@ impl Ring {
             wakeup.is_busy.store(self.running() > 0, Ordering::Relaxed);
             tokio::select! {
                 biased;
-                Some(request) = waiting.urgent.recv(), if !self.unused.is_empty() => self.push(request),
-                Some(request) = waiting.others.recv(), if self.running() < DEPTH => self.push(request),
+                Some(request) = waiting.urgent.recv(), if !self.unused.is_empty() => {
+                    self.push(request)
+                }
+                Some(request) = waiting.others.recv(), if self.running() < DEPTH => {
+                    self.push(request)
+                }
                 ready = poller.readable() => match ready {
                     Ok(mut ready) => ready.clear_ready(),
                     Err(error) => return error,

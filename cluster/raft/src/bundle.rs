@@ -105,12 +105,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn untied_is_what_was_tied(parts in prop::collection::vec((0..200usize, 0..5000usize), 0..=COMMANDS_MAX)) {
+        fn untied_is_what_was_tied(
+            parts in prop::collection::vec((0..200usize, 0..5000usize), 0..=COMMANDS_MAX),
+        ) {
             let commands: Vec<LogCommand> = parts
                 .iter()
                 .enumerate()
                 .map(|(number, (meta, payload))| {
-                    LogCommand::new(vec![number as u8; *meta].into(), vec![!(number as u8); *payload].into())
+                    LogCommand::new(
+                        vec![number as u8; *meta].into(),
+                        vec![!(number as u8); *payload].into(),
+                    )
                 })
                 .collect();
             prop_assert_eq!(untie(&tie(&commands)), Ok(commands));

@@ -227,12 +227,15 @@ impl HostState {
             throttle: self.throttle.clone(),
         };
         let raft = Raft::new(node.0, self.openraft.clone(), network, log.clone(), adapter).await;
-        let raft = raft.map_err(|fatal| match log.is_damaged() {
-            true => RaftError::Io(std::io::Error::new(
-                std::io::ErrorKind::InvalidData,
-                fatal.to_string(),
-            )),
-            false => RaftError::Stopped(fatal.to_string()),
+        let raft = raft.map_err(|fatal| {
+            if log.is_damaged() {
+                RaftError::Io(std::io::Error::new(
+                    std::io::ErrorKind::InvalidData,
+                    fatal.to_string(),
+                ))
+            } else {
+                RaftError::Stopped(fatal.to_string())
+            }
         })?;
         // openraft's core answers this after it has published what it recovered. The group's first
         // status must show the members.

@@ -357,9 +357,10 @@ mod tests {
         let mut entries = Vec::new();
         while let Some(first) = round.next() {
             let Proposal { command, proposer } = bundled(first, &mut round);
-            let commands = match command.is_bundle {
-                true => bundle::untie(&command.command).expect("a bundle"),
-                false => vec![command.command],
+            let commands = if command.is_bundle {
+                bundle::untie(&command.command).expect("a bundle")
+            } else {
+                vec![command.command]
             };
             assert_eq!(proposer.waiting(), commands.len());
             entries.push(commands.iter().map(|command| command.payload.len()).collect::<Vec<_>>());

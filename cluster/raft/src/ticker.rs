@@ -197,11 +197,13 @@ fn look(member: &Member, now: Moment) -> NextAction {
     // against its log, so it must stand.
     let was_voter =
         raft.committed_membership_config.voter_ids().any(|voter| voter == member.node.0);
-    match voters.contains(&member.node) || was_voter {
-        true => NextAction::Voter { voters, candidate: raft.state == ServerState::Candidate },
+    if voters.contains(&member.node) || was_voter {
+        NextAction::Voter { voters, candidate: raft.state == ServerState::Candidate }
+    } else if voters.is_empty() {
         // Not initialised yet, but it will be soon.
-        false if voters.is_empty() => NextAction::Later(now + LOOK_EVERY),
-        false => NextAction::Nothing,
+        NextAction::Later(now + LOOK_EVERY)
+    } else {
+        NextAction::Nothing
     }
 }
 

@@ -117,9 +117,10 @@ impl RecoveryReporter {
         let mut reported = HashMap::new();
 
         loop {
-            let catalogue = match request.wants_catalogue {
-                true => self.load().await,
-                false => Catalogue { revision: kept, data: Vec::new() },
+            let catalogue = if request.wants_catalogue {
+                self.load().await
+            } else {
+                Catalogue { revision: kept, data: Vec::new() }
             };
             kept = catalogue.revision;
             let report = self.build_report(&request, &mut reported).await;

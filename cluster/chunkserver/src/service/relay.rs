@@ -25,9 +25,10 @@ pub async fn serve(
     copysets: &Copysets,
     metrics: &Metrics,
 ) -> Result<(), WireError> {
-    let target = match metrics.relays.inc() < RELAYS_MAX {
-        true => target(request, rights, copysets),
-        false => Err(format!("it relays too many connections: limit={RELAYS_MAX}")),
+    let target = if metrics.relays.inc() < RELAYS_MAX {
+        target(request, rights, copysets)
+    } else {
+        Err(format!("it relays too many connections: limit={RELAYS_MAX}"))
     };
     let ended =
         relay::serve(sender, receiver, target, (rights != Rights::All).then_some(caller)).await;

@@ -241,7 +241,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_dead_ever_lands(tags in prop::collection::vec((0u64..4, 1u64..20, 0u64..20), 1..80)) {
+        fn nothing_dead_ever_lands(
+            tags in prop::collection::vec((0u64..4, 1u64..20, 0u64..20), 1..80),
+        ) {
             let (mut fence, volume) = (FenceTable::default(), VolumeId::new(7));
             let mut newest = 0;
             let mut floors = [0u64; 4];

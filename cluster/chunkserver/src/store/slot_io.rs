@@ -451,7 +451,9 @@ impl SlotIo {
 
         tokio::select! {
             biased;
-            passed = outcome => passed.map_err(|_| io::Error::other("the flusher has stopped").into()),
+            passed = outcome => {
+                passed.map_err(|_| io::Error::other("the flusher has stopped").into())
+            }
             trouble = self.until(|| false) => trouble,
         }
     }

@@ -37,7 +37,9 @@ use crate::types::{
 /// Versions of the peer messages. Two earlier versions are no longer spoken, because their requests
 /// do not name the replica that they are for.
 const MESSAGE: Versions = Versions::new(&[
-    (3, Level::FIRST), // requests and beats name the replica that they are for, and beats the replica that leads
+    // requests and heartbeats name the replica that they are for, and heartbeats the replica that
+    // leads
+    (3, Level::FIRST),
 ]);
 
 /// Most entries of one append message, so that the table in its meta stays far below the frame's

@@ -230,8 +230,13 @@ fn a_membership_of_nobody_survives_a_checkpoint() {
 proptest! {
     /// Bytes from outside, and every prefix of a message, are decoded or refused, without a panic.
     #[test]
-    fn foreign_bytes_do_not_panic(meta in proptest::collection::vec(any::<u8>(), 0..200), which in 0..8usize, cut in 0..400usize) {
-        let foreign = |meta: Bytes, payload| Frame { kind: Kind::RaftRequest, request: 1, meta, payload };
+    fn foreign_bytes_do_not_panic(
+        meta in proptest::collection::vec(any::<u8>(), 0..200),
+        which in 0..8usize,
+        cut in 0..400usize,
+    ) {
+        let foreign =
+            |meta: Bytes, payload| Frame { kind: Kind::RaftRequest, request: 1, meta, payload };
         let _ = Request::from_frame(foreign(meta.clone().into(), vec![Bytes::from_static(b"abc")]));
         let _ = Reply::from_frame(foreign(meta.into(), Vec::new()));
         let mut frame = requests().swap_remove(which).into_frame(TO, 1, LEVEL);

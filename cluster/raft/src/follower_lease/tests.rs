@@ -303,7 +303,13 @@ proptest! {
         let mut now = Moment::now();
         let none = Vote { leader_id: leader(0, 0), committed: false };
         let mut state = State::new(LEASE, None, now);
-        let mut core = Core { queue: VecDeque::new(), vote: none, lease_until: now, standing: false, answered: Vec::new() };
+        let mut core = Core {
+            queue: VecDeque::new(),
+            vote: none,
+            lease_until: now,
+            standing: false,
+            answered: Vec::new(),
+        };
         // A newer leader exists only if a majority has let the older one's lease end.
         let mut newest = (0, 0);
         let mut given: Vec<(LeaderId, Moment)> = Vec::new();
@@ -312,13 +318,18 @@ proptest! {
             let voted = match event {
                 Event::Append(term, node) => {
                     newest = newest.max((term, node));
-                    core.queue.push_back(Message::Append { leader: leader(term, node), begun: state.append_begins(lease_of(node)), at: now });
+                    core.queue.push_back(Message::Append {
+                        leader: leader(term, node),
+                        begun: state.append_begins(lease_of(node)),
+                        at: now,
+                    });
                     None
                 }
                 Event::Heartbeat(term, node) => {
                     if state.heartbeat(leader(term, node), lease_of(node), Some(core.vote), now) {
                         prop_assert_eq!(
-                            core.vote, Vote { leader_id: leader(term, node), committed: true }
+                            core.vote,
+                            Vote { leader_id: leader(term, node), committed: true }
                         );
                         given.push((leader(term, node), now + lease_of(node).of(LEASE)));
                     }
@@ -327,7 +338,10 @@ proptest! {
                 Event::AskVote(term, node, by) => {
                     let transfer_from = by.map(|(term, node)| leader(term, node));
                     if state.vote_begins(NodeId(node), transfer_from, by.is_some(), now) {
-                        core.queue.push_back(Message::Vote { candidate: leader(term, node), transfer_from });
+                        core.queue.push_back(Message::Vote {
+                            candidate: leader(term, node),
+                            transfer_from,
+                        });
                     }
                     None
                 }
@@ -347,7 +361,9 @@ proptest! {
                                     given.push((leader, at + begun.lease.of(LEASE)));
                                 }
                             }
-                            Message::Vote { transfer_from, .. } => state.vote_ended(transfer_from.is_some()),
+                            Message::Vote { transfer_from, .. } => {
+                                state.vote_ended(transfer_from.is_some())
+                            }
                             Message::Campaign => {}
                         }
                     }

@@ -71,13 +71,13 @@ async fn execute(member: &Arc<Member>, request: Request) -> Reply {
             let begun = member.promise.append_begins(lease);
             let answer = member.replica.append(append).await;
             match answer {
-                Ok(AppendEntriesResponse::Success) => match member
-                    .promise
-                    .accepted(leader, true, begun)
-                {
-                    true => Reply::Appended,
-                    false => Reply::Refused("a vote for another leader is under way".to_owned()),
-                },
+                Ok(AppendEntriesResponse::Success) => {
+                    if member.promise.accepted(leader, true, begun) {
+                        Reply::Appended
+                    } else {
+                        Reply::Refused("a vote for another leader is under way".to_owned())
+                    }
+                }
                 Ok(AppendEntriesResponse::PartialSuccess(_)) => {
                     Reply::Refused("append was cut short".to_owned())
                 }

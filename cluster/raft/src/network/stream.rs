@@ -165,10 +165,13 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                         return Some(Err(broken(error)));
                     }
                 }
-                () = tokio::time::sleep_until(hold.unwrap_or_else(Instant::now)), if hold.is_some() => {}
+                () = tokio::time::sleep_until(hold.unwrap_or_else(Instant::now)),
+                    if hold.is_some() => {}
                 _ = self.look.tick(), if !self.sent.is_empty() => {
-                    if self.sent.front().is_some_and(|first| first.sent_at.elapsed() >= ANSWER_LIMIT) {
-                        return Some(Err(unreachable(format!("peer has accepted nothing for {ANSWER_LIMIT:?}"))));
+                    let oldest = self.sent.front();
+                    if oldest.is_some_and(|first| first.sent_at.elapsed() >= ANSWER_LIMIT) {
+                        let why = format!("peer has accepted nothing for {ANSWER_LIMIT:?}");
+                        return Some(Err(unreachable(why)));
                     }
                 }
             }

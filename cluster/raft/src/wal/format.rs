@@ -44,7 +44,8 @@ pub const NUMBER_MAX: u64 = 1 << 62;
 /// Versions of the segment format. The first 64 bytes of the header have the same layout in every
 /// version. Batches are written in the version of their segment, which was prepared earlier.
 pub const VERSIONS: Versions = Versions::new(&[
-    (1, Level::FIRST), // segment header 64 of 4096 bytes, batch header 48 bytes, record header 32 bytes, crc32c
+    // segment header 64 of 4096 bytes, batch header 48 bytes, record header 32 bytes, crc32c
+    (1, Level::FIRST),
 ]);
 
 fn crc32c(bytes: &[u8]) -> u32 {

@@ -236,7 +236,8 @@ impl HeldBack {
     }
 
     fn lets_pass(&self, record: &Record) -> bool {
-        matches!(record, Record::Purge(upto, _) if self.only_entries_and_votes && *upto < self.lowest_entry)
+        self.only_entries_and_votes
+            && matches!(record, Record::Purge(upto, _) if *upto < self.lowest_entry)
     }
 }
 
@@ -354,7 +355,10 @@ mod tests {
         assert_eq!(taken(queue.pick(Room { bytes: 3584, ..FULL })), [(1, Record::Purge(8, state))]);
         assert_eq!((queue.aside.ops.len() + queue.ops.len()) as u64, entries);
         let again = taken(queue.pick(Room { bytes: 1 << 20, reserve: 0, batch: 1 << 20, ..FULL }));
-        let is_in_order = |(index, (_, record)): (u64, &(u32, Record))| matches!(record, Record::Entry(entry) if entry.index == 10 + index);
+        let is_in_order = |(index, (_, record)): (u64, &(u32, Record))| {
+            let Record::Entry(entry) = record else { return false };
+            entry.index == 10 + index
+        };
         assert!(again.len() > 200 && (0..).zip(&again).all(is_in_order));
     }
 
@@ -407,7 +411,11 @@ mod tests {
         /// However picks and arrivals alternate, all records that fit are taken, and the rest keeps
         /// its order.
         #[test]
-        fn what_fits_is_what_a_walk_over_all_finds(records in records(), cut in 0..60usize, sectors in 4..40u64) {
+        fn what_fits_is_what_a_walk_over_all_finds(
+            records in records(),
+            cut in 0..60usize,
+            sectors in 4..40u64,
+        ) {
             let mut room = Room { bytes: sectors * 512, ..FULL };
             let (mut queue, mut all) = (Queue::default(), VecDeque::new());
             // The queue begins with a record that does not fit.

@@ -108,7 +108,8 @@ enum RandomOp {
 fn random_op() -> impl Strategy<Value = RandomOp> {
     let group = || 0..4u32;
     prop_oneof![
-        12 => (group(), 1..5u64, 0..2500usize).prop_map(|(group, count, bytes)| RandomOp::Append { group, count, bytes }),
+        12 => (group(), 1..5u64, 0..2500usize)
+            .prop_map(|(group, count, bytes)| RandomOp::Append { group, count, bytes }),
         2 => (group(), 0..80usize).prop_map(|(group, bytes)| RandomOp::Vote { group, bytes }),
         2 => (group(), 0..6u64).prop_map(|(group, back)| RandomOp::Truncate { group, back }),
         5 => (group(), 0..4u64).prop_map(|(group, back)| RandomOp::Purge { group, back }),
@@ -162,7 +163,7 @@ impl LogRun {
         done
     }
 
-    fn random_op(&mut self, random_op: &RandomOp) {
+    fn execute(&mut self, random_op: &RandomOp) {
         match *random_op {
             RandomOp::Append { group, count, bytes } => {
                 let next = self.model.next(group);
@@ -295,7 +296,7 @@ fn live(
         disk.cut_power(after, mask);
     }
     let mut life = LogRun::begin(disk.clone(), wal, model.clone());
-    random_ops.iter().for_each(|random_op| life.random_op(random_op));
+    random_ops.iter().for_each(|random_op| life.execute(random_op));
     if cut.is_some() {
         life.settle();
     }
@@ -318,12 +319,21 @@ fn live(
 
 proptest! {
     // Two threads race with the test, so a seed does not reproduce a failure, and none is stored.
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 48,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn recovery_equals_the_model_after_crashes(
         lives in prop::collection::vec(
-            (prop::collection::vec(random_op(), 1..120), prop::option::of((0..60u64, any::<u64>()))), 1..4),
+            (
+                prop::collection::vec(random_op(), 1..120),
+                prop::option::of((0..60u64, any::<u64>())),
+            ),
+            1..4,
+        ),
     ) {
         let (mut image, mut model) = (Image::new(), Model::default());
         for (random_ops, cut) in &lives {

@@ -78,16 +78,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_snapshot_lives_unless_any_list_calls_it_dead(lists in vec((0u64..9, vec(0u64..9, 0..12)), 0..4)) {
+        fn a_snapshot_lives_unless_any_list_calls_it_dead(
+            lists in vec((0u64..9, vec(0u64..9, 0..12)), 0..4),
+        ) {
             let mut living = Eras::UNCUT.living;
             for (before, eras) in &lists {
-                living.narrow(Era::new(*before), &eras.iter().copied().map(Era::new).collect::<Vec<_>>());
+                living.narrow(
+                    Era::new(*before),
+                    &eras.iter().copied().map(Era::new).collect::<Vec<_>>(),
+                );
             }
-            let lives = |era: &u64| lists.iter().all(|(before, eras)| era >= before || eras.contains(era));
+            let lives =
+                |era: &u64| lists.iter().all(|(before, eras)| era >= before || eras.contains(era));
             for era in 1..11 {
                 prop_assert_eq!(living.has(Era::new(era)), lives(&era));
                 prop_assert_eq!(
-                    living.newest_before(Era::new(era)).get(), (1..era).rfind(lives).unwrap_or(0)
+                    living.newest_before(Era::new(era)).get(),
+                    (1..era).rfind(lives).unwrap_or(0)
                 );
             }
         }

@@ -197,12 +197,19 @@ fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(std::env::var("SPLINE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(8)))]
+    #![proptest_config(ProptestConfig::with_cases(
+        std::env::var("SPLINE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(8)
+    ))]
     #[test]
-    fn a_copy_ends_as_the_log_says(rounds in vec((events(), events(), 0..6usize, any::<[bool; 2]>()), 1..10)) {
+    fn a_copy_ends_as_the_log_says(
+        rounds in vec((events(), events(), 0..6usize, any::<[bool; 2]>()), 1..10),
+    ) {
         tokio::runtime::Runtime::new().expect("runtime").block_on(async {
-            let (mut log, [mut model, mut from, mut to]) = (Log::default(), [0; 3].map(|_| Replica::new()));
-            for (before, meanwhile, limit, [restarts, swaps]) in rounds.into_iter().chain([(vec![], vec![], usize::MAX, [true; 2])]) {
+            let (mut log, [mut model, mut from, mut to]) =
+                (Log::default(), [0; 3].map(|_| Replica::new()));
+            for (before, meanwhile, limit, [restarts, swaps]) in
+                rounds.into_iter().chain([(vec![], vec![], usize::MAX, [true; 2])])
+            {
                 before.into_iter().for_each(|(volume, event)| log.add(volume, event));
                 from.apply(&log).await;
                 let source = from.source().await;
@@ -221,7 +228,11 @@ proptest! {
                     to.apply(&log).await;
                     model.apply(&log).await;
                     assert_eq!(to.state(), model.state());
-                    assert_eq!([to.save().await, from.save().await], [model.save().await; 2], "space");
+                    assert_eq!(
+                        [to.save().await, from.save().await],
+                        [model.save().await; 2],
+                        "space"
+                    );
                     if swaps {
                         std::mem::swap(&mut from, &mut to);
                     }

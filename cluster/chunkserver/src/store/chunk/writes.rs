@@ -93,7 +93,10 @@ impl Chunk {
     pub fn misses(&self, range: ChunkRange, now: Moment) -> Vec<Miss> {
         let (state, blocks) = (self.shared(), blocks_of(range));
         let mut parts = parts_of(&blocks);
-        let is_copied = |part: &usize| matches!(state.map.location(*part), Location::At(slot) if state.map.history.is_needed(now) || self.io.slabs.is_shared(slot));
+        let is_copied = |part: &usize| match state.map.location(*part) {
+            Location::At(slot) => state.map.history.is_needed(now) || self.io.slabs.is_shared(slot),
+            Location::Nowhere | Location::Lost => false,
+        };
 
         let copies = [parts.next(), parts.next_back()].into_iter().flatten().filter(is_copied);
         let copies = copies.map(|part| self.other_blocks(&state, part, &blocks));
@@ -331,7 +334,8 @@ impl Chunk {
     /// place.
     fn ensure_marked(&self, state: &mut State, merged: &MergedBlock) -> Result<(), StoreError> {
         if merged.verdict == (Verdict::Damaged { is_marked: false })
-            && matches!(state.map.location(part_of(merged.block)), Location::At(slot) if !self.io.slabs.is_shared(slot))
+            && let Location::At(slot) = state.map.location(part_of(merged.block))
+            && !self.io.slabs.is_shared(slot)
             && let Some(page) = self.mark_damaged(state, merged.block)
         {
             return Err(StoreError::Missed(Miss::Durable(page)));

@@ -69,9 +69,10 @@ impl ChunkStore {
                     location @ Location::At(slot)
                         if !map.history.is_plain() && self.disk.slabs.is_shared(slot) =>
                     {
-                        match self.is_kept(id, part, location) {
-                            true => need.lasting += 1,
-                            false => need.passing += 1,
+                        if self.is_kept(id, part, location) {
+                            need.lasting += 1;
+                        } else {
+                            need.passing += 1;
                         }
                     }
                     Location::At(_) | Location::Lost => {}

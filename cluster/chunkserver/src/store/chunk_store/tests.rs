@@ -154,7 +154,8 @@ fn op() -> impl Strategy<Value = Op> {
         2 => Just(Op::Checkpoint),
         1 => Just(Op::Keep),
         2 => Just(Op::Flush),
-        2 => (any::<bool>(), prop_oneof![Just(Merge::Kept), Just(Merge::Mixed)]).prop_map(|(persisted, merge)| Op::Crash(persisted, merge)),
+        2 => (any::<bool>(), prop_oneof![Just(Merge::Kept), Just(Merge::Mixed)])
+            .prop_map(|(persisted, merge)| Op::Crash(persisted, merge)),
     ]
 }
 
@@ -179,7 +180,9 @@ proptest! {
                 Op::Flush => bench.flush(),
                 Op::Keep => {
                     let chunk = bench.store.get(id());
-                    kept.extend(chunk.map(|chunk| (bench.store.fork(&chunk, chunk.key()), model.clone())));
+                    kept.extend(
+                        chunk.map(|chunk| (bench.store.fork(&chunk, chunk.key()), model.clone())),
+                    );
                 }
                 Op::Crash(persisted, merge) => {
                     if *persisted {
@@ -204,7 +207,8 @@ proptest! {
             }
 
             let mut at = 0;
-            let chunk = bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
+            let chunk =
+                bench.store.get(id()).unwrap_or_else(|| bench.store.chunk(id(), Arc::default()));
             for extent in chunk.extents(range(0, AREA as u32)) {
                 let end = at + extent.length as usize;
                 prop_assert!(!extent.zero || model[at..end].iter().all(|byte| *byte == 0));

@@ -1,7 +1,8 @@
 //! A record of the checksum log: 4 KiB. Pure. All numbers are little-endian.
 //!
 //! ```text
-//! magic "SPLNSUMS" | version u32 | entries u32 | sequence u64 | tail u64 | entries | zeros | crc32c u32 of all before
+//! magic "SPLNSUMS" | version u32 | entries u32 | sequence u64 | tail u64 | entries | zeros
+//!     | crc32c u32 of all before
 //! entry: slot u32 | block of the slot u8 | checksum u32
 //! ```
 
