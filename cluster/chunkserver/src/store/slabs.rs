@@ -375,7 +375,7 @@ impl Slabs {
         if state.space.free() >= count {
             Ok(())
         } else {
-            Err(state.refused.unwrap_or(Refused::Short(Shortage::FreeSlots)).into())
+            Err(state.refused.unwrap_or(Refused::Short(Shortage::Space)).into())
         }
     }
 

@@ -86,12 +86,12 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
         }
         tokio::task::yield_now().await;
     };
-    assert!(matches!(look(&group.member, Moment::now()), Look::Leader));
+    assert!(matches!(look(&group.member, Moment::now()), NextAction::Leader));
 
     assert!(raft.with_raft_state(|_| -> () { panic!("the core dies here") }).await.is_err());
     until("it is reported as stopped", &group, |group| group.status().role == Role::Stopped).await;
     assert!(
-        matches!(look(&group.member, Moment::now()), Look::Nothing),
+        matches!(look(&group.member, Moment::now()), NextAction::Nothing),
         "no heartbeat, no election"
     );
     assert!(!lease.still_held());

@@ -76,6 +76,6 @@ impl Slabs {
         if missing == 0 || missing <= self.limit.saturating_sub(all).min(self.room()) {
             return Ok(());
         }
-        Err(StoreError::Short(Shortage::FreeSlots))
+        Err(StoreError::Short(Shortage::Space))
     }
 }

@@ -127,7 +127,7 @@ fn the_log_comes_first() {
         ready * SLOT_BYTES,
         "no room is promised beyond what is there"
     );
-    assert!(matches!(slabs.reserve(2), Err(StoreError::Short(Shortage::FreeSlots))));
+    assert!(matches!(slabs.reserve(2), Err(StoreError::Short(Shortage::Space))));
     let owed = take(&slabs, 2);
 
     needs[0].store(0, Relaxed);
@@ -171,7 +171,7 @@ fn a_full_directory_says_so_and_recovers() {
     until("full", || slabs.full());
     let rest = take(&slabs, 256);
     assert_eq!(slabs.take(None, 0), None);
-    assert!(matches!(owed(&slabs, None, 0), Err(StoreError::Short(Shortage::FreeSlots))));
+    assert!(matches!(owed(&slabs, None, 0), Err(StoreError::Short(Shortage::Space))));
     slabs.note_ending(1, 0);
     assert!(matches!(slabs.reserve(1), Err(StoreError::Busy)), "a checkpoint will make room");
     slabs.note_ending(0, 1);

@@ -278,7 +278,7 @@ fn with_little_memory_checksums_are_written_early_and_found_again() {
     io.memory().sums = ChecksumCache::new(4);
     io.memory().changed_bytes = 300;
     let starts = Vec::from_iter(
-        (0..16).map(|page| Address::new(Slot(bench.slab.first), 0) + page * address::PAGE_SUMS),
+        (0..16).map(|page| Address::new(Slot(bench.slab.first), 0) + page * PAGE_SUMS),
     );
     for (sum, at) in (100..).zip(&starts) {
         wait(io.until_room(false)).expect("there is room");
