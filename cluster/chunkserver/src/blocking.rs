@@ -7,7 +7,7 @@ use std::io;
 ///
 /// # Errors
 /// Those of `work`.
-pub async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
@@ -18,7 +18,7 @@ pub async fn blocking<T: Send + 'static>(
 ///
 /// # Errors
 /// Those of `work`.
-pub async fn to_completion<T: Send + 'static>(
+pub(crate) async fn to_completion<T: Send + 'static>(
     work: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
     tokio::spawn(work).await?

@@ -4,7 +4,7 @@
 //! Used by `main.rs`, and by programs that run a chunkserver in their own process. Must not know:
 //! how settings are used.
 
-pub mod memory;
+pub(crate) mod memory;
 
 use anyhow::{Error, ensure};
 use memory::Memory;
@@ -292,7 +292,7 @@ fn size(key: &str, text: &str) -> anyhow::Result<u64> {
 
 /// The least memory for the caches. With less, what one change needs could evict what another has
 /// just fetched.
-pub const CACHE_BYTES_MIN: u64 = 32 << 20;
+pub(crate) const CACHE_BYTES_MIN: u64 = 32 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -1,10 +1,10 @@
 //! What a chunkserver tells the metadata server and its operator, and the orders that it gets. No
 //! request passes here.
 
-pub mod activity;
-pub mod address_book;
-pub mod heartbeat;
-pub mod messages;
-pub mod orders;
-pub mod recovery;
-pub mod watchdog;
+pub(crate) mod activity;
+pub(crate) mod address_book;
+pub(crate) mod heartbeat;
+mod messages;
+pub(crate) mod orders;
+pub(crate) mod recovery;
+pub(crate) mod watchdog;

@@ -4,23 +4,23 @@
 //! server's heartbeat. Must never know: guests, exports, volumes' names, openraft, how the metadata
 //! server decides.
 //!
-//! A request passes [`service`] (the listener, rights) → [`replica`] (early refusal, proposals,
+//! A request passes `service` (the listener, rights) → [`replica`] (early refusal, proposals,
 //! leased reads, repair) → `spline_raft` → [`state_machine`] (the fence, checkpoints) → [`store`].
-//! Not on that route: [`control`] (heartbeats and orders), [`data_dir`], and [`compat`], which
+//! Not on that route: `control` (heartbeats and orders), [`data_dir`], and [`compat`], which
 //! converts old directories.
 //!
 //! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts
 //! the server.
 
-pub mod blocking;
+mod blocking;
 pub mod compat;
-pub mod config;
-pub mod control;
+mod config;
+mod control;
 pub mod data_dir;
-pub mod denial;
+mod denial;
 pub mod metrics;
 pub mod replica;
-pub mod service;
+mod service;
 pub mod state_machine;
 pub mod store;
 

@@ -2,8 +2,8 @@
 //! and repaired.
 
 pub mod copyset;
-pub mod leader_transfer;
+mod leader_transfer;
 pub mod registry;
 pub mod repair;
-pub mod scrub;
+pub(crate) mod scrub;
 pub mod server_state;

@@ -4,9 +4,9 @@
 //! means. Invariants: `bounded` (connections, and requests per connection), `guest_cannot_crash_us`
 //! (a request that can not be decoded is refused, or the connection is closed).
 
-pub mod rejected_peers;
-pub mod relay;
-pub mod rights;
+pub(crate) mod rejected_peers;
+mod relay;
+mod rights;
 
 use crate::denial::Denial;
 use crate::metrics::Metrics;
@@ -42,10 +42,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Lines a second in the log about refused requests. A replica that was removed asks for votes
 /// several times a second.
-pub const DENIAL_LINES: u32 = 1;
+pub(crate) const DENIAL_LINES: u32 = 1;
 
 /// What a connection needs.
-pub struct Service {
+pub(crate) struct Service {
     /// The replicas.
     pub copysets: Arc<Copysets>,
     /// Counters.
@@ -66,7 +66,7 @@ pub struct Service {
 
 impl Service {
     /// Accepts connections until `stop`.
-    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+    pub(crate) async fn run(self: Arc<Self>, listener: TcpListener) {
         let mut acceptor = Door::new(listener, self.trust.clone(), ROLES);
         let room = Arc::new(Semaphore::new(CONNECTIONS));
         loop {

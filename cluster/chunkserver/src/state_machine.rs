@@ -9,8 +9,8 @@ mod apply;
 pub mod blobs;
 pub mod checkpoint;
 pub mod command;
-pub mod fence;
-pub mod freshness;
+pub(crate) mod fence;
+mod freshness;
 pub mod transfer;
 
 use crate::blocking::{blocking, to_completion};

@@ -9,14 +9,14 @@
 //!
 //! Invariants: `replicas_identical`.
 
-pub(crate) mod address;
+mod address;
 pub mod checksum;
 pub mod chunk;
-pub mod chunk_store;
+pub(crate) mod chunk_store;
 pub mod map;
-pub mod map_history;
+pub(crate) mod map_history;
 pub mod open_files;
-pub mod shortages;
+pub(crate) mod shortages;
 pub mod slab;
 pub mod slabs;
 pub mod slot_io;

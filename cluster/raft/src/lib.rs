@@ -4,42 +4,41 @@
 //! encodings, leases, and checkpoints and snapshots as opaque items. Must never know: what a
 //! command means, chunk files, volumes, the metadata server.
 //!
-//! Modules in the order in which a proposal passes them: [`group`] → `proposal_quota` →
+//! Modules in the order in which a proposal passes them: `group` → `proposal_quota` →
 //! `proposal_rounds` (and `bundle`) → `replica` → openraft → `log_store` → [`wal`] here, and
-//! `network` to the followers → openraft → [`state_machine`] → `group` again, with the answer.
+//! `network` to the followers → openraft → `state_machine` → `group` again, with the answer.
 //! `replica` describes where openraft is entered and where it calls back.
 //!
-//! [`host`] owns them all. `ticker` is their clock, `follower_lease` what followers have promised
+//! `host` owns them all. `ticker` is their clock, `follower_lease` what followers have promised
 //! their leader; both read `clock`. `leader_transfer` gives up leaderships if the host's `health`
-//! is bad. `checkpoints` keeps logs short. `snapshot` copies whole states. [`blob_store`] is where
+//! is bad. `checkpoints` keeps logs short. `snapshot` copies whole states. `blob_store` is where
 //! the log leaves large data to the user. `codec` has the encodings, `types` openraft's parameters.
-//! [`command`] and [`error`] are the vocabulary.
+//! `command` and `error` are the vocabulary.
 
-pub mod blob_store;
-pub mod command;
-pub mod error;
-mod follower_lease;
-pub mod group;
-pub mod host;
-mod leader_transfer;
-mod proposal_quota;
-mod proposal_rounds;
-pub mod state_machine;
-mod ticker;
-pub mod wal;
-
+mod blob_store;
 mod bundle;
 mod checkpoints;
 mod clock;
 mod codec;
+mod command;
+mod error;
+mod follower_lease;
+mod group;
 mod health;
+mod host;
+mod leader_transfer;
 mod log_store;
 mod member;
 mod metrics;
 mod network;
+mod proposal_quota;
+mod proposal_rounds;
 mod replica;
 mod snapshot;
+mod state_machine;
+mod ticker;
 mod types;
+pub mod wal;
 
 pub use blob_store::{Blob, BlobRef, BlobStore};
 pub use command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};

@@ -17,7 +17,7 @@
 mod admission;
 mod cache;
 mod committer;
-pub mod config;
+mod config;
 pub mod disk;
 pub mod format;
 mod group;

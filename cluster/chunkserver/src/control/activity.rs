@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The activity of one chunkserver.
-pub struct Activity {
+pub(crate) struct Activity {
     id: ChunkserverId,
     log: LogSpaceNeeds,
     disk: Arc<Disk>,
@@ -33,7 +33,7 @@ pub struct Activity {
 
 impl Activity {
     /// Registers the metrics.
-    pub fn new(
+    pub(crate) fn new(
         id: ChunkserverId,
         log: LogSpaceNeeds,
         disk: Arc<Disk>,
@@ -63,7 +63,12 @@ impl Activity {
     }
 
     /// Reports to the metadata servers of `cluster` until `stop`.
-    pub async fn run(self, mds: Arc<Leader>, cluster: Option<ClusterId>, stop: CancellationToken) {
+    pub(crate) async fn run(
+        self,
+        mds: Arc<Leader>,
+        cluster: Option<ClusterId>,
+        stop: CancellationToken,
+    ) {
         let reporting = async {
             // What the start has written belongs to no period.
             self.log.take_syncs();

@@ -24,7 +24,7 @@ const OLD_FILE: &str = "addresses.json";
 
 /// The address and identity of a chunkserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerAddress {
+pub(crate) struct PeerAddress {
     /// Its id.
     pub id: u32,
     /// `host:port`.
@@ -36,7 +36,7 @@ pub struct PeerAddress {
 
 /// A state of the metadata. Greater ones are newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Revision {
+pub(crate) struct Revision {
     /// Grows each time the metadata is restored from a copy.
     pub history: u64,
     /// Grows with each change.
@@ -45,7 +45,7 @@ pub struct Revision {
 
 /// What was saved in earlier runs; empty if there was none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SavedCluster {
+pub(crate) struct SavedCluster {
     /// The newest state of the metadata that this server has heard of.
     pub seen: Revision,
     /// The cluster's level.
@@ -91,7 +91,12 @@ pub(crate) fn resolve(book: &[PeerAddress]) -> HashMap<HostId, Address> {
 ///
 /// # Errors
 /// If the disk fails.
-pub fn save(dir: &Path, seen: Revision, level: Level, book: &[PeerAddress]) -> std::io::Result<()> {
+pub(crate) fn save(
+    dir: &Path,
+    seen: Revision,
+    level: Level,
+    book: &[PeerAddress],
+) -> std::io::Result<()> {
     let kept =
         ClusterFile { format: VERSIONS.at(level), seen, level: level.get(), chunkservers: book };
     replace_file(dir, FILE, &serde_json::to_vec(&kept)?)
@@ -102,7 +107,7 @@ pub fn save(dir: &Path, seen: Revision, level: Level, book: &[PeerAddress]) -> s
 /// # Errors
 /// If the cluster has a level that this build does not know. It may then be unable to read other
 /// files in the directory too.
-pub fn load(dir: &Path) -> Result<SavedCluster, String> {
+pub(crate) fn load(dir: &Path) -> Result<SavedCluster, String> {
     let read = |name| std::fs::read(dir.join(name)).ok();
     let file = read(FILE);
     // If a part can not be read, the metadata server will tell it again.

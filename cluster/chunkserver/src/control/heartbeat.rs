@@ -7,7 +7,7 @@
 //! deleted.
 
 mod systemd_unit;
-pub mod transport;
+pub(crate) mod transport;
 mod usage;
 
 use super::messages::{CopysetReport, Digests, Orders, Report, Usage};
@@ -37,7 +37,7 @@ const INTERVAL: std::ops::RangeInclusive<Duration> =
 const RETRY_STEP: Duration = Duration::from_millis(50);
 
 /// The heartbeat of one chunkserver.
-pub struct Heartbeat {
+pub(crate) struct Heartbeat {
     /// This server.
     pub id: ChunkserverId,
     /// The uuid of its directory.

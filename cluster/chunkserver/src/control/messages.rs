@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// What a chunkserver reports about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Report {
+pub(crate) struct Report {
     /// This server.
     pub id: ChunkserverId,
     /// The uuid of its directory.
@@ -57,7 +57,7 @@ pub struct Report {
 /// Numbers by which the metadata server recognises lists that it has sent. 0: none, or a build that
 /// always sends them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Digests {
+pub(crate) struct Digests {
     /// Of the addresses.
     pub book: u64,
     /// Of the assignments.
@@ -66,7 +66,7 @@ pub struct Digests {
 
 /// What a chunkserver reports about one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct CopysetReport {
+pub(crate) struct CopysetReport {
     /// The copyset.
     pub id: CopysetId,
     /// The replica.
@@ -104,7 +104,7 @@ pub struct CopysetReport {
 
 /// What the metadata server orders in its answer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Orders {
+pub(crate) struct Orders {
     /// Time to the next heartbeat.
     pub interval: Duration,
     /// The addresses of all chunkservers.
@@ -137,7 +137,7 @@ pub struct Orders {
 
 /// An order about the snapshots of a volume.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct EraOrder {
+pub(crate) struct EraOrder {
     /// The volume.
     pub volume: VolumeId,
     /// What to log.
@@ -146,7 +146,7 @@ pub struct EraOrder {
 
 /// What an [`EraOrder`] changes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum EraChange {
+pub(crate) enum EraChange {
     /// Drop snapshots.
     Living {
         /// The list is about the snapshots before this era.
@@ -167,7 +167,7 @@ pub enum EraChange {
 
 /// A replica that this server should hold.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Assignment {
+pub(crate) struct Assignment {
     /// The copyset.
     pub id: CopysetId,
     /// The replica.
@@ -182,7 +182,7 @@ pub struct Assignment {
 
 /// A change that the leader of a copyset must make.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Operator {
+pub(crate) enum Operator {
     /// Add replicas, wait until they have caught up, remove others.
     ChangeMembers {
         /// The copyset.
@@ -203,7 +203,7 @@ pub enum Operator {
 
 /// The bytes that volumes take in one copyset.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Usage {
+pub(crate) struct Usage {
     /// Bytes of all volumes.
     pub stored: u64,
     /// The version that `pairs` change; 0 if they are the whole.
@@ -216,7 +216,7 @@ pub struct Usage {
 
 impl Usage {
     /// The whole usage, from pairs that are sorted by volume.
-    pub fn whole(pairs: Vec<(VolumeId, u64)>) -> Self {
+    pub(crate) fn whole(pairs: Vec<(VolumeId, u64)>) -> Self {
         Self { stored: pairs.iter().map(|(_, bytes)| bytes).sum(), from: 0, to: 0, pairs }
     }
 }

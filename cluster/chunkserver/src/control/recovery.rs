@@ -5,8 +5,8 @@
 //! messages may be large. [`transport`] sends them. It changes no replica. Must not know: generated
 //! types, what a catalogue contains.
 
-pub mod catalogue;
-pub mod transport;
+mod catalogue;
+pub(crate) mod transport;
 
 use crate::control::address_book::{PeerAddress, resolve};
 use crate::replica::copyset::Copyset;
@@ -97,7 +97,7 @@ impl VolumeInventory {
 }
 
 /// The task of one chunkserver.
-pub struct RecoveryReporter {
+pub(crate) struct RecoveryReporter {
     /// Calls the metadata servers.
     pub mds: transport::Mds,
     /// The data directory.
@@ -110,7 +110,7 @@ pub struct RecoveryReporter {
 
 impl RecoveryReporter {
     /// Runs until it is dropped.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let mut kept = self.load().await.revision;
         let mut request = RecoveryRequest::default();
         // How far replicas without a leader were when they reported in this inventory round.

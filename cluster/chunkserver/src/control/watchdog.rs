@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Sets `stalled` to the seconds for which the thread of `io` has not answered. Never returns.
-pub async fn watch(io: Handle, stalled: Gauge<f64, AtomicU64>) {
+pub(crate) async fn watch(io: Handle, stalled: Gauge<f64, AtomicU64>) {
     loop {
         sleep(PERIOD).await;
         let (asked, mut answer) = (Instant::now(), io.spawn(async {}));

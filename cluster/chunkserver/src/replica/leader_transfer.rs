@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 
 /// How long a candidate counts as recently asked. If leadership comes back within this time, that
 /// candidate could not help either.
-pub const LATELY: Duration = Duration::from_secs(30);
+pub(crate) const LATELY: Duration = Duration::from_secs(30);
 
 /// The replicas that were asked to lead, and when.
 #[derive(Default)]
-pub struct TransferAttempts(HashMap<NodeId, Instant>);
+pub(crate) struct TransferAttempts(HashMap<NodeId, Instant>);
 
 impl TransferAttempts {
     /// Returns the candidate that was never asked, or else the one asked longest ago. It counts as
     /// asked from `now` on.
-    pub fn next(
+    pub(crate) fn next(
         &mut self,
         candidates: impl IntoIterator<Item = NodeId>,
         now: Instant,
@@ -31,7 +31,7 @@ impl TransferAttempts {
     }
 
     /// Like [`TransferAttempts::next`], but only returns a candidate that was not asked [`LATELY`].
-    pub fn next_new(
+    pub(crate) fn next_new(
         &mut self,
         candidates: impl IntoIterator<Item = NodeId>,
         now: Instant,

@@ -13,7 +13,7 @@ mod checked_slots;
 mod comparison;
 mod findings;
 
-pub use findings::FindingTotals;
+pub(crate) use findings::FindingTotals;
 
 use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
@@ -50,7 +50,7 @@ const COMPARE_COST: u64 = 128 << 10;
 
 /// A check that an operator has asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ScrubRequest {
+pub(crate) struct ScrubRequest {
     /// Its number; 0 if none was ever asked for.
     pub number: u64,
     /// Only this volume.
@@ -61,7 +61,7 @@ pub struct ScrubRequest {
 
 /// How far a check has come on this server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// The check.
     pub wanted: ScrubRequest,
     /// Bytes that were checked.
@@ -86,7 +86,7 @@ pub struct Progress {
 }
 
 /// The scrubbing of one server.
-pub struct Scrub {
+pub(crate) struct Scrub {
     copysets: Arc<Copysets>,
     metrics: Arc<Metrics>,
     /// Most bytes per second that are read in the background; 0: nothing is.
@@ -142,7 +142,11 @@ impl Pass {
 
 impl Scrub {
     /// Makes the scrubbing of these replicas.
-    pub fn new(copysets: Arc<Copysets>, metrics: Arc<Metrics>, background: u64) -> Arc<Self> {
+    pub(crate) fn new(
+        copysets: Arc<Copysets>,
+        metrics: Arc<Metrics>,
+        background: u64,
+    ) -> Arc<Self> {
         let (wanted, progress) = (watch::Sender::default(), Mutex::default());
         Arc::new(Self {
             copysets,
@@ -155,7 +159,7 @@ impl Scrub {
     }
 
     /// Asks for a check. It replaces an older one. Asking again for the same one does nothing.
-    pub fn ask(&self, wanted: ScrubRequest) {
+    pub(crate) fn ask(&self, wanted: ScrubRequest) {
         self.wanted.send_if_modified(|known| {
             let is_new = wanted.number > known.number;
             if is_new {
@@ -166,14 +170,14 @@ impl Scrub {
     }
 
     /// Returns how far the last check has come that was asked for.
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         // In this order, a check that has ended comes with all its findings.
         let progress = *self.lock();
         Progress { unsound: self.findings().sum(), ..progress }
     }
 
     /// Checks until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut news = self.wanted.subscribe();
         loop {
             let wanted = *news.borrow_and_update();

@@ -19,7 +19,7 @@ const REMIND_EVERY: Duration = Duration::from_secs(600);
 
 /// The refused connections and the reasons.
 #[derive(Debug, Default)]
-pub struct RejectedPeers(Mutex<VecDeque<Rejection>>);
+pub(crate) struct RejectedPeers(Mutex<VecDeque<Rejection>>);
 
 #[derive(Debug)]
 struct Rejection {
@@ -31,7 +31,7 @@ struct Rejection {
 
 impl RejectedPeers {
     /// Notes a connection that was refused at `now`. Returns whether it should be logged.
-    pub fn record(&self, from: IpAddr, reason: &str, now: Instant) -> bool {
+    pub(crate) fn record(&self, from: IpAddr, reason: &str, now: Instant) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(same) =
             known.iter_mut().find(|known| known.from == from && known.reason == reason)
@@ -49,7 +49,7 @@ impl RejectedPeers {
     }
 
     /// Returns the recent refusals as text.
-    pub fn lately(&self, now: Instant) -> Vec<String> {
+    pub(crate) fn lately(&self, now: Instant) -> Vec<String> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let lately =
             known.iter().filter(|known| now.saturating_duration_since(known.last) < LATELY);

@@ -18,7 +18,7 @@ const RELAYS_MAX: i64 = 512;
 ///
 /// # Errors
 /// As [`relay::serve`].
-pub async fn serve(
+pub(crate) async fn serve(
     request: &Frame,
     (sender, receiver): (&FrameSender, FrameReceiver),
     (caller, rights): (IpAddr, Rights),

@@ -11,11 +11,11 @@ use spline_wire::Identity;
 use spline_wire::access::{check_id, role_of};
 
 /// The roles that may connect.
-pub const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker];
+pub(crate) const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker];
 
 /// What an admitted peer may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Rights {
+pub(crate) enum Rights {
     /// Root, this server's user, or a host that may speak plain text. Nothing proves its id, so a
     /// check would only cost.
     All,
@@ -33,7 +33,7 @@ impl Rights {
     ///
     /// # Errors
     /// What to tell a peer that is not what it claims.
-    pub fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
+    pub(crate) fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
         let role = match role_of(from) {
             // A worker greets as a gateway does.
             Role::Gateway if !peer.may_act_as(Role::Gateway) && peer.may_act_as(Role::Worker) => {
@@ -58,7 +58,7 @@ impl Rights {
     ///
     /// # Errors
     /// If its id does not belong to its host.
-    pub fn hold(self, trust: &Trust, peer: &Peer) -> Result<(), String> {
+    pub(crate) fn hold(self, trust: &Trust, peer: &Peer) -> Result<(), String> {
         if let Self::Chunkserver(id) = self { check_id(trust, peer, id.get()) } else { Ok(()) }
     }
 
@@ -66,7 +66,7 @@ impl Rights {
     ///
     /// # Errors
     /// Why it is refused.
-    pub fn may_ask(self, copysets: &Copysets, command: &ChunkCommand) -> Result<(), Denial> {
+    pub(crate) fn may_ask(self, copysets: &Copysets, command: &ChunkCommand) -> Result<(), Denial> {
         match self {
             Self::All | Self::Gateway => Ok(()),
             Self::Chunkserver(_) if command.op == ChunkOp::Peek => {
@@ -81,7 +81,11 @@ impl Rights {
     ///
     /// # Errors
     /// Why it is refused.
-    pub fn may_take_part(self, copysets: &Copysets, copyset: CopysetId) -> Result<(), Denial> {
+    pub(crate) fn may_take_part(
+        self,
+        copysets: &Copysets,
+        copyset: CopysetId,
+    ) -> Result<(), Denial> {
         match self {
             Self::All => Ok(()),
             Self::Gateway | Self::Worker => Err(Denial::WrongRole),

@@ -24,7 +24,7 @@
 //! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::compat`] reads
 //! them.
 
-pub mod map_file;
+pub(crate) mod map_file;
 
 use super::freshness::ChunkIndexes;
 use crate::state_machine::fence::eras::{Eras, Living};

@@ -6,7 +6,7 @@
 //! `no_late_duplicate` (a seq below the highest floor of its epoch is refused),
 //! `replicas_identical` (the answer depends on the log alone).
 
-pub mod eras;
+pub(crate) mod eras;
 
 use crate::store::map_history::Moment;
 use eras::{Eras, Living};

@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 const PIECE_BYTES: u32 = PIECE_BLOCKS * CHUNK_BLOCK_BYTES;
 
 /// For each piece of a chunk, an index after which no entry has changed it.
-pub type PieceIndexes = [u64; PIECES as usize];
+pub(crate) type PieceIndexes = [u64; PIECES as usize];
 
 /// For each chunk, an index after which no entry has changed it.
-pub type ChunkIndexes = BTreeMap<ChunkId, u64>;
+pub(crate) type ChunkIndexes = BTreeMap<ChunkId, u64>;
 
 /// The freshness of a replica's pieces: 256 bytes for each chunk.
 #[derive(Clone)]

@@ -15,9 +15,8 @@ mod snapshots;
 mod space;
 mod views;
 
-pub use apply::{Change, PartsInSlots};
-pub use space::Need;
-pub use views::ChunkView;
+pub(crate) use apply::{Change, PartsInSlots};
+pub(crate) use views::ChunkView;
 
 use super::chunk::{Changes, Chunk, Damaged, Merge};
 use super::map::{Map, Slot};

@@ -32,7 +32,7 @@ const ZONE: &str = "default";
 
 /// Why a call has failed.
 #[derive(Debug, thiserror::Error)]
-pub enum MdsError {
+pub(crate) enum MdsError {
     /// The cluster does not accept this chunkserver, or not with its configuration.
     #[error("no agreement with the metadata server: {0}")]
     Refused(String),
@@ -51,7 +51,7 @@ pub enum MdsError {
 
 /// What a new directory gets when it registers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Registration {
+pub(crate) struct Registration {
     /// Its id.
     pub id: ChunkserverId,
     /// The cluster's id.
@@ -74,7 +74,7 @@ impl From<Failure> for MdsError {
 }
 
 /// Talks to the metadata server that leads.
-pub struct MdsClient {
+pub(crate) struct MdsClient {
     leader: Arc<Leader>,
     /// The cluster to which the data directory belongs; `None` before it has registered.
     cluster: Option<ClusterId>,
@@ -85,14 +85,19 @@ pub struct MdsClient {
 impl MdsClient {
     /// Makes a client of the servers at `addresses` (`host:port`). `cluster` is the cluster of the
     /// data directory, empty if it has none yet. The client connects when it is used.
-    pub fn new(addresses: Vec<String>, cluster: &str, seen: Revision, data_dir: &Path) -> Self {
+    pub(crate) fn new(
+        addresses: Vec<String>,
+        cluster: &str,
+        seen: Revision,
+        data_dir: &Path,
+    ) -> Self {
         let leader =
             Arc::new(Leader::new(addresses, ANSWER).remembering(data_dir.join(SERVERS_FILE)));
         Self { leader, cluster: cluster.parse().ok(), seen }
     }
 
     /// The way to the leader, for other calls of this process.
-    pub fn leader(&self) -> Arc<Leader> {
+    pub(crate) fn leader(&self) -> Arc<Leader> {
         Arc::clone(&self.leader)
     }
 
@@ -101,7 +106,7 @@ impl MdsClient {
     ///
     /// # Errors
     /// Why no server gave an id.
-    pub async fn register(
+    pub(crate) async fn register(
         &mut self,
         address: &str,
         zone: &str,
@@ -147,7 +152,7 @@ impl MdsClient {
     ///
     /// # Errors
     /// Why no server answered.
-    pub async fn heartbeat(&mut self, report: Report) -> Result<Orders, MdsError> {
+    pub(crate) async fn heartbeat(&mut self, report: Report) -> Result<Orders, MdsError> {
         let Revision { history, revision } = self.seen;
         let request = pb::HeartbeatRequest { history, revision, ..request_of(report) };
         let send =
@@ -168,7 +173,7 @@ impl MdsClient {
     }
 
     /// The newest state of the metadata that a server has told.
-    pub fn seen(&self) -> Revision {
+    pub(crate) fn seen(&self) -> Revision {
         self.seen
     }
 

@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// The metadata servers.
-pub struct Mds {
+pub(crate) struct Mds {
     leader: Leader,
     cluster: Option<ClusterId>,
     from: pb::ChunkserverAddress,
@@ -28,7 +28,7 @@ pub struct Mds {
 
 impl Mds {
     /// A client of the `servers`, for the chunkserver that others reach at `address`.
-    pub fn new(servers: &Leader, own: &Identity, address: SocketAddr, zone: &str) -> Self {
+    pub(crate) fn new(servers: &Leader, own: &Identity, address: SocketAddr, zone: &str) -> Self {
         let from = pb::ChunkserverAddress {
             id: own.party.id,
             address: address.to_string(),

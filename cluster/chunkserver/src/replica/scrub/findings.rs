@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The sum of the findings of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct FindingTotals {
+pub(crate) struct FindingTotals {
     /// Damaged blocks that no peer could repair.
     pub blocks: u64,
     /// Chunks that have other data on another replica.
