@@ -257,7 +257,8 @@ impl Chunkserver {
         }
         self.copysets.host().shutdown().await;
 
-        let (slabs, io) = (Arc::clone(&self.copysets.disk().slabs), self.io);
+        let slabs = Arc::clone(&self.copysets.disk().slabs);
+        let io = self.io;
         // A panic in there has been reported already.
         let _ = tokio::task::spawn_blocking(move || {
             slabs.stop();

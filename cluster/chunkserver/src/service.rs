@@ -124,7 +124,8 @@ impl Service {
 
     async fn serve(self: &Arc<Self>, stream: Stream) -> Result<(), WireError> {
         let level = self.copysets.disk().level.get();
-        let (peer, frames) = (stream.peer().clone(), self.metrics.frames(stream.is_tls()));
+        let peer = stream.peer().clone();
+        let frames = self.metrics.frames(stream.is_tls());
         let mut is_denied = false;
         let judge = |from: &Identity| {
             Rights::of(&self.trust, &peer, from).inspect_err(|_| is_denied = true)
@@ -257,7 +258,8 @@ impl Service {
             }
             Err(fault) => {
                 if fault == Fault::Corrupt && command.op == ChunkOp::Read {
-                    let (copyset, chunk) = (command.copyset, command.chunk);
+                    let copyset = command.copyset;
+                    let chunk = command.chunk;
                     tracing::error!(
                         %copyset, %chunk, "read refused, no replica with sound data was found"
                     );

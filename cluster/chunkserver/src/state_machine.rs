@@ -410,7 +410,8 @@ impl CheckpointJob for Job {
             patiently(&shared, Work::Checkpoint, || unsynced.persist()).await?;
             let record = || async {
                 let _guard = shared.store.disk().recording.lock().await;
-                let (shared, meta) = (Arc::clone(&shared), Arc::clone(&meta));
+                let shared = Arc::clone(&shared);
+                let meta = Arc::clone(&meta);
                 Ok(blocking(move || shared.record(&meta)).await?)
             };
             patiently(&shared, Work::Checkpoint, record).await?;

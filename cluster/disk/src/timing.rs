@@ -170,7 +170,8 @@ impl Timing {
     fn end_period(&mut self, now: Instant) {
         let length = now - std::mem::replace(&mut self.period_since, now);
         let (busy, units) = (std::mem::take(&mut self.busy), std::mem::take(&mut self.units));
-        let (time, is_busy) = (busy.div_f64(units.max(1) as f64), 3 * busy >= length);
+        let time = busy.div_f64(units.max(1) as f64);
+        let is_busy = 3 * busy >= length;
         self.recent = (!busy.is_zero()).then_some((time, is_busy));
 
         let is_outlier = is_busy && self.usual().is_some_and(|usual| time > OUTLIER * usual);

@@ -206,7 +206,8 @@ impl HostState {
         machine: Box<dyn StateMachine>,
     ) -> Result<(Raft<TypeConfig, Adapter>, Parts), RaftError> {
         // It reads the group's last entry from the disk.
-        let (wal, level) = (self.wal.clone(), self.level.clone());
+        let wal = self.wal.clone();
+        let level = self.level.clone();
         let log = tokio::task::spawn_blocking(move || LogStore::open(wal, id, level))
             .await
             .map_err(std::io::Error::from)??;

@@ -164,7 +164,9 @@ async fn run(
     metrics: Arc<Metrics>,
     mut queue: mpsc::Receiver<Proposal>,
 ) {
-    let (mut round, mut steady_rounds, mut expected) = (Vec::new(), 0, 0);
+    let mut round = Vec::new();
+    let mut steady_rounds = 0;
+    let mut expected = 0;
     let pace = Arc::<Pace>::default();
     while gather(&mut round, &mut queue, &tracker, &pace, expected).await {
         steady_rounds = if round.len() > 1 { steady_rounds + 1 } else { 0 };
@@ -224,7 +226,8 @@ async fn gather(
     // run by now.
     spline_wire::yield_to_ready().await;
 
-    let (number, mut is_drained) = (tracker.in_flight().number, false);
+    let number = tracker.in_flight().number;
+    let mut is_drained = false;
     let waiting = async {
         let mut drained = std::pin::pin!(tracker.drained());
         while has_room(round) && !is_drained {

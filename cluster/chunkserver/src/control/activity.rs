@@ -72,15 +72,17 @@ impl Activity {
         let reporting = async {
             // What the start has written belongs to no period.
             self.log.take_syncs();
-            let (mut since, mut bypassed, mut pause) =
-                (Instant::now(), self.written_once.get(), OFTEN);
+            let mut since = Instant::now();
+            let mut bypassed = self.written_once.get();
+            let mut pause = OFTEN;
             loop {
                 let usage = self.disk.slabs.usage();
                 self.used.set(usage.used.try_into().unwrap_or(i64::MAX));
                 self.capacity.set(usage.capacity.try_into().unwrap_or(i64::MAX));
                 tokio::time::sleep(pause).await;
-                let (syncs, total, now) =
-                    (self.log.take_syncs(), self.written_once.get(), Instant::now());
+                let syncs = self.log.take_syncs();
+                let total = self.written_once.get();
+                let now = Instant::now();
                 let report = activity_report(self.id, syncs, total - bypassed, since, now);
                 (since, bypassed) = (now, total);
                 pause = report_disk(&mds, cluster.as_ref(), report).await;

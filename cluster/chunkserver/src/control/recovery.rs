@@ -130,7 +130,8 @@ impl RecoveryReporter {
             let mut next = self.mds.report(catalogue, report).await.unwrap_or_default();
 
             if let Some(catalogue) = next.keep.take() {
-                let (dir, revision) = (self.data_dir.clone(), catalogue.revision);
+                let dir = self.data_dir.clone();
+                let revision = catalogue.revision;
                 if let Ok(Err(error)) = spawn_blocking(move || catalogue.save(&dir)).await {
                     tracing::warn!(
                         %error,

@@ -17,7 +17,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(crate) async fn watch(io: Handle, stalled: Gauge<f64, AtomicU64>) {
     loop {
         sleep(PERIOD).await;
-        let (asked, mut answer) = (Instant::now(), io.spawn(async {}));
+        let asked = Instant::now();
+        let mut answer = io.spawn(async {});
         // The first period does not count, because the whole process may have been suspended in it.
         if timeout(PERIOD, &mut answer).await.is_ok() {
             continue;

@@ -205,7 +205,8 @@ impl Copysets {
             }
         }
         let dir = self.path(id, replica);
-        let (parent, level) = (self.dir.clone(), self.disk.level.get());
+        let parent = self.dir.clone();
+        let level = self.disk.level.get();
         let create = move || {
             fs::create_dir_all(&dir)?;
             Meta::default().save(&dir, id, level)?;
@@ -372,7 +373,8 @@ impl Copysets {
         let found = match known {
             Some(found) => found,
             None => {
-                let (disk, dir) = (Arc::clone(&self.disk), dir.clone());
+                let disk = Arc::clone(&self.disk);
+                let dir = dir.clone();
                 blocking(move || ReplicaFiles::load(&disk, id, &dir)).await?
             }
         };

@@ -312,7 +312,8 @@ impl Damage<'_> {
                     (peer, self.fetch(&caller, begun, is_unknown).await)
                 })
                 .collect();
-        let (mut why, mut refused) = (RepairFailure::NoSource, Vec::new());
+        let mut why = RepairFailure::NoSource;
+        let mut refused = Vec::new();
         while let Some((peer, answer)) = answers.next().await {
             match answer {
                 Ok((first, bytes)) => {
@@ -343,7 +344,9 @@ impl Damage<'_> {
 
     fn report(&self, blocks: usize, peer: NodeId) {
         self.shared.metrics.repaired.inc_by(blocks as u64);
-        let (copyset, chunk, block) = (self.shared.copyset, self.chunk.key(), self.block);
+        let copyset = self.shared.copyset;
+        let chunk = self.chunk.key();
+        let block = self.block;
         tracing::warn!(
             %copyset, %chunk, block, blocks, from = %peer, "damaged blocks were repaired"
         );
@@ -465,7 +468,8 @@ async fn call(
 
     // The call runs to its end although another peer has answered first, because a peer logs
     // connections that break off.
-    let (caller, deadline) = (caller.clone(), Instant::now() + limit);
+    let caller = caller.clone();
+    let deadline = Instant::now() + limit;
     let called =
         tokio::spawn(async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await });
     let frame = called

@@ -147,7 +147,8 @@ impl Scrub {
         metrics: Arc<Metrics>,
         background: u64,
     ) -> Arc<Self> {
-        let (wanted, progress) = (watch::Sender::default(), Mutex::default());
+        let wanted = watch::Sender::default();
+        let progress = Mutex::default();
         Arc::new(Self {
             copysets,
             metrics,

@@ -65,12 +65,14 @@ impl StagedTransfer {
 
         let Checkpoint { position, membership } = checkpoint.clone();
         let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
-        let (to, freshness) = (Arc::clone(shared), self.freshness.clone());
+        let to = Arc::clone(shared);
+        let freshness = self.freshness.clone();
         let (meta, freshness) =
             blocking(move || to.record_transfer(&meta, &freshness).map(|()| (meta, freshness)))
                 .await?;
 
-        let (mut chunks, mut shares) = (incoming.take(&shared.dir).await?, Vec::new());
+        let mut chunks = incoming.take(&shared.dir).await?;
+        let mut shares = Vec::new();
         for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
             shared.store.disk().slabs.add_names(map.slots().map(|(_, slot)| slot));
             shares.extend(chunks.insert(*key, shared.store.chunk(*key, Arc::clone(map))));
@@ -218,7 +220,8 @@ async fn prepare(
     incoming: &mut Incoming,
     entry: &Entry,
 ) -> Result<u32, StoreError> {
-    let (store, applied) = (&shared.store, shared.freshness().applied);
+    let store = &shared.store;
+    let applied = shared.freshness().applied;
     let living = MapId::from(entry.id.chunk);
     let mut best = (store.chunk(entry.id, Arc::default()), entry.pieces);
     // A map that is not kept here yet stems from the living one.

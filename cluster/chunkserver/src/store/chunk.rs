@@ -168,7 +168,8 @@ impl Chunk {
     /// Returns the checksums of some blocks, from memory. Those of blocks that are not there have
     /// no meaning.
     fn sums(&self, map: &Map, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
-        let (mut sums, mut missed) = (Vec::with_capacity(blocks.len()), BTreeSet::new());
+        let mut sums = Vec::with_capacity(blocks.len());
+        let mut missed = BTreeSet::new();
         for Run { blocks, start } in map.runs(blocks) {
             match start {
                 Start::At(slot, skip) => match self.io.sums(Address::new(slot, skip), blocks.len())
@@ -274,7 +275,8 @@ impl Chunk {
     /// Marks all blocks that no entry has explained as damaged, and returns the pages with the
     /// marks. Called when the log has been applied again.
     pub fn end_doubts(&self) -> Vec<Page> {
-        let (mut state, mut pages) = (self.exclusive(), Vec::new());
+        let mut state = self.exclusive();
+        let mut pages = Vec::new();
         for block in std::mem::take(&mut state.doubtful) {
             tracing::error!(
                 chunk = %self.id,

@@ -373,7 +373,8 @@ impl ChunkStore {
     /// Like [`ChunkStore::get`], for checks. They must not push the checksums that guests need out
     /// of memory.
     pub fn visit(&self, id: impl Into<MapId>) -> Option<Visit> {
-        let (chunk, io) = (self.get(id)?, Arc::clone(&self.disk.io));
+        let chunk = self.get(id)?;
+        let io = Arc::clone(&self.disk.io);
         let mut cold: BTreeSet<_> = chunk.map().slots().map(|(_, slot)| Page::of(slot)).collect();
         cold.retain(|page| !io.has(*page));
         Some(Visit { chunk, io, cold })

@@ -191,7 +191,8 @@ impl Slabs {
         claim: impl Fn() -> Claim + Send + Sync + 'static,
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(dir)?;
-        let (mut found, mut incomplete) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut incomplete = Vec::new();
         let stay_sparse = dir.join(SPARSE_MARK).exists();
         for entry in fs::read_dir(dir)? {
             let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;

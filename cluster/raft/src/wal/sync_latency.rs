@@ -42,7 +42,8 @@ impl SyncTimer {
     ) -> (T, Duration) {
         let started = Instant::now();
         self.lock().running_since = Some(started);
-        let (result, took) = (sync.await, started.elapsed());
+        let result = sync.await;
+        let took = started.elapsed();
         let mut syncs = self.lock();
         syncs.running_since = None;
         syncs.count += 1;

@@ -23,7 +23,8 @@ impl CheckedSlots {
         if self.chunk != Some(chunk) {
             *self = Self { chunk: Some(chunk), ..Self::default() };
         }
-        let (mut runs, mut new) = (Vec::<Range<u32>>::new(), 0);
+        let mut runs = Vec::<Range<u32>>::new();
+        let mut new = 0;
         for part in 0..PARTS {
             let before = match map.location(part) {
                 Location::Nowhere => continue,

@@ -223,7 +223,8 @@ impl Incoming {
         }
         let arriving = IncomingMaps { position: self.position, maps: self.persist(store).await? };
         self.has_file = true;
-        let (dir, level) = (dir.to_owned(), store.disk().level.get());
+        let dir = dir.to_owned();
+        let level = store.disk().level.get();
         blocking(move || replace_file(&dir, FILE_NAME, &encode(&arriving, copyset, level))).await
     }
 

@@ -111,7 +111,9 @@ fn capture(shared: &Shared, family: &[MapId]) -> ChunkCapture {
     {
         return ChunkCapture::Plain(key.chunk);
     }
-    let (mut keys, mut maps, mut slots) = (Vec::new(), Vec::<Arc<Map>>::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut maps = Vec::<Arc<Map>>::new();
+    let mut slots = Vec::new();
     for chunk in family.iter().filter_map(|key| shared.store.get(*key)) {
         let map = chunk.map();
         let is_new = |(part, _): &(usize, Slot)| {
@@ -176,7 +178,8 @@ async fn list(
     chunks: Vec<ChunkCapture>,
     index: u64,
 ) -> io::Result<(Vec<Entry>, Vec<Content>)> {
-    let (mut entries, mut contents) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut contents = Vec::new();
     for captured in chunks {
         for (id, content, recipe) in captured.into_contents() {
             let Summary { digest, pieces: digests } = match content.open(shared)? {

@@ -34,7 +34,8 @@ impl Chunk {
         first: u32,
         bytes: &[u8],
     ) -> Result<usize, StoreError> {
-        let (mut state, theirs) = (self.exclusive(), other.shared());
+        let mut state = self.exclusive();
+        let theirs = other.shared();
         let given = first..first + (bytes.len() / BLOCK) as u32;
         let (Location::At(slot), (all, u16::MAX)) =
             (theirs.map.location(part), within(part, &given))

@@ -91,7 +91,8 @@ impl Chunk {
     /// Returns what a write of `range` would have to read first, if it were applied at `now`. Only
     /// a hint, so that reads can overlap.
     pub fn misses(&self, range: ChunkRange, now: Moment) -> Vec<Miss> {
-        let (state, blocks) = (self.shared(), blocks_of(range));
+        let state = self.shared();
+        let blocks = blocks_of(range);
         let mut parts = parts_of(&blocks);
         let is_copied = |part: &usize| match state.map.location(*part) {
             Location::At(slot) => state.map.history.is_needed(now) || self.io.slabs.is_shared(slot),
@@ -232,7 +233,8 @@ impl Chunk {
     /// # Errors
     /// `Missed`.
     pub fn prepare_restore(&self, first: u32, bytes: &Bytes) -> Result<BTreeSet<Page>, StoreError> {
-        let (state, mut pages) = (self.exclusive(), BTreeSet::new());
+        let state = self.exclusive();
+        let mut pages = BTreeSet::new();
         for (block, sum, bytes) in self.restorable(&state, first, bytes)? {
             if let Location::At(slot) = state.map.location(part_of(block))
                 && !self.io.slabs.is_shared(slot)

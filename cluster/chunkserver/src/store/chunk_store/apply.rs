@@ -100,7 +100,8 @@ impl ChunkStore {
     /// Changes the data in a part of the command's range.
     fn change_range(&self, change: &Change<'_>, range: ChunkRange) -> Result<(), StoreError> {
         let Change { command, payload, placed, merge, .. } = *change;
-        let (id, start) = (command.chunk, command.range.offset());
+        let id = command.chunk;
+        let start = command.range.offset();
         let write =
             |from: u32, to: u32| match ChunkRange::new(from, to - from).filter(|_| from < to) {
                 Some(part) => self.write(

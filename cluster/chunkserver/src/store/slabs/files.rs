@@ -21,7 +21,8 @@ impl Slabs {
         if let Some(file) = slab.file() {
             return Ok(file);
         }
-        let (slabs, slab) = (Arc::clone(self), Arc::clone(slab));
+        let slabs = Arc::clone(self);
+        let slab = Arc::clone(slab);
         tokio::task::spawn_blocking(move || slabs.open_file(&slab)).await?
     }
 

@@ -79,7 +79,8 @@ impl Slabs {
                 state.refusals += 1;
                 let is_full = state.space.free() < self.spare;
                 if is_full && !std::mem::replace(&mut state.told, true) {
-                    let (free, remedy) = (state.space.free() * SLOT_BYTES, remedy(&error));
+                    let free = state.space.free() * SLOT_BYTES;
+                    let remedy = remedy(&error);
                     tracing::warn!(
                         %error,
                         free,
