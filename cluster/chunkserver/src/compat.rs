@@ -12,8 +12,8 @@
 //! little-endian: magic "SPLCHUNK" | version u32, 1 | chunk index u32 | volume u64 | generation
 //! u64 | 0, up to byte 48 | one bit for each block that is there, 512 bytes | crc32c u32.
 //!
-//! File `adoption`, there while a snapshot is put in place: magic "SPLCSADO" | version u32, 1 |
-//! meta length u32, bytes | count u32, (volume u64, index u32)* of chunks that are still in
+//! File `adoption`, there while a replica transfer is put in place: magic "SPLCSADO" | version u32,
+//! 1 | meta length u32, bytes | count u32, (volume u64, index u32)* of chunks that are still in
 //! `incoming/` | crc32c u32.
 
 use crate::replica::registry::directories::{self, ReplicaDirectories};

@@ -39,7 +39,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
-use transfer::incoming::{Incoming, IncomingMaps};
+use transfer::incoming::{IncomingChunks, IncomingMaps};
 use transfer::{Sink, Source, StagedTransfer};
 
 /// How often to try again while the machine lacks something.
@@ -135,7 +135,7 @@ pub struct Shared {
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a
     /// replica transfer.
     recording: Mutex<MapFile>,
-    incoming: Arc<tokio::sync::Mutex<Incoming>>,
+    incoming: Arc<tokio::sync::Mutex<IncomingChunks>>,
     freshness: Mutex<Freshness>,
 }
 
@@ -150,7 +150,7 @@ impl Shared {
     ) -> Self {
         let ReplicaFiles { meta: mut durable, arriving, map_file } = found;
         let store = ChunkStore::new(disk, copyset, &std::mem::take(&mut durable.maps));
-        let incoming = Arc::new(Incoming::new(&store, arriving).into());
+        let incoming = Arc::new(IncomingChunks::new(&store, arriving).into());
         let fence = RwLock::new(durable.fence.clone());
         let freshness = map_file.freshness.iter().map(|(id, changed_at)| (*id, [*changed_at; _]));
 
@@ -193,7 +193,7 @@ impl Shared {
     }
 
     /// The chunks of a replica transfer that is arriving.
-    async fn incoming(&self) -> OwnedMutexGuard<Incoming> {
+    async fn incoming(&self) -> OwnedMutexGuard<IncomingChunks> {
         Arc::clone(&self.incoming).lock_owned().await
     }
 

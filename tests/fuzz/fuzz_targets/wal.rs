@@ -30,7 +30,7 @@ pub const SEGMENT_BYTES: u64 = 16 << 10;
 const CRASH_WITHIN: u8 = 12;
 
 /// The groups, and the entries that were read.
-type Found = BTreeMap<u32, (GroupLog, Vec<WalEntry>)>;
+type GroupContents = BTreeMap<u32, (GroupLog, Vec<WalEntry>)>;
 
 fn open(memory: &Memory) -> Result<(Wal, RecoveredLogs), WalError> {
     let config = WalConfig {
@@ -59,7 +59,7 @@ fuzz_target!(|bytes: &[u8]| {
         }
         Err(error) => panic!("{error}"),
     };
-    let mut found = Found::new();
+    let mut found = GroupContents::new();
     for (group, log) in &recovered {
         assert_eq!(wal.group(*group).as_ref(), Some(log));
         found.insert(group.0, (log.clone(), entries(&wal, *group, log)));
@@ -98,7 +98,7 @@ fuzz_target!(|bytes: &[u8]| {
 
 /// Checks that a crash keeps everything that was found before it. Entries that were appended
 /// meanwhile may exist or not.
-fn check_crash(image: Image, found_first: &Found) {
+fn check_crash(image: Image, found_first: &GroupContents) {
     let (wal, recovered) = open(&Memory::new(image, 0))
         .unwrap_or_else(|error| panic!("opened before, but not after a crash: {error}"));
     for (group, (log, wanted)) in found_first {

@@ -3,7 +3,7 @@
 //! - the revision of the metadata, to notice if the metadata server was restored from an old copy;
 //! - the cluster's level, so that no older build starts here.
 //!
-//! Used by the heartbeat and at the start. Must not know: connections.
+//! Saved when orders are executed, loaded at the start. Must not know: connections.
 
 use crate::replica::copyset::host_of;
 use crate::state_machine::checkpoint::replace_file;

@@ -183,11 +183,11 @@ impl Heartbeat {
 
         let all = self.copysets.all();
         let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, orders));
-        let absent = orders.absent.iter().map(|(id, (replica, replica_status))| CopysetReport {
+        let absent = orders.absent.iter().map(|(id, (replica, status))| CopysetReport {
             id: *id,
             replica: *replica,
-            lost: *replica_status == ReplicaStatus::Lost,
-            stopped: *replica_status == ReplicaStatus::Stopped,
+            lost: *status == ReplicaStatus::Lost,
+            stopped: *status == ReplicaStatus::Stopped,
             ..CopysetReport::default()
         });
         let copysets: Vec<_> = here.chain(absent).collect();

@@ -301,8 +301,8 @@ impl OrderExecutor {
             }
             None => match self.create(assignment).await {
                 Ok(Ok(copyset)) => copyset,
-                Ok(Err(replica_status)) => {
-                    self.status.absent.insert(id, (replica, replica_status));
+                Ok(Err(status)) => {
+                    self.status.absent.insert(id, (replica, status));
                     return;
                 }
                 Err(error) => {

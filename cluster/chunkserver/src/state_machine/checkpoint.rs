@@ -27,7 +27,7 @@
 pub(crate) mod map_file;
 
 use super::freshness::ChunkIndexes;
-use crate::state_machine::fence::eras::{Eras, Living};
+use crate::state_machine::fence::eras::{Eras, LivingSnapshots};
 use crate::state_machine::fence::{FenceTable, Mark};
 use crate::store::checksum::crc32c;
 use crate::store::map::Map;
@@ -396,7 +396,10 @@ pub fn take_eras(body: &mut &[u8], fence: &mut FenceTable) -> Result<(), String>
         let rollback = (Era::new(number()?), Epoch::new(number()?), Era::new(number()?));
         let rolled_back = (rollback.2 >= Era::FIRST).then_some(rollback);
         let eras = (0..take_count(body, 8)?).map(|_| Era::new(body.get_u64_le())).collect();
-        fence.restore_eras(volume, Eras { era, living: Living { before, eras }, rolled_back });
+        fence.restore_eras(
+            volume,
+            Eras { era, living: LivingSnapshots { before, eras }, rolled_back },
+        );
     }
     Ok(())
 }

@@ -9,7 +9,7 @@
 pub(crate) mod eras;
 
 use crate::store::map_history::Moment;
-use eras::{Eras, Living};
+use eras::{Eras, LivingSnapshots};
 use spline_types::{
     ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId,
 };
@@ -72,9 +72,9 @@ impl FenceTable {
         now
     }
 
-    /// As [`Living::narrow`]; returns what lives afterwards. It begins no era, because the gateway
-    /// may not have cut yet.
-    pub fn narrow(&mut self, volume: VolumeId, before: Era, eras: &[Era]) -> Living {
+    /// As [`LivingSnapshots::narrow`]; returns what lives afterwards. It begins no era, because the
+    /// gateway may not have cut yet.
+    pub fn narrow(&mut self, volume: VolumeId, before: Era, eras: &[Era]) -> LivingSnapshots {
         if !self.is_deleted(volume) {
             self.eras.entry(volume).or_insert(Eras::UNCUT).living.narrow(before, eras);
         }

@@ -26,7 +26,7 @@ use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, Maps, StoreError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use incoming::Incoming;
+use incoming::IncomingChunks;
 use manifest::{Entry, Manifest, decode_item};
 use shared_slots::Recipe;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSink};
@@ -217,7 +217,7 @@ async fn begin(
 /// that it lacks.
 async fn prepare(
     shared: &Shared,
-    incoming: &mut Incoming,
+    incoming: &mut IncomingChunks,
     entry: &Entry,
 ) -> Result<u32, StoreError> {
     let store = &shared.store;

@@ -41,7 +41,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use reads::{Blocks, PartHash};
-pub use writes::Damaged;
+pub use writes::DamagedBlock;
 pub(super) use writes::partial_blocks;
 
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;

@@ -18,7 +18,7 @@ mod views;
 pub(crate) use apply::{Change, PartsInSlots};
 pub(crate) use views::ChunkView;
 
-use super::chunk::{Changes, Chunk, Damaged, Merge};
+use super::chunk::{Changes, Chunk, DamagedBlock, Merge};
 use super::map::{Map, Slot};
 use super::map_history::MapId;
 use super::slot_io::Page;
@@ -389,13 +389,13 @@ impl ChunkStore {
     fn change(
         &self,
         id: ChunkId,
-        change: impl FnOnce(&Chunk) -> Result<Vec<Damaged>, StoreError>,
+        change: impl FnOnce(&Chunk) -> Result<Vec<DamagedBlock>, StoreError>,
     ) -> Result<(), StoreError> {
         let _still = self.still();
         let found = self.get(id);
         let is_new = found.is_none();
         let chunk = found.unwrap_or_else(|| self.chunk(id, Arc::default()));
-        for Damaged(block) in change(&chunk)? {
+        for DamagedBlock(block) in change(&chunk)? {
             self.disk.damaged.inc();
             tracing::error!(
                 chunk = %id,

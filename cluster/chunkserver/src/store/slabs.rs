@@ -143,7 +143,7 @@ struct State {
     /// The first slots of slabs that did not get back all space that was lent before the start.
     incomplete: Vec<u32>,
     /// Why the last slab could not be made.
-    refused: Option<Refused>,
+    refused: Option<SlabRefusal>,
     /// How often a slab could not be made.
     refusals: u64,
     /// Whether the current problem was logged.
@@ -155,25 +155,25 @@ struct State {
 
 /// Why no slab can be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refused {
+enum SlabRefusal {
     /// The machine lacks something, or the configured capacity is used up.
     Short(Shortage),
     /// The system's error number.
     Failed(i32),
 }
 
-impl From<&io::Error> for Refused {
+impl From<&io::Error> for SlabRefusal {
     fn from(error: &io::Error) -> Self {
         let failed = || Self::Failed(error.raw_os_error().unwrap_or_default());
         Shortage::of(error).map_or_else(failed, Self::Short)
     }
 }
 
-impl From<Refused> for StoreError {
-    fn from(refused: Refused) -> Self {
+impl From<SlabRefusal> for StoreError {
+    fn from(refused: SlabRefusal) -> Self {
         match refused {
-            Refused::Short(shortage) => Self::Short(shortage),
-            Refused::Failed(number) => io::Error::from_raw_os_error(number).into(),
+            SlabRefusal::Short(shortage) => Self::Short(shortage),
+            SlabRefusal::Failed(number) => io::Error::from_raw_os_error(number).into(),
         }
     }
 }
@@ -376,7 +376,7 @@ impl Slabs {
         if state.space.free() >= count {
             Ok(())
         } else {
-            Err(state.refused.unwrap_or(Refused::Short(Shortage::Space)).into())
+            Err(state.refused.unwrap_or(SlabRefusal::Short(Shortage::Space)).into())
         }
     }
 

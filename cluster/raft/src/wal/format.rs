@@ -35,7 +35,7 @@ pub const RECORD_HEADER: usize = 32;
 const SEGMENT_MAGIC: [u8; 8] = *b"SPLNWAL\n";
 const BATCH_MAGIC: [u8; 4] = *b"SPWB";
 /// The kind of an entry whose blob lies outside of the log.
-const ENTRY_APART: u8 = 6;
+const ENTRY_WITH_BLOB: u8 = 6;
 
 /// No index, generation or sequence number ever gets near this. A larger one is damage whose
 /// checksum happens to be right. With this limit, sums of decoded numbers never overflow.
@@ -192,7 +192,7 @@ pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader) {
 
 /// A record of one group. An entry whose blob lies outside of the log has kind 6, and in place of
 /// its payload: start of the blob in the payload u32 | length of the blob u32 | length of the token
-/// u32 | token | the rest of the payload. Only logs with an [`BlobStore`](crate::BlobStore) have
+/// u32 | token | the rest of the payload. Only logs with a [`BlobStore`](crate::BlobStore) have
 /// such entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
@@ -256,7 +256,7 @@ impl Record {
         let payload_bytes: usize = payload.iter().map(|part| part.len()).sum();
         let start = buffer.as_ref().len();
         let mut fixed = [0; RECORD_HEADER];
-        fixed[4] = if blob_ref.is_some() { ENTRY_APART } else { kind };
+        fixed[4] = if blob_ref.is_some() { ENTRY_WITH_BLOB } else { kind };
         fixed[8..12].copy_from_slice(&group.0.to_le_bytes());
         fixed[12..16].copy_from_slice(&(header.len() as u32).to_le_bytes());
         fixed[16..24].copy_from_slice(&index.to_le_bytes());
@@ -319,7 +319,7 @@ impl<'a> RawRecord<'a> {
 
     /// The index, if this is an entry. With this, recovery need not copy the payload.
     pub fn entry_index(&self) -> Option<u64> {
-        matches!(self.kind, 1 | ENTRY_APART).then_some(self.index)
+        matches!(self.kind, 1 | ENTRY_WITH_BLOB).then_some(self.index)
     }
 
     /// Returns where the blob of an entry was in its payload, and the token that finds it. `None`
@@ -332,7 +332,7 @@ impl<'a> RawRecord<'a> {
     /// The range of the blob, the token, and the rest of the payload.
     fn split_payload(&self) -> Option<(Range<usize>, &'a [u8], &'a [u8])> {
         let payload = &self.bytes[RECORD_HEADER + self.lengths[0] + self.lengths[1]..];
-        if self.kind != ENTRY_APART || payload.len() < 12 {
+        if self.kind != ENTRY_WITH_BLOB || payload.len() < 12 {
             return None;
         }
         let [start, length, token] = [0, 4, 8].map(|at| u32_at(payload, at) as usize);

@@ -49,7 +49,7 @@ pub(super) struct DroppedEntries {
     pub(super) cached: u64,
     /// Their blobs outside of the log, which the log names until the record that dropped them is
     /// durable.
-    pub(super) blob_ref: Vec<BlobRef>,
+    pub(super) blob_refs: Vec<BlobRef>,
 }
 
 impl FromIterator<EntryCell> for DroppedEntries {
@@ -57,7 +57,7 @@ impl FromIterator<EntryCell> for DroppedEntries {
         let mut dropped = DroppedEntries::default();
         for cell in cells {
             dropped.cached += cell.cost();
-            dropped.blob_ref.extend(cell.blob_ref.range().is_some().then_some(cell.blob_ref));
+            dropped.blob_refs.extend(cell.blob_ref.range().is_some().then_some(cell.blob_ref));
         }
         dropped
     }

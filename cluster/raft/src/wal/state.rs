@@ -269,7 +269,7 @@ impl State {
     /// Queues a record that is not an entry. Readers see its effect at once.
     pub(super) fn control(&mut self, group: GroupId, record: Record, done: WalDone) {
         let owner = self.groups.entry(group).or_default();
-        let DroppedEntries { cached, blob_ref } = match &record {
+        let DroppedEntries { cached, blob_refs } = match &record {
             Record::Vote(vote) => {
                 owner.view.set_vote(vote.clone());
                 DroppedEntries::default()
@@ -281,7 +281,7 @@ impl State {
         };
         owner.queued += 1;
         self.cache.subtract(cached);
-        let op = Op { dropped: blob_ref, ..Op::new(group, record, 0, done) };
+        let op = Op { dropped: blob_refs, ..Op::new(group, record, 0, done) };
         enter(&mut self.pending_blobs, &mut self.queue, op);
     }
 

@@ -1,4 +1,4 @@
-//! Calls to the metadata server. The only place in this crate that uses generated types.
+//! Registration and heartbeats, as calls to the metadata server. Generated types stop here.
 //!
 //! Called by the heartbeat and at the first start. Must not know: the meaning of reports and
 //! orders.

@@ -4,8 +4,7 @@
 //! server that lacks the version on which a change builds asks for the whole, so a lost or late
 //! report and a new metadata leader are all repaired in the same way.
 
-use crate::control::messages::CopysetReport;
-use crate::control::messages::Usage;
+use crate::control::messages::{CopysetReport, Usage};
 use spline_types::{CopysetId, VolumeId};
 use std::collections::HashMap;
 

@@ -9,14 +9,14 @@ use spline_types::{Epoch, Era};
 
 /// Which snapshots of a volume live.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Living {
+pub struct LivingSnapshots {
     /// Snapshots from this era on are too new for the list, and count as living.
     pub before: Era,
     /// The older ones that live, in order.
     pub eras: Vec<Era>,
 }
 
-impl Living {
+impl LivingSnapshots {
     /// Whether a snapshot lives.
     pub fn has(&self, snapshot: Era) -> bool {
         snapshot >= self.before || self.eras.binary_search(&snapshot).is_ok()
@@ -50,7 +50,7 @@ pub struct Eras {
     /// The highest era seen. Every change counts as one of this era, so older snapshots are sealed.
     pub era: Era,
     /// Its snapshots.
-    pub living: Living,
+    pub living: LivingSnapshots,
     /// Snapshot, epoch and era of the last rollback, for metadata that was restored.
     pub rolled_back: Option<(Era, Epoch, Era)>,
 }
@@ -59,7 +59,7 @@ impl Eras {
     /// Those of a volume that was never cut.
     pub const UNCUT: Self = Self {
         era: Era::FIRST,
-        living: Living { before: Era::FIRST, eras: Vec::new() },
+        living: LivingSnapshots { before: Era::FIRST, eras: Vec::new() },
         rolled_back: None,
     };
 

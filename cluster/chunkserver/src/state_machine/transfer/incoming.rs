@@ -83,7 +83,7 @@ impl IncomingMaps {
 
 /// The chunks of the current transfer.
 #[derive(Default)]
-pub struct Incoming {
+pub struct IncomingChunks {
     /// Number of the transfer.
     transfer: u64,
     /// The position that its replica transfer covers.
@@ -94,7 +94,7 @@ pub struct Incoming {
     has_file: bool,
 }
 
-impl Incoming {
+impl IncomingChunks {
     /// Makes the chunks that a transfer before the start has left, whose maps have claimed their
     /// slots.
     pub fn new(store: &ChunkStore, IncomingMaps { position, maps }: IncomingMaps) -> Self {
@@ -103,8 +103,7 @@ impl Incoming {
         Self { position, chunks, has_file, ..Self::default() }
     }
 
-    /// Begins another transfer, which covers the log up to `position`. Returns its
-    /// number.
+    /// Begins another transfer, which covers the log up to `position`. Returns its number.
     ///
     /// # Errors
     /// If the file can not be deleted.

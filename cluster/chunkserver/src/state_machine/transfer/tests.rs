@@ -320,7 +320,7 @@ async fn equal_digests_alone_keep_no_piece() {
 
 #[tokio::test]
 async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() {
-    let (to, mut incoming, mut saves) = (Replica::new(), Incoming::default(), 0);
+    let (to, mut incoming, mut saves) = (Replica::new(), IncomingChunks::default(), 0);
     let Shared { store, dir, .. } = &*to.machine.shared;
     for index in (0..2048).map(ChunkIndex::new) {
         incoming

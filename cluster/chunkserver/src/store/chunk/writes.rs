@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 /// A block into which a part was merged although its old content is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Damaged(pub u32);
+pub struct DamagedBlock(pub u32);
 
 /// A block after a part was merged into it.
 struct MergedBlock {
@@ -58,7 +58,7 @@ impl Chunk {
         range: ChunkRange,
         payload: &Bytes,
         merge: Merge,
-    ) -> Result<Vec<Damaged>, StoreError> {
+    ) -> Result<Vec<DamagedBlock>, StoreError> {
         debug_assert_eq!(payload.len(), range.length() as usize);
         if range.length() == 0 {
             return Ok(Vec::new());
@@ -131,7 +131,11 @@ impl Chunk {
     ///
     /// # Errors
     /// As [`Chunk::write`].
-    pub fn discard(&self, range: ChunkRange, merge: Merge) -> Result<Vec<Damaged>, StoreError> {
+    pub fn discard(
+        &self,
+        range: ChunkRange,
+        merge: Merge,
+    ) -> Result<Vec<DamagedBlock>, StoreError> {
         let mut damaged = Vec::new();
         for part in partial_blocks(range) {
             if self.shared().map.has(part.offset() / CHUNK_BLOCK_BYTES) {
@@ -450,7 +454,7 @@ impl Chunk {
         state: &mut State,
         is_new: bool,
         MergedBlock { block, bytes, verdict }: MergedBlock,
-    ) -> Option<Damaged> {
+    ) -> Option<DamagedBlock> {
         let sum = match verdict {
             Verdict::Sound(sum) | Verdict::Doubtful(sum) => sum,
             Verdict::Damaged { .. } => DAMAGED,
@@ -471,7 +475,7 @@ impl Chunk {
             }
             Verdict::Damaged { .. } => {
                 state.overlaid.insert(block);
-                Some(Damaged(block))
+                Some(DamagedBlock(block))
             }
         }
     }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 
 /// The slots that a change needs beyond those that its chunk has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Need {
+pub struct SlotNeed {
     /// For parts that are new, or that a snapshot holds. All replicas need these.
     pub lasting: u64,
     /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy
@@ -56,11 +56,11 @@ impl ChunkStore {
     }
 
     /// Returns what a change would need if it were applied now.
-    pub fn missing(&self, command: &ChunkCommand, now: Moment) -> Need {
+    pub fn missing(&self, command: &ChunkCommand, now: Moment) -> SlotNeed {
         let ChunkCommand { chunk: id, op, range, .. } = *command;
         let map = self.get(id).map(|chunk| chunk.map()).unwrap_or_default();
 
-        let mut need = Need::default();
+        let mut need = SlotNeed::default();
         let mut write = |range| {
             for part in parts_of(&Cover::blocks_of(range)) {
                 match map.location(part) {

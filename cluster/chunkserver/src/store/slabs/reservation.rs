@@ -4,7 +4,7 @@
 //! not know: the log. A reservation covers only this disk. Of the peers' disks only the reports of
 //! the metadata server are known. Invariants: `bounded`.
 
-use super::{Refused, Slabs};
+use super::{SlabRefusal, Slabs};
 use crate::store::StoreError;
 use spline_process::shortage::Shortage;
 use std::sync::Arc;
@@ -54,11 +54,11 @@ impl Slabs {
     /// and no more can be made. The remaining ones are for writes that other replicas have already
     /// accepted.
     pub fn full(&self) -> bool {
-        matches!(self.refusal(), Some(Refused::Short(shortage)) if shortage.is_room())
+        matches!(self.refusal(), Some(SlabRefusal::Short(shortage)) if shortage.is_room())
     }
 
     /// Returns why more space must be refused, if it must.
-    fn refusal(&self) -> Option<Refused> {
+    fn refusal(&self) -> Option<SlabRefusal> {
         let state = self.lock();
         state.refused.filter(|_| state.space.free() < self.spare)
     }
