@@ -23,6 +23,7 @@ impl CheckedSlots {
         if self.chunk != Some(chunk) {
             *self = Self { chunk: Some(chunk), ..Self::default() };
         }
+
         let mut runs = Vec::<Range<u32>>::new();
         let mut new = 0;
         for part in 0..PARTS {
@@ -38,6 +39,7 @@ impl CheckedSlots {
             if map.blocks(part) & !before == 0 && !self.doubted.has(part) {
                 continue;
             }
+
             let first = part as u32 * PART_BLOCKS;
             match runs.last_mut() {
                 Some(run) if run.end == first && !first.is_multiple_of(PIECE_BLOCKS) => {
