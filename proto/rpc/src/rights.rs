@@ -203,14 +203,15 @@ mod tests {
 
     #[test]
     fn the_documentation_has_the_same_table() {
-        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations/security.md");
+        let page =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/permissions.md");
         let page = std::fs::read_to_string(page).expect("reads");
         let told: Vec<&str> = page.lines().filter(|line| line.starts_with("| `spline.")).collect();
         let rows: Vec<String> = RIGHTS
             .iter()
             .map(|Right { call, role, does }| format!("| `{call}` | {does} | {} |", role.name()))
             .collect();
-        assert_eq!(told, rows, "docs/operations/security.md should say:\n{}\n", rows.join("\n"));
+        assert_eq!(told, rows, "docs/reference/permissions.md should say:\n{}\n", rows.join("\n"));
     }
 
     #[test]

@@ -3,7 +3,11 @@
 
 /// The source folder of each crate, and its modules from the highest to the lowest.
 const ORDERS: &[(&str, &str)] = &[
-    ("cli/src/", "args commands transfer names exports mds gateway_admin reach service flags ui"),
+    (
+        "cli/src/",
+        "args commands transfer volume_names exports mds_connection gateway_admin mds_addresses \
+         flags ui",
+    ),
     (
         "cluster/chunkserver/src/",
         "control compat service replica data_dir state_machine store metrics denial config \

@@ -34,7 +34,7 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/chunkserver/src/control/heartbeat/transport.rs",
     "cluster/chunkserver/src/control/recovery/transport.rs",
     "cluster/mds/src/node/peers.rs",
-    "cluster/mds/src/ops/hosts/key_holder.rs",
+    "cluster/mds/src/ops/hosts/key_client.rs",
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",
     "cluster/mds/tests/",
@@ -43,8 +43,7 @@ const GENERATED_TYPES: &[&str] = &[
     "tests/fault/tests/metadata/metadata_servers.rs",
     "tests/fault/tests/security/",
     "cli/src/gateway_admin.rs",
-    "cli/src/mds.rs",
-    "cli/src/mds/",
+    "cluster/admin/src/",
     "tests/tidy/",
 ];
 const GENERATED: &[&str] = &["spline_rpc::mds", "spline_rpc::gateway", "spline_rpc::{"];
