@@ -4,8 +4,8 @@
 
 pub(crate) mod clients;
 pub(crate) mod guest_export;
-pub mod nbd_client;
-pub mod nebd;
+pub(crate) mod nbd_client;
+pub(crate) mod nebd;
 pub(crate) mod qemu_version;
 pub(crate) mod systemd;
 pub(crate) mod takeover;

@@ -9,7 +9,7 @@
 
 mod args;
 mod commands;
-pub mod exports;
+mod exports;
 mod flags;
 mod gateway_admin;
 mod mds_addresses;

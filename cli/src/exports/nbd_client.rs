@@ -5,7 +5,7 @@
 //! proto.md. Must not know: nebd, volumes, the cluster. Limits: every read and write of the socket
 //! has the caller's timeout.
 
-pub use spline_export::NbdAddress;
+pub(crate) use spline_export::NbdAddress;
 
 use spline_export::nbd::*;
 use std::io::{self, Read, Write};

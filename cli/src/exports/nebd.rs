@@ -6,7 +6,7 @@
 pub(crate) mod detached;
 pub(crate) mod files;
 pub(crate) mod last_error;
-pub mod status;
+pub(crate) mod status;
 
 use crate::exports::nbd_client::NbdAddress;
 use anyhow::{Context, bail};

@@ -1,6 +1,7 @@
 use super::*;
 use crate::exports::nebd::VhostDevice;
 use rustix::fs::CWD;
+use spline_export::status::Status;
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
@@ -18,6 +19,10 @@ fn spec(listen: Listen) -> NebdSpec {
         runtime_dir: "/run".into(),
         log: "/run/a.log".into(),
     }
+}
+
+fn changed(export: &ExportStatus, change: impl FnOnce(Status) -> Status) -> ExportStatus {
+    ExportStatus { content: change(export.content.clone()), ..export.clone() }
 }
 
 fn found(kind: Kind, socket: &str) -> ExportStatus {
@@ -78,16 +83,17 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
         refused(&nbd, &NebdSpec { read_only: true, ..wanted.clone() }).contains("for writing too")
     );
     assert!(
-        refused(&ExportStatus { read_only: Some(true), ..nbd.clone() }, &wanted)
+        refused(&changed(&nbd, |it| Status { read_only: Some(true), ..it }), &wanted)
             .contains("for reading only")
     );
     let migrate = NebdSpec { migrate: true, ..wanted.clone() };
     assert!(refused(&nbd, &migrate).contains("does not wait"));
-    same(ExportStatus { turn: Some("waiting".into()), ..nbd.clone() }, &migrate).expect("it waits");
+    same(changed(&nbd, |it| Status { turn: Some("waiting".into()), ..it }), &migrate)
+        .expect("it waits");
     refused(&nbd, &NebdSpec { force: true, ..wanted.clone() });
     refused(&nbd, &NebdSpec { metrics: metrics(8), ..wanted.clone() });
     refused(
-        &ExportStatus { metrics: None, ..nbd.clone() },
+        &changed(&nbd, |it| Status { metrics: None, ..it }),
         &NebdSpec { metrics: metrics(0), ..wanted.clone() },
     );
     same(nbd, &NebdSpec { metrics: metrics(0), ..wanted }).expect("any port will do");
@@ -137,8 +143,11 @@ fn a_status_file_gets_only_a_dead_socket_removed() {
 #[test]
 fn a_status_file_gets_no_other_process_stopped() {
     let mut other = Command::new("cat").stdin(Stdio::piped()).spawn().expect("starts");
-    let (dir, file) =
-        left(&ExportStatus { pid: other.id(), sockets: Vec::new(), ..found(Kind::Vhost, "") });
+    let (dir, file) = left(&changed(&found(Kind::Vhost, ""), |it| Status {
+        pid: other.id(),
+        sockets: Vec::new(),
+        ..it
+    }));
     flock(&file, FlockOperation::NonBlockingLockExclusive).expect("locks");
     let refused = remove(Kind::Vhost, "a", dir.path()).err();
     assert!(other.wait().expect("ends").success(), "it got a signal");

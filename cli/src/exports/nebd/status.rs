@@ -9,9 +9,10 @@ use crate::exports::nbd_client::NbdAddress;
 use anyhow::Context;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use serde::{Deserialize, Serialize};
+use spline_export::status::{self, Status, path};
 use std::fs::File;
 use std::io::Read;
-use std::net::SocketAddr;
+use std::ops::Deref;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -20,64 +21,14 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// How often `/proc/locks` is searched. It skips lines if other locks end while it is read.
 const LOCK_SEARCHES: usize = 5;
 
-/// The kind of an export.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Kind {
-    /// NBD.
-    Nbd,
-    /// A vhost-user-blk device.
-    Vhost,
-    /// A block device of this host.
-    Device,
-}
-
-impl Kind {
-    /// The subcommand for this kind: `spline nbd`, `spline vhost`.
-    pub fn command(self) -> &'static str {
-        match self {
-            Self::Nbd | Self::Device => "nbd",
-            Self::Vhost => "vhost",
-        }
-    }
-}
+pub(crate) use spline_export::status::Kind;
 
 /// One export. Its process may have others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportStatus {
-    /// The kind of the export.
-    pub kind: Kind,
-    /// Its process id.
-    pub pid: u32,
-    /// The volume it serves.
-    pub volume: String,
-    /// The export's name for NBD clients; they may also ask for none.
-    #[serde(default)]
-    pub export: String,
-    /// The export's addresses: NBD URIs, or the path of a vhost-user socket.
-    pub sockets: Vec<String>,
-    /// Most queues of a vhost-user-blk device.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queues: Option<u16>,
-    /// Serial number of a vhost-user-blk device.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub serial: Option<String>,
-    /// Writes are refused; `None` if an older nebd does not report this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub read_only: Option<bool>,
-    /// Address of the metrics page of the export's process.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub metrics: Option<SocketAddr>,
-    /// `serving`; `waiting` if clients wait for the gateway, which is stopped or does not answer;
-    /// `failing` if another gateway has the volume; `dead` if the process has died.
-    #[serde(default = "serving")]
-    pub state: String,
-    /// `waiting` on the destination of a migration, `serving`, or `lost`; `None` if an older nebd
-    /// does not report this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub turn: Option<String>,
-    /// Its version.
-    pub version: String,
+    /// What its file says, except that the state is `dead` if the process has died.
+    #[serde(flatten)]
+    pub content: Status,
     /// Whether the process is running, which then holds a lock on the file.
     #[serde(default, skip_deserializing)]
     pub alive: bool,
@@ -86,17 +37,15 @@ pub struct ExportStatus {
     pub file: PathBuf,
 }
 
+impl Deref for ExportStatus {
+    type Target = Status;
+
+    fn deref(&self) -> &Status {
+        &self.content
+    }
+}
+
 impl ExportStatus {
-    /// Whether it is the destination of a migration, and has not taken over yet.
-    pub fn waits(&self) -> bool {
-        self.turn.as_deref() == Some("waiting")
-    }
-
-    /// Whether another gateway has taken its volume.
-    pub fn is_lost(&self) -> bool {
-        self.state == "failing" || self.turn.as_deref() == Some("lost")
-    }
-
     /// Where NBD clients connect.
     pub fn nbd_addresses(&self) -> impl Iterator<Item = NbdAddress> {
         self.sockets.iter().filter_map(|uri| NbdAddress::of_uri(uri))
@@ -139,56 +88,43 @@ pub fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
 /// # Errors
 /// If the directory exists but can not be read.
 pub fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStatus>> {
-    let dir = runtime_dir.join("nebd");
+    let dir = status::dir(runtime_dir);
     let entries = match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         result => {
             result.with_context(|| format!("can not read status files: path={}", dir.display()))?
         }
     };
+
     let mut found = Vec::new();
     for entry in entries {
         let path = entry?.path();
         if path.extension().is_none_or(|extension| extension != "json") {
             continue;
         }
+
         // The file was removed in the meantime, because its nebd has ended.
         let Ok(file) = open(&path) else { continue };
         let text = std::io::read_to_string((&file).take(FILE_BYTES_MAX)).unwrap_or_default();
         if text.is_empty() {
             continue;
         }
+
         match serde_json::from_str::<ExportStatus>(&text) {
             Ok(status) if status.kind != kind => {}
             Ok(mut status) => {
                 status.alive = is_locked(&file);
                 if !status.alive {
-                    status.state = "dead".into();
+                    status.content.state = "dead".into();
                 }
                 found.push(ExportStatus { file: path, ..status });
             }
             Err(error) => tracing::warn!(path = %path.display(), %error, "status file is skipped"),
         }
     }
+
     found.sort_by(|a, b| a.volume.cmp(&b.volume));
     Ok(found)
-}
-
-/// The state of an older nebd, which does not report one.
-fn serving() -> String {
-    "serving".into()
-}
-
-/// The status file of an export.
-fn path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
-    // nebd uses the same names.
-    let ending = match kind {
-        Kind::Nbd if [".vhost", ".nbdev"].iter().any(|ending| volume.ends_with(ending)) => "+.json",
-        Kind::Nbd => ".json",
-        Kind::Vhost => ".vhost.json",
-        Kind::Device => ".nbdev.json",
-    };
-    runtime_dir.join("nebd").join(volume.replace('/', "+") + ending)
 }
 
 /// The file from which a nebd with `--migrate` continues the migration of one that has died.
@@ -247,7 +183,8 @@ pub fn names_its_holder(export: &ExportStatus) -> bool {
     let (pid, inode) = (export.pid.to_string(), format!(":{}", file.ino()));
     let is_its_lock = |line: &str| {
         let fields: Vec<_> = line.split_whitespace().collect();
-        matches!(fields[..], [_, "FLOCK", _, "WRITE", holder, at, ..] if holder == pid && at.ends_with(&inode))
+        let [_, "FLOCK", _, "WRITE", holder, at, ..] = fields[..] else { return false };
+        holder == pid && at.ends_with(&inode)
     };
     (0..LOCK_SEARCHES).any(|_| {
         std::fs::read_to_string("/proc/locks").is_ok_and(|locks| locks.lines().any(is_its_lock))
