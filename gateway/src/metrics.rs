@@ -14,7 +14,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
-use spline_link::Counts;
+use spline_link::LoanCounters;
 use spline_link::counts::LATENCY_BOUNDS;
 use spline_process::metrics::latency_histogram;
 use spline_types::{BlockOp, Fault, VolumeName};
@@ -223,7 +223,7 @@ impl Metrics {
 
     /// Counts a new request with `bytes` of data.
     pub(crate) fn started(&self, op: BlockOp, bytes: u64) {
-        self.ops[op.place()].inflight.inc();
+        self.ops[op.index()].inflight.inc();
         self.inflight_bytes.inc_by(bytes as i64);
     }
 
@@ -238,7 +238,7 @@ impl Metrics {
     ) {
         self.dropped(op, bytes);
         volume.ended(op, fault, took);
-        let metrics = &self.ops[op.place()];
+        let metrics = &self.ops[op.index()];
         metrics.latency.observe(took);
         if took > STALL {
             self.stalls.inc();
@@ -255,9 +255,9 @@ impl Metrics {
     }
 
     /// Adds what a nebd reports about a borrowed file.
-    pub(crate) fn reported(&self, volume: &VolumeMetrics, counts: &Counts) {
+    pub(crate) fn reported(&self, volume: &VolumeMetrics, counts: &LoanCounters) {
         for (op, counts) in BlockOp::ALL.into_iter().zip(&counts.ops) {
-            let metrics = &self.ops[op.place()];
+            let metrics = &self.ops[op.index()];
             metrics.bytes.inc_by(counts.bytes);
             metrics.latency.add(counts);
             volume.reported(op, counts);
@@ -275,7 +275,7 @@ impl Metrics {
 
     /// Counts a request that ended without an answer.
     pub(crate) fn dropped(&self, op: BlockOp, bytes: u64) {
-        self.ops[op.place()].inflight.dec();
+        self.ops[op.index()].inflight.dec();
         self.inflight_bytes.dec_by(bytes as i64);
     }
 }
@@ -305,7 +305,7 @@ mod tests {
     fn failures_that_a_nebd_reports_take_no_time_each() {
         let metrics = Metrics::new(&mut Registry::default());
         let disk = metrics.of_volume(&"disk".parse().expect("a name"));
-        let mut counts = Counts::default();
+        let mut counts = LoanCounters::default();
         for op in &mut counts.ops {
             op.faults = op.faults.map(|_| u32::MAX);
         }

@@ -14,12 +14,12 @@ use crate::session::Session;
 use crate::session::registry::Registry;
 use crate::upgrade::{HandoverSender, UpgradeError, Upgraded};
 use anyhow::Context;
-use spline_rpc::caller::{Who, unix};
+use spline_rpc::caller::{Origin, unix};
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_server::{Gateway as GatewayService, GatewayServer};
 use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::server::{self, Connection};
-use spline_trust::Gate;
+use spline_trust::Acceptor;
 use spline_types::VolumeName;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -73,7 +73,7 @@ impl Admin {
     /// Accepts calls until either token is cancelled. Calls received by then are still answered.
     pub(crate) async fn serve(self, server: Server, over: [CancellationToken; 2]) {
         let listener = tokio::net::TcpListener::from_std(self.listener);
-        let gate = listener.map(|listener| Gate::new(listener, spline_trust::current()));
+        let gate = listener.map(|listener| Acceptor::new(listener, spline_trust::current()));
         serve(gate.map(server::incoming), server, over).await;
     }
 }
@@ -187,7 +187,7 @@ impl GatewayService for Service {
         &self,
         request: Request<pb::CloseVolumeRequest>,
     ) -> Result<Response<pb::CloseVolumeReply>, Status> {
-        let by = Who::of(&request);
+        let by = Origin::of(&request);
         let name: VolumeName =
             request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
         let done = self.registry.close_volume(&name).await;
@@ -205,7 +205,7 @@ impl GatewayService for Service {
         &self,
         request: Request<pb::TakeOverRequest>,
     ) -> Result<Response<pb::TakeOverReply>, Status> {
-        let by = Who::of(&request);
+        let by = Origin::of(&request);
         let pb::TakeOverRequest { volume, force } = request.into_inner();
         let name: VolumeName = volume.parse().map_err(Status::invalid_argument)?;
 
@@ -245,7 +245,7 @@ impl GatewayService for Service {
             ));
         };
 
-        let by = Who::of(&request);
+        let by = Origin::of(&request);
         let binary = request.into_inner().binary;
         // The upgrade logs its outcome itself.
         info!(%by, binary, "asked to upgrade");

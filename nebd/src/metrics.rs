@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 use spline_export::status::Turn;
-use spline_link::Counts;
+use spline_link::LoanCounters;
 use spline_process::metrics::latency_histogram;
 use spline_types::{BlockOp, Fault};
 use std::cell::{Cell, RefCell};
@@ -241,7 +241,7 @@ pub struct Metrics {
     owner: Owner,
     ops: [PerOp; BlockOp::ALL.len()],
     /// For a lent file: what was counted since the last report to the gateway.
-    counts: RefCell<Counts>,
+    counts: RefCell<LoanCounters>,
     faults: Family<FaultLabel, Counter>,
     turns: Family<TurnLabel, Gauge>,
     /// The turn that `turns` shows.
@@ -300,7 +300,7 @@ impl Metrics {
     /// Counts an answered request of `length` bytes. Does not log a failure, because the gateway
     /// has logged it.
     pub fn answered(&self, op: BlockOp, length: u64, took: Duration, result: &Result<(), Fault>) {
-        let per_op = &self.ops[op.place()];
+        let per_op = &self.ops[op.index()];
         per_op.requests.inc();
         per_op.latency.observe(took.as_secs_f64());
         if took > STALL {
@@ -321,10 +321,13 @@ impl Metrics {
     ///
     /// # Errors
     /// Those of `tell`.
-    pub fn report<E>(&self, tell: impl FnOnce(&mut Counts) -> Result<bool, E>) -> Result<(), E> {
+    pub fn report<E>(
+        &self,
+        tell: impl FnOnce(&mut LoanCounters) -> Result<bool, E>,
+    ) -> Result<(), E> {
         let mut counts = self.counts.borrow_mut();
         if tell(&mut counts)? {
-            *counts = Counts::default();
+            *counts = LoanCounters::default();
         }
         Ok(())
     }

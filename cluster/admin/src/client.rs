@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::probe::Service;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
-use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
+use spline_rpc::leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,7 +131,7 @@ impl MdsClient {
     }
 
     /// Takes the message out of an answer, or says why there is none.
-    pub(crate) fn explain<T>(&self, result: Result<Answered<T>, Failure>) -> Result<T> {
+    pub(crate) fn explain<T>(&self, result: Result<Answer<T>, Failure>) -> Result<T> {
         match result {
             Ok(answer) => {
                 if let Some(expected) = &self.expected

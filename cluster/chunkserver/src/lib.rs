@@ -45,7 +45,7 @@ use spline_disk::{DiskQueue, Engine, IoThread, Probe};
 use spline_raft::wal::WalError;
 use spline_raft::{LogSpaceNeeds, RaftConfig, RaftError, RaftHost, WalConfig};
 use spline_rpc::hosts;
-use spline_trust::Rate;
+use spline_trust::RateLimit;
 use spline_types::{ChunkserverId, ClusterLevel, Level};
 use spline_wire::{Identity, Party};
 use state_machine::blobs::LargeWrites;
@@ -162,7 +162,7 @@ impl Chunkserver {
             identity,
             rejected_peers: Arc::clone(&rejected_peers),
             trust,
-            denial_lines: Rate::per_second(service::DENIAL_LINES).into(),
+            denial_lines: RateLimit::per_second(service::DENIAL_LINES).into(),
             stop: stop.clone(),
             tasks: tasks.clone(),
         };

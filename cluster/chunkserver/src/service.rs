@@ -17,10 +17,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use rejected_peers::RejectedPeers;
 use rights::{ROLES, Rights};
 use spline_process::shortage::Shortage;
-use spline_trust::{Peer, Rate, Stream, Trust};
+use spline_trust::{Peer, RateLimit, Stream, Trust};
 use spline_types::{ChunkOp, CopysetId, Fault, Invalid, Unavailable};
 use spline_wire::chunk::{Reply, decode_request, encode_extents};
-use spline_wire::{Door, Frame, FrameSender, Identity, Kind, WireError};
+use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ pub(crate) struct Service {
     /// Says who is at the other end.
     pub trust: Trust,
     /// Limits the log of refused requests.
-    pub denial_lines: Mutex<Rate>,
+    pub denial_lines: Mutex<RateLimit>,
     /// Ends the service.
     pub stop: CancellationToken,
     /// Tasks of connections. Each executes its own requests, which saves a task for each.
@@ -67,7 +67,7 @@ pub(crate) struct Service {
 impl Service {
     /// Accepts connections until `stop`.
     pub(crate) async fn run(self: Arc<Self>, listener: TcpListener) {
-        let mut acceptor = Door::new(listener, self.trust.clone(), ROLES);
+        let mut acceptor = RoleAcceptor::new(listener, self.trust.clone(), ROLES);
         let room = Arc::new(Semaphore::new(CONNECTIONS));
         loop {
             let accept = async {

@@ -4,7 +4,7 @@
 use crate::eras::follower::Followers;
 use crate::fencing::{FencingPermits, UnfinishedFencing};
 use crate::layers::{Layer, copysets_of};
-use crate::mds_types::{MetaError, OpenOptions, OpenedSession, Renewal};
+use crate::mds_types::{MetaError, OpenedSession, Renewal, SessionOptions};
 use crate::metrics::Metrics;
 use crate::recovery_report::RecoveryReports;
 use crate::route::Routes;
@@ -135,7 +135,7 @@ impl ClusterClient {
         &self,
         volume: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
         let opened = self.shared.network.mds.open(volume, gateway, options).await?;
         self.learn_routes(all_copysets(&opened)).await;
@@ -152,7 +152,7 @@ impl ClusterClient {
         &self,
         volume: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
         let opened = self.shared.network.mds.take_over(volume, gateway, options).await?;
         self.learn_routes(all_copysets(&opened)).await;

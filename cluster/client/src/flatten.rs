@@ -67,7 +67,7 @@ impl Flattener {
 impl<N: Network> Session<N> {
     /// See [`Flattener::copy_up`]. Holds one eighth in memory.
     pub(crate) async fn flatten(&self, copyset: CopysetId, chunk: ChunkId) -> Result<u64, Fault> {
-        let whole = Span { copyset, chunk, op: ChunkOp::Fill, range: ChunkRange::whole() };
+        let whole = Span { copyset, chunk, op: ChunkOp::CopyUp, range: ChunkRange::whole() };
         let look = |op, range| {
             self.look_through(
                 &self.layers,

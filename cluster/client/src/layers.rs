@@ -20,10 +20,10 @@ use overlay::{OwnData, between, padded, zeros};
 use spline_types::geometry::segment_of;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
-    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Cover, Era, Fault, Invalid, SegmentIndex,
-    VolumeId,
+    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, CopysetId, Era, Fault, Invalid,
+    SegmentIndex, VolumeId,
 };
-use spline_wire::layered::take_cover;
+use spline_wire::layered::take_bitmap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -231,7 +231,7 @@ impl<N: Network> Session<N> {
         give_up_at: Option<Instant>,
     ) -> Result<(), Fault> {
         self.call(
-            Span { op: ChunkOp::Fill, ..span },
+            Span { op: ChunkOp::CopyUp, ..span },
             ChunkView::BITMAP,
             Vec::from_iter(data),
             give_up_at,
@@ -241,8 +241,8 @@ impl<N: Network> Session<N> {
     }
 
     /// Asks for the clone bitmap of the clone's chunk in which a span lies.
-    pub(crate) async fn bitmap(&self, span: Span) -> Result<Cover, Fault> {
-        let span = Span { op: ChunkOp::Cover, range: ChunkRange::whole(), ..span };
+    pub(crate) async fn bitmap(&self, span: Span) -> Result<CloneBitmap, Fault> {
+        let span = Span { op: ChunkOp::Bitmap, range: ChunkRange::whole(), ..span };
         bitmap_of(&span, &mut self.call(span, ChunkView::BITMAP, Vec::new(), None).await?)
     }
 
@@ -355,8 +355,8 @@ impl<N: Network> Session<N> {
     }
 }
 
-fn bitmap_of(span: &Span, body: &mut Bytes) -> Result<Cover, Fault> {
-    take_cover(body).map_err(|error| {
+fn bitmap_of(span: &Span, body: &mut Bytes) -> Result<CloneBitmap, Fault> {
+    take_bitmap(body).map_err(|error| {
         tracing::error!(chunk = %span.chunk, %error, "chunkserver returned an invalid cover");
         Fault::Internal
     })

@@ -44,7 +44,9 @@ pub use client::{ClientConfig, ClusterClient};
 pub use fencing::NotFenced;
 pub use flatten::Flattener;
 pub use layers::Layer;
-pub use mds_types::{MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, SessionState};
+pub use mds_types::{
+    MetaError, OpenedSession, Renewal, RenewedSession, SessionOptions, SessionState,
+};
 pub use snapshot::SnapshotReader;
 pub use takeover_waiter::Waiter;
 pub use volume::{Span, SpanAnswer, VolumeClient};

@@ -90,7 +90,7 @@ impl MetaError {
 /// Conditions for opening a session. By default it is opened unless another gateway holds the
 /// volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct OpenOptions {
+pub struct SessionOptions {
     /// Take the volume from another gateway even if its lease has not run out.
     pub force: bool,
     /// The session that this one continues. Refused if another gateway has held the volume since.

@@ -39,8 +39,8 @@ const OPS: [ChunkOp; 8] = [
     ChunkOp::WriteZeroes,
     ChunkOp::Discard,
     ChunkOp::Status,
-    ChunkOp::Fill,
-    ChunkOp::Cover,
+    ChunkOp::CopyUp,
+    ChunkOp::Bitmap,
     ChunkOp::Changes,
 ];
 

@@ -6,7 +6,7 @@
 //! placement of allocated segments. Must never know: when the takeover comes.
 
 use crate::client::{ClusterClient, all_copysets};
-use crate::mds_types::{MetaError, OpenOptions, OpenedSession};
+use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use crate::volume::{Span, SpanAnswer, VolumeClient};
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{ByteRange, CopysetId, Epoch, Fault, SegmentIndex, VolumeName};
@@ -24,7 +24,7 @@ const WARM_EVERY: Duration = Duration::from_secs(5);
 pub struct Waiter {
     name: VolumeName,
     gateway: String,
-    options: OpenOptions,
+    options: SessionOptions,
     number: u64,
     client: VolumeClient,
     known: RwLock<OpenedSession>,
@@ -43,7 +43,7 @@ impl ClusterClient {
         &self,
         name: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
     ) -> Result<Waiter, MetaError> {
         let number = rand::random();
         let begun = Instant::now();
@@ -54,7 +54,7 @@ impl ClusterClient {
         Ok(Waiter {
             name: name.clone(),
             gateway: gateway.to_owned(),
-            options: OpenOptions { resumes: Some(epoch), known: Some(known.volume), ..options },
+            options: SessionOptions { resumes: Some(epoch), known: Some(known.volume), ..options },
             number,
             client: self.session(&OpenedSession { epoch: Epoch::new(0), ..known.clone() }),
             known: RwLock::new(OpenedSession { epoch, ..known }),

@@ -568,10 +568,10 @@ pub(crate) fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
         if fine { Ok(()) } else { Err(Fault::Internal) }
     };
     match span.op {
-        ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+        ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
             Ok(SpanAnswer::Written)
         }
-        ChunkOp::Cover | ChunkOp::Changes => Ok(SpanAnswer::Data(data)),
+        ChunkOp::Bitmap | ChunkOp::Changes => Ok(SpanAnswer::Data(data)),
         ChunkOp::Read | ChunkOp::Peek => {
             fits(data.len() == span.range.length() as usize, "wrong number of bytes")?;
             Ok(SpanAnswer::Data(data))

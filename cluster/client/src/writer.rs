@@ -5,7 +5,7 @@
 
 use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
-use crate::mds_types::{MetaError, OpenOptions};
+use crate::mds_types::{MetaError, SessionOptions};
 use crate::renewal::{RenewalTask, renewal_period};
 use crate::volume::{Span, VolumeClient};
 use bytes::Bytes;
@@ -51,7 +51,7 @@ impl ClusterClient {
         name: &VolumeName,
         holder: &str,
     ) -> Result<VolumeWriter, MetaError> {
-        let opened = self.open_session(name, holder, OpenOptions::default()).await?;
+        let opened = self.open_session(name, holder, SessionOptions::default()).await?;
         let client = self.session(&opened);
 
         let _renewing = RenewalTask::start(

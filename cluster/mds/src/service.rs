@@ -28,7 +28,7 @@ use crate::node::members::Members;
 use crate::ops::hosts::Hosts;
 use crate::ops::leadership::{Leadership, Leaderships};
 use crate::state::refusal::{Refusal, RefusalKind};
-use spline_rpc::cluster_id::{ClusterId, Named, Refused};
+use spline_rpc::cluster_id::{ClusterId, ClusterService, Refused};
 use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::{leader, mds as pb};
 use spline_types::VolumeName;
@@ -163,9 +163,9 @@ struct Layers<'a> {
 }
 
 impl Layers<'_> {
-    fn around<S>(&self, service: S) -> Named<Guarded<audit::Audited<S>>> {
+    fn around<S>(&self, service: S) -> ClusterService<Guarded<audit::Audited<S>>> {
         let guarded = Guarded::new(audit::Audited::new(service, &self.leaderships), &self.callers);
-        Named::new(guarded, self.id.clone(), Arc::clone(&self.refused))
+        ClusterService::new(guarded, self.id.clone(), Arc::clone(&self.refused))
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_trust::{Role, Stream};
 use spline_types::{Fault, Invalid, Level};
 use spline_wire::chunk::{Reply, decode_request};
-use spline_wire::{Door, Frame, FrameSender, Identity, Kind, WireError};
+use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,12 +32,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let mut door = Door::new(listener, spline_trust::current(), &[Role::Gateway, Role::Worker]);
+    let mut acceptor =
+        RoleAcceptor::new(listener, spline_trust::current(), &[Role::Gateway, Role::Worker]);
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             Some(_) = connections.join_next() => continue,
-            accepted = door.accept(), if connections.len() < CONNECTIONS => accepted,
+            accepted = acceptor.accept(), if connections.len() < CONNECTIONS => accepted,
         };
         match accepted {
             Ok(stream) => {

@@ -3,7 +3,7 @@
 //!
 //! Called by the tasks. Must not know what is copied.
 
-use spline_types::{Bucket, ByteSize};
+use spline_types::{ByteSize, TokenBucket};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -12,14 +12,15 @@ use tokio::time::{Instant, sleep_until};
 const BURST: Duration = Duration::from_millis(100);
 
 /// A rate that several tasks share. They take turns.
-pub(crate) struct RateLimiter(Option<Mutex<Bucket>>);
+pub(crate) struct RateLimiter(Option<Mutex<TokenBucket>>);
 
 impl RateLimiter {
     /// 0 means no limit.
     pub(crate) fn new(per_second: ByteSize) -> Self {
         Self(
-            (per_second.0 > 0)
-                .then(|| Mutex::new(Bucket::new(per_second.0, BURST, Instant::now().into_std()))),
+            (per_second.0 > 0).then(|| {
+                Mutex::new(TokenBucket::new(per_second.0, BURST, Instant::now().into_std()))
+            }),
         )
     }
 

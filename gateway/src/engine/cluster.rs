@@ -24,8 +24,7 @@ use futures_util::future::BoxFuture;
 use handover::Handover;
 use lease::Leases;
 use spline_client::{
-    ClientConfig, ClusterClient, MetaError, OpenOptions as SessionOptions, OpenedSession,
-    SpanAnswer, VolumeClient,
+    ClientConfig, ClusterClient, MetaError, OpenedSession, SessionOptions, SpanAnswer, VolumeClient,
 };
 use spline_link::Identity;
 use spline_types::limits::CHUNK_PART_BYTES;

@@ -13,7 +13,7 @@ use spline_link::ring::shared::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
-    FEATURE_WAITS, Hello, LinkError, LinkVersion, Loan, Mode, Refusal, Refused, Shown,
+    FEATURE_WAITS, Hello, LinkError, LinkVersion, Loan, LoanProof, Mode, Refusal, Refused,
     VolumeTraits, Welcome, passing,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
@@ -79,7 +79,7 @@ pub(super) async fn greet(
     let opened = match LinkVersion::choose(hello.versions) {
         Ok(version) => {
             let holds = version >= LinkVersion::V5 && hello.features & FEATURE_HOLDS != 0;
-            let shown = holds.then(|| Shown::of(std::mem::take(&mut fds))).flatten();
+            let shown = holds.then(|| LoanProof::of(std::mem::take(&mut fds))).flatten();
             if holds && shown.is_none() {
                 warn!(
                     volume = %hello.volume,
@@ -174,7 +174,7 @@ async fn lend(
     hello: &Hello,
     version: LinkVersion,
     access: Access,
-    shown: Option<Shown>,
+    shown: Option<LoanProof>,
 ) -> Result<Option<Lent>, Refused> {
     let session = Arc::clone(&membership.session);
     let later = |text: String| Refused { refusal: Refusal::Unavailable, text };
@@ -273,7 +273,7 @@ fn carrier(hello: &Hello, version: LinkVersion, fds: Vec<OwnedFd>) -> Carrier {
 
 async fn join(
     hello: &Hello,
-    shown: Option<&Shown>,
+    shown: Option<&LoanProof>,
     caller: Caller<'_>,
     links: &Links,
 ) -> Result<Membership, Refused> {

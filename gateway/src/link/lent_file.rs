@@ -9,7 +9,7 @@ use super::{ContractViolation, Ending, FAREWELL_LIMIT, Links, Signal, next_signa
 use crate::session::Membership;
 use crate::session::PartedSocket;
 use crate::session::frozen_link::LinkFacts;
-use spline_link::{Counts, HEADER_BYTES, Header, Message};
+use spline_link::{HEADER_BYTES, Header, LoanCounters, Message};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const READ_BYTES: usize = 4096;
 
 /// A message from nebd.
 enum Incoming {
-    Counts(Box<Counts>),
+    Counts(Box<LoanCounters>),
     Detach,
     Closed,
 }
@@ -132,7 +132,7 @@ impl LentLink {
                         return Ok(Incoming::Detach);
                     }
                     (Message::Counts, Some((counts, rest))) => {
-                        let counts = Counts::decode(counts)?;
+                        let counts = LoanCounters::decode(counts)?;
                         self.partial = rest.to_vec();
                         return Ok(Incoming::Counts(Box::new(counts)));
                     }

@@ -6,7 +6,7 @@
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::histogram::exponential_buckets_range;
 use prometheus_client::metrics::{MetricType, TypedMetric};
-use spline_link::counts::{LATENCIES, OpCounts};
+use spline_link::counts::{LATENCIES, OpCounters};
 use spline_types::BlockOp;
 use std::fmt;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl Latency {
     }
 
     /// Adds the counters of a nebd.
-    pub(super) fn add(&self, counts: &OpCounts) {
+    pub(super) fn add(&self, counts: &OpCounters) {
         for (ours, more) in self.0.counts.iter().zip(counts.latencies) {
             ours.fetch_add(more.into(), Ordering::Relaxed);
         }

@@ -12,7 +12,7 @@ use super::latency::Latency;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use spline_link::counts::OpCounts;
+use spline_link::counts::OpCounters;
 use spline_types::{BlockOp, Fault, VolumeLimits, VolumeName};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -62,7 +62,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl VolumeMetrics {
     /// Counts a request that has succeeded or failed.
     pub(super) fn ended(&self, op: BlockOp, fault: Option<Fault>, took: Duration) {
-        self.counters.latency[op.place()].observe(took);
+        self.counters.latency[op.index()].observe(took);
         if let Some(fault) = fault {
             self.failed(op, fault, 1);
         }
@@ -70,7 +70,7 @@ impl VolumeMetrics {
 
     /// Counts the data of requests that succeeded.
     pub(super) fn moved(&self, op: BlockOp, bytes: u64) {
-        self.counters.bytes[op.place()].fetch_add(bytes, Ordering::Relaxed);
+        self.counters.bytes[op.index()].fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Shows the requests in flight of a session until it ends.
@@ -89,8 +89,8 @@ impl VolumeMetrics {
     }
 
     /// As [`Metrics::reported`](super::Metrics::reported).
-    pub(super) fn reported(&self, op: BlockOp, counts: &OpCounts) {
-        self.counters.latency[op.place()].add(counts);
+    pub(super) fn reported(&self, op: BlockOp, counts: &OpCounters) {
+        self.counters.latency[op.index()].add(counts);
         self.moved(op, counts.bytes);
         for (fault, count) in Fault::ALL.into_iter().zip(counts.faults) {
             self.failed(op, fault, count.into());
@@ -104,7 +104,7 @@ impl VolumeMetrics {
             // The client asked for an error if zeroing is not faster than writing.
             return;
         }
-        self.counters.faults[fault.place()].fetch_add(count, Ordering::Relaxed);
+        self.counters.faults[fault.index()].fetch_add(count, Ordering::Relaxed);
         // The log limits equal lines to one a minute. Another field, such as the operation, would
         // make each line different.
         tracing::warn!(

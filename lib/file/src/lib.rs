@@ -54,7 +54,7 @@ unsafe impl Send for RawPiece {}
 
 /// The result of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Done {
+pub struct Transfer {
     /// Bytes read before the end of the file; the rest of the range reads as zeros. For other
     /// requests, the length of the range.
     pub moved: u64,
@@ -140,8 +140,8 @@ impl Disk {
         is_cached.then(|| self.buffered.as_fd())
     }
 
-    /// Must be held during a write that is not made by [`carry_out`](Self::carry_out). `None` if
-    /// the write cannot begin now; `carry_out` waits until it can.
+    /// Must be held during a write that is not made by [`execute`](Self::carry_out). `None` if
+    /// the write cannot begin now; `execute` waits until it can.
     pub fn begin_write(&self, range: ByteRange, is_direct: bool) -> Option<PartWrite> {
         if covers_pages(range) {
             Some(PartWrite::default())
@@ -168,7 +168,7 @@ impl Disk {
         range: ByteRange,
         fua: bool,
         buffer: Buffer<'_>,
-    ) -> Result<Done, DiskError> {
+    ) -> Result<Transfer, DiskError> {
         let piece = match (op, buffer) {
             (BlockOp::Read, Buffer::Into(bytes)) => {
                 Some(RawPiece { start: bytes.as_mut_ptr(), length: bytes.len() })
@@ -183,7 +183,7 @@ impl Disk {
             return Err(DiskError::of(op.name())(Errno::INVAL));
         }
         // SAFETY: the buffer is borrowed until this returns, mutably if it is written to.
-        unsafe { self.carry_out(op, range, fua, piece.as_slice()) }
+        unsafe { self.execute(op, range, fua, piece.as_slice()) }
     }
 
     /// Executes a request. Blocks.
@@ -195,21 +195,21 @@ impl Disk {
     /// `pieces` must stay mapped until this returns, and no references to them may exist. For a
     /// read or write, their total length must be that of the range; a read writes to them. Other
     /// requests do not use them.
-    pub unsafe fn carry_out(
+    pub unsafe fn execute(
         &self,
         op: BlockOp,
         range: ByteRange,
         fua: bool,
         pieces: &[RawPiece],
-    ) -> Result<Done, DiskError> {
+    ) -> Result<Transfer, DiskError> {
         if self.is_damaged() && (op.modifies() || op == BlockOp::Flush) {
             return Err(DiskError::Damaged);
         }
-        let whole = Done { moved: range.length(), extents: Vec::new() };
+        let whole = Transfer { moved: range.length(), extents: Vec::new() };
         match op {
             BlockOp::Read => {
                 // SAFETY: the caller's promise.
-                unsafe { self.read(range, pieces) }.map(|moved| Done { moved, ..whole })
+                unsafe { self.read(range, pieces) }.map(|moved| Transfer { moved, ..whole })
             }
             BlockOp::Write => {
                 // SAFETY: as above.
@@ -223,7 +223,7 @@ impl Disk {
             }
             // The page cache decides itself what it keeps, and direct reads do not use it.
             BlockOp::Cache => Ok(whole),
-            BlockOp::Status => self.extents(range).map(|extents| Done { extents, ..whole }),
+            BlockOp::Status => self.extents(range).map(|extents| Transfer { extents, ..whole }),
         }
         .and_then(|done| if fua && op.modifies() { self.sync().map(|()| done) } else { Ok(done) })
     }
@@ -266,7 +266,7 @@ impl Disk {
     }
 
     /// # Safety
-    /// Same as for [`carry_out`](Self::carry_out).
+    /// Same as for [`execute`](Self::carry_out).
     unsafe fn read(&self, range: ByteRange, pieces: &[RawPiece]) -> Result<u64, DiskError> {
         let step = |fd: BorrowedFd<'_>, at: u64, rest: &[RawPiece]| {
             // SAFETY: the caller keeps the pieces mapped, and a RawPiece is laid out as an iovec.
@@ -284,7 +284,7 @@ impl Disk {
     }
 
     /// # Safety
-    /// Same as for [`carry_out`](Self::carry_out).
+    /// Same as for [`execute`](Self::carry_out).
     unsafe fn write(
         &self,
         range: ByteRange,

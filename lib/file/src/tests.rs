@@ -53,7 +53,7 @@ fn more_pieces_than_a_system_call_takes_are_moved() {
             .map(|piece| RawPiece { start: piece.as_mut_ptr(), length: 3 })
             .collect();
         // SAFETY: `memory` is there until the end, and is not looked at meanwhile.
-        unsafe { disk.carry_out(BlockOp::Write, range(5, 7500), true, &pieces) }.expect("writes");
+        unsafe { disk.execute(BlockOp::Write, range(5, 7500), true, &pieces) }.expect("writes");
         let mut found = vec![0; 7500];
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut found, 5).expect("reads");
         assert!(found == memory.as_flattened());

@@ -21,7 +21,7 @@ mod netlink;
 mod users;
 
 pub use device::{ConnectionInfo, Device};
-pub use netlink::{Change, Kernel, Shape};
+pub use netlink::{Change, DeviceGeometry, Kernel};
 pub use users::User;
 
 use rustix::io::Errno;

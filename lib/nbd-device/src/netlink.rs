@@ -43,7 +43,7 @@ const ANSWER_BYTES: usize = 8 << 10;
 
 /// What a device is when it is connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shape {
+pub struct DeviceGeometry {
     /// Bytes.
     pub size: u64,
     /// Bytes of a block, 512 to 4096.
@@ -105,7 +105,7 @@ impl Kernel {
     pub fn connect(
         &self,
         device: Device,
-        shape: Shape,
+        shape: DeviceGeometry,
         dead_seconds: u64,
         backend: &str,
         socket: BorrowedFd<'_>,

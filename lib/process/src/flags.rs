@@ -91,7 +91,7 @@ impl CommonFlags {
     ///
     /// # Errors
     /// If the pid file can not be written.
-    pub fn announce(&self, what: &str) -> anyhow::Result<ready::Announced> {
+    pub fn announce(&self, what: &str) -> anyhow::Result<ready::ReadyGuard> {
         Ok(ready::announce(what, self.prepare_pid_file()?)?)
     }
 }

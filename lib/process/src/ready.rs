@@ -53,7 +53,7 @@ impl Drop for PidFile {
 /// removes the pid file.
 #[must_use = "dropping it says that the process stops"]
 #[derive(Debug)]
-pub struct Announced {
+pub struct ReadyGuard {
     _pid_file: Option<PidFile>,
 }
 
@@ -63,14 +63,14 @@ pub struct Announced {
 ///
 /// # Errors
 /// If the pid file can not be renamed. An error of the notify socket is only logged.
-pub fn announce(what: &str, pid_file: Option<PidFile>) -> io::Result<Announced> {
+pub fn announce(what: &str, pid_file: Option<PidFile>) -> io::Result<ReadyGuard> {
     if let Some(file) = &pid_file {
         std::fs::rename(&file.partial, &file.path)?;
     }
     notify(first_words(Watchdog::of_environment()));
     tracing::info!("ready: {what}");
     logs::serving();
-    Ok(Announced { _pid_file: pid_file })
+    Ok(ReadyGuard { _pid_file: pid_file })
 }
 
 /// The first messages to systemd. They include one for the watchdog: if this process replaces
@@ -83,7 +83,7 @@ fn first_words(watchdog: Option<Watchdog>) -> &'static [NotifyState<'static>] {
     }
 }
 
-impl Announced {
+impl ReadyGuard {
     /// Leaves the service to another process: systemd is not told of a stop, and the other process
     /// keeps the pid file.
     pub fn pass_on(self) {
@@ -99,7 +99,7 @@ pub fn name_main(pid: u32) {
     notify(&[NotifyState::MainPid(pid)]);
 }
 
-impl Drop for Announced {
+impl Drop for ReadyGuard {
     fn drop(&mut self) {
         notify(&[NotifyState::Stopping]);
         logs::ending();

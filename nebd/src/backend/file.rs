@@ -23,8 +23,8 @@ use requests::{Operation, Operations};
 use rustix::event::epoll::EventFlags;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use spline_file::{Disk, DiskError, Done, RawPiece, is_full};
-use spline_link::{Loan, Shown};
+use spline_file::{Disk, DiskError, RawPiece, Transfer, is_full};
+use spline_link::{Loan, LoanProof};
 use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -52,7 +52,7 @@ pub struct Ended {
     /// The request.
     pub id: RequestId,
     /// The result of the request, or the fault for the guest.
-    pub result: Result<Done, Fault>,
+    pub result: Result<Transfer, Fault>,
 }
 
 /// The file, and the pipe that tells gateways whether requests may still be running ([`Loan`]).
@@ -170,12 +170,12 @@ impl<K> LentFile<K> {
     ///
     /// # Errors
     /// If there is no descriptor left.
-    pub fn shown(&self) -> io::Result<Option<Shown>> {
+    pub fn shown(&self) -> io::Result<Option<LoanProof>> {
         let Some(file) = &self.file else { return Ok(None) };
         let access = rustix::fs::fcntl_getfl(&file.disk.buffered)? & OFlags::ACCMODE;
         let writes = access == OFlags::RDWR;
         let buffered = writes.then(|| file.disk.buffered.try_clone()).transpose()?;
-        Ok(Some(Shown { watch: file.watch.try_clone()?, buffered }))
+        Ok(Some(LoanProof { watch: file.watch.try_clone()?, buffered }))
     }
 
     /// Closes the file. No request may be under way.
@@ -298,8 +298,7 @@ impl<K> LentFile<K> {
             return self.help(index);
         }
         // SAFETY: the memory is the operation's, and nobody refers to a guest's memory.
-        let written =
-            unsafe { file.disk.carry_out(BlockOp::Write, range, false, &operation.pieces) };
+        let written = unsafe { file.disk.execute(BlockOp::Write, range, false, &operation.pieces) };
         self.finish(index, written);
     }
 
@@ -368,7 +367,7 @@ impl<K> LentFile<K> {
         ended.append(&mut self.ended);
     }
 
-    fn finish(&mut self, index: u32, result: Result<Done, DiskError>) {
+    fn finish(&mut self, index: u32, result: Result<Transfer, DiskError>) {
         let operation = &mut self.operations[index];
         if std::mem::take(&mut operation.syncs_after) && result.is_ok() {
             operation.request.op = BlockOp::Flush;
@@ -386,7 +385,7 @@ impl<K> LentFile<K> {
 
     /// Ends a flush and all that waited for it. Flushes that came after it had begun need another
     /// sync.
-    fn synced(&mut self, id: RequestId, others: Vec<u32>, result: Result<Done, DiskError>) {
+    fn synced(&mut self, id: RequestId, others: Vec<u32>, result: Result<Transfer, DiskError>) {
         // The kernel may have reported the lost data to another thread of this process.
         let result = if self.is_damaged() { result.and(Err(DiskError::Damaged)) } else { result };
         for index in others {
@@ -402,14 +401,14 @@ impl<K> LentFile<K> {
         }
     }
 
-    fn end(&mut self, id: RequestId, result: Result<Done, DiskError>) {
+    fn end(&mut self, id: RequestId, result: Result<Transfer, DiskError>) {
         self.ended.push(Ended { id, result: told(result, &self.volume) });
     }
 }
 
 /// The meaning of the kernel's answer to an operation.
 enum Verdict {
-    Ended(Result<Done, DiskError>),
+    Ended(Result<Transfer, DiskError>),
     /// A thread repeats the whole operation: it was interrupted or incomplete, or needs another
     /// system call.
     Again,
@@ -418,7 +417,7 @@ enum Verdict {
 fn judge<K>(operation: &Operation<K>, answer: i32, disk: &Disk) -> Verdict {
     let BlockRequest { op, range, fua, .. } = operation.request;
     if answer >= 0 && (op == BlockOp::Flush || answer as u64 == range.length()) {
-        return Verdict::Ended(Ok(Done { moved: range.length(), extents: Vec::new() }));
+        return Verdict::Ended(Ok(Transfer { moved: range.length(), extents: Vec::new() }));
     }
     if answer >= 0 {
         return Verdict::Again;
@@ -439,7 +438,7 @@ fn judge<K>(operation: &Operation<K>, answer: i32, disk: &Disk) -> Verdict {
 }
 
 /// Turns an error into the fault for the guest, and logs it.
-fn told(result: Result<Done, DiskError>, volume: &str) -> Result<Done, Fault> {
+fn told(result: Result<Transfer, DiskError>, volume: &str) -> Result<Transfer, Fault> {
     result.map_err(|error| {
         let fault = error.fault();
         if fault == Fault::Internal {

@@ -27,7 +27,7 @@ use rustix::io::Errno;
 use spline_link::ring::NebdRing;
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header,
-    Hello, LinkError, Loan, Message, Mode, Refusal, Refused, Shown, Welcome, passing,
+    Hello, LinkError, Loan, LoanProof, Message, Mode, Refusal, Refused, Welcome, passing,
 };
 use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
@@ -178,7 +178,7 @@ pub struct Link {
     loan: Option<Loan>,
     /// Set while this thread has the volume's file: what each new gateway is shown. A gateway can
     /// then end the service of the volume only by recalling the file.
-    shown: Option<Shown>,
+    shown: Option<LoanProof>,
     /// The last logged reason for a failed attempt. Each reason is logged once.
     logged_reason: Option<String>,
     /// For the destination of a migration.
@@ -458,7 +458,7 @@ impl Link {
     }
 
     /// Records that this thread has the volume's file, or with `None` that it no longer has it.
-    pub fn hold(&mut self, shown: Option<Shown>) {
+    pub fn hold(&mut self, shown: Option<LoanProof>) {
         self.shown = shown;
     }
 

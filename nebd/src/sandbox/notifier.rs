@@ -7,7 +7,7 @@
 
 use crate::sandbox::porter;
 use spline_process::environment;
-use spline_process::ready::{self, Announced, PidFile};
+use spline_process::ready::{self, PidFile, ReadyGuard};
 use std::ffi::OsStr;
 use std::io;
 use std::mem::ManuallyDrop;
@@ -24,7 +24,7 @@ pub struct Notifier {
     systemd: Option<io::Result<UnixDatagram>>,
     /// The temporary and the final path of the pid file.
     pub pid_file: Option<(PathBuf, PathBuf)>,
-    announced: Option<Announced>,
+    announced: Option<ReadyGuard>,
 }
 
 impl Notifier {

@@ -46,7 +46,7 @@ const FLAG_DAMAGED: u32 = 1;
 
 /// Of one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct OpCounts {
+pub struct OpCounters {
     /// Data of successful requests.
     pub bytes: u64,
     /// Total time of all requests.
@@ -59,7 +59,7 @@ pub struct OpCounts {
 
 /// Of all operations.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct LoanCounters {
     /// Requests under way.
     pub inflight: u32,
     /// Their data, bytes.
@@ -67,13 +67,13 @@ pub struct Counts {
     /// A sync has failed. Nobody may write the file before it is opened again.
     pub is_damaged: bool,
     /// In the order of [`BlockOp::place`].
-    pub ops: [OpCounts; BlockOp::ALL.len()],
+    pub ops: [OpCounters; BlockOp::ALL.len()],
 }
 
-impl Counts {
+impl LoanCounters {
     /// Counts a request for `bytes` of data that has ended.
     pub fn add(&mut self, op: BlockOp, bytes: u64, took: Duration, fault: Option<Fault>) {
-        let counts = &mut self.ops[op.place()];
+        let counts = &mut self.ops[op.index()];
         let nanoseconds = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         counts.nanoseconds = counts.nanoseconds.saturating_add(nanoseconds);
         // The counter may overflow if no gateway asks for years.
@@ -83,7 +83,7 @@ impl Counts {
         );
         match fault {
             None => counts.bytes = counts.bytes.saturating_add(bytes),
-            Some(fault) => one_more(&mut counts.faults[fault.place()]),
+            Some(fault) => one_more(&mut counts.faults[fault.index()]),
         }
     }
 
@@ -115,7 +115,7 @@ impl Counts {
         zero("flags", u64::from(flags & !FLAG_DAMAGED))?;
         let op = |place: usize| {
             let at = HEAD_BYTES + place * OP_BYTES;
-            OpCounts {
+            OpCounters {
                 bytes: u64_at(bytes, at),
                 nanoseconds: u64_at(bytes, at + 8),
                 latencies: std::array::from_fn(|index| u32_at(bytes, at + 16 + 4 * index)),
@@ -139,12 +139,16 @@ mod tests {
 
     #[test]
     fn golden_counts_v5() {
-        let mut counts =
-            Counts { inflight: 3, inflight_bytes: 4096, is_damaged: true, ..Counts::default() };
+        let mut counts = LoanCounters {
+            inflight: 3,
+            inflight_bytes: 4096,
+            is_damaged: true,
+            ..LoanCounters::default()
+        };
         counts.add(BlockOp::Read, 512, Duration::from_nanos(10_000), None);
         counts.add(BlockOp::Read, 512, Duration::from_secs(11), Some(Fault::Internal));
         let bytes = counts.encode();
-        assert_eq!(Counts::decode(&bytes), Ok(counts));
+        assert_eq!(LoanCounters::decode(&bytes), Ok(counts));
         assert_eq!(bytes.len(), 912);
         assert_eq!(bytes[..16], [3, 0, 0, 0, 1, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0]);
         let set: Vec<_> =
@@ -161,9 +165,9 @@ mod tests {
 
     #[test]
     fn what_is_no_counts_is_refused() {
-        let mut bytes = Counts::default().encode();
-        assert!(Counts::decode(&bytes[1..]).is_err());
+        let mut bytes = LoanCounters::default().encode();
+        assert!(LoanCounters::decode(&bytes[1..]).is_err());
         bytes[4] = 2;
-        assert!(Counts::decode(&bytes).is_err());
+        assert!(LoanCounters::decode(&bytes).is_err());
     }
 }

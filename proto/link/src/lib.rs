@@ -21,7 +21,7 @@
 //!   requests again.
 //! - `Recall` from the gateway: give the lent file back: finish its requests, close the file, then
 //!   the link.
-//! - `Counts` from nebd: what was done with a lent file since the last report.
+//! - `LoanCounters` from nebd: what was done with a lent file since the last report.
 //!
 //! If both sides support it, `Request` and `Reply` do not travel over the socket but in a [`ring`]
 //! in shared memory, and their data is in regions that nebd has shared. A nebd without a ring is
@@ -65,11 +65,11 @@ mod fields;
 #[cfg(test)]
 mod tests;
 
-pub use counts::Counts;
+pub use counts::LoanCounters;
 pub use error::LinkError;
 pub use frame::{HEADER_BYTES, Header, Message};
 pub use hello::{Hello, Identity, InstanceId, Mode};
-pub use loan::{Loan, Shown};
+pub use loan::{Loan, LoanProof};
 pub use mapping::FileMapping;
 pub use version::{
     FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,

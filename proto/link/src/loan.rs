@@ -29,7 +29,7 @@ pub struct Loan {
 /// The descriptors that a nebd with a lent file sends with its hello, in this order. There are no
 /// more than a ring has, because gateways of earlier versions refuse a hello with more.
 #[derive(Debug)]
-pub struct Shown {
+pub struct LoanProof {
     /// [`Loan::watch`].
     pub watch: OwnedFd,
     /// [`Loan::buffered`], if this nebd may write.
@@ -55,7 +55,7 @@ impl Loan {
     }
 }
 
-impl Shown {
+impl LoanProof {
     /// To be sent.
     pub fn fds(&self) -> Vec<BorrowedFd<'_>> {
         [&self.watch].into_iter().chain(&self.buffered).map(AsFd::as_fd).collect()

@@ -5,7 +5,7 @@
 //! away. Must never know: how the metrics are measured.
 
 use crate::cluster_id::ClusterId;
-use crate::leader::{Answered, Call, Failure, Leader, Repeat};
+use crate::leader::{Answer, Call, Failure, Leader, Repeat};
 use crate::mds::activity_client::ActivityClient;
 use crate::mds::{ActivityReceipt, DiskActivity, GatewayWaits, VolumesActivity};
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub async fn report_disk(
     pause(leader.ask(Call { cluster, repeat: Repeat::Harmless }, report, send).await)
 }
 
-fn pause(answer: Result<Answered<ActivityReceipt>, Failure>) -> Duration {
+fn pause(answer: Result<Answer<ActivityReceipt>, Failure>) -> Duration {
     match answer {
         Ok(answer) if answer.message.watched => OFTEN,
         Ok(_) => RARELY,

@@ -1,12 +1,12 @@
 //! Identifies the caller: by the kernel on this host, by its certificate on another one.
 //!
-//! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`spline_trust::Gate`]
+//! Called by the [`guard`](crate::guard). [`unix`] handles unix sockets, [`spline_trust::Acceptor`]
 //! TCP. Must not know which call it is.
 
 mod origin;
 pub mod unix;
 
-pub use origin::Who;
+pub use origin::Origin;
 
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use spline_trust::{Host, Peer, PeerKind};
@@ -83,7 +83,7 @@ impl Caller {
 
     /// `named` is believed from a certified host, root and this process's own user. `here` is this
     /// host. May block for ordinary users.
-    pub(crate) fn who(&self, named: Option<String>, here: Option<Host>) -> Who {
+    pub(crate) fn who(&self, named: Option<String>, here: Option<Host>) -> Origin {
         static OWN: OnceLock<String> = OnceLock::new();
         let (user, host) = match self {
             Self::User { uid, .. } if self.is_ordinary() => (Some(name_or_number(*uid)), here),
@@ -95,7 +95,7 @@ impl Caller {
             Self::Certified(host, _) => (named, Some(host.clone())),
             Self::Unknown | Self::Plain(_) | Self::Nobody(_) => (None, None),
         };
-        Who { user, host, address: self.address() }
+        Origin { user, host, address: self.address() }
     }
 
     /// Whether the caller is in the group of admins, according to the kernel or the group file.

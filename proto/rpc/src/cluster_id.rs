@@ -1,7 +1,7 @@
 //! Names the cluster in calls to the metadata server, and in its answers. The cluster's id is sent
 //! as gRPC metadata.
 //!
-//! Called by the metadata server, which wraps its services in [`Named`], and by all its clients. A
+//! Called by the metadata server, which wraps its services in [`ClusterService`], and by all its clients. A
 //! metadata server that starts on an empty directory is a new cluster. It answers at the address of
 //! the old one, but knows neither volumes nor chunks. A client that believed it would give up
 //! everything.
@@ -99,24 +99,24 @@ pub type Refused = Arc<dyn Fn(&OtherCluster) + Send + Sync>;
 /// A service of one cluster. Each of its answers names the cluster, errors too. It refuses calls
 /// that are meant for another one.
 #[derive(Clone)]
-pub struct Named<S> {
+pub struct ClusterService<S> {
     inner: S,
     cluster: ClusterId,
     refused: Refused,
 }
 
-impl<S> Named<S> {
+impl<S> ClusterService<S> {
     /// Wraps a service. `refused` is called for each call that is refused.
     pub fn new(inner: S, cluster: ClusterId, refused: Refused) -> Self {
         Self { inner, cluster, refused }
     }
 }
 
-impl<S: NamedService> NamedService for Named<S> {
+impl<S: NamedService> NamedService for ClusterService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, A, B> Service<Request<A>> for Named<S>
+impl<S, A, B> Service<Request<A>> for ClusterService<S>
 where
     S: Service<Request<A>, Response = Response<B>>,
     S::Future: Send + 'static,

@@ -8,7 +8,7 @@
 mod authorization;
 mod log_limit;
 
-use crate::caller::{Caller, Who, user_in};
+use crate::caller::{Caller, Origin, user_in};
 use crate::raw_message;
 use crate::relay::Relay;
 use crate::rights::{self, Right, Role};
@@ -65,7 +65,7 @@ impl Guard {
         caller: &Caller,
         right: &'static Right,
         named: Option<String>,
-    ) -> Result<Who, Status> {
+    ) -> Result<Origin, Status> {
         let (subject, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
         let decide = move || {
             authorization::authorize(&subject, right, policy.as_deref())

@@ -74,7 +74,7 @@ struct PolicyFollower<'a> {
 impl<'a> PolicyFollower<'a> {
     fn new(leader: &Leader, process: &'a Process) -> Self {
         let [any, proven] = [ServerProof::Allowed, ServerProof::Proven]
-            .map(|proof| leader.for_bulk(CALL_LIMIT).with_proof(proof));
+            .map(|proof| leader.for_large_messages(CALL_LIMIT).with_proof(proof));
         Self {
             process,
             trust: spline_trust::current(),

@@ -91,7 +91,7 @@ pub struct Call<'a> {
 
 /// An answer, and its origin.
 #[derive(Debug)]
-pub struct Answered<T> {
+pub struct Answer<T> {
     /// The answer.
     pub message: T,
     /// The server that gave it.
@@ -186,7 +186,7 @@ impl Leader {
     /// A client with the same addresses, for large messages. It has connections of its own, and its
     /// pings may wait behind a message.
     #[must_use]
-    pub fn for_bulk(&self, limit: Duration) -> Self {
+    pub fn for_large_messages(&self, limit: Duration) -> Self {
         Self {
             limit,
             election_limit: limit,
@@ -207,7 +207,7 @@ impl Leader {
         call: Call<'_>,
         message: M,
         send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<Answered<T>, Failure>
+    ) -> Result<Answer<T>, Failure>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -222,7 +222,7 @@ impl Leader {
             {
                 Ok(response) if search.accept(&address, response.metadata()) => {
                     let cluster = ClusterId::named_in(response.metadata());
-                    return Ok(Answered { message: response.into_inner(), address, cluster });
+                    return Ok(Answer { message: response.into_inner(), address, cluster });
                 }
                 Ok(_) => {}
                 Err(status) => search.refused(address, status)?,

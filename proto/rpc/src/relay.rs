@@ -52,7 +52,7 @@ impl Relay {
         is_needed: impl Fn(&Caller) -> bool + Send + Sync + 'static,
     ) -> Self {
         let pool = || CallPool {
-            leader: leader.for_bulk(CALL_LIMIT).with_election_limit(ELECTION_LIMIT),
+            leader: leader.for_large_messages(CALL_LIMIT).with_election_limit(ELECTION_LIMIT),
             permits: Arc::new(Semaphore::new(CALLS_MAX)),
         };
         Self { is_needed: Box::new(is_needed), looks: pool(), changes: pool() }

@@ -1,12 +1,12 @@
 //! Serves gRPC on connections whose other end is known, and tells the [`guard`](crate::guard) who
 //! that is.
 //!
-//! Called by the servers, with the connections of a [`Gate`] or a unix socket. Must never know what
+//! Called by the servers, with the connections of a [`Acceptor`] or a unix socket. Must never know what
 //! a call means.
 
 use crate::caller::Caller;
 use crate::guard::JOIN_BYTES_MAX;
-use spline_trust::{Gate, Peer};
+use spline_trust::{Acceptor, Peer};
 use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
@@ -37,7 +37,7 @@ pub struct Connection {
 
 impl Connection {
     /// A connection that an acceptor has accepted.
-    pub fn of_gate((stream, peer): (spline_trust::Stream, Peer)) -> Self {
+    pub fn of_acceptor((stream, peer): (spline_trust::Stream, Peer)) -> Self {
         Self::new(stream, peer.into())
     }
 
@@ -47,9 +47,9 @@ impl Connection {
 }
 
 /// All connections of an acceptor.
-pub fn incoming(acceptor: Gate) -> impl Stream<Item = Connection> + Send {
+pub fn incoming(acceptor: Acceptor) -> impl Stream<Item = Connection> + Send {
     futures_util::stream::unfold(acceptor, |mut acceptor| async move {
-        Some((Connection::of_gate(acceptor.accept().await), acceptor))
+        Some((Connection::of_acceptor(acceptor.accept().await), acceptor))
     })
 }
 

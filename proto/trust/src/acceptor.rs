@@ -7,7 +7,7 @@
 mod new_connection;
 mod pending_pool;
 
-use crate::{Peer, Rate, Refusal, Stream, Trust, local};
+use crate::{Peer, RateLimit, Refusal, Stream, Trust, local};
 use new_connection::NewConnection;
 use pending_pool::{PendingPool, Source};
 use std::io;
@@ -33,7 +33,7 @@ const ADDRESSES_AGE: Duration = Duration::from_secs(1);
 
 /// A listening socket. Dropping it closes the socket, and the connections that were not handed out.
 #[derive(Debug)]
-pub struct Gate {
+pub struct Acceptor {
     listener: TcpListener,
     trust: Trust,
     arrivals: JoinSet<Option<Stream>>,
@@ -41,13 +41,13 @@ pub struct Gate {
     hosts: PendingPool,
     users: PendingPool,
     own: PendingPool,
-    handshakes: Arc<Mutex<Rate>>,
+    handshakes: Arc<Mutex<RateLimit>>,
     /// Whether the kernel never names the users of connections.
     is_blind: bool,
     addresses: (Instant, Vec<IpAddr>),
 }
 
-impl Gate {
+impl Acceptor {
     /// Guards `listener`. If the kernel does not name the users of connections, all local callers
     /// count as this process's user: refusing the cluster's own processes would stop the cluster.
     pub fn new(listener: TcpListener, trust: Trust) -> Self {
@@ -69,7 +69,7 @@ impl Gate {
             hosts: PendingPool::new(pending_pool::HOSTS),
             users: PendingPool::new(pending_pool::USERS),
             own: PendingPool::new(pending_pool::OWN),
-            handshakes: Arc::new(Mutex::new(Rate::per_second(HANDSHAKES_PER_SECOND))),
+            handshakes: Arc::new(Mutex::new(RateLimit::per_second(HANDSHAKES_PER_SECOND))),
             is_blind,
             addresses: (Instant::now(), local::addresses()),
         }

@@ -9,7 +9,7 @@
 //!
 //! An [`Authority`] certifies a [`Host`], which keeps its [`Credentials`] in a [`HostDir`]. A
 //! process's [`Trust`] combines them with the cluster's [`Policy`]. [`Trust::connect`] and
-//! [`Gate::accept`] make a [`Stream`], whose other end is a [`Peer`].
+//! [`Acceptor::accept`] make a [`Stream`], whose other end is a [`Peer`].
 
 #![forbid(unsafe_code)]
 
@@ -39,7 +39,7 @@ mod tls;
 mod token;
 mod trust;
 
-pub use acceptor::Gate;
+pub use acceptor::Acceptor;
 pub use authority::Authority;
 pub use certificate::{Certificate, Fingerprint};
 pub use connect::connect_to_join;
@@ -50,7 +50,7 @@ pub use host_dir::{DEFAULT_DIR, HostDir, HostLock};
 pub use network::Network;
 pub use peer::{Peer, PeerKind};
 pub use policy::{POLICY_FILE, Plain, Policy};
-pub use rate_limit::Rate;
+pub use rate_limit::RateLimit;
 pub use refusal::Refusal;
 pub use stream::{ReadHalf, Stream, WriteHalf};
 pub use token::{Secret, SecretHash, Token};

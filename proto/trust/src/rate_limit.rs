@@ -6,13 +6,13 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Admits a number of events each second, all at once if there were none in the second before.
 #[derive(Debug)]
-pub struct Rate {
+pub struct RateLimit {
     cost: Duration,
     /// When all that was admitted is paid for.
     paid: Option<Instant>,
 }
 
-impl Rate {
+impl RateLimit {
     /// A limit of `events` a second, at least one.
     pub fn per_second(events: u32) -> Self {
         Self { cost: SECOND / events.max(1), paid: None }

@@ -80,7 +80,7 @@ async fn listener() -> (TcpListener, SocketAddr) {
 /// A process on a host of its own.
 struct Node {
     trust: Trust,
-    acceptor: Gate,
+    acceptor: Acceptor,
     address: SocketAddr,
     dir: TempDir,
 }
@@ -92,7 +92,7 @@ impl Node {
 
     async fn within(dir: TempDir) -> Self {
         let (trust, (listener, address)) = (Trust::open(settings(&dir)).unwrap(), listener().await);
-        Self { acceptor: Gate::new(listener, trust.clone()), trust, address, dir }
+        Self { acceptor: Acceptor::new(listener, trust.clone()), trust, address, dir }
     }
 
     fn join(&self, authority: &Authority, host: &Host) {

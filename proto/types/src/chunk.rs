@@ -37,9 +37,9 @@ pub enum ChunkOp {
     /// Write those blocks of a clone that have no cover. The range has whole blocks; an empty
     /// payload stands for zeros. It changes nothing that anybody reads, so it has neither session
     /// nor era.
-    Fill,
+    CopyUp,
     /// Report the cover of a clone's chunk as it is now. Needs no session.
-    Cover,
+    Bitmap,
     /// Report [`ChunkChanges`] for all chunks that a snapshot has in this copyset. The payload
     /// names the era of the base.
     Changes,
@@ -48,7 +48,7 @@ pub enum ChunkOp {
 impl ChunkOp {
     /// Whether the operation must be written to the log.
     pub const fn modifies(self) -> bool {
-        matches!(self, Self::Write | Self::WriteZeroes | Self::Discard | Self::Fill)
+        matches!(self, Self::Write | Self::WriteZeroes | Self::Discard | Self::CopyUp)
     }
 
     /// A short lower-case name for logs and metric labels.
@@ -60,8 +60,8 @@ impl ChunkOp {
             Self::Discard => "discard",
             Self::Status => "status",
             Self::Peek => "peek",
-            Self::Fill => "fill",
-            Self::Cover => "cover",
+            Self::CopyUp => "fill",
+            Self::Bitmap => "cover",
             Self::Changes => "changes",
         }
     }

@@ -10,9 +10,9 @@ const WORDS: usize = (CHUNK_BLOCKS / u64::BITS) as usize;
 /// One bit for each 4 KiB block of a chunk, lowest bit first. A covered block is the clone's own,
 /// whether it has data or zeros.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Cover(pub [u64; WORDS]);
+pub struct CloneBitmap(pub [u64; WORDS]);
 
-impl Cover {
+impl CloneBitmap {
     /// The layer shows everywhere.
     pub const NONE: Self = Self([0; WORDS]);
     /// The layer shows nowhere.
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn gaps_end_at_covered_blocks_and_at_the_range() {
         let range = |offset, length| ChunkRange::new(offset, length).unwrap();
-        let mut cover = Cover::NONE;
+        let mut cover = CloneBitmap::NONE;
         cover.add(range(8192, 1));
         cover.add(range(100, 0));
         assert_eq!(
@@ -70,6 +70,6 @@ mod tests {
             [range(512, 7680), range(12_288, 512)]
         );
         assert!(cover.has_any(range(8191, 2)) && !cover.has_any(range(0, 8192)));
-        assert_eq!(Cover::ALL.gaps(range(0, 1 << 24)).count(), 0);
+        assert_eq!(CloneBitmap::ALL.gaps(range(0, 1 << 24)).count(), 0);
     }
 }

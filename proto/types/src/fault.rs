@@ -66,7 +66,7 @@ impl Fault {
     ];
 
     /// Index of the fault in lists with one entry for each name.
-    pub const fn place(self) -> usize {
+    pub const fn index(self) -> usize {
         match self {
             Self::Invalid(_) => 0,
             Self::Unsupported => 1,
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn each_fault_has_its_place() {
-        assert!((0..).zip(Fault::ALL).all(|(place, fault)| fault.place() == place));
-        assert!((0..).zip(crate::BlockOp::ALL).all(|(place, op)| op.place() == place));
+        assert!((0..).zip(Fault::ALL).all(|(place, fault)| fault.index() == place));
+        assert!((0..).zip(crate::BlockOp::ALL).all(|(place, op)| op.index() == place));
     }
 
     /// A log shows it behind `remedy=`, and people read it.

@@ -54,7 +54,7 @@ impl Level {
     ///
     /// # Errors
     /// If it is not; the text says what to do.
-    pub fn is_known(self) -> Result<(), String> {
+    pub fn ensure_known(self) -> Result<(), String> {
         let (oldest, newest) = (Self::oldest(), Self::newest());
         if self <= newest {
             Ok(())
@@ -71,7 +71,7 @@ impl Level {
     ///
     /// # Errors
     /// If it can not; the text says what to do.
-    pub fn is_enough_for(self, cluster: Self) -> Result<(), String> {
+    pub fn ensure_enough_for(self, cluster: Self) -> Result<(), String> {
         if self >= cluster {
             Ok(())
         } else {
@@ -203,12 +203,12 @@ mod tests {
     #[test]
     fn an_older_build_is_told_to_go() {
         for known in [Level::oldest(), Level::newest()] {
-            assert_eq!(known.is_known(), Ok(()));
+            assert_eq!(known.ensure_known(), Ok(()));
         }
-        let refused = Level::new(9).is_known().expect_err("newer");
+        let refused = Level::new(9).ensure_known().expect_err("newer");
         assert!(refused.ends_with("level=9 known=0-4") && refused.contains("install"), "{refused}");
-        assert_eq!(Level::NAMED.is_enough_for(Level::FIRST), Ok(()));
-        let refused = Level::FIRST.is_enough_for(Level::NAMED).expect_err("older");
+        assert_eq!(Level::NAMED.ensure_enough_for(Level::FIRST), Ok(()));
+        let refused = Level::FIRST.ensure_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");
     }
 }

@@ -24,7 +24,7 @@ mod volume;
 mod volume_limits;
 
 pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
-pub use clone_bitmap::Cover;
+pub use clone_bitmap::CloneBitmap;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
 pub use ids::{
@@ -35,6 +35,6 @@ pub use level::{ClusterLevel, Level, Versions};
 pub use range::{ByteRange, ChunkRange, Extent};
 pub use request::{BlockOp, BlockRequest, Completion};
 pub use size::ByteSize;
-pub use token_bucket::Bucket;
+pub use token_bucket::TokenBucket;
 pub use volume::{OnUnavailable, SnapshotName, VolumeName};
 pub use volume_limits::{LimitChange, LimitChanges, VolumeLimits};

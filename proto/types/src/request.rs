@@ -42,7 +42,7 @@ impl BlockOp {
     ];
 
     /// Index of the operation in lists with one entry for each.
-    pub const fn place(self) -> usize {
+    pub const fn index(self) -> usize {
         match self {
             Self::Read => 0,
             Self::Write => 1,

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 /// Something may be taken as soon as everything before it is paid, however large it is. So large
 /// requests are never stuck, and the average is exact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Bucket {
+pub struct TokenBucket {
     per_second: u64,
     /// Unused time is kept for this long.
     burst: Duration,
     paid_until: Instant,
 }
 
-impl Bucket {
+impl TokenBucket {
     /// A full bucket. `per_second` must not be 0.
     pub fn new(per_second: u64, burst: Duration, now: Instant) -> Self {
         Self { per_second, burst, paid_until: earlier(now, burst) }
@@ -50,7 +50,7 @@ mod tests {
 
     /// How much is taken in parts of `amount` by somebody who looks every `period` for `time`.
     fn taken(
-        bucket: &mut Bucket,
+        bucket: &mut TokenBucket,
         amount: u64,
         start: Instant,
         period: Duration,
@@ -71,7 +71,7 @@ mod tests {
     fn the_rate_is_kept_however_late_the_timers_are() {
         let start = Instant::now();
         for period in [10, 1_000, 7_000, 90_000].map(Duration::from_micros) {
-            let mut bucket = Bucket::new(500, BURST, start);
+            let mut bucket = TokenBucket::new(500, BURST, start);
             let count = taken(&mut bucket, 1, start, period, Duration::from_secs(10));
             // Ten seconds, the burst at the start, and what the last look may have missed.
             assert!((5000..=5051).contains(&count), "period={period:?} count={count}");
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn requests_larger_than_the_bucket_pass_and_are_paid_later() {
         let (start, mib) = (Instant::now(), 1 << 20);
-        let mut bucket = Bucket::new(10 * mib, BURST, start);
+        let mut bucket = TokenBucket::new(10 * mib, BURST, start);
         let bytes =
             taken(&mut bucket, 32 * mib, start, Duration::from_millis(1), Duration::from_secs(32));
         assert_eq!(bytes, 320 * mib + 32 * mib, "the last one is not paid yet");
@@ -90,9 +90,9 @@ mod tests {
     #[test]
     fn idle_time_is_kept_as_long_as_the_burst() {
         let start = Instant::now();
-        let mut bucket = Bucket::new(100, Duration::from_secs(2), start);
+        let mut bucket = TokenBucket::new(100, Duration::from_secs(2), start);
         let at_once =
-            |bucket: &mut Bucket, now| taken(bucket, 1, now, BURST, Duration::from_nanos(1));
+            |bucket: &mut TokenBucket, now| taken(bucket, 1, now, BURST, Duration::from_nanos(1));
         assert_eq!(at_once(&mut bucket, start), 201, "it begins full");
         assert_eq!(at_once(&mut bucket, start), 0);
         assert_eq!(at_once(&mut bucket, start + Duration::from_secs(1)), 100);

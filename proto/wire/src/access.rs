@@ -1,4 +1,4 @@
-//! Who may speak on the data plane: the [`Door`] of a server, and whether a chunkserver's id
+//! Who may speak on the data plane: the [`RoleAcceptor`] of a server, and whether a chunkserver's id
 //! belongs to a host.
 //!
 //! Called by `connection`, and by the listeners of chunkserver and worker. Must never know frames
@@ -7,7 +7,7 @@
 
 use crate::connection::accept_if;
 use crate::greeting::Identity;
-use spline_trust::{Gate, Peer, PeerKind, Policy, Refusal, Role, Stream, Trust};
+use spline_trust::{Acceptor, Peer, PeerKind, Policy, Refusal, Role, Stream, Trust};
 use spline_types::Level;
 use std::io;
 use std::net::IpAddr;
@@ -22,18 +22,18 @@ const TELL_LIMIT: Duration = Duration::from_secs(5);
 
 /// A listener that hands out only the connections of some roles.
 #[derive(Debug)]
-pub struct Door {
-    acceptor: Gate,
+pub struct RoleAcceptor {
+    acceptor: Acceptor,
     trust: Trust,
     roles: &'static [Role],
     rejections: JoinSet<()>,
 }
 
-impl Door {
+impl RoleAcceptor {
     /// Admits those who have one of `roles`.
     pub fn new(listener: TcpListener, trust: Trust, roles: &'static [Role]) -> Self {
         Self {
-            acceptor: Gate::new(listener, trust.clone()),
+            acceptor: Acceptor::new(listener, trust.clone()),
             trust,
             roles,
             rejections: JoinSet::new(),

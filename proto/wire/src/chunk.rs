@@ -62,8 +62,8 @@ const fn op_number(op: ChunkOp) -> u8 {
         ChunkOp::Discard => 4,
         ChunkOp::Status => 5,
         ChunkOp::Peek => 6,
-        ChunkOp::Fill => 7,
-        ChunkOp::Cover => 8,
+        ChunkOp::CopyUp => 7,
+        ChunkOp::Bitmap => 8,
         ChunkOp::Changes => 9,
     }
 }
@@ -76,8 +76,8 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
         4 => ChunkOp::Discard,
         5 => ChunkOp::Status,
         6 => ChunkOp::Peek,
-        7 => ChunkOp::Fill,
-        8 => ChunkOp::Cover,
+        7 => ChunkOp::CopyUp,
+        8 => ChunkOp::Bitmap,
         9 => ChunkOp::Changes,
         _ => return None,
     })
@@ -87,7 +87,7 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
 /// heard so yet.
 pub fn level_of(command: &ChunkCommand) -> Level {
     let is_old = command.view == View::PLAIN
-        && !matches!(command.op, ChunkOp::Fill | ChunkOp::Cover | ChunkOp::Changes);
+        && !matches!(command.op, ChunkOp::CopyUp | ChunkOp::Bitmap | ChunkOp::Changes);
     if is_old { Level::FIRST } else { Level::SNAPSHOTS }
 }
 

@@ -187,7 +187,7 @@ async fn let_in<T>(
     level: Level,
     judge: impl FnOnce(&Identity) -> Result<T, String>,
 ) -> Result<T, WireError> {
-    let is_new_enough = sender.level().is_enough_for(level);
+    let is_new_enough = sender.level().ensure_enough_for(level);
     if sender.version < Version::V2 as u16 {
         return is_new_enough
             .and_then(|()| judge(&Identity::default()))

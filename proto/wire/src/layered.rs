@@ -10,13 +10,13 @@
 
 use crate::chunk::DecodeError;
 use bytes::{Buf, Bytes};
-use spline_types::{ChunkChanges, ChunkIndex, Cover};
+use spline_types::{ChunkChanges, ChunkIndex, CloneBitmap};
 
 /// Encodes a cover.
-pub fn encode_cover(cover: &Cover) -> Bytes {
-    if *cover == Cover::NONE {
+pub fn encode_bitmap(cover: &CloneBitmap) -> Bytes {
+    if *cover == CloneBitmap::NONE {
         Bytes::from_static(&[0])
-    } else if *cover == Cover::ALL {
+    } else if *cover == CloneBitmap::ALL {
         Bytes::from_static(&[1])
     } else {
         [&[2], cover.0.map(u64::to_le_bytes).as_flattened()].concat().into()
@@ -27,12 +27,12 @@ pub fn encode_cover(cover: &Cover) -> Bytes {
 ///
 /// # Errors
 /// `Length`, or `Field` for an unknown form.
-pub fn take_cover(body: &mut impl Buf) -> Result<Cover, DecodeError> {
+pub fn take_bitmap(body: &mut impl Buf) -> Result<CloneBitmap, DecodeError> {
     match body.try_get_u8() {
-        Ok(0) => Ok(Cover::NONE),
-        Ok(1) => Ok(Cover::ALL),
-        Ok(2) if body.remaining() >= size_of::<Cover>() => {
-            Ok(Cover(std::array::from_fn(|_| body.get_u64_le())))
+        Ok(0) => Ok(CloneBitmap::NONE),
+        Ok(1) => Ok(CloneBitmap::ALL),
+        Ok(2) if body.remaining() >= size_of::<CloneBitmap>() => {
+            Ok(CloneBitmap(std::array::from_fn(|_| body.get_u64_le())))
         }
         Ok(2) | Err(_) => Err(DecodeError::Length(body.remaining())),
         Ok(form) => Err(DecodeError::Field { field: "form of a cover", value: form.into() }),
@@ -68,16 +68,16 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let mut some = Cover::NONE;
+        let mut some = CloneBitmap::NONE;
         some.0[0] = 0x0501;
         for (cover, bytes) in [
-            (Cover::NONE, vec![0]),
-            (Cover::ALL, vec![1]),
+            (CloneBitmap::NONE, vec![0]),
+            (CloneBitmap::ALL, vec![1]),
             (some, [&[2, 1, 5][..], &[0; 510]].concat()),
         ] {
-            assert_eq!(encode_cover(&cover), bytes);
-            assert_eq!(take_cover(&mut &bytes[..]), Ok(cover));
-            assert!(take_cover(&mut &bytes[..bytes.len() - 1]).is_err());
+            assert_eq!(encode_bitmap(&cover), bytes);
+            assert_eq!(take_bitmap(&mut &bytes[..]), Ok(cover));
+            assert!(take_bitmap(&mut &bytes[..bytes.len() - 1]).is_err());
         }
         let (changes, bytes) = (
             [ChunkChanges { index: ChunkIndex::new(258), changed: 3, filled: 4 }],

@@ -29,7 +29,7 @@ mod error;
 mod scheduling;
 mod tcp_info;
 
-pub use access::Door;
+pub use access::RoleAcceptor;
 pub use call::{CallError, Caller};
 pub use connection::{FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split};
 pub use error::WireError;

@@ -4,13 +4,13 @@
 //! Called by `main`. The OSDs' time does not count: it is the same for all. That of the client
 //! does, because librbd runs in fio itself.
 
-use crate::fio::{self, Figures, Workload};
+use crate::fio::{self, Measurement, Workload};
 use crate::report::{self, Series};
 use crate::{cpu, guest};
 use anyhow::Context;
 use rustix::process::getpid;
-use spline_harness::storage_daemon::Serving;
-use spline_harness::vhost::Shown;
+use spline_harness::storage_daemon::DaemonOptions;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Ceph, Rig, StorageDaemon};
 use std::path::PathBuf;
 
@@ -41,7 +41,7 @@ enum AccessPath {
 impl AccessPath {
     /// Runs a workload. Returns the figures, and the processor time of client and server in
     /// seconds.
-    fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<(Figures, f64)> {
+    fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<(Measurement, f64)> {
         match self {
             Self::Fio { config, image } => {
                 let before = cpu::of_children()?;
@@ -79,9 +79,10 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         rig.dir(),
         "qemu",
         &image,
-        Serving { read_only: false, queues: 1 },
+        DaemonOptions { read_only: false, queues: 1 },
     )?;
-    let export = rig.export_to_guest("rbd:rbd/spline", Shown { read_only: false, queues: 1 })?;
+    let export =
+        rig.export_to_guest("rbd:rbd/spline", DeviceOptions { read_only: false, queues: 1 })?;
 
     // This process is the client.
     let own = getpid().as_raw_nonzero().get().unsigned_abs();

@@ -6,7 +6,7 @@
 use crate::guest;
 use anyhow::Context;
 use spline_harness::nbd::Connection;
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::virtio::VirtioDisk;
 use spline_harness::{Cluster, Export, Rig, Shape, VhostExport};
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub(crate) struct Disk {
 ///
 /// # Errors
 /// Names the process that did not start.
-pub(crate) fn disks(rig: &Rig, count: usize, shown: Shown) -> anyhow::Result<Vec<Disk>> {
+pub(crate) fn disks(rig: &Rig, count: usize, shown: DeviceOptions) -> anyhow::Result<Vec<Disk>> {
     let one = |number: usize| {
         let volume = rig.create(&format!("disk{number}"), VOLUME_BYTES)?;
         let export = rig.export_to_guest(&volume, shown)?;

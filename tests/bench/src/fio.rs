@@ -39,7 +39,7 @@ pub const MIXED_READS: u32 = 70;
 /// The results of a run. The latencies of a mixed workload are those of its writes with fio, and of
 /// all requests otherwise.
 #[derive(Clone, Copy, Debug)]
-pub struct Figures {
+pub struct Measurement {
     /// Requests per second.
     pub iops: f64,
     /// Mean completion latency, microseconds.
@@ -63,7 +63,7 @@ pub fn run(
     workload: &Workload,
     span_bytes: u64,
     seconds: u32,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<Measurement> {
     figures_of(
         command(uri, workload, span_bytes).arg("--time_based").arg(format!("--runtime={seconds}")),
         workload,
@@ -88,7 +88,7 @@ pub fn run_on_image(
     workload: &Workload,
     span_bytes: u64,
     seconds: u32,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<Measurement> {
     let mut command = image_command(config, image, workload, span_bytes);
     figures_of(command.arg("--time_based").arg(format!("--runtime={seconds}")), workload)
 }
@@ -115,7 +115,7 @@ pub fn run_on_peer(
     workload: &Workload,
     span_bytes: u64,
     seconds: u32,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<Measurement> {
     figures_of(
         common(workload, span_bytes)
             .args(arguments)
@@ -256,7 +256,7 @@ fn common(workload: &Workload, span_bytes: u64) -> Command {
     command
 }
 
-fn figures_of(command: &mut Command, workload: &Workload) -> anyhow::Result<Figures> {
+fn figures_of(command: &mut Command, workload: &Workload) -> anyhow::Result<Measurement> {
     figures(&job_of(command)?, workload)
 }
 
@@ -279,7 +279,7 @@ fn job_of(command: &mut Command) -> anyhow::Result<serde_json::Value> {
     Ok(job)
 }
 
-fn figures(job: &serde_json::Value, workload: &Workload) -> anyhow::Result<Figures> {
+fn figures(job: &serde_json::Value, workload: &Workload) -> anyhow::Result<Measurement> {
     let side = if workload.rw.contains("read") { &job["read"] } else { &job["write"] };
     let number = |value: &serde_json::Value, what: &str| {
         value.as_f64().with_context(|| format!("fio gave no {what}"))
@@ -287,7 +287,7 @@ fn figures(job: &serde_json::Value, workload: &Workload) -> anyhow::Result<Figur
     let both = |field| {
         anyhow::Ok(number(&job["read"][field], field)? + number(&job["write"][field], field)?)
     };
-    Ok(Figures {
+    Ok(Measurement {
         iops: both("iops")?,
         mean_us: number(&side["clat_ns"]["mean"], "mean latency")? / 1e3,
         p50_us: number(&side["clat_ns"]["percentile"]["50.000000"], "median latency")? / 1e3,

@@ -4,7 +4,7 @@
 //! Called by `main` for vhost-user-blk exports of Spline and others. A request that is too long for
 //! one piece of the device is sent in several. Must not know which server it measures.
 
-use crate::fio::{Figures, MIXED_READS, Workload};
+use crate::fio::{MIXED_READS, Measurement, Workload};
 use crate::load::figures;
 use anyhow::ensure;
 use rand::rngs::StdRng;
@@ -32,7 +32,7 @@ pub fn run(
     workload: &Workload,
     span_bytes: u64,
     seconds: u32,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<Measurement> {
     let (block, depth) = (workload.block_bytes as usize, workload.depth as usize);
     let disk = VirtioDisk::open(socket, options(block * depth))?;
     let blocks = span_bytes.min(disk.properties().size) / block as u64;
@@ -126,7 +126,7 @@ struct Load {
 }
 
 impl Load {
-    fn run(mut self, length: Duration) -> anyhow::Result<Figures> {
+    fn run(mut self, length: Duration) -> anyhow::Result<Measurement> {
         let mut latencies = Vec::new();
         let mut answers = Vec::new();
         let started = Instant::now();

@@ -8,7 +8,7 @@ use crate::exports::{self, Engine};
 use crate::rest::{Memory, switches};
 use anyhow::Context;
 use spline_harness::Rig;
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub fn table(count: usize, only: &str) -> anyhow::Result<String> {
     for engine in Engine::ALL.into_iter().filter(|engine| engine.name().contains(only)) {
         let rig = engine.start()?;
         let before = memory_of_gateway(&rig)?;
-        let disks = exports::disks(&rig, count, Shown::default())?;
+        let disks = exports::disks(&rig, count, DeviceOptions::default())?;
         let nebds: Vec<u32> = disks.iter().filter_map(|disk| disk.export.nebd.id()).collect();
         text += &row((engine, "vhost-user-blk"), &rig, &before, &nebds)?;
         drop(disks);

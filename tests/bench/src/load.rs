@@ -5,7 +5,7 @@
 //! It sends the next request as soon as an answer arrives, so the number in flight is always the
 //! requested one. Must not know which server it measures.
 
-use crate::fio::{Figures, Workload};
+use crate::fio::{Measurement, Workload};
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -26,7 +26,7 @@ pub fn run(
     workload: &Workload,
     span_bytes: u64,
     seconds: u32,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<Measurement> {
     run_while(socket, export, workload, span_bytes, |ran| ran < Duration::from_secs(seconds.into()))
 }
 
@@ -40,7 +40,7 @@ pub fn run_while(
     workload: &Workload,
     span_bytes: u64,
     goes_on: impl Fn(Duration) -> bool,
-) -> anyhow::Result<Figures> {
+) -> anyhow::Result<Measurement> {
     let connection = Connection::open(socket, export, HANDSHAKE)?;
     let blocks = span_bytes.min(connection.size()) / u64::from(workload.block_bytes);
     ensure!(
@@ -85,7 +85,7 @@ struct Load {
 }
 
 impl Load {
-    fn run(mut self, goes_on: impl Fn(Duration) -> bool) -> anyhow::Result<Figures> {
+    fn run(mut self, goes_on: impl Fn(Duration) -> bool) -> anyhow::Result<Measurement> {
         let mut latencies = Vec::new();
         let started = Instant::now();
         for slot in 0..self.begun.len() {
@@ -130,13 +130,13 @@ impl Load {
 }
 
 /// The results for these latencies in microseconds, which were measured within `elapsed`.
-pub fn figures(mut latencies: Vec<f64>, elapsed: Duration) -> Figures {
+pub fn figures(mut latencies: Vec<f64>, elapsed: Duration) -> Measurement {
     latencies.sort_by(f64::total_cmp);
     let count = latencies.len();
     let at = |share: f64| {
         latencies.get(((count as f64 * share) as usize).min(count - 1)).copied().unwrap_or(0.0)
     };
-    Figures {
+    Measurement {
         iops: count as f64 / elapsed.as_secs_f64(),
         mean_us: latencies.iter().sum::<f64>() / count as f64,
         p50_us: at(0.5),

@@ -3,16 +3,16 @@
 
 use anyhow::Context;
 use clap::Parser;
-use spline_bench::fio::{self, Figures, WORKLOADS, Workload};
+use spline_bench::fio::{self, Measurement, WORKLOADS, Workload};
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
-use spline_bench::rest::{self, Resting};
+use spline_bench::rest::{self, IdleServer};
 use spline_bench::{
     ceph, cpu, drain, failover, floor, grey, guest, idle, large_cluster, large_disk, load,
     metadata, migration, nbd_tls, replicated, snapshots, tls, upgrade,
 };
-use spline_harness::storage_daemon::Serving;
-use spline_harness::vhost::Shown;
+use spline_harness::storage_daemon::DaemonOptions;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon, VhostExport};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -125,7 +125,7 @@ impl Client {
         }
     }
 
-    fn run(self, target: &Target, workload: &Workload, args: &Args) -> anyhow::Result<Figures> {
+    fn run(self, target: &Target, workload: &Workload, args: &Args) -> anyhow::Result<Measurement> {
         match self {
             Self::Fio => fio::run(&target.uri, workload, args.span, args.seconds),
             Self::Own if target.is_vhost => {
@@ -328,10 +328,14 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
     let nbd = rig.export(&volume, false)?;
     fill(args, &[Target::ours("the file", &nbd, Vec::new())])?;
     drop(nbd);
-    let shown = Shown { read_only: false, queues: 1 };
+    let shown = DeviceOptions { read_only: false, queues: 1 };
     let ours = rig.export_to_guest(&volume, shown)?;
-    let daemon =
-        StorageDaemon::start(rig.dir(), "daemon", &file, Serving { read_only: false, queues: 1 })?;
+    let daemon = StorageDaemon::start(
+        rig.dir(),
+        "daemon",
+        &file,
+        DaemonOptions { read_only: false, queues: 1 },
+    )?;
     let nebd = ours.nebd.id().context("nebd does not run")?;
     let targets = [
         Target::vhost(
@@ -346,9 +350,9 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
         ),
     ];
     let Measured { text, compared } = measure(args, &[Client::Own], &targets, rig.dir())?;
-    let resting: Vec<Resting<'_>> = targets
+    let resting: Vec<IdleServer<'_>> = targets
         .iter()
-        .map(|target| Resting { name: target.name, socket: &target.socket, pids: &target.pids })
+        .map(|target| IdleServer { name: target.name, socket: &target.socket, pids: &target.pids })
         .collect();
     Ok(format!(
         "\n\
@@ -365,7 +369,7 @@ fn vhost_on_a_cluster(args: &Args) -> anyhow::Result<String> {
     let cluster = Cluster::start()?;
     cluster.create_volume("bench", &args.span.to_string())?;
     let nbd = cluster.export("bench", false)?;
-    let shown = Shown { read_only: false, queues: 1 };
+    let shown = DeviceOptions { read_only: false, queues: 1 };
     let vhost = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "bench", shown)?;
     let processes = cluster.chunkservers.iter().chain([&cluster.mds, &cluster.gateway]);
     let servers: Vec<u32> = processes.filter_map(|process| process.id()).collect();

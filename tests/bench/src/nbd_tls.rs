@@ -3,7 +3,7 @@
 //!
 //! Called by `main`. The client is the harness's, because fio's nbd engine takes no certificates.
 
-use crate::fio::{self, Figures, WORKLOADS, Workload};
+use crate::fio::{self, Measurement, WORKLOADS, Workload};
 use crate::report::{self, Series};
 use crate::{cpu, load};
 use rand::rngs::StdRng;
@@ -144,7 +144,7 @@ fn run(
     way: &AccessPath,
     workload: &Workload,
     time: Duration,
-) -> anyhow::Result<(Figures, f64)> {
+) -> anyhow::Result<(Measurement, f64)> {
     let (bytes, mut random) = (workload.block_bytes, StdRng::seed_from_u64(0x5eed));
     let kind = if workload.rw.contains("read") { Kind::Read } else { Kind::Write };
     let mut answer = vec![0; if kind == Kind::Read { bytes as usize } else { 0 }];

@@ -8,11 +8,11 @@
 pub mod layers;
 pub mod sustained;
 
-use crate::fio::{self, Figures, Workload};
+use crate::fio::{self, Measurement, Workload};
 use crate::report::{self, Series};
 use crate::{diskstats, guest, kernel_counters};
 use anyhow::Context;
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Ceph, Cluster, Export, VhostExport};
 use std::fmt::Write;
 use std::str::FromStr;
@@ -134,7 +134,7 @@ impl Side {
         }
     }
 
-    fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<Figures> {
+    fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<Measurement> {
         match self {
             Self::Peer(peer) => fio::run_on_peer(&peer.arguments, workload, run.span, run.seconds),
             Self::Ceph { config, .. } => {
@@ -171,7 +171,7 @@ fn start_guest(cluster: &Cluster, run: &Run) -> anyhow::Result<VhostExport> {
     // A volume has one writer at a time.
     drop(export);
 
-    let shown = Shown { read_only: false, queues: 1 };
+    let shown = DeviceOptions { read_only: false, queues: 1 };
     VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "guest", shown)
 }
 
@@ -288,7 +288,8 @@ fn count_row(side: &Side, workload: &Workload, run: &Run) -> anyhow::Result<Stri
                 .map(|(figures, events)| (figures, Some(events)))
         }
     };
-    let ((Figures { requests, .. }, servers), machine) = kernel_counters::during(&[], of_servers)?;
+    let ((Measurement { requests, .. }, servers), machine) =
+        kernel_counters::during(&[], of_servers)?;
     let amplification = (diskstats::to_disks()? - before)
         / (requests * f64::from(workload.block_bytes) * REPLICAS as f64);
 

@@ -1,6 +1,6 @@
 //! Converts the figures of all rounds to a table of medians and ratios. Has no side effects.
 
-use crate::fio::Figures;
+use crate::fio::Measurement;
 use std::fmt::Write;
 
 /// The results of one server for one workload, over all rounds.
@@ -22,7 +22,7 @@ pub struct Series {
 
 impl Series {
     /// Adds a round.
-    pub fn push(&mut self, figures: Figures, cpu_seconds: f64) {
+    pub fn push(&mut self, figures: Measurement, cpu_seconds: f64) {
         self.iops.push(figures.iops);
         self.mean_us.push(figures.mean_us);
         self.p50_us.push(figures.p50_us);

@@ -14,7 +14,7 @@ const WATCHED: Duration = Duration::from_secs(5);
 const CONNECTIONS: usize = 15;
 
 /// A server with an idle guest.
-pub struct Resting<'a> {
+pub struct IdleServer<'a> {
     /// Its name in the table.
     pub name: &'a str,
     /// The socket for its guest.
@@ -27,7 +27,7 @@ pub struct Resting<'a> {
 ///
 /// # Errors
 /// Those of the devices, or of /proc.
-pub fn table(servers: &[Resting<'_>]) -> anyhow::Result<String> {
+pub fn table(servers: &[IdleServer<'_>]) -> anyhow::Result<String> {
     let mut text = String::from(
         "\n\
          ### At rest\n\n\

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Shape, VhostExport, tool};
 use std::time::{Duration, Instant};
 
@@ -59,7 +59,7 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
                 cluster.dir(),
                 &cluster.gateway_socket(),
                 &name,
-                Shown::default(),
+                DeviceOptions::default(),
             )?;
             guests.push((
                 ProbeGuest::start(&export.socket, SPAN / volumes, Pattern::Write { depth: 32 })?,

@@ -7,7 +7,7 @@ use crate::exports::{self, Disk, Engine};
 use crate::probe_guest::{Pattern, ProbeGuest};
 use crate::report::{median, percentile};
 use anyhow::{Context, ensure};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Process, Rig, binaries, wait_until};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -90,7 +90,8 @@ impl Host {
     fn start(engine: Engine, volumes: usize) -> anyhow::Result<Self> {
         ensure!(volumes >= 2, "two of the volumes are asked: volumes={volumes}");
         let rig = engine.start()?;
-        let mut disks = exports::disks(&rig, volumes, Shown { read_only: false, queues: 1 })?;
+        let mut disks =
+            exports::disks(&rig, volumes, DeviceOptions { read_only: false, queues: 1 })?;
         let mut ask = |number: usize, pattern| {
             let disk = &mut disks[number];
             // A device accepts one front-end at a time.

@@ -5,8 +5,8 @@ use crate::disk::Disk;
 use crate::disk::nbd::NbdDisk;
 use crate::disk::virtio::GuestDisk;
 use anyhow::{Context, bail};
-use spline_harness::storage_daemon::Serving;
-use spline_harness::vhost::Shown;
+use spline_harness::storage_daemon::DaemonOptions;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Export, Rig, StorageDaemon, VhostExport};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ impl DiskServer {
             Backend::StorageDaemon(dir) => {
                 let file = dir.join(format!("{name}.img"));
                 std::fs::File::create(&file)?.set_len(bytes)?;
-                let serving = Serving { read_only, queues: QUEUES };
+                let serving = DaemonOptions { read_only, queues: QUEUES };
                 return Ok(ServedDisk::StorageDaemon(StorageDaemon::start(
                     dir, &name, &file, serving,
                 )?));
@@ -92,7 +92,7 @@ impl DiskServer {
         Ok(match self.frontend {
             Frontend::Nbd => ServedDisk::Nbd(rig.export(&volume, read_only)?),
             Frontend::Vhost => ServedDisk::Vhost(
-                rig.export_to_guest(&volume, Shown { read_only, queues: QUEUES })?,
+                rig.export_to_guest(&volume, DeviceOptions { read_only, queues: QUEUES })?,
             ),
         })
     }

@@ -4,7 +4,7 @@
 //! Called by tests and benchmarks of migration. Must never know: which engine a volume has.
 
 use crate::cluster::{START_LIMIT, configured_gateway};
-use crate::vhost::Shown;
+use crate::vhost::DeviceOptions;
 use crate::{Cluster, Export, Process, VhostExport, binaries, ports, tool, wait_until};
 use anyhow::Context;
 use serde_json::Value;
@@ -133,7 +133,8 @@ impl Host {
     /// # Errors
     /// Why it does not serve.
     pub fn vhost(&self, volume: &str, flags: &[&str]) -> anyhow::Result<VhostExport> {
-        let mut export = VhostExport::new(&self.dir, &self.socket, volume, Shown::default(), None)?;
+        let mut export =
+            VhostExport::new(&self.dir, &self.socket, volume, DeviceOptions::default(), None)?;
         export.nebd.add_arguments(flags);
         self.start_anew(&mut export.nebd)?;
         export.wait_until_serving()?;

@@ -5,7 +5,7 @@ use crate::ceph::Ceph;
 use crate::cluster::{Cluster, START_LIMIT, Shape, configured_gateway};
 use crate::export::Export;
 use crate::process::Process;
-use crate::vhost::{Shown, VhostExport};
+use crate::vhost::{DeviceOptions, VhostExport};
 use crate::{binaries, ports, tool, wait_until};
 use anyhow::Context;
 use serde_json::Value;
@@ -194,7 +194,11 @@ impl Rig {
     ///
     /// # Errors
     /// Why it does not serve.
-    pub fn export_to_guest(&self, volume: &str, shown: Shown) -> anyhow::Result<VhostExport> {
+    pub fn export_to_guest(
+        &self,
+        volume: &str,
+        shown: DeviceOptions,
+    ) -> anyhow::Result<VhostExport> {
         VhostExport::start(self.dir(), &self.gateway_socket(), volume, shown)
     }
 
@@ -205,7 +209,7 @@ impl Rig {
     pub fn export_to_guest_beside(
         &self,
         volume: &str,
-        shown: Shown,
+        shown: DeviceOptions,
         neighbour: &str,
     ) -> anyhow::Result<VhostExport> {
         VhostExport::start_beside(

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// Options of the export.
 #[derive(Clone, Copy, Debug)]
-pub struct Serving {
+pub struct DaemonOptions {
     /// Refuse writes.
     pub read_only: bool,
     /// Virtqueues.
@@ -31,7 +31,12 @@ impl StorageDaemon {
     ///
     /// # Errors
     /// If it is not installed, or does not start.
-    pub fn start(dir: &Path, name: &str, file: &Path, serving: Serving) -> anyhow::Result<Self> {
+    pub fn start(
+        dir: &Path,
+        name: &str,
+        file: &Path,
+        serving: DaemonOptions,
+    ) -> anyhow::Result<Self> {
         let file = file.display();
         let image = format!(
             "driver=file,filename={file},cache.direct=on,aio=io_uring,discard=unmap,locking=off"
@@ -44,7 +49,12 @@ impl StorageDaemon {
     ///
     /// # Errors
     /// If it is not installed, or does not start.
-    pub fn start_on(dir: &Path, name: &str, image: &str, serving: Serving) -> anyhow::Result<Self> {
+    pub fn start_on(
+        dir: &Path,
+        name: &str,
+        image: &str,
+        serving: DaemonOptions,
+    ) -> anyhow::Result<Self> {
         let socket = dir.join(format!("{name}.sock"));
         // That of an earlier daemon.
         let _ = std::fs::remove_file(&socket);

@@ -14,14 +14,14 @@ use std::time::Duration;
 
 /// Options of the device.
 #[derive(Clone, Copy, Debug)]
-pub struct Shown {
+pub struct DeviceOptions {
     /// Refuse writes.
     pub read_only: bool,
     /// Virtqueues.
     pub queues: u16,
 }
 
-impl Default for Shown {
+impl Default for DeviceOptions {
     fn default() -> Self {
         Self { read_only: false, queues: 4 }
     }
@@ -55,7 +55,12 @@ impl VhostExport {
     ///
     /// # Errors
     /// Why it does not serve.
-    pub fn start(dir: &Path, gateway: &Path, volume: &str, shown: Shown) -> anyhow::Result<Self> {
+    pub fn start(
+        dir: &Path,
+        gateway: &Path,
+        volume: &str,
+        shown: DeviceOptions,
+    ) -> anyhow::Result<Self> {
         Self::start_beside(dir, gateway, volume, shown, None)
     }
 
@@ -67,7 +72,7 @@ impl VhostExport {
         dir: &Path,
         gateway: &Path,
         volume: &str,
-        shown: Shown,
+        shown: DeviceOptions,
         neighbour: Option<&str>,
     ) -> anyhow::Result<Self> {
         let mut export = Self::new(dir, gateway, volume, shown, neighbour)?;
@@ -80,7 +85,7 @@ impl VhostExport {
         dir: &Path,
         gateway: &Path,
         volume: &str,
-        shown: Shown,
+        shown: DeviceOptions,
         neighbour: Option<&str>,
     ) -> anyhow::Result<Self> {
         let base =

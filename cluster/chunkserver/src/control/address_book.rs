@@ -114,7 +114,7 @@ pub(crate) fn load(dir: &Path) -> Result<SavedCluster, String> {
     let level =
         file.as_ref().and_then(|bytes| serde_json::from_slice::<ClusterFileLevel>(bytes).ok());
     let level = level.map_or(Level::FIRST, |kept| Level::new(kept.level));
-    level.is_known()?;
+    level.ensure_known()?;
     let kept = file.and_then(|bytes| {
         match serde_json::from_slice::<ClusterFile<Vec<PeerAddress>>>(&bytes) {
             Ok(kept) if VERSIONS.read(kept.format).is_some() => {

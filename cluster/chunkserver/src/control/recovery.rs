@@ -16,7 +16,7 @@ use crate::state_machine::fence::eras::Eras;
 use catalogue::Catalogue;
 use spline_raft::{GroupStatus, LogPosition, NodeId, Role};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
-use spline_types::{ChunkRange, CopysetId, Cover, Epoch, VolumeId};
+use spline_types::{ChunkRange, CloneBitmap, CopysetId, Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ struct VolumeInventory {
 }
 
 impl VolumeInventory {
-    fn add(&mut self, index: u32, cover: Option<&Cover>, is_kept: bool) {
+    fn add(&mut self, index: u32, cover: Option<&CloneBitmap>, is_kept: bool) {
         if u64::from(index) >= VOLUME_BYTES_MAX / u64::from(CHUNK_BYTES) {
             // Beyond the largest volume lies only the cover by which a gateway marks a clone.
             self.covers_end = self.covers_end.max(cover.is_some().into());
@@ -283,11 +283,11 @@ mod tests {
 
     #[test]
     fn only_a_living_chunk_without_any_gap_is_whole() {
-        let (mut stored, mut begun) = (VolumeInventory::default(), Cover::NONE);
+        let (mut stored, mut begun) = (VolumeInventory::default(), CloneBitmap::NONE);
         begun.add(ChunkRange::new(0, CHUNK_BYTES - 4096).expect("a range"));
         stored.add(0, Some(&begun), false);
-        stored.add(1, Some(&Cover::ALL), true);
-        stored.add(2, Some(&Cover::ALL), false);
+        stored.add(1, Some(&CloneBitmap::ALL), true);
+        stored.add(2, Some(&CloneBitmap::ALL), false);
         stored.add(3, None, false);
         assert_eq!(
             (stored.chunks, stored.covers_end, stored.whole),
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn the_mark_of_a_clone_is_a_cover_but_no_chunk() {
         let mut stored = VolumeInventory::default();
-        stored.add(u32::MAX - 1, Some(&Cover::NONE), false);
+        stored.add(u32::MAX - 1, Some(&CloneBitmap::NONE), false);
         assert_eq!((stored.chunks.len(), stored.covers_end), (0, 1));
     }
 }

@@ -140,7 +140,7 @@ impl Copyset {
         };
         let _bytes = self.server.admit(carried)?;
         match command.op {
-            ChunkOp::Read | ChunkOp::Status | ChunkOp::Cover => self.read(command).await,
+            ChunkOp::Read | ChunkOp::Status | ChunkOp::Bitmap => self.read(command).await,
             ChunkOp::Peek if !payload.is_empty() => {
                 let parts = Parts::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
                 let hashes = Box::pin(self.hashes(repair::peeked(&command), parts)).await;
@@ -167,7 +167,7 @@ impl Copyset {
                     .ok_or(Fault::Invalid(Invalid::Gone))
             }
             ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
-            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
                 self.change(command, payload).await
             }
         }
@@ -241,7 +241,7 @@ impl Copyset {
 
     async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
         self.ensure_valid_view(&command)?;
-        let only_covers = command.op == ChunkOp::Fill && payload.is_empty();
+        let only_covers = command.op == ChunkOp::CopyUp && payload.is_empty();
         let _room = if only_covers { None } else { self.reserve(&command)? };
         // What it has to read is read before it is logged, so that no other write waits for that.
         let misses = self.shared.misses(&command);
@@ -297,7 +297,7 @@ impl Copyset {
                 continue;
             }
             let has_session = !command.view.snapshot
-                && command.op != ChunkOp::Cover
+                && command.op != ChunkOp::Bitmap
                 && command.fence.epoch.get() > 0;
             if has_session && self.known_epoch(&command) < command.fence.epoch {
                 // The rare cases are boxed, so that the state of every request stays small.

@@ -103,6 +103,6 @@ impl Rights {
 fn is_for_workers(command: &ChunkCommand) -> bool {
     match command.op {
         ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes => command.view.snapshot,
-        op => matches!(op, ChunkOp::Fill | ChunkOp::Cover),
+        op => matches!(op, ChunkOp::CopyUp | ChunkOp::Bitmap),
     }
 }

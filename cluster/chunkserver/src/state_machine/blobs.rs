@@ -220,7 +220,7 @@ fn damaged() -> io::Error {
 fn whole_parts(command: &LogCommand) -> Option<(ChunkId, Range<usize>, usize)> {
     let Command::Chunk(chunk) = Command::decode(&command.meta).ok()? else { return None };
     let range = chunk.range;
-    if !matches!(chunk.op, ChunkOp::Write | ChunkOp::Fill)
+    if !matches!(chunk.op, ChunkOp::Write | ChunkOp::CopyUp)
         || range.length() as usize != command.payload.len()
     {
         return None;

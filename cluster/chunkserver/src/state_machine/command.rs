@@ -157,7 +157,7 @@ pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
     }
     match op {
         ChunkOp::Write => payload == range.length() as usize,
-        ChunkOp::Fill => {
+        ChunkOp::CopyUp => {
             let is_whole = (range.offset() | range.length()).is_multiple_of(CHUNK_BLOCK_BYTES);
             is_whole && (payload == 0 || payload == range.length() as usize)
         }
@@ -166,7 +166,7 @@ pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
         | ChunkOp::WriteZeroes
         | ChunkOp::Discard
         | ChunkOp::Status
-        | ChunkOp::Cover => payload == 0,
+        | ChunkOp::Bitmap => payload == 0,
         ChunkOp::Peek => payload == 0 || range.length() == 0,
     }
 }

@@ -53,7 +53,7 @@ impl FenceTable {
     /// As [`FenceTable::judge`].
     pub fn admit(&mut self, command: &ChunkCommand) -> Result<Moment, Fault> {
         let volume = command.chunk.volume;
-        if command.op == ChunkOp::Fill {
+        if command.op == ChunkOp::CopyUp {
             return self
                 .ensure_valid_view(command)
                 .map(|()| self.eras_of(volume).moment(Era::FIRST));
@@ -120,7 +120,7 @@ impl FenceTable {
             return if lives { Ok(()) } else { Err(Fault::Invalid(Invalid::Gone)) };
         }
         let has_session = match command.op {
-            ChunkOp::Fill | ChunkOp::Cover => false,
+            ChunkOp::CopyUp | ChunkOp::Bitmap => false,
             // No session has epoch 0. The destination of a migration reads with it.
             ChunkOp::Read | ChunkOp::Status => command.fence.epoch.get() > 0,
             _ => true,

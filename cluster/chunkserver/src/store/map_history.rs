@@ -10,7 +10,7 @@
 
 use bytes::{Buf, BufMut};
 use spline_types::limits::EIGHTH_BYTES;
-use spline_types::{ChunkId, ChunkRange, Cover, Era};
+use spline_types::{ChunkId, ChunkRange, CloneBitmap, Era};
 use std::fmt;
 
 const ERAS: u8 = 1;
@@ -68,7 +68,7 @@ pub struct History {
     /// below.
     pub changed: [Era; 8],
     /// `None` counts as covered everywhere. A map with a cover stays when it is empty.
-    pub cover: Option<Box<Cover>>,
+    pub cover: Option<Box<CloneBitmap>>,
 }
 
 impl History {
@@ -79,7 +79,7 @@ impl History {
     /// of it counts as changed.
     pub fn new(era: Era, layered: bool) -> Self {
         let changed = [if layered { Era::default() } else { era }; 8];
-        Self { since: era, changed, cover: layered.then(|| Box::new(Cover::NONE)) }
+        Self { since: era, changed, cover: layered.then(|| Box::new(CloneBitmap::NONE)) }
     }
 
     /// Whether it is [`History::PLAIN`].
@@ -93,8 +93,8 @@ impl History {
     }
 
     /// The blocks that are the chunk's own.
-    pub fn covered(&self) -> &Cover {
-        self.cover.as_deref().unwrap_or(&Cover::ALL)
+    pub fn covered(&self) -> &CloneBitmap {
+        self.cover.as_deref().unwrap_or(&CloneBitmap::ALL)
     }
 
     /// Whether all blocks of a range are the chunk's own.
@@ -126,9 +126,9 @@ impl History {
         }
         if let Some(cover) = &self.cover {
             match **cover {
-                Cover::NONE => out.put_u8(0),
-                Cover::ALL => out.put_u8(1),
-                Cover(words) => {
+                CloneBitmap::NONE => out.put_u8(0),
+                CloneBitmap::ALL => out.put_u8(1),
+                CloneBitmap(words) => {
                     out.put_u8(2);
                     words.into_iter().for_each(|word| out.put_u64_le(word));
                 }
@@ -157,10 +157,10 @@ impl History {
         }
         if flags & COVER != 0 {
             history.cover = Some(Box::new(match body.try_get_u8().map_err(short)? {
-                0 => Cover::NONE,
-                1 => Cover::ALL,
-                2 if body.len() >= size_of::<Cover>() => {
-                    Cover(std::array::from_fn(|_| body.get_u64_le()))
+                0 => CloneBitmap::NONE,
+                1 => CloneBitmap::ALL,
+                2 if body.len() >= size_of::<CloneBitmap>() => {
+                    CloneBitmap(std::array::from_fn(|_| body.get_u64_le()))
                 }
                 form => {
                     return Err(format!("cover is not valid: form={form} bytes={}", body.len()));

@@ -161,7 +161,7 @@ fn requests_that_lack_a_layer_or_do_not_fit_are_refused() {
             (ChunkOp::Read, era(1), BLOCK, uncovered),
             (ChunkOp::Status, era(1), BLOCK, uncovered),
             (ChunkOp::WriteZeroes, era(1), 512, uncovered),
-            (ChunkOp::Fill, era(1), 512, unfit),
+            (ChunkOp::CopyUp, era(1), 512, unfit),
             (ChunkOp::Discard, snapshot(1), 0, unfit),
             (ChunkOp::Changes, snapshot(1), 0, unfit),
             (ChunkOp::Read, snapshot(u64::MAX - 1), 0, unfit),

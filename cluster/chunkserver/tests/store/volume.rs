@@ -15,10 +15,10 @@ use spline_chunkserver::state_machine::Shared;
 use spline_chunkserver::state_machine::command::{Command, encode_eras};
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Cover, Epoch, Era, Fault, Invalid,
-    View, VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault,
+    Invalid, View, VolumeId,
 };
-use spline_wire::layered::take_cover;
+use spline_wire::layered::take_bitmap;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -33,12 +33,12 @@ static LAYER: LazyLock<Bytes> = LazyLock::new(|| {
 #[derive(Clone)]
 struct Content {
     data: [Bytes; 2],
-    cover: Cover,
+    cover: CloneBitmap,
 }
 
 impl Content {
     fn unwritten() -> Self {
-        Self { data: [zeros(), LAYER.clone()], cover: Cover::NONE }
+        Self { data: [zeros(), LAYER.clone()], cover: CloneBitmap::NONE }
     }
 }
 
@@ -152,7 +152,7 @@ impl Volume {
         let length = (rng.random_range(1..40) * BLOCK).min(4 * PART - at);
         let range = ChunkRange::new(window().offset() + at, length).expect("inside");
         self.now.cover.add(range);
-        let mut command = self.command(LAYERED, ChunkOp::Fill, range, Era::FIRST);
+        let mut command = self.command(LAYERED, ChunkOp::CopyUp, range, Era::FIRST);
         command.fence.epoch = Epoch::default();
         let payload = if at < 3 * PART { LAYER.slice(in_window(range)) } else { Bytes::new() };
         Entry { payload, ..Command::Chunk(command).into() }
@@ -215,7 +215,7 @@ impl Volume {
         let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else {
             bail!("the answer has no cover")
         };
-        let cover = take_cover(&mut cover)?;
+        let cover = take_bitmap(&mut cover)?;
         let mut data = if cover.has_any(window()) { data.concat() } else { zeros().to_vec() };
         for gap in cover.gaps(window()).map(in_window) {
             data[gap.clone()].copy_from_slice(&LAYER[gap]);

@@ -12,7 +12,7 @@
 //!   destination of a migration does not wait, because the guest of this session has stopped by
 //!   then.
 
-use spline_types::{ChunkId, ChunkRange, Cover};
+use spline_types::{ChunkId, ChunkRange, CloneBitmap};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -43,7 +43,7 @@ pub(super) struct CachedBitmap(Arc<Mutex<Entry>>);
 #[derive(Debug)]
 struct Entry {
     /// Blocks that the chunk has of its own, or may have soon.
-    bitmap: Cover,
+    bitmap: CloneBitmap,
     /// When the copyset was last asked. Before its first answer any block may be the chunk's own.
     asked: Option<Instant>,
 }
@@ -61,7 +61,8 @@ impl BitmapCache {
             let idle = entries.extract_if(|_, known| Arc::strong_count(&known.0) == 1);
             idle.take(ENTRIES_MAX / 8).for_each(drop);
         }
-        let new = || CachedBitmap(Arc::new(Mutex::new(Entry { bitmap: Cover::NONE, asked: None })));
+        let new =
+            || CachedBitmap(Arc::new(Mutex::new(Entry { bitmap: CloneBitmap::NONE, asked: None })));
         entries.entry(chunk).or_insert_with(new).clone()
     }
 
@@ -92,7 +93,7 @@ impl CachedBitmap {
         entry.asked.is_some_and(|at| now < at + AGE_MAX) && !entry.bitmap.has_any(range)
     }
 
-    pub(super) fn learn(&self, bitmap: &Cover, asked: Instant) {
+    pub(super) fn learn(&self, bitmap: &CloneBitmap, asked: Instant) {
         let mut entry = lock(&self.0);
         entry.bitmap.0.iter_mut().zip(&bitmap.0).for_each(|(known, word)| *known |= word);
         entry.asked = Some(asked);
@@ -115,7 +116,7 @@ mod tests {
         assert!(lock(&bitmaps.entries).len() <= ENTRIES_MAX);
         for index in 0..=100 {
             let known = bitmaps.of(chunk(index));
-            known.learn(&Cover::NONE, now);
+            known.learn(&CloneBitmap::NONE, now);
             assert_eq!(known.is_uncovered(range, now), index == 100);
         }
     }

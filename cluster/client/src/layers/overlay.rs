@@ -2,13 +2,13 @@
 
 use crate::volume::SpanAnswer;
 use bytes::BytesMut;
-use spline_types::{ChunkOp, ChunkRange, Cover, Extent, Fault};
+use spline_types::{ChunkOp, ChunkRange, CloneBitmap, Extent, Fault};
 
 /// The answer of a chunk with a clone bitmap. It spans the whole range, and means nothing in the
 /// gaps.
 pub(super) struct OwnData {
     pub(super) answer: SpanAnswer,
-    pub(super) bitmap: Cover,
+    pub(super) bitmap: CloneBitmap,
     pub(super) range: ChunkRange,
 }
 

@@ -44,7 +44,7 @@ impl Session<Simulated> {
     async fn flatten_over(&self, layers: &[Layer]) -> u64 {
         self.network
             .session(0, layers)
-            .flatten(SET, self.span(ChunkOp::Fill, 0, 0).chunk)
+            .flatten(SET, self.span(ChunkOp::CopyUp, 0, 0).chunk)
             .await
             .unwrap()
     }
@@ -197,7 +197,7 @@ async fn a_flatten_sends_only_what_is_missing_and_never_false_zeros() {
         (1 << 16, 0)
     );
     let state = cluster.state();
-    let copy_ups = state.sent.iter().filter(|it| it.op == ChunkOp::Fill);
+    let copy_ups = state.sent.iter().filter(|it| it.op == ChunkOp::CopyUp);
     let parts: Vec<_> =
         copy_ups.map(|it| (it.range.offset() >> 16, it.range.end() >> 16)).collect();
     assert_eq!(parts, [(1, 5), (5, 6), (6, 256)]);
@@ -255,7 +255,7 @@ async fn a_clone_that_has_overwritten_its_layer_is_flattened_without_it() {
     let (cluster, clone) = clone_over(SET).await;
     cluster.state().faults.insert(PARENT, GONE);
     clone.write(4096, (1 << 20) - 4096, 2).await.unwrap();
-    assert_eq!(clone.flatten(SET, clone.span(ChunkOp::Fill, 0, 0).chunk).await, Err(GONE));
+    assert_eq!(clone.flatten(SET, clone.span(ChunkOp::CopyUp, 0, 0).chunk).await, Err(GONE));
     clone.write(0, 4096, 2).await.unwrap();
     clone.flatten_over(&clone.layers).await;
     assert_eq!(cluster.session(CLONE, &[]).read((1 << 20) - 1, 2).await, Ok(vec![2, 0]));
@@ -272,7 +272,7 @@ async fn the_first_write_beside_the_layer_marks_the_clone() {
     }
     let sent: Vec<_> = cluster.state().sent.iter().map(|it| (it.op, it.chunk.index)).collect();
     let written = (ChunkOp::Write, write.chunk.index);
-    assert_eq!(sent, [(ChunkOp::Fill, MARK), written, written]);
+    assert_eq!(sent, [(ChunkOp::CopyUp, MARK), written, written]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,7 +12,7 @@ mod takeover;
 use crate::client::ClientConfig;
 use crate::layers::Layer;
 use crate::mds_types::{
-    MetaError, OpenOptions, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionState,
+    MetaError, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionOptions, SessionState,
 };
 use crate::metrics::Metrics;
 use cluster_pin::ClusterPin;
@@ -20,7 +20,7 @@ use gateway_nonce::GatewayNonce;
 use newest_revision::{NewestRevision, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
-use spline_rpc::leader::{Answered, Call, Failure, Leader, Repeat, is_passing};
+use spline_rpc::leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
@@ -96,7 +96,7 @@ impl Mds {
         &self,
         volume: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
         let request = self.opening(volume, gateway, options);
         let told = (request.history, request.revision);
@@ -115,9 +115,9 @@ impl Mds {
         &self,
         volume: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
     ) -> pb::OpenSessionRequest {
-        let OpenOptions { force, resumes, known, newest } = options;
+        let SessionOptions { force, resumes, known, newest } = options;
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
             volume: volume.as_str().into(),
@@ -352,7 +352,7 @@ impl Mds {
             self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
 
         let (outcome, answer) = match asked {
-            Ok(Answered { message, address, cluster }) => {
+            Ok(Answer { message, address, cluster }) => {
                 ("ok", Ok((Source { address, cluster }, message)))
             }
             Err(Failure::Refused { address, status }) if is_passing(&status) => (

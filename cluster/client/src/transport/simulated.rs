@@ -11,12 +11,12 @@ use crate::volume::{Session, Span};
 use bytes::Bytes;
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{
-    ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId,
-    Cover, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
+    ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId,
+    CloneBitmap, CopysetId, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
 };
 use spline_wire::CallError;
 use spline_wire::chunk::encode_extents;
-use spline_wire::layered::{encode_changes, encode_cover};
+use spline_wire::layered::{encode_bitmap, encode_changes};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -35,7 +35,7 @@ pub(crate) struct Simulated {
 /// Keys are ids of volumes. Each volume has one chunk.
 #[derive(Default)]
 pub(crate) struct State {
-    chunks: HashMap<u64, (Vec<u8>, Cover)>,
+    chunks: HashMap<u64, (Vec<u8>, CloneBitmap)>,
     /// How long requests take to arrive.
     pub(crate) slow: HashMap<u64, Duration>,
     /// How long the next answer takes.
@@ -80,8 +80,12 @@ impl State {
             return Err(*fault);
         }
 
-        let new =
-            || (vec![0; CHUNK_BYTES as usize], if view.layered { Cover::NONE } else { Cover::ALL });
+        let new = || {
+            (
+                vec![0; CHUNK_BYTES as usize],
+                if view.layered { CloneBitmap::NONE } else { CloneBitmap::ALL },
+            )
+        };
         let (data, bitmap) = self.chunks.entry(volume).or_insert_with(new);
         let data = &mut data[range.offset() as usize..range.end() as usize];
         let gaps: Vec<_> = bitmap.gaps(range).collect();
@@ -93,7 +97,7 @@ impl State {
             if payload.is_empty() {
                 payload = vec![0; data.len()];
             }
-            for part in if op == ChunkOp::Fill { gaps } else { vec![range] } {
+            for part in if op == ChunkOp::CopyUp { gaps } else { vec![range] } {
                 let part = (part.offset() - range.offset()) as usize
                     ..(part.end() - range.offset()) as usize;
                 data[part.clone()].copy_from_slice(&payload[part]);
@@ -118,7 +122,7 @@ impl State {
             }
             _ => Bytes::new(),
         };
-        Ok(if view.layered { [encode_cover(bitmap), body].concat().into() } else { body })
+        Ok(if view.layered { [encode_bitmap(bitmap), body].concat().into() } else { body })
     }
 }
 

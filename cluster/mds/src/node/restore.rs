@@ -117,7 +117,7 @@ async fn restore_from(
             (state, None)
         }
     };
-    state.format_level().is_known().map_err(anyhow::Error::msg)?;
+    state.format_level().ensure_known().map_err(anyhow::Error::msg)?;
     state.restore_hosts(own.as_ref(), unix_ms())?;
     if state.register().exists() && spline_trust::current().dir().is_some() {
         keys::certify_process(&keys, state.register(), config)?;

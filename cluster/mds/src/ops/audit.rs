@@ -12,7 +12,7 @@ use crate::state::command::Command;
 use crate::state::refusal::Refusal;
 use crate::storage::audit::{Call, LEVEL};
 use futures_util::FutureExt;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 
 /// Records the outcome of a call; without `context` only in the journal. Returns whether the log
 /// has it.
@@ -38,7 +38,7 @@ pub(crate) async fn scheduled<T>(
     work: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
     // The brackets tell it from a user of that name.
-    let who = Who { user: Some("(schedule)".into()), ..Who::default() };
+    let who = Origin { user: Some("(schedule)".into()), ..Origin::default() };
     let call = Call::new(&who, action, details.iter().copied().collect());
     let result = call.run(work).await;
     if !end(&call, result.as_ref().err().map(|refusal| refusal.message.as_str()), Some(context))

@@ -30,7 +30,7 @@ use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use futures_util::future::BoxFuture;
 use keyring::Keyring;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_trust::{Role, Trust};
 use spline_types::ChunkserverId;
 use std::net::SocketAddr;
@@ -77,7 +77,7 @@ impl Hosts {
     }
 
     /// Whether a caller gets the authorities' keys, as a metadata server or for an admin's backup.
-    pub(crate) fn may_have_keys(&self, who: &Who, role: Role) -> bool {
+    pub(crate) fn may_have_keys(&self, who: &Origin, role: Role) -> bool {
         self.leaderships.meta_log.peek(|state| may_have_keys(state, who, role))
     }
 
@@ -96,7 +96,7 @@ impl Hosts {
 
 /// A certificate alone is not enough, because the thief of an old key makes any, and must not get
 /// the new key.
-fn may_have_keys(state: &MetaState, who: &Who, role: Role) -> bool {
+fn may_have_keys(state: &MetaState, who: &Origin, role: Role) -> bool {
     let (Some(host), Some(from)) = (&who.host, who.address) else { return who.is_known() };
     let register = state.register();
     let is_listed = register
@@ -113,7 +113,7 @@ async fn log(context: &Context, command: HostCommand) -> Result<(), Refusal> {
 
 /// The host for whose chunkservers a caller speaks. With `local_tls`, a caller that shows no
 /// certificate has none.
-fn host_of<'a>(context: &Context, who: &'a Who) -> Option<&'a spline_trust::HostName> {
+fn host_of<'a>(context: &Context, who: &'a Origin) -> Option<&'a spline_trust::HostName> {
     who.host
         .as_ref()
         .filter(|_| who.address.is_some() || !context.config.local_tls)
@@ -125,7 +125,11 @@ fn host_of<'a>(context: &Context, who: &'a Who) -> Option<&'a spline_trust::Host
 ///
 /// # Errors
 /// `Unavailable`, so that the chunkserver waits for the remedy.
-pub(crate) fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
+pub(crate) fn check_owner(
+    context: &Context,
+    who: &Origin,
+    id: ChunkserverId,
+) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
     let other = context.meta_log.peek(|state| {
         state.register().owners.get(&id.get()).filter(|owner| *owner != host).cloned()
@@ -144,7 +148,11 @@ pub(crate) fn check_owner(context: &Context, who: &Who, id: ChunkserverId) -> Re
 ///
 /// # Errors
 /// `Unavailable`.
-pub(crate) async fn claim(context: &Context, who: &Who, id: ChunkserverId) -> Result<(), Refusal> {
+pub(crate) async fn claim(
+    context: &Context,
+    who: &Origin,
+    id: ChunkserverId,
+) -> Result<(), Refusal> {
     let Some(host) = host_of(context, who) else { return Ok(()) };
     let is_free = context.meta_log.peek(|state| {
         let register = state.register();

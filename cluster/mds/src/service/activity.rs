@@ -7,7 +7,7 @@ use crate::activity::{Reports, Watchers};
 use crate::scheduler::topology::{GatewayReport, Topology, VolumeWait};
 use crate::state::MetaState;
 use spline_rpc::activity::WAIT_MIN;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
@@ -64,7 +64,7 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::VolumesActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, report) = (Who::of(&request), request.into_inner());
+        let (who, report) = (Origin::of(&request), request.into_inner());
         let context = &self.leadership().await?.context;
         let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
         if !waits.is_empty() {
@@ -84,7 +84,7 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::GatewayWaits>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, told) = (Who::of(&request), request.into_inner());
+        let (who, told) = (Origin::of(&request), request.into_inner());
         let leadership = self.leadership().await?;
         self.serve("activity.report_waits", async {
             let pair = |pair: &pb::Relayed| {
@@ -107,7 +107,7 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::DiskActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, report) = (Who::of(&request), request.into_inner());
+        let (who, report) = (Origin::of(&request), request.into_inner());
         let id = ChunkserverId::new(report.chunkserver_id);
         crate::ops::hosts::check_owner(&self.leadership().await?.context, &who, id)?;
         self.post("activity.report_disk", |posted, now| {
@@ -144,7 +144,7 @@ impl pb::activity_server::Activity for Service {
     }
 }
 
-fn host_of(who: &Who) -> Option<String> {
+fn host_of(who: &Origin) -> Option<String> {
     who.host
         .as_ref()
         .map(|host| host.name.to_string())

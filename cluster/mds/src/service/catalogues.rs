@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::{mds as pb, server};
-use spline_trust::Gate;
+use spline_trust::Acceptor;
 use spline_types::ChunkserverId;
 use std::task::{Context, Poll};
 use tokio::net::TcpListener;
@@ -28,7 +28,7 @@ pub fn serve(
     let service = pb::recovery_server::RecoveryServer::new(gathering)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let service = OnlyRecovery(Guarded::new(service, &Guard::new(&mut Registry::default())));
-    let incoming = server::incoming(Gate::new(listener, spline_trust::current()));
+    let incoming = server::incoming(Acceptor::new(listener, spline_trust::current()));
     Box::pin(async move {
         Ok(server::serve(
             tonic::transport::Server::builder(),

@@ -16,7 +16,7 @@ use crate::state::MetaState;
 use crate::state::refusal::Refusal;
 use crate::storage::log::Revision;
 use spline_raft::{Symptom, Thresholds};
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const REFUSALS_MAX: usize = 4;
 const REFUSAL_CHARS_MAX: usize = 400;
 
 impl Service {
-    fn caller(&self, who: &Who) -> Caller {
+    fn caller(&self, who: &Origin) -> Caller {
         Caller::of(
             who.address.map(|address| (address, 0).into()),
             Some(self.leaderships.config.listen),
@@ -42,8 +42,8 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::RegisterRequest>,
     ) -> Result<Response<pb::RegisterReply>, Status> {
-        let caller = self.caller(&Who::of(&request));
-        let (who, asked) = (Who::of(&request), request.into_inner());
+        let caller = self.caller(&Origin::of(&request));
+        let (who, asked) = (Origin::of(&request), request.into_inner());
         let asked = Registration {
             store_uuid: asked.store_uuid,
             address: asked.address,
@@ -86,8 +86,8 @@ impl pb::cluster_server::Cluster for Service {
         &self,
         request: Request<pb::HeartbeatRequest>,
     ) -> Result<Response<pb::HeartbeatReply>, Status> {
-        let caller = self.caller(&Who::of(&request));
-        let (who, asked) = (Who::of(&request), request.into_inner());
+        let caller = self.caller(&Origin::of(&request));
+        let (who, asked) = (Origin::of(&request), request.into_inner());
         let id = ChunkserverId::new(asked.chunkserver_id);
 
         let leadership = self.leadership().await?;

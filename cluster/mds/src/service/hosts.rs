@@ -6,7 +6,7 @@ mod messages;
 use super::{Service, keys};
 use crate::state::refusal::Refusal;
 use messages::{parse, parse_all, texts};
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_trust::{Generation, HostName, Policy, Role};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 /// Refuses a caller of an open cluster a change whose power would outlast the close.
 fn require_known<T>(request: &Request<T>) -> Result<(), Refusal> {
-    match Who::of(request) {
+    match Origin::of(request) {
         who if who.is_known() => Ok(()),
         who => Err(Refusal::precondition(format!(
             "a caller in plain text may not change who is trusted; run this on the host of the \
@@ -61,7 +61,7 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::RemoveHostRequest>,
     ) -> Result<Response<pb::RemoveHostReply>, Status> {
-        let who = Who::of(&request);
+        let who = Origin::of(&request);
         let asked = request.into_inner();
         let context = &self.leadership().await?.context;
         self.serve("hosts.remove", async {
@@ -169,7 +169,7 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::JoinHostRequest>,
     ) -> Result<Response<pb::HostCertificate>, Status> {
-        let (who, asked) = (Who::of(&request), request.into_inner());
+        let (who, asked) = (Origin::of(&request), request.into_inner());
         let context = &self.leadership().await?.context;
         self.serve("hosts.join", async {
             let token = parse(&asked.token)?;
@@ -186,7 +186,7 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::FollowPolicyRequest>,
     ) -> Result<Response<pb::FollowPolicyReply>, Status> {
-        let (who, asked) = (Who::of(&request), request.into_inner());
+        let (who, asked) = (Origin::of(&request), request.into_inner());
         let context = &self.leadership().await?.context;
         self.serve("hosts.follow", async {
             let report = messages::report(&who, &asked)?;
@@ -210,7 +210,7 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::RenewHostRequest>,
     ) -> Result<Response<pb::HostCertificate>, Status> {
-        let (who, asked) = (Who::of(&request), request.into_inner());
+        let (who, asked) = (Origin::of(&request), request.into_inner());
         let context = &self.leadership().await?.context;
         self.serve("hosts.renew", async {
             if !who.is_known() {
@@ -231,6 +231,6 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::FetchKeysRequest>,
     ) -> Result<Response<pb::FetchKeysReply>, Status> {
-        Ok(Response::new(keys::reply(&self.hosts, &Who::of(&request), request.get_ref())))
+        Ok(Response::new(keys::reply(&self.hosts, &Origin::of(&request), request.get_ref())))
     }
 }

@@ -11,7 +11,7 @@ use spline_rpc::guard::Guard;
 use spline_rpc::leader::Leader;
 use spline_rpc::relay::Relay;
 use spline_rpc::server::{self, Connection};
-use spline_trust::{Gate, Peer, Refusal, Role, Stream};
+use spline_trust::{Acceptor, Peer, Refusal, Role, Stream};
 use spline_types::Level;
 use spline_wire::version::PREFACE_MAGIC;
 use spline_wire::{Identity, Kind};
@@ -78,7 +78,7 @@ pub(crate) async fn serve(
         server::serve(Server::builder(), routes.clone(), ReceiverStream::new(incoming), stop());
     let accepting = async {
         tokio::select! {
-            () = accept(Gate::new(listener, spline_trust::current()), calls, Arc::new(peers)) => {}
+            () = accept(Acceptor::new(listener, spline_trust::current()), calls, Arc::new(peers)) => {}
             () = stop() => {}
         }
     };
@@ -89,7 +89,7 @@ pub(crate) async fn serve(
     }
 }
 
-async fn accept(mut gate: Gate, calls: mpsc::Sender<Connection>, peers: Arc<Peers>) {
+async fn accept(mut gate: Acceptor, calls: mpsc::Sender<Connection>, peers: Arc<Peers>) {
     let mut connections = JoinSet::new();
     loop {
         let (stream, from) = tokio::select! {
@@ -113,7 +113,7 @@ async fn sort(
 ) -> anyhow::Result<()> {
     let Some(first) = tokio::time::timeout(GREETING, stream.peek()).await?? else { return Ok(()) };
     if first != PREFACE_MAGIC[0] {
-        calls.reserve().await?.send(Connection::of_gate((stream, from.clone())));
+        calls.reserve().await?.send(Connection::of_acceptor((stream, from.clone())));
         return Ok(());
     }
 

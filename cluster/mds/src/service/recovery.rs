@@ -17,7 +17,7 @@ use crate::state::record::{Gateway, Segment};
 use crate::state::refusal::Refusal;
 use crate::storage::log::Revision;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
@@ -41,7 +41,7 @@ impl pb::recovery_server::Recovery for Service {
         let leadership = self.leadership().await?;
         self.serve("recovery.backup", async {
             let all = catalogue::backup(&leadership.context).await?;
-            let mut keys = super::keys::for_backup(&self.hosts, &Who::of(&request));
+            let mut keys = super::keys::for_backup(&self.hosts, &Origin::of(&request));
             let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
                 data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
                 total_bytes: all.len() as u64,
@@ -74,7 +74,7 @@ impl pb::recovery_server::Recovery for Service {
         &self,
         request: Request<pb::AttendRequest>,
     ) -> Result<Response<pb::AttendReply>, Status> {
-        let (who, asked) = (Who::of(&request), request.into_inner());
+        let (who, asked) = (Origin::of(&request), request.into_inner());
         let leadership = self.leadership().await?;
         self.serve("recovery.attend", async {
             let from =

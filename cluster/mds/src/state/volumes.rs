@@ -163,7 +163,7 @@ impl MetaState {
     ) -> Outcome {
         // `Unavailable` makes the gateway's guests wait. Any other refusal would reach them as an
         // error.
-        gateway.level.is_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
+        gateway.level.ensure_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
         self.require_no_rollback(id).map_err(Refusal::unavailable)?;
 
         let floor = Epoch::new(self.counters.epoch_floor);

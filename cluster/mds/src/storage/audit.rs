@@ -6,7 +6,7 @@ use crate::clock::unix_ms;
 use crate::state::command::Command;
 use crate::state::record::audit::{End, Entry};
 use crate::storage::audit::text::Details;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_types::Level;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,7 +36,7 @@ impl Progress {
 }
 
 impl Call {
-    pub(crate) fn new(who: &Who, action: &str, details: Details) -> Arc<Self> {
+    pub(crate) fn new(who: &Origin, action: &str, details: Details) -> Arc<Self> {
         let entry = Entry {
             call: rand::random(),
             ms: unix_ms(),

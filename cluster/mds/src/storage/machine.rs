@@ -68,7 +68,7 @@ impl Machine {
     /// If they can not be read, or have a level that this build does not know.
     pub(crate) fn load(store: Arc<Store>, metrics: ApplyMetrics) -> io::Result<Self> {
         let loaded = store.load()?;
-        loaded.state.format_level().is_known().map_err(io::Error::other)?;
+        loaded.state.format_level().ensure_known().map_err(io::Error::other)?;
         let level = ClusterLevel::new(loaded.state.format_level());
         let state = SharedState(Arc::new(RwLock::new(loaded.state)), Arc::default());
         state.is_at(loaded.applied);
@@ -141,7 +141,7 @@ impl StateMachine for Machine {
                     )
                 });
                 // A newer build raised the level and ended before it had written the tables.
-                level.is_known().map_err(io::Error::other)?;
+                level.ensure_known().map_err(io::Error::other)?;
                 let store = Arc::clone(&self.store);
                 blocking(move || store.record(&rows, last, level)).await?;
                 self.level.raise(level);

@@ -34,7 +34,7 @@ impl Mds {
             version: spline_process::VERSION.into(),
             newest_level: Level::newest().get(),
         };
-        Self { leader: leader.for_bulk(CALL_LIMIT), me, cluster: OnceLock::new() }
+        Self { leader: leader.for_large_messages(CALL_LIMIT), me, cluster: OnceLock::new() }
     }
 
     pub(crate) fn cluster(&self) -> Option<&ClusterId> {

@@ -164,11 +164,11 @@ struct Joined {
 impl Joined {
     fn new(op: ChunkOp) -> Self {
         let answer = match op {
-            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Cover | ChunkOp::Changes => {
+            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Bitmap | ChunkOp::Changes => {
                 EngineAnswer::Data(Vec::new())
             }
             ChunkOp::Status => EngineAnswer::Extents(Vec::new()),
-            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+            ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
                 EngineAnswer::Done
             }
         };

@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::Limit;
 use crate::engine::Engines;
-use spline_link::{Accepted, Counts, FEATURE_HOLDS, FEATURE_LEND, Loan, Shown, passing};
+use spline_link::{Accepted, FEATURE_HOLDS, FEATURE_LEND, Loan, LoanCounters, LoanProof, passing};
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
@@ -101,7 +101,8 @@ async fn a_file_is_lent_and_comes_back_when_it_is_asked_for() {
         let loan = Loan::of(fds).expect("a file");
         rustix::io::pwrite(&loan.buffered, &[instance as u8; 512], 0).expect("writes");
 
-        let mut counts = Counts { inflight: 3, inflight_bytes: 4096, ..Counts::default() };
+        let mut counts =
+            LoanCounters { inflight: 3, inflight_bytes: 4096, ..LoanCounters::default() };
         counts.add(BlockOp::Write, 512, Duration::from_millis(1), None);
         let payload = counts.encode();
         let frame = Header { message: Message::Counts, payload: payload.len() as u32 }.encode();
@@ -179,7 +180,7 @@ async fn a_new_gateway_knows_the_file_that_a_nebd_shows() {
     let loan = Loan::of(fds).expect("a file");
     drop((nebd, old));
     let (new, _) = links(dir.path());
-    let shown = Shown { watch: loan.watch, buffered: Some(loan.buffered) };
+    let shown = LoanProof { watch: loan.watch, buffered: Some(loan.buffered) };
     let resumed = Mode::Resume { epoch: Epoch::new(0) };
     let mut hello = hello(&volume, 1, resumed, Some(accepted.identity));
     hello.features |= FEATURE_HOLDS;
@@ -195,7 +196,7 @@ async fn a_file_with_limits_is_asked_for_and_not_lent_again() {
     let loan = Loan::of(fds).expect("a file");
     drop((nebd, old));
     let (new, _) = links_with(dir.path(), Some(500));
-    let shown = Shown { watch: loan.watch, buffered: Some(loan.buffered) };
+    let shown = LoanProof { watch: loan.watch, buffered: Some(loan.buffered) };
     let resumed = Mode::Resume { epoch: Epoch::new(0) };
     let mut holds = hello(&volume, 1, resumed, Some(accepted.identity));
     holds.features |= FEATURE_HOLDS;

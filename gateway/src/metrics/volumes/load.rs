@@ -64,8 +64,8 @@ impl Counters {
     fn sample(&self) -> Sample {
         let classes = self.latency.each_ref().map(|latency| latency.counts());
         Sample {
-            requests: WITH_DATA.map(|op| classes[op.place()].iter().sum()),
-            bytes: WITH_DATA.map(|op| self.bytes[op.place()].load(Ordering::Relaxed)),
+            requests: WITH_DATA.map(|op| classes[op.index()].iter().sum()),
+            bytes: WITH_DATA.map(|op| self.bytes[op.index()].load(Ordering::Relaxed)),
             latencies: std::array::from_fn(|class| classes.iter().map(|of_op| of_op[class]).sum()),
             nanoseconds: self
                 .latency
@@ -113,7 +113,7 @@ impl EncodeMetric for Data {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for (volume, counters) in self.0.shown() {
             for op in WITH_DATA {
-                let bytes = counters.bytes[op.place()].load(Ordering::Relaxed);
+                let bytes = counters.bytes[op.index()].load(Ordering::Relaxed);
                 if bytes > 0 || volume != OTHERS {
                     let labels = [("volume", volume.as_str()), ("op", op.name())];
                     encoder

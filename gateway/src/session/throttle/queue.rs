@@ -5,7 +5,7 @@
 //! sends: the next turn belongs to the client that has used least of the volume's time (start-time
 //! fair queueing). A client that was idle can not save up for later.
 
-use spline_types::{Bucket, VolumeLimits};
+use spline_types::{TokenBucket, VolumeLimits};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ pub(super) type Client = (u64, u16);
 /// Held requests, and what the limits still allow.
 pub(super) struct Queue<T> {
     limits: VolumeLimits,
-    requests: Option<Bucket>,
-    bytes: Option<Bucket>,
+    requests: Option<TokenBucket>,
+    bytes: Option<TokenBucket>,
     clients: BTreeMap<Client, Line<T>>,
     waiting: usize,
     /// What the client of the last turn had used before it. Others count as having used at least as
@@ -58,9 +58,10 @@ impl<T> Queue<T> {
     pub(super) fn set(&mut self, limits: VolumeLimits, now: Instant) {
         if self.limits != limits {
             self.limits = limits;
-            self.requests = limits.iops.map(|iops| Bucket::new(iops.into(), limits.burst, now));
+            self.requests =
+                limits.iops.map(|iops| TokenBucket::new(iops.into(), limits.burst, now));
             self.bytes =
-                limits.bandwidth.map(|bandwidth| Bucket::new(bandwidth.0, limits.burst, now));
+                limits.bandwidth.map(|bandwidth| TokenBucket::new(bandwidth.0, limits.burst, now));
         }
     }
 
@@ -70,7 +71,7 @@ impl<T> Queue<T> {
     }
 
     fn ready_at(&self) -> Option<Instant> {
-        self.requests.iter().chain(&self.bytes).map(Bucket::ready_at).max()
+        self.requests.iter().chain(&self.bytes).map(TokenBucket::ready_at).max()
     }
 
     /// Whether a new request with `bytes` of data may go at once.

@@ -7,7 +7,7 @@
 use super::File;
 use super::requests::Operation;
 use rustix::event::EventfdFlags;
-use spline_file::{DiskError, Done, RawPiece};
+use spline_file::{DiskError, RawPiece, Transfer};
 use spline_types::BlockRequest;
 use std::collections::VecDeque;
 use std::io;
@@ -58,7 +58,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     jobs: VecDeque<Job>,
-    ended: Vec<(u32, Result<Done, DiskError>)>,
+    ended: Vec<(u32, Result<Transfer, DiskError>)>,
     threads: usize,
     resting: usize,
     /// The owner is gone and gives no more work.
@@ -79,7 +79,7 @@ impl Shared {
                 // SAFETY: the thread that gave the job keeps its memory mapped until it is
                 // answered; nobody refers to a guest's memory.
                 let result =
-                    unsafe { file.disk.carry_out(request.op, request.range, request.fua, &pieces) };
+                    unsafe { file.disk.execute(request.op, request.range, request.fua, &pieces) };
                 // The file is released before the answer is given, because the owner may give it
                 // back at once.
                 drop(file);
@@ -149,7 +149,7 @@ impl Threads {
         !self.0.state().ended.is_empty()
     }
 
-    pub(super) fn take(&self) -> Vec<(u32, Result<Done, DiskError>)> {
+    pub(super) fn take(&self) -> Vec<(u32, Result<Transfer, DiskError>)> {
         std::mem::take(&mut self.0.state().ended)
     }
 }

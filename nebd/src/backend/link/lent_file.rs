@@ -5,7 +5,7 @@
 
 use super::frames::{Frame, Frames};
 use super::{Link, LinkDown, not_ours};
-use spline_link::{Counts, Header, LinkVersion, Message};
+use spline_link::{Header, LinkVersion, LoanCounters, Message};
 use std::time::Instant;
 
 /// News from the gateway.
@@ -61,7 +61,7 @@ impl LentLink {
     ///
     /// # Errors
     /// As [`receive`](Self::receive).
-    pub(crate) fn report(&mut self, link: &Link, counts: &Counts) -> Result<bool, LinkDown> {
+    pub(crate) fn report(&mut self, link: &Link, counts: &LoanCounters) -> Result<bool, LinkDown> {
         if !self.takes_counts {
             return Ok(true);
         }

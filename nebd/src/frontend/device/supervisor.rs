@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
 use spline_link::passing;
-use spline_nbd_device::{Change, Device, Kernel, RUN_DIR, Shape, backend};
+use spline_nbd_device::{Change, Device, DeviceGeometry, Kernel, RUN_DIR, backend};
 use spline_process::signals::Stop;
 use std::cell::OnceCell;
 use std::ffi::OsString;
@@ -202,7 +202,7 @@ impl Supervisor {
                         Change::Socket(socket.as_fd()),
                     )?;
                 } else {
-                    let shape = Shape { size, block, flags };
+                    let shape = DeviceGeometry { size, block, flags };
                     self.kernel.connect(
                         self.device,
                         shape,

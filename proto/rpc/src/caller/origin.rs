@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 /// The origin of a call.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Who {
+pub struct Origin {
     /// The user, as this host's kernel or a certified host names it.
     pub user: Option<String>,
     /// The host in the caller's certificate. For a caller on this host that shows none: this host,
@@ -18,7 +18,7 @@ pub struct Who {
     pub address: Option<IpAddr>,
 }
 
-impl Who {
+impl Origin {
     /// The origin of a request.
     pub fn of<T>(request: &tonic::Request<T>) -> Self {
         request.extensions().get().cloned().unwrap_or_default()
@@ -31,7 +31,7 @@ impl Who {
 }
 
 /// `alice@host2`, `host2`, `10.0.0.2`, or `alice@localhost` on a host that has not joined.
-impl fmt::Display for Who {
+impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(user) = &self.user {
             write!(f, "{user}@")?;

@@ -7,7 +7,7 @@ use crate::policy_view::Basis;
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
 use crate::stream::{Carrier, Socket, first_byte};
 use crate::tls::{Anchor, PeerCheck};
-use crate::{Peer, PeerKind, Rate, Refusal, Stream, TLS_HANDSHAKE, Trust, local, lock};
+use crate::{Peer, PeerKind, RateLimit, Refusal, Stream, TLS_HANDSHAKE, Trust, local, lock};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -32,7 +32,7 @@ pub(super) struct NewConnection {
     pub(super) there: SocketAddr,
     pub(super) source: Source,
     /// The limit of handshakes, if one applies.
-    pub(super) handshakes: Option<Arc<Mutex<Rate>>>,
+    pub(super) handshakes: Option<Arc<Mutex<RateLimit>>>,
 }
 
 enum Outcome {

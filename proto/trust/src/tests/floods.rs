@@ -94,7 +94,7 @@ async fn own_processes_are_named_while_many_connect() {
 
 #[test]
 fn a_rate_saves_up_one_second_at_most() {
-    let (mut rate, start) = (Rate::per_second(10), Instant::now());
+    let (mut rate, start) = (RateLimit::per_second(10), Instant::now());
     let admitted = [0, 99, 300, 60_000].map(|millis| {
         (0..50).filter(|_| rate.admit(start + Duration::from_millis(millis))).count()
     });

@@ -6,7 +6,7 @@
 use crate::certificate::VerifiedHost;
 use crate::policy_view::Basis;
 use crate::recent_set::RecentSet;
-use crate::{Generation, HostName, Rate, Refusal, Trust, lock};
+use crate::{Generation, HostName, RateLimit, Refusal, Trust, lock};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -34,7 +34,7 @@ pub struct OldKey {
 pub(super) struct PeerRecord {
     refused: Family<[(&'static str, &'static str); 1], Counter>,
     pub(super) handshakes: Counter,
-    lines: Mutex<[Option<Rate>; Refusal::ALL.len()]>,
+    lines: Mutex<[Option<RateLimit>; Refusal::ALL.len()]>,
     plain: Mutex<RecentSet<IpAddr>>,
     certified: Mutex<RecentSet<IpAddr>>,
     old: Mutex<RecentSet<OldKey>>,
@@ -79,7 +79,7 @@ impl Trust {
     pub(crate) fn refuse_saying(&self, refusal: Refusal, address: SocketAddr, error: &dyn Display) {
         self.counter(refusal).inc();
         let is_logged = lock(&self.0.record.lines)[refusal as usize]
-            .get_or_insert_with(|| Rate::per_second(LINES_PER_SECOND))
+            .get_or_insert_with(|| RateLimit::per_second(LINES_PER_SECOND))
             .admit(Instant::now());
         if is_logged {
             tracing::warn!(

@@ -7,7 +7,7 @@ use super::{Guest, OK, Piece, Setup, header, kind};
 use crate::raw;
 use crate::{MIB, pattern};
 use anyhow::{Context, bail, ensure};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Process, Rig, VhostExport, nbd, wait_until};
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -51,7 +51,7 @@ struct Resources {
 /// # Errors
 /// The failed check.
 pub fn play(test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    play_as(Shown::default(), test)
+    play_as(DeviceOptions::default(), test)
 }
 
 /// Like [`play`], but the gateway serves the disk itself, so that a test can delay requests by
@@ -60,7 +60,7 @@ pub fn play(test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>) -> anyhow::Re
 /// # Errors
 /// The failed check.
 pub fn play_unlent(test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    play_on(Rig::file_unlent()?, Shown::default(), test)
+    play_on(Rig::file_unlent()?, DeviceOptions::default(), test)
 }
 
 /// Like [`play`], with other options of the disk.
@@ -68,7 +68,7 @@ pub fn play_unlent(test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>) -> any
 /// # Errors
 /// The failed check.
 pub fn play_as(
-    shown: Shown,
+    shown: DeviceOptions,
     test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     play_on(Rig::file()?, shown, test)
@@ -76,7 +76,7 @@ pub fn play_as(
 
 fn play_on(
     rig: Rig,
-    shown: Shown,
+    shown: DeviceOptions,
     test: impl FnOnce(&mut Fixture) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let (disk, other) = (rig.create("disk", DISK)?, rig.create("other", DISK)?);
@@ -144,7 +144,7 @@ impl Fixture {
     }
 
     /// A guest that uses all queues.
-    fn warm_up(&self, shown: Shown) -> anyhow::Result<()> {
+    fn warm_up(&self, shown: DeviceOptions) -> anyhow::Result<()> {
         let mut guest = self.guest_as(Setup { queues: shown.queues, ..Setup::default() })?;
         let read = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
         for queue in 0..usize::from(shown.queues) {

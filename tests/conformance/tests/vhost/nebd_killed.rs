@@ -10,7 +10,7 @@ use spline_conformance::guest::{
     Chain, Guest, OK, PATIENCE, Piece, Setup, UNANSWERED, header, kind,
 };
 use spline_conformance::{MIB, pattern};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Host, Rig, VhostExport, wait_until};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -52,7 +52,7 @@ fn answered_once(guest: &mut Guest, chains: &[Chain]) -> anyhow::Result<()> {
 #[test]
 fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
     let rig = Rig::file_unlent()?;
-    let mut export = rig.export_to_guest(&rig.create("disk", DISK)?, Shown::default())?;
+    let mut export = rig.export_to_guest(&rig.create("disk", DISK)?, DeviceOptions::default())?;
     let file = File::options().write(true).open(rig.dir().join("disk.img"))?;
     let mut guest = Guest::started(&export.socket, setup())?;
 
@@ -100,7 +100,7 @@ fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
 #[test]
 fn a_front_end_that_comes_back_finds_its_requests() -> anyhow::Result<()> {
     let rig = Rig::file_unlent()?;
-    let export = rig.export_to_guest(&rig.create("disk", DISK)?, Shown::default())?;
+    let export = rig.export_to_guest(&rig.create("disk", DISK)?, DeviceOptions::default())?;
     let mut guest = Guest::started(&export.socket, setup())?;
     for round in 0..5u8 {
         rig.gateway().stop()?;
@@ -199,7 +199,7 @@ impl Writer {
 fn killed_at_random_moments() -> anyhow::Result<()> {
     let rounds = if std::env::var_os("SPLINE_ROUNDS").is_some() { 100 } else { 8 };
     let rig = Rig::file()?;
-    let mut export = rig.export_to_guest(&rig.create("disk", DISK)?, Shown::default())?;
+    let mut export = rig.export_to_guest(&rig.create("disk", DISK)?, DeviceOptions::default())?;
     let mut random = StdRng::seed_from_u64(0x5eed);
     let mut writer = Writer::new(Guest::started(&export.socket, setup())?)?;
 

@@ -3,7 +3,7 @@
 //! whatever they read or write. Before that, they notice nothing.
 
 use anyhow::{Context, ensure};
-use spline_client::{ClientConfig, ClusterClient, OpenOptions};
+use spline_client::{ClientConfig, ClusterClient, SessionOptions};
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
@@ -76,7 +76,7 @@ fn has_it_unheard(cluster: &Cluster, volume: &str) -> anyhow::Result<()> {
         let client =
             ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
         let name = volume.parse().map_err(anyhow::Error::msg)?;
-        let opened = client.open_session(&name, "older", OpenOptions::default()).await?;
+        let opened = client.open_session(&name, "older", SessionOptions::default()).await?;
         Ok(client.close_session(opened.volume, opened.epoch).await?)
     })
 }

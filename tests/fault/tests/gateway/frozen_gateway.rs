@@ -9,7 +9,7 @@ use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Export, Process, Rig, Shape, binaries, ports, rounds, wait_until};
 use std::path::Path;
 use std::time::Duration;
@@ -167,7 +167,7 @@ fn a_frozen_gateway_that_was_replaced() {
 fn replaced_under_a_guest() -> anyhow::Result<()> {
     let rig = Rig::cluster()?;
     let volume = rig.create("disk", EXPORT_BYTES)?;
-    let export = rig.export_to_guest(&volume, Shown::default())?;
+    let export = rig.export_to_guest(&volume, DeviceOptions::default())?;
     let load = GuestLoad::start(&export.socket, History::new(workload::BLOCKS), 1);
     load.wait_for_progress(PROGRESS)?;
     rig.gateway().stop()?;

@@ -7,7 +7,7 @@ use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::nbd::{Connection, Kind, errno};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Export, Rig, Tool, rounds, wait_until};
 use std::fs::File;
 use std::path::Path;
@@ -27,7 +27,8 @@ fn lent_links(rig: &Rig) -> anyhow::Result<u64> {
 fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
     let mut rig = Rig::file()?;
     let volume = rig.create("disk", EXPORT_BYTES)?;
-    let disk = rig.export_to_guest(&volume, Shown { queues: 2, ..Shown::default() })?;
+    let disk =
+        rig.export_to_guest(&volume, DeviceOptions { queues: 2, ..DeviceOptions::default() })?;
     let export = rig.serve("other", EXPORT_BYTES)?;
 
     let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
@@ -171,7 +172,8 @@ fn without_io_uring_threads_serve_the_file() -> anyhow::Result<()> {
     let path = memory.path().canonicalize()?.join("disk.img");
     File::create(&path)?.set_len(EXPORT_BYTES)?;
     forbid_io_uring()?;
-    let disk = rig.export_to_guest(&format!("file:{}", path.display()), Shown::default())?;
+    let disk =
+        rig.export_to_guest(&format!("file:{}", path.display()), DeviceOptions::default())?;
     let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
     guest.wait_for_progress(10 * PROGRESS)?;
     guest.finish()?;

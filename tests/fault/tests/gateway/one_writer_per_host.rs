@@ -4,7 +4,7 @@
 use anyhow::ensure;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Export, Rig};
 
 const SIZE: u64 = 64 << 20;
@@ -12,7 +12,7 @@ const SIZE: u64 = 64 << 20;
 #[test]
 fn a_disk_is_written_by_one_process_of_the_host() -> anyhow::Result<()> {
     let mut rig = Rig::file()?;
-    let mut guest = rig.export_to_guest(&rig.create("disk", SIZE)?, Shown::default())?;
+    let mut guest = rig.export_to_guest(&rig.create("disk", SIZE)?, DeviceOptions::default())?;
     let volume = guest.volume.clone();
     let refused = |rig: &Rig, process: Option<u32>| {
         let said = Export::refused(rig.dir(), &rig.gateway_socket(), &volume)?;

@@ -3,7 +3,7 @@
 
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Cluster, Export, Rig, Shape, wait_until};
 use std::time::Duration;
@@ -115,7 +115,7 @@ fn a_device_grows_under_its_guest() {
         let file = std::fs::File::options().write(true).open(&path).expect("opens");
         file.set_len(size).expect("grows");
     };
-    let export = rig.export_to_guest(&volume, Shown::default()).expect("device");
+    let export = rig.export_to_guest(&volume, DeviceOptions::default()).expect("device");
     let options = OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
     let mut disk = VirtioDisk::open(&export.socket, options).expect("connects");
     assert_eq!(disk.properties().size, GIB);

@@ -4,7 +4,7 @@
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Process, VhostExport, binaries, tempdir, wait_until};
 use std::time::{Duration, Instant};
 
@@ -80,7 +80,8 @@ fn exports_whose_gateway_is_away_are_listed_as_waiting() {
         cluster.create_volume(volume, "1G").expect("volume");
     }
     let (dir, gateway) = (cluster.dir().to_owned(), cluster.gateway_socket());
-    let export = VhostExport::start_beside(&dir, &gateway, "guest", Shown::default(), Some("disk"));
+    let export =
+        VhostExport::start_beside(&dir, &gateway, "guest", DeviceOptions::default(), Some("disk"));
     let export = export.expect("export");
     let runtime_dir = dir.join("run-nebd-vhost-guest").to_string_lossy().into_owned();
 

@@ -7,7 +7,7 @@ use spline_fault::broken::{build, go_on, reached};
 use spline_fault::operator::list;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Cluster, Export, Rig, Shape, Tool, VhostExport, tempdir, wait_calmly};
 use std::path::Path;
@@ -73,8 +73,12 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
         ensure!(connect(export)?.call(Kind::Write, 0, 512, &[3; 512])?.0 == errno::EPERM);
     }
 
-    let guests =
-        VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "vm1@a", Shown::default())?;
+    let guests = VhostExport::start(
+        cluster.dir(),
+        &cluster.gateway_socket(),
+        "vm1@a",
+        DeviceOptions::default(),
+    )?;
     let options = OpenOptions { queues: 1, queue_size: 128, read_only: true, memory: 1 << 20 };
     let mut disk = VirtioDisk::open(&guests.socket, options)?;
     let (slot, mut answers, mut data) = (disk.buffer(0, &[131_072])?, Vec::new(), vec![0; 131_072]);

@@ -8,7 +8,7 @@ use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Process, Rig, Shape, Stalls, binaries, rounds, wait_until};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ fn a_file_is_handed_over() {
 /// A guest's ring is kept: its nebd does not reconnect, and no answer is lost.
 fn upgrade_under_a_guest(rig: &mut Rig) -> anyhow::Result<()> {
     let volume = rig.create("disk", EXPORT_BYTES)?;
-    let export = rig.export_to_guest(&volume, Shown::default())?;
+    let export = rig.export_to_guest(&volume, DeviceOptions::default())?;
     let load = GuestLoad::start(&export.socket, History::new(BLOCKS), 1);
     let mut stalls = Stalls::default();
     for _ in 0..rounds(6) {

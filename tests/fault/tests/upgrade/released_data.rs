@@ -27,7 +27,7 @@ use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::tool::Tool;
-use spline_harness::vhost::{Shown, VhostExport};
+use spline_harness::vhost::{DeviceOptions, VhostExport};
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Cluster, Export, Shape, cluster, wait_until};
 use std::fs::File;
@@ -94,8 +94,12 @@ fn check_writes(file: &Path, blocks: u64, sent: u64, unanswered: &[u64]) -> anyh
 /// The block size that a guest sees. A file system that was made for another one can not be
 /// mounted.
 fn block_bytes(cluster: &Cluster, volume: &str) -> anyhow::Result<u64> {
-    let export =
-        VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())?;
+    let export = VhostExport::start(
+        cluster.dir(),
+        &cluster.gateway_socket(),
+        volume,
+        DeviceOptions::default(),
+    )?;
     let options = OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
     Ok(VirtioDisk::open(&export.socket, options)?.properties().block_size)
 }

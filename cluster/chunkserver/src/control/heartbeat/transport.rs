@@ -140,7 +140,7 @@ impl MdsClient {
         self.cluster = cluster;
 
         let level = Level::new(reply.level);
-        level.is_known().map_err(MdsError::Refused)?;
+        level.ensure_known().map_err(MdsError::Refused)?;
         Ok(Registration {
             id: ChunkserverId::new(reply.chunkserver_id),
             cluster: reply.cluster_id,
@@ -167,7 +167,7 @@ impl MdsClient {
                 told.history, told.revision, self.seen.history, self.seen.revision
             )));
         }
-        Level::new(reply.level).is_known().map_err(MdsError::Refused)?;
+        Level::new(reply.level).ensure_known().map_err(MdsError::Refused)?;
         self.seen = told;
         Ok(orders_of(reply))
     }

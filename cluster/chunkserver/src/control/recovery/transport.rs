@@ -35,7 +35,7 @@ impl Mds {
             store_uuid: own.party.store.clone(),
         };
         Self {
-            leader: servers.for_bulk(LIMIT),
+            leader: servers.for_large_messages(LIMIT),
             cluster: own.cluster.parse().ok(),
             from,
             zone: zone.to_owned(),

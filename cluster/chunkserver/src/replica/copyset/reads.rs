@@ -5,9 +5,9 @@
 use super::Outcome;
 use crate::store::chunk_store::ChunkView;
 use crate::store::{ChunkStore, StoreError};
-use spline_types::{ChunkCommand, ChunkOp, Cover, Extent, Fault, Invalid};
+use spline_types::{ChunkCommand, ChunkOp, CloneBitmap, Extent, Fault, Invalid};
 use spline_wire::chunk::encode_extents;
-use spline_wire::layered::encode_cover;
+use spline_wire::layered::encode_bitmap;
 
 /// How often a read starts again because its map was replaced meanwhile.
 const TRIES: usize = 4;
@@ -40,11 +40,11 @@ async fn answer_from(
     let (chunk, map) = viewed.found().unzip();
 
     // The cover is taken before the data, because a change adds it after the data.
-    let cover = map.map_or(&Cover::NONE, |map| map.history.covered());
-    if op == ChunkOp::Cover || (view.layered && !cover.has_any(range)) {
-        return Ok(Ok(Outcome::Covered(encode_cover(cover), Vec::new())));
+    let cover = map.map_or(&CloneBitmap::NONE, |map| map.history.covered());
+    if op == ChunkOp::Bitmap || (view.layered && !cover.has_any(range)) {
+        return Ok(Ok(Outcome::Covered(encode_bitmap(cover), Vec::new())));
     }
-    let cover = view.layered.then(|| encode_cover(cover));
+    let cover = view.layered.then(|| encode_bitmap(cover));
     let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
     if has_gaps {
         return Ok(Err(Fault::Invalid(Invalid::Uncovered)));

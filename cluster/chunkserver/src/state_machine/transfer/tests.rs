@@ -193,7 +193,7 @@ fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
         1 => (0..3usize).prop_map(Event::Delete),
         1 => (0..3usize).prop_map(Event::RollBack),
     ];
-    vec(prop_oneof![9 => (1..=CLONE, event), 1 => (Just(CLONE), change(ChunkOp::Fill))], 0..7)
+    vec(prop_oneof![9 => (1..=CLONE, event), 1 => (Just(CLONE), change(ChunkOp::CopyUp))], 0..7)
 }
 
 proptest! {
@@ -279,8 +279,8 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
 #[tokio::test(flavor = "multi_thread")]
 async fn what_happens_during_a_copy_does_not_get_into_it() {
     let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
-    let [write, copy_up] =
-        [ChunkOp::Write, ChunkOp::Fill].map(|op| move |nth: usize| Event::Change(op, BLOCKS[nth]));
+    let [write, copy_up] = [ChunkOp::Write, ChunkOp::CopyUp]
+        .map(|op| move |nth: usize| Event::Change(op, BLOCKS[nth]));
     [write(3), Event::Cut, write(3), copy_up(0)]
         .into_iter()
         .for_each(|event| log.add(CLONE, event));

@@ -12,7 +12,7 @@ use crate::store::map::Slot;
 use crate::store::map_history::{History, Moment};
 use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;
-use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Cover, Era, Fault, Invalid};
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Era, Fault, Invalid};
 use std::sync::Arc;
 
 /// A change that has passed the fence.
@@ -49,18 +49,18 @@ impl ChunkStore {
     pub fn apply(&self, change: &Change<'_>) -> Result<Result<(), Fault>, StoreError> {
         let ChunkCommand { chunk: id, op, range, view, .. } = *change.command;
         let found = self.get(id);
-        let is_layered = view.layered || op == ChunkOp::Fill;
+        let is_layered = view.layered || op == ChunkOp::CopyUp;
         if range.length() == 0 || (found.is_none() && op == ChunkOp::Discard && !is_layered) {
             return Ok(Ok(()));
         }
         let map = found.as_ref().map(|chunk| chunk.map());
-        let absent = if is_layered { &Cover::NONE } else { &Cover::ALL };
+        let absent = if is_layered { &CloneBitmap::NONE } else { &CloneBitmap::ALL };
         let cover = map.as_ref().map_or(absent, |map| map.history.covered());
         if partial_blocks(range).any(|edge| !cover.has_any(edge)) {
             return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
         }
         let gaps: Vec<_>;
-        let ranges = if op == ChunkOp::Fill {
+        let ranges = if op == ChunkOp::CopyUp {
             gaps = cover.gaps(range).collect();
             &gaps[..]
         } else {
@@ -84,7 +84,7 @@ impl ChunkStore {
             chunk
         });
         self.keep(&chunk, change.now);
-        chunk.enter_era(change.now.era, (op != ChunkOp::Fill).then_some(range));
+        chunk.enter_era(change.now.era, (op != ChunkOp::CopyUp).then_some(range));
         drop(still);
         for range in ranges {
             self.change_range(change, *range)?;

@@ -9,7 +9,7 @@ use crate::store::chunk::partial_blocks;
 use crate::store::map::{Location, Map, PARTS, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
-use spline_types::{ChunkCommand, ChunkId, ChunkOp, Cover, Era, VolumeId};
+use spline_types::{ChunkCommand, ChunkId, ChunkOp, CloneBitmap, Era, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
@@ -62,7 +62,7 @@ impl ChunkStore {
 
         let mut need = SlotNeed::default();
         let mut write = |range| {
-            for part in parts_of(&Cover::blocks_of(range)) {
+            for part in parts_of(&CloneBitmap::blocks_of(range)) {
                 match map.location(part) {
                     Location::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
                     _ if map.history.is_needed(now) => need.lasting += 1,

@@ -1,7 +1,7 @@
 //! The calls of a migration's destination. Part of the metadata client.
 
 use super::{Mds, described, opened, sessions};
-use crate::mds_types::{MetaError, OpenOptions, OpenedSession};
+use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use spline_rpc::mds as pb;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{Fault, VolumeId, VolumeName};
@@ -12,7 +12,7 @@ impl Mds {
         &self,
         volume: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
         waiter: u64,
         segments_known: Option<u32>,
     ) -> Result<OpenedSession, MetaError> {
@@ -38,7 +38,7 @@ impl Mds {
         &self,
         volume: &VolumeName,
         gateway: &str,
-        options: OpenOptions,
+        options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
         let request = self.opening(volume, gateway, options);
         let told = (request.history, request.revision);

@@ -214,7 +214,7 @@ fn client(file: &std::path::Path, addresses: &[&String]) -> Mds {
 
 async fn open(mds: &Mds) {
     let name = "disk".parse().expect("a name");
-    mds.open(&name, "g", OpenOptions::default()).await.expect("opens");
+    mds.open(&name, "g", SessionOptions::default()).await.expect("opens");
 }
 
 async fn state(mds: &Mds) -> Result<SessionState, MetaError> {
@@ -224,7 +224,7 @@ async fn state(mds: &Mds) -> Result<SessionState, MetaError> {
 #[tokio::test]
 async fn the_open_of_a_reload_is_not_repeated_if_its_outcome_is_unknown() {
     let mds = mds(&[&Server::start(Some("deposed")).await.1, &Server::start(Some("full")).await.1]);
-    let reload = OpenOptions { newest: Some(SESSION.1), ..OpenOptions::default() };
+    let reload = SessionOptions { newest: Some(SESSION.1), ..SessionOptions::default() };
     let error =
         mds.open(&"disk".parse().expect("a name"), "g", reload).await.expect_err("asked once");
     assert!(matches!(error, MetaError::Unreachable { .. }), "{error}");

@@ -77,7 +77,7 @@ impl Members {
         context.meta_log.peek(|state| state.require_managed("a second metadata server"))?;
         peer_info
             .newest_level
-            .is_enough_for(context.meta_log.peek(MetaState::format_level))
+            .ensure_enough_for(context.meta_log.peek(MetaState::format_level))
             .map_err(Refusal::precondition)?;
         check_address("new", peer_info.address, self.address)?;
         check_address("leading", self.address, peer_info.address)?;

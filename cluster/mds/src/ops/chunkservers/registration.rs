@@ -67,7 +67,7 @@ pub(crate) fn admit(
         newest_level,
         host,
     } = asked;
-    newest_level.is_enough_for(state.level()).map_err(Refusal::precondition)?;
+    newest_level.ensure_enough_for(state.level()).map_err(Refusal::precondition)?;
     let zone = zone.trim();
     check_address(address)?;
     check_text("store_uuid", store_uuid)?;

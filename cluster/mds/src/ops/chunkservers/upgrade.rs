@@ -77,9 +77,9 @@ impl Cluster {
     /// server, the metadata was restored from an older backup, and the level is raised.
     pub(super) async fn follow_level(&self, heard: Level, newest: Level) -> Result<(), Refusal> {
         let level = self.context.meta_log.peek(MetaState::level);
-        newest.is_enough_for(level).map_err(Refusal::precondition)?;
+        newest.ensure_enough_for(level).map_err(Refusal::precondition)?;
         if heard > level {
-            if let Err(why) = heard.is_known() {
+            if let Err(why) = heard.ensure_known() {
                 tracing::error!("{why}");
                 return Err(Refusal::precondition(why));
             }

@@ -6,7 +6,7 @@ use crate::ops::context::Context;
 use crate::ops::soft_state::host_reports::{HostCertificate, Report};
 use crate::state::hosts::{HostCommand, Issued, Register, Signing};
 use crate::state::refusal::Refusal;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_trust::{Host, Policy, Role};
 use std::time::Instant;
 
@@ -81,7 +81,7 @@ impl Hosts {
     pub(crate) async fn follow(
         &self,
         context: &Context,
-        who: &Who,
+        who: &Origin,
         mut report: Report,
         kept: Option<Policy>,
     ) -> Result<Orders, Refusal> {
@@ -145,7 +145,7 @@ impl Hosts {
     async fn judge(
         &self,
         context: &Context,
-        who: &Who,
+        who: &Origin,
         shown: &HostCertificate,
     ) -> Result<bool, Refusal> {
         match context

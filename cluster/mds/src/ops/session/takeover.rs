@@ -74,7 +74,7 @@ impl Sessions {
     ) -> Result<(), Refusal> {
         // Older chunkservers refuse reads without a session.
         state.require_snapshots("a migration")?;
-        gateway.level.is_enough_for(state.level()).map_err(Refusal::unavailable)?;
+        gateway.level.ensure_enough_for(state.level()).map_err(Refusal::unavailable)?;
         if let Some(seen) = on_record(state, volume, seen)
             && !may_follow(volume, gateway, seen)
         {

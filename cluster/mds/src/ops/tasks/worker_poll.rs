@@ -53,7 +53,7 @@ impl Tasks {
         self.context.ensure_newest()?;
         worker
             .newest_level
-            .is_enough_for(self.context.meta_log.peek(MetaState::level))
+            .ensure_enough_for(self.context.meta_log.peek(MetaState::level))
             .map_err(Refusal::precondition)?;
 
         if report.leaving {

@@ -7,7 +7,7 @@ use super::actions::{self, Action};
 use crate::ops::audit::rate_limit::RateLimit;
 use crate::ops::leadership::Leaderships;
 use crate::storage::audit::Call;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_rpc::rights::{self, Role};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -112,7 +112,7 @@ async fn begin(
     let message = only_message(&bytes).ok_or_else(|| {
         Status::invalid_argument("the request must be one message, not compressed")
     })?;
-    let who = head.extensions.get::<Who>().cloned().unwrap_or_default();
+    let who = head.extensions.get::<Origin>().cloned().unwrap_or_default();
     let call = (action.details)(message).map(|details| Call::new(&who, action.name, details));
     Ok((Request::from_parts(head, Body::new(AxumBody::from(bytes))), call))
 }

@@ -8,7 +8,7 @@ use crate::ops::soft_state::host_reports::{
 use crate::ops::trust_plan::View;
 use crate::state::hosts::HostRow;
 use crate::state::refusal::Refusal;
-use spline_rpc::caller::Who;
+use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_trust::{Generation, HostName, PublicKey};
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub(super) fn key(bytes: &[u8]) -> Result<PublicKey, Refusal> {
     PublicKey::from_bytes(bytes).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
-pub(super) fn report(who: &Who, asked: &pb::FollowPolicyRequest) -> Result<Report, Refusal> {
+pub(super) fn report(who: &Origin, asked: &pb::FollowPolicyRequest) -> Result<Report, Refusal> {
     let shown = || -> Result<HostCertificate, Refusal> {
         Ok(HostCertificate {
             host: parse(&asked.host)?,

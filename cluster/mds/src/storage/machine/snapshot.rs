@@ -120,7 +120,7 @@ impl SnapshotSink for Sink {
                 )));
             }
             let (state, applied) = crate::storage::dump::read(&dump)?;
-            state.format_level().is_known().map_err(io::Error::other)?;
+            state.format_level().ensure_known().map_err(io::Error::other)?;
             self.store.replace(&state, applied)
         })
         .boxed()

@@ -56,14 +56,14 @@ impl Chunks for Memory {
         let chunk = chunks.entry(span.chunk).or_insert_with(|| vec![0; CHUNK_BYTES as usize]);
 
         Ok(match op {
-            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Cover | ChunkOp::Changes => {
+            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Bitmap | ChunkOp::Changes => {
                 SpanAnswer::Data(Bytes::copy_from_slice(&chunk[range]))
             }
             ChunkOp::Write => {
                 chunk[range].copy_from_slice(&payload);
                 SpanAnswer::Written
             }
-            ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::Fill => {
+            ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
                 chunk[range].fill(0);
                 SpanAnswer::Written
             }

@@ -182,7 +182,7 @@ enum Step {
     Take(usize),
     Go(usize),
     /// The gateway answers the oldest request of the disconnected clients.
-    Bury,
+    ReleaseAbandoned,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -196,7 +196,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (0usize..8).prop_map(Step::Answer),
         2 => (0usize..8).prop_map(Step::Take),
         1 => (0usize..8).prop_map(Step::Go),
-        1 => Just(Step::Bury),
+        1 => Just(Step::ReleaseAbandoned),
     ]
 }
 
@@ -223,10 +223,10 @@ proptest! {
                 }
                 Step::Take(at) => model.clients[at % count].unread = 0,
                 Step::Go(at) => model.go(at % count),
-                Step::Bury if !model.orphans.is_empty() => {
+                Step::ReleaseAbandoned if !model.orphans.is_empty() => {
                     model.budget.release_abandoned(model.orphans.remove(0))
                 }
-                Step::Bury => {}
+                Step::ReleaseAbandoned => {}
             }
             model.settle();
             // A client that reached its own limit tries again by itself.

@@ -6,7 +6,7 @@ use spline_conformance::guest::{
     Guest, IOERR, OK, Piece, Setup, UNSUPP, feature, header, kind, range,
 };
 use spline_conformance::{MIB, pattern};
-use spline_harness::storage_daemon::Serving;
+use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::{StorageDaemon, tempdir};
 
 #[test]
@@ -14,8 +14,12 @@ fn is_a_guest_as_others_are() -> anyhow::Result<()> {
     let dir = tempdir()?;
     let file = dir.path().join("disk");
     std::fs::File::create(&file)?.set_len(MIB)?;
-    let daemon =
-        StorageDaemon::start(dir.path(), "daemon", &file, Serving { read_only: false, queues: 2 })?;
+    let daemon = StorageDaemon::start(
+        dir.path(),
+        "daemon",
+        &file,
+        DaemonOptions { read_only: false, queues: 2 },
+    )?;
 
     for features in [Setup::default().features, Setup::default().features | feature::INDIRECT] {
         let mut guest =

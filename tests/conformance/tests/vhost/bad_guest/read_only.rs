@@ -4,12 +4,12 @@
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play_as;
 use spline_conformance::guest::{IOERR, Piece, UNSUPP, feature, header, kind, range};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use vhost::VhostBackend;
 
 #[test]
 fn is_refused() -> anyhow::Result<()> {
-    play_as(Shown { read_only: true, ..Shown::default() }, |fixture| {
+    play_as(DeviceOptions { read_only: true, ..DeviceOptions::default() }, |fixture| {
         let mut guest = fixture.guest()?;
         ensure!(guest.frontend.get_features()? & feature::READ_ONLY != 0, "it does not say so");
         guest.expect(

@@ -5,7 +5,7 @@ use super::scripts::script;
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_harness::guest::Machine;
-use spline_harness::vhost::{Shown, VhostExport};
+use spline_harness::vhost::{DeviceOptions, VhostExport};
 use spline_harness::{Cluster, Guest, Stalls, rounds};
 use std::io::Write;
 
@@ -88,7 +88,12 @@ impl Fixture {
         cluster.create_volume("disk", &SIZE.to_string())?;
         cluster.create_volume("second", "64M")?;
         let export = |volume| {
-            VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())
+            VhostExport::start(
+                cluster.dir(),
+                &cluster.gateway_socket(),
+                volume,
+                DeviceOptions::default(),
+            )
         };
         let (export, second) = (export("disk")?, export("second")?);
         let machine = Machine::new([(&*export.socket, 4)]);

@@ -5,7 +5,7 @@ use super::scripts::script;
 use anyhow::ensure;
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::guest::Machine;
-use spline_harness::vhost::{Shown, VhostExport};
+use spline_harness::vhost::{DeviceOptions, VhostExport};
 use spline_harness::{Cluster, Guest, wait_until};
 
 /// mkfs.xfs needs at least 300 MB.
@@ -21,7 +21,7 @@ fn stored(cluster: &Cluster) -> anyhow::Result<u64> {
 fn are_made_verified_trimmed_and_survive_a_reboot() -> anyhow::Result<()> {
     let cluster = Cluster::start()?;
     cluster.create_volume("disk", SIZE)?;
-    let shown = Shown { queues: 4, ..Shown::default() };
+    let shown = DeviceOptions { queues: 4, ..DeviceOptions::default() };
     let export = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "disk", shown)?;
     let machine = Machine { cpus: 4, ..Machine::new([(&*export.socket, 4)]) };
     let text = script(&[], include_str!("scripts/file_systems.sh"));

@@ -4,7 +4,7 @@
 use super::scripts::script;
 use anyhow::ensure;
 use spline_harness::guest::{Machine, Suite};
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Guest, Rig, Stalls, Tool, binaries, rounds};
 use std::io::Write;
 use std::path::Path;
@@ -48,7 +48,7 @@ fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
 
 fn outlives(suite: Suite) -> anyhow::Result<()> {
     let rig = Rig::file()?;
-    let disk = rig.export_to_guest(&programs(&rig)?, Shown::default())?;
+    let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
     let text = script(&[], include_str!("scripts/nbd_device.sh"));
     let machine = Machine { suite, ..Machine::new([(Path::new(&disk.socket), 2)]) };
     let mut guest = Guest::start(rig.dir(), "nbd-device", &machine, &text)?;
@@ -94,7 +94,7 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
 
 fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
     let rig = Rig::file()?;
-    let disk = rig.export_to_guest(&programs(&rig)?, Shown::default())?;
+    let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
     let text = script(&[], include_str!("scripts/nbd_snapshot.sh"));
     let machine = Machine { memory_kib: 2 << 20, ..Machine::new([(Path::new(&disk.socket), 2)]) };
     let mut guest = Guest::start(rig.dir(), "nbd-snapshot", &machine, &text)?;

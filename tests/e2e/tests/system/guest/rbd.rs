@@ -5,7 +5,7 @@
 use super::scripts::script;
 use anyhow::Context;
 use spline_harness::guest::Machine;
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Ceph, Guest, Rig, Stalls, rounds};
 use std::io::Write;
 
@@ -15,7 +15,7 @@ const REPLICAS: usize = 3;
 fn upgraded_and_killed(ceph: Ceph, count: usize) -> anyhow::Result<Stalls> {
     let mut rig = Rig::rbd(ceph, "")?;
     let volume = rig.create("disk", 128 << 20)?;
-    let export = rig.export_to_guest(&volume, Shown::default())?;
+    let export = rig.export_to_guest(&volume, DeviceOptions::default())?;
     let machine = Machine::new([(&*export.socket, 4)]);
     let mut guest =
         Guest::start(rig.dir(), "rbd", &machine, &script(&[], include_str!("scripts/faults.sh")))?;

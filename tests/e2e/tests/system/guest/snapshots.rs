@@ -5,7 +5,7 @@
 use super::scripts::script;
 use anyhow::Context;
 use spline_harness::guest::Machine;
-use spline_harness::vhost::Shown;
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Guest, VhostExport, rounds};
 use std::io::Write;
 
@@ -14,7 +14,12 @@ fn have_every_committed_transaction() -> anyhow::Result<()> {
     let cluster = Cluster::start()?.upgraded()?;
     cluster.create_volume("disk", "256M")?;
     let export = |volume: &str| {
-        VhostExport::start(cluster.dir(), &cluster.gateway_socket(), volume, Shown::default())
+        VhostExport::start(
+            cluster.dir(),
+            &cluster.gateway_socket(),
+            volume,
+            DeviceOptions::default(),
+        )
     };
     let (disk, text) = (export("disk")?, script(&[], include_str!("scripts/snapshots.sh")));
     let mut guest =

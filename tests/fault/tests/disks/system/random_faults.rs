@@ -16,7 +16,7 @@ use spline_fault::large_load::{self, LargeLoad};
 use spline_fault::schedule::{Costs, LEASE, Mistake, PlannedStep, Schedule, Seizure, Side, Step};
 use spline_fault::server_disks::{SMALL_BYTES, ServerDisks};
 use spline_fault::workload::{BLOCKS, DEPTH, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::vhost::{Shown, VhostExport};
+use spline_harness::vhost::{DeviceOptions, VhostExport};
 use spline_harness::{Cluster, Export, Process, Rig, Shape, Stalls, seed, soak_time, wait_until};
 use std::io::Write;
 use std::path::PathBuf;
@@ -94,7 +94,8 @@ impl Fixture {
             .iter()
             .map(|name| rig.serve(name, EXPORT_BYTES))
             .collect::<Result<Vec<_>, _>>()?;
-        let guest = rig.export_to_guest(&rig.create(GUEST, EXPORT_BYTES)?, Shown::default())?;
+        let guest =
+            rig.export_to_guest(&rig.create(GUEST, EXPORT_BYTES)?, DeviceOptions::default())?;
 
         let large = rig.serve(LARGE, large_load::USED_BYTES + SMALL_BYTES)?;
         let large_load = LargeLoad::start(&large, seed)?;

@@ -193,7 +193,7 @@ fn keys_go_to_listed_hosts_and_during_a_replacement_only_to_the_addresses_of_mem
     lab.must(HostCommand::Certify(name(3), Role::ALL.into(), lab.signing(3), None));
     let given = |lab: &Lab| {
         [(Some(3), 3), (Some(3), 9), (Some(9), 3), (Some(1), 3), (None, 3)].map(|(shown, from)| {
-            let who = spline_rpc::caller::Who {
+            let who = spline_rpc::caller::Origin {
                 user: None,
                 host: shown.map(|number| host(number, 1)),
                 address: Some(ip(from)),
