@@ -18,7 +18,7 @@ use crate::upgrade::{
     ExitDecision, Expendable, HandoverSender, Launch, ListeningSockets, Outcome, Predecessor,
     Reopening, Sockets, stop_successor,
 };
-use spline_process::listening;
+use spline_process::unix_listener;
 use spline_process::watchdog::Watchdog;
 use spline_rpc::guard::Guard;
 use spline_rpc::hosts;
@@ -183,7 +183,7 @@ impl Parts {
 
         let admin_address = admin.as_ref().map(Admin::address);
         let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), handover));
-        if let Some(listener) = listening::for_people(&config.admin_socket) {
+        if let Some(listener) = unix_listener::for_people(&config.admin_socket) {
             servers.spawn(serve_people(
                 listener,
                 service.guarded(&at_socket),

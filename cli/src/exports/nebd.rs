@@ -12,7 +12,7 @@ use crate::exports::nbd_client::NbdAddress;
 use anyhow::{Context, bail};
 use rustix::fs::{Mode, OFlags};
 use spline_nbd_device::Device;
-use spline_process::listening::is_listened_on;
+use spline_process::unix_listener::is_listened_on;
 use status::{ExportStatus, Kind};
 use std::fmt;
 use std::fs::File;

@@ -39,7 +39,7 @@ use node::members::Members;
 use ops::leadership::Leaderships;
 use prometheus_client::registry::Registry;
 use service::Service;
-use spline_process::listening;
+use spline_process::unix_listener;
 use spline_raft::{Group, RaftHost};
 use spline_rpc::leader::Failure;
 use std::collections::BTreeMap;
@@ -90,7 +90,7 @@ impl Mds {
             node::data_dir::open(&config, advertised, &metrics, registry).await?;
         tell_without_effect(&meta_log, &config);
 
-        let people = listening::for_people(&config.admin_socket);
+        let people = unix_listener::for_people(&config.admin_socket);
         let leaderships = Arc::new(Leaderships::new(meta_log, config, metrics));
         let members = Arc::new(Members::new(
             Arc::clone(&leaderships),

@@ -7,7 +7,7 @@
 use crate::link::{self, Links};
 use anyhow::Context;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
-use spline_process::{activation, listening};
+use spline_process::{activation, unix_listener};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
@@ -148,7 +148,7 @@ fn bind_anew(path: &Path) -> anyhow::Result<UnixListener> {
         Ok(found) if found.file_type().is_socket() => {
             // No gateway holds the lock, so none accepts here. But systemd listens before it starts
             // a gateway.
-            let taken = listening::is_listened_on(path);
+            let taken = unix_listener::is_listened_on(path);
             if taken.with_context(|| {
                 format!("can not tell whether somebody listens: link_socket={shown}")
             })? {
@@ -167,7 +167,7 @@ fn bind_anew(path: &Path) -> anyhow::Result<UnixListener> {
         Err(error) => return Err(error).with_context(|| format!("can not look at path={shown}")),
     }
 
-    let listener = listening::replace(path, SOCKET_MODE).with_context(|| {
+    let listener = unix_listener::replace(path, SOCKET_MODE).with_context(|| {
         format!("can not listen; check that the directory exists: link_socket={shown}")
     })?;
     listener.set_nonblocking(true)?;

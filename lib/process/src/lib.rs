@@ -7,7 +7,7 @@
 //! Must never know: what the process does, the cluster, any wire format.
 //!
 //! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] →
-//! [`logs`] → [`open_files`] → [`activation`] → [`listening`] → [`metrics`] → [`ready`] →
+//! [`logs`] → [`open_files`] → [`activation`] → [`unix_listener`] → [`metrics`] → [`ready`] →
 //! [`watchdog`] → [`signals`]. A process that replaces another one uses
 //! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the
 //! allocator, [`text`] decodes the files that people type.
@@ -18,7 +18,6 @@ pub mod activation;
 pub mod config;
 pub mod environment;
 pub mod flags;
-pub mod listening;
 pub mod logs;
 pub mod memory;
 pub mod metrics;
@@ -28,6 +27,7 @@ pub mod shortage;
 pub mod signals;
 pub mod standard_streams;
 pub mod text;
+pub mod unix_listener;
 pub mod watchdog;
 
 pub use flags::CommonFlags;

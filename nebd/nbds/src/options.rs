@@ -13,7 +13,7 @@ use crate::tls::Client;
 use crate::{exports, read_only};
 use anyhow::{Context, ensure};
 use spline_export::nbd::*;
-use spline_process::listening::is_listened_on;
+use spline_process::unix_listener::is_listened_on;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::net::UnixStream;

@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use rustix::fs::Stat;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use spline_export::NbdAddress;
-use spline_process::listening;
+use spline_process::unix_listener;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -86,7 +86,7 @@ impl Listener {
             if !metadata.file_type().is_socket() {
                 bail!("listen path is not a socket, choose another path: path={}", path.display());
             }
-            let taken = listening::is_listened_on(path);
+            let taken = unix_listener::is_listened_on(path);
             if taken.with_context(|| {
                 format!("cannot tell whether another process listens: path={}", path.display())
             })? {
@@ -104,7 +104,7 @@ impl Listener {
         let found =
             rustix::fs::lstat(path).with_context(|| format!("look at {}", path.display()))?;
         let file = SocketFile { path: path.to_owned(), identity: identity(&found) };
-        listening::set_mode(path, SOCKET_MODE)?;
+        unix_listener::set_mode(path, SOCKET_MODE)?;
         Ok(Self::Unix(socket.into(), file))
     }
 

@@ -5,7 +5,7 @@
 
 use crate::fio::{self, Workload};
 use crate::report::median;
-use crate::{floor, load};
+use crate::{disk_baseline, load};
 use anyhow::{Context, anyhow};
 use spline_harness::{Cluster, Export, Shape};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -93,8 +93,8 @@ fn drain(
 
     let old =
         cluster.status()?.server(0).context("the first chunkserver is not listed")?.id.to_string();
-    let copy = floor::copy_mb_per_second(cluster.dir(), span.min(1 << 30))?;
-    floor::uncache(cluster.dir())?;
+    let copy = disk_baseline::copy_mb_per_second(cluster.dir(), span.min(1 << 30))?;
+    disk_baseline::uncache(cluster.dir())?;
 
     let before = beside(guests, &export, span, || {
         std::thread::sleep(if guests.is_empty() {
@@ -104,7 +104,7 @@ fn drain(
         });
         Ok(())
     })?;
-    floor::uncache(cluster.dir())?;
+    disk_baseline::uncache(cluster.dir())?;
 
     // In the old one's zone, so that it gets those replicas and no others.
     cluster.add_chunkserver_in(1, config)?;

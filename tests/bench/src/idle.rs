@@ -5,7 +5,7 @@
 
 use crate::cpu;
 use crate::exports::{self, Engine};
-use crate::rest::{Memory, switches};
+use crate::idle_server::{Memory, switches};
 use anyhow::Context;
 use spline_harness::Rig;
 use spline_harness::vhost::DeviceOptions;

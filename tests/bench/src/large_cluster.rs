@@ -7,9 +7,9 @@ mod chunkservers;
 mod tables;
 
 use crate::cpu;
+use crate::idle_server::Memory;
 use crate::opener::Opener;
 use crate::report::{median, percentile};
-use crate::rest::Memory;
 use anyhow::{Context, ensure};
 use chunkservers::Chunkservers;
 use spline_harness::cluster::{START_LIMIT, configured};

@@ -8,8 +8,8 @@
 
 mod load;
 
+use crate::idle_server::of_line;
 use crate::report::median;
-use crate::rest::of_line;
 use anyhow::{Context, ensure};
 use load::Sample;
 use rand::seq::SliceRandom;

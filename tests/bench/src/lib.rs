@@ -5,27 +5,28 @@
 //! how a server works inside. Only [`large_disk`] knows the files of a chunkserver, to give it more
 //! data than could be written, and only [`large_cluster`] the tables of a metadata server.
 //!
-//! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`rest`] measures an idle server,
+//! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`idle_server`] measures an idle server,
 //! [`idle`] many idle guests. [`upgrade`] measures how long guests wait when the gateway is
 //! replaced, with `probe_guest`. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
 //! cluster with it and other peers; `kernel_counters` and `diskstats` count what that costs.
 //! `exports` starts many exports, [`peers`] the other servers. [`cpu`] reads processor times,
-//! [`floor`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
+//! [`disk_baseline`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
 //! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts
 //! and backups, [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption,
 //! [`grey`] what one sick server costs.
 
 pub mod ceph;
 pub mod cpu;
+pub mod disk_baseline;
 mod diskstats;
 pub mod drain;
 mod exports;
 pub mod failover;
 pub mod fio;
-pub mod floor;
 pub mod grey;
 pub mod guest;
 pub mod idle;
+pub mod idle_server;
 mod kernel_counters;
 pub mod large_cluster;
 pub mod large_disk;
@@ -38,7 +39,6 @@ pub mod peers;
 mod probe_guest;
 pub mod replicated;
 pub mod report;
-pub mod rest;
 pub mod snapshots;
 pub mod tls;
 pub mod upgrade;

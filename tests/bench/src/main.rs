@@ -4,11 +4,11 @@
 use anyhow::Context;
 use clap::Parser;
 use spline_bench::fio::{self, Measurement, WORKLOADS, Workload};
+use spline_bench::idle_server::{self, IdleServer};
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
-use spline_bench::rest::{self, IdleServer};
 use spline_bench::{
-    ceph, cpu, drain, failover, floor, grey, guest, idle, large_cluster, large_disk, load,
+    ceph, cpu, disk_baseline, drain, failover, grey, guest, idle, large_cluster, large_disk, load,
     metadata, migration, nbd_tls, replicated, snapshots, tls, upgrade,
 };
 use spline_harness::storage_daemon::DaemonOptions;
@@ -360,7 +360,7 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
          The `blkio` crate's driver, one virtqueue, on one file that both serve in turn: \
          qemu-storage-daemon with cache.direct=on, aio=io_uring and an iothread.\n\
          {text}{compared}{}",
-        rest::table(&resting)?
+        idle_server::table(&resting)?
     ))
 }
 
@@ -443,7 +443,7 @@ fn rounds(
     let mut rows: Vec<_> =
         targets.iter().map(|target| (target.name.to_owned(), Series::default())).collect();
     for round in 0..args.rounds as usize {
-        floors.push(floor::write_and_sync_us(dir)?);
+        floors.push(disk_baseline::write_and_sync_us(dir)?);
         for step in 0..targets.len() {
             // Each round starts with another server, so that none always runs first or last.
             let at = (round + step) % targets.len();
