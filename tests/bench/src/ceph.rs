@@ -104,7 +104,7 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
         ),
     ];
 
-    let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
+    let mut text = report::HEAD.to_owned();
     for workload in workloads {
         let mut rows: Vec<_> =
             ways.iter().map(|(name, _)| ((*name).to_owned(), Series::default())).collect();
@@ -120,7 +120,6 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
             }
         }
         text += &report::rows(workload.name, "librbd", workload.block_bytes, &rows);
-        compared += &report::against(workload.name, "librbd", &rows);
     }
 
     Ok(format!(
@@ -128,6 +127,6 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
          driver of a guest with qemu-storage-daemon, which uses QEMU's rbd driver \
          (cache.direct=on); the same driver with Spline. librbd's cache is off. CPU time is that \
          of client and server, without the OSDs.\n\
-         {text}{compared}"
+         {text}"
     ))
 }

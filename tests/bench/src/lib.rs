@@ -10,7 +10,7 @@
 //! replaced, with `probe_guest`. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
 //! cluster with it and other peers; `kernel_counters` and `diskstats` count what that costs.
 //! `exports` starts many exports, [`peers`] the other servers. [`cpu`] reads processor times,
-//! [`disk_baseline`] measures the disk, [`report`] makes tables. `src/main.rs` uses all of them.
+//! [`disk_baseline`] measures the disk, [`report`] makes tables and [`page`] a page of them. `src/main.rs` uses all of them.
 //! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts
 //! and backups, [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption,
 //! [`grey`] what one sick server costs.
@@ -35,6 +35,7 @@ pub mod metadata;
 pub mod migration;
 pub mod nbd_tls;
 mod opener;
+pub mod page;
 pub mod peers;
 mod probe_guest;
 pub mod replicated;

@@ -1,10 +1,11 @@
 //! `make bench`: measures Spline and other servers, and writes the tables of
-//! docs/reference/performance.md.
+//! docs/reference/benchmarks.md.
 
 use anyhow::Context;
 use clap::Parser;
 use spline_bench::fio::{self, Measurement, WORKLOADS, Workload};
 use spline_bench::idle_server::{self, IdleServer};
+use spline_bench::page;
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::{
@@ -15,13 +16,40 @@ use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon, VhostExport};
 use std::fmt::Write;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// In the order of the page.
+const PARTS: [&str; 22] = [
+    "replicated",
+    "sustained",
+    "cluster",
+    "vhost-cluster",
+    "tls",
+    "vhost",
+    "file",
+    "nbd-tls",
+    "ceph",
+    "upgrade",
+    "failover",
+    "mds-failover",
+    "grey",
+    "drain",
+    "migration",
+    "cuts",
+    "layers",
+    "backups",
+    "idle",
+    "idle-cluster",
+    "large-disk",
+    "large-cluster",
+];
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
 #[derive(Parser, Debug)]
 #[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --out \
-                        docs/reference/performance.md")]
+                        docs/reference/benchmarks.md")]
 struct Args {
     /// Number of rounds. The tables contain medians.
     #[arg(long, default_value_t = 5)]
@@ -40,7 +68,7 @@ struct Args {
     /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
     /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration or
     /// tls (the cost of encryption; at most five rounds of a second)
-    #[arg(long)]
+    #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
     /// idle, only this engine: file or cluster. For grey, only such faults
@@ -69,8 +97,8 @@ struct Args {
     /// volumes
     #[arg(long, default_value_t = 100)]
     chunkservers: u32,
-    /// File for the tables, which are also printed
-    #[arg(long, default_value = "docs/reference/performance.md")]
+    /// Page in which the tables of the measured parts are replaced. They are also printed
+    #[arg(long, default_value = "docs/reference/benchmarks.md")]
     out: PathBuf,
 }
 
@@ -141,112 +169,60 @@ impl Client {
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let mut text = format!(
-        "# Performance\n\n\
-         Written by `make bench BENCH='--rounds {} --seconds {}'` (span={} MiB). Medians over \
-         interleaved rounds of one run;\n\
-         ratios are taken round by round against the first row. CPU is user and system time of \
-         all server processes.\n\
-         Absolute figures vary with the machine: compare the ratios.\n",
-        args.rounds,
-        args.seconds,
-        args.span >> 20
-    );
-    let wanted = |engine: &str| args.engine.as_deref().is_none_or(|only| only == engine);
-    if wanted("file") {
-        text += &file_engine(&args)?;
+    let options = Vec::from_iter(std::env::args().skip(1));
+    let failed = || format!("cannot update {}", args.out.display());
+    let mut text = match std::fs::read_to_string(&args.out) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        read => read.with_context(failed)?,
+    };
+
+    for part in PARTS.iter().filter(|part| args.engine.as_deref().is_none_or(|it| it == **part)) {
+        let tables = measure_part(part, &args)?;
+        print!("{tables}");
+        text = page::with_part(&text, part, &options, &tables);
+        std::fs::write(&args.out, &text).with_context(failed)?;
     }
-    if wanted("cluster") {
-        text += &cluster(&args)?;
+    Ok(())
+}
+
+/// The section of one of [`PARTS`].
+fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
+    let Args { rounds, seconds, span, ref workload, .. } = *args;
+    let run = replicated::Run { rounds: rounds as usize, seconds, span };
+    let watched = Duration::from_secs(seconds.into());
+
+    match part {
+        "replicated" => replicated::section(workload, &args.peers, &run),
+        "sustained" => {
+            let seconds = args.sustained_seconds;
+            replicated::sustained::section(&replicated::Run { rounds: 1, seconds, span })
+        }
+        "cluster" => cluster(args),
+        "vhost-cluster" => vhost_on_a_cluster(args),
+        "tls" => tls::section(workload, &run),
+        "vhost" => vhost_on_a_file(args),
+        "file" => file_engine(args),
+        "nbd-tls" => nbd_tls::section(rounds),
+        "ceph" => {
+            let workloads = WORKLOADS.iter().filter(|it| it.name.contains(workload)).cloned();
+            let run = ceph::Run { rounds: run.rounds, seconds, span };
+            ceph::section(&Vec::from_iter(workloads), &run)
+        }
+        "upgrade" => upgrade::table(args.volumes, args.upgrades, workload),
+        "failover" => failover::table(args.upgrades),
+        "mds-failover" => metadata::failover(args.kills),
+        "grey" => grey::section(workload, &run),
+        "drain" => drain::table(workload, span, rounds, watched),
+        "migration" => migration::section(args.upgrades),
+        "cuts" => snapshots::cuts(args.upgrades),
+        "layers" => replicated::layers::section(&run),
+        "backups" => snapshots::backups(),
+        "idle" => idle::table(args.exports, workload),
+        "idle-cluster" => metadata::idle(watched * rounds),
+        "large-disk" => large_disk::table(rounds),
+        "large-cluster" => large_cluster::table(args.chunkservers, rounds, watched),
+        _ => anyhow::bail!("no such part: {part}"),
     }
-    if wanted("vhost") {
-        text += &vhost_on_a_file(&args)?;
-    }
-    if wanted("vhost-cluster") {
-        text += &vhost_on_a_cluster(&args)?;
-    }
-    if wanted("ceph") {
-        let wanted = |workload: &&Workload| workload.name.contains(&args.workload);
-        let workloads: Vec<Workload> = WORKLOADS.iter().filter(wanted).cloned().collect();
-        let run =
-            ceph::Run { rounds: args.rounds as usize, seconds: args.seconds, span: args.span };
-        text += &ceph::section(&workloads, &run)?;
-    }
-    if wanted("replicated") {
-        let run = replicated::Run {
-            rounds: args.rounds as usize,
-            seconds: args.seconds,
-            span: args.span,
-        };
-        text += &replicated::section(&args.workload, &args.peers, &run)?;
-    }
-    if wanted("sustained") {
-        let run = replicated::Run { rounds: 1, seconds: args.sustained_seconds, span: args.span };
-        text += &replicated::sustained::section(&run)?;
-    }
-    if wanted("failover") {
-        text += &failover::table(args.upgrades)?;
-    }
-    if wanted("grey") {
-        let run = replicated::Run {
-            rounds: args.rounds as usize,
-            seconds: args.seconds,
-            span: args.span,
-        };
-        text += &grey::section(&args.workload, &run)?;
-    }
-    if wanted("upgrade") {
-        text += &upgrade::table(args.volumes, args.upgrades, &args.workload)?;
-    }
-    if wanted("idle") {
-        text += &idle::table(args.exports, &args.workload)?;
-    }
-    if wanted("large-disk") {
-        text += &large_disk::table(args.rounds)?;
-    }
-    let watched = Duration::from_secs(args.seconds.into());
-    if wanted("mds-failover") {
-        text += &metadata::failover(args.kills)?;
-    }
-    if wanted("idle-cluster") {
-        text += &metadata::idle(watched * args.rounds)?;
-    }
-    if wanted("large-cluster") {
-        text += &large_cluster::table(args.chunkservers, args.rounds, watched)?;
-    }
-    if wanted("drain") {
-        text += &drain::table(&args.workload, args.span, args.rounds, watched)?;
-    }
-    if wanted("cuts") {
-        text += &snapshots::cuts(args.upgrades)?;
-    }
-    if wanted("layers") {
-        let run = replicated::Run {
-            rounds: args.rounds as usize,
-            seconds: args.seconds,
-            span: args.span,
-        };
-        text += &replicated::layers::section(&run)?;
-    }
-    if wanted("backups") {
-        text += &snapshots::backups()?;
-    }
-    if wanted("migration") {
-        text += &migration::section(args.upgrades)?;
-    }
-    if wanted("tls") {
-        let run = replicated::Run {
-            rounds: args.rounds as usize,
-            seconds: args.seconds,
-            span: args.span,
-        };
-        text += &tls::section(&args.workload, &run)?;
-    }
-    if wanted("nbd-tls") {
-        text += &nbd_tls::section(args.rounds)?;
-    }
-    print!("{text}");
-    std::fs::write(&args.out, text).with_context(|| format!("cannot write {}", args.out.display()))
 }
 
 /// nbdkit and a Spline server use the same file with the page cache, because nbdkit does not lock
@@ -264,13 +240,13 @@ fn file_engine(args: &Args) -> anyhow::Result<String> {
         Target::ours("nebd + gateway, page cache", &ours_cached, pids_of(&cached, &ours_cached)?),
     ];
     fill(args, &targets)?;
-    let Measured { text, compared } = measure(args, &Client::ALL, &targets, rig.dir())?;
+    let text = measure(args, &Client::ALL, &targets, rig.dir())?;
     Ok(format!(
         "\n\
          ## File engine\n\n\
          nbdkit serves from the page cache, as we do with `file_io = \"buffered\"`, from the same \
          file; the others use direct IO.\n\
-         {text}{compared}"
+         {text}"
     ))
 }
 
@@ -310,7 +286,7 @@ fn cluster(args: &Args) -> anyhow::Result<String> {
         },
     ];
     fill(args, &targets)?;
-    let Measured { text, .. } = measure(args, &Client::ALL, &targets, cluster.dir())?;
+    let text = measure(args, &Client::ALL, &targets, cluster.dir())?;
     Ok(format!(
         "\n\
          ## Cluster\n\n\
@@ -349,7 +325,7 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
             [Some(nebd), rig.gateway().id()].into_iter().flatten().collect(),
         ),
     ];
-    let Measured { text, compared } = measure(args, &[Client::Own], &targets, rig.dir())?;
+    let text = measure(args, &[Client::Own], &targets, rig.dir())?;
     let resting: Vec<IdleServer<'_>> = targets
         .iter()
         .map(|target| IdleServer { name: target.name, socket: &target.socket, pids: &target.pids })
@@ -359,7 +335,7 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
          ## A guest's disk (vhost-user-blk), file engine\n\n\
          The `blkio` crate's driver, one virtqueue, on one file that both serve in turn: \
          qemu-storage-daemon with cache.direct=on, aio=io_uring and an iothread.\n\
-         {text}{compared}{}",
+         {text}{}",
         idle_server::table(&resting)?
     ))
 }
@@ -379,7 +355,7 @@ fn vhost_on_a_cluster(args: &Args) -> anyhow::Result<String> {
         Target::vhost("vhost-user-blk", &vhost.socket, with(vhost.nebd.id())),
     ];
     fill(args, &targets)?;
-    let Measured { text, .. } = measure(args, &[Client::Own], &targets, cluster.dir())?;
+    let text = measure(args, &[Client::Own], &targets, cluster.dir())?;
     Ok(format!(
         "\n\
          ## A guest's disk (vhost-user-blk), cluster\n\n\
@@ -397,29 +373,22 @@ fn fill(args: &Args, targets: &[Target]) -> anyhow::Result<()> {
     })
 }
 
-/// The results of a part.
-struct Measured {
-    /// A table of all servers.
-    text: String,
-    /// A table that compares the last server with each of the others.
-    compared: String,
-}
-
+/// A table of all servers.
 fn measure(
     args: &Args,
     clients: &[Client],
     targets: &[Target],
     dir: &Path,
-) -> anyhow::Result<Measured> {
-    let (mut text, mut compared) = (report::HEAD.to_owned(), report::AGAINST_HEAD.to_owned());
+) -> anyhow::Result<String> {
+    let mut text = report::HEAD.to_owned();
     let mut floors = Vec::new();
     for workload in WORKLOADS.iter().filter(|workload| workload.name.contains(&args.workload)) {
         for client in clients.iter().copied() {
             let servers = rounds(args, client, workload, targets, dir, &mut floors)?;
             text += &report::rows(workload.name, client.name(), workload.block_bytes, &servers);
-            compared += &report::against(workload.name, client.name(), &servers);
         }
     }
+
     let floor = report::median(&floors);
     // Writing to a String can not fail.
     let _ = writeln!(
@@ -428,7 +397,7 @@ fn measure(
          A 4 KiB direct write and fdatasync on the same disk, median between the runs: {floor:.0} \
          µs."
     );
-    Ok(Measured { text, compared })
+    Ok(text)
 }
 
 /// Runs all rounds of one workload.

@@ -87,37 +87,6 @@ pub fn rows(
     text
 }
 
-/// The header of a table of [`against`].
-pub const AGAINST_HEAD: &str = "\n\
-                                | workload | client | against | IOPS ratio | CPU ratio | mean \
-                                latency, µs more | ratio | p50, µs more | ratio | p99, µs more |\n\
-                                |---|---|---|---:|---:|---:|---:|---:|---:|---:|\n";
-
-/// Compares the last server with each of the others, in a row each: medians of the ratios in each
-/// round.
-pub fn against(workload: &str, client: &str, servers: &[(String, Series)]) -> String {
-    let mut text = String::new();
-    let Some(((_, ours), others)) = servers.split_last() else { return text };
-    for (name, theirs) in others {
-        let ratio = |of: fn(&Series) -> &Vec<f64>| each(of(ours), of(theirs), |a, b| a / b);
-        let more = |of: fn(&Series) -> &Vec<f64>| each(of(ours), of(theirs), |a, b| a - b);
-        // Writing to a String can not fail.
-        let _ = writeln!(
-            text,
-            "| {workload} | {client} | {name} | {:.2} | {:.2} | {:+.1} | {:.2} | {:+.1} | {:.2} | \
-             {:+.1} |",
-            ratio(|series| &series.iops),
-            ratio(|series| &series.cpu_us),
-            more(|series| &series.mean_us),
-            ratio(|series| &series.mean_us),
-            more(|series| &series.p50_us),
-            ratio(|series| &series.p50_us),
-            more(|series| &series.p99_us),
-        );
-    }
-    text
-}
-
 /// The median of the ratios in each round.
 pub fn each(ours: &[f64], theirs: &[f64], what: fn(f64, f64) -> f64) -> f64 {
     let rounds = ours.iter().zip(theirs).map(|(a, b)| what(*a, b.max(f64::MIN_POSITIVE)));
@@ -141,32 +110,6 @@ mod tests {
         assert_eq!((percentile(&values, 0.5), percentile(&values, 0.99)), (100.0, 198.0));
         assert_eq!(percentile(&values[..30], 0.99), 200.0);
         assert_eq!(percentile(&[], 0.99), 0.0);
-    }
-
-    #[test]
-    fn the_last_is_set_against_the_others_round_by_round() {
-        let series = |iops: &[f64], us: f64| {
-            let (latency, cpu_us) = (vec![us; iops.len()], vec![us / 10.0; iops.len()]);
-            Series {
-                iops: iops.to_vec(),
-                mean_us: latency.clone(),
-                p50_us: latency.clone(),
-                p99_us: latency.clone(),
-                p999_us: latency,
-                cpu_us,
-            }
-        };
-        let rows = [
-            ("a".to_owned(), series(&[10.0, 100.0, 10.0], 40.0)),
-            ("b".to_owned(), series(&[40.0, 40.0, 40.0], 10.0)),
-            ("c".to_owned(), series(&[20.0, 50.0, 20.0], 50.0)),
-        ];
-        let text = against("w", "fio", &rows);
-        assert!(
-            text.contains("| w | fio | a | 2.00 | 1.25 | +10.0 | 1.25 | +10.0 | 1.25 | +10.0 |\n"),
-            "{text}"
-        );
-        assert!(text.contains("| w | fio | b | 0.50 | 5.00 | +40.0 | 5.00 |"), "{text}");
     }
 
     #[test]
