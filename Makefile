@@ -153,7 +153,6 @@ install: paths
 		install -m 755 "$(BIN_DIR)/$$name" "$(DESTDIR)$(PREFIX)/bin/.$$name.new" && \
 			mv -f "$(DESTDIR)$(PREFIX)/bin/.$$name.new" "$(DESTDIR)$(PREFIX)/bin/$$name" || exit 1; \
 	done
-	umask 022 && "$(BIN_DIR)/spline" write-manual "$(DESTDIR)$(PREFIX)/share" $(patsubst %,"$(BIN_DIR)/%",$(filter-out spline,$(BINARIES)))
 	for unit in $(UNITS); do \
 		sed 's,/usr/,$(PREFIX)/,' systemd/$$unit >"$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit" || exit 1; \
 	done
@@ -172,6 +171,8 @@ install: paths
 		test -e "$(DESTDIR)/etc/spline/$$name" || install -m 644 systemd/config/$$name "$(DESTDIR)/etc/spline/$$name" || exit 1; \
 	done
 	test -e "$(DESTDIR)/etc/spline/worker.toml" || install -m 600 systemd/config/worker.toml "$(DESTDIR)/etc/spline"
+	umask 022 && "$(BIN_DIR)/spline" write-manual "$(DESTDIR)$(PREFIX)/share" $(patsubst %,"$(BIN_DIR)/%",$(filter-out spline,$(BINARIES))) || \
+		echo "man pages and completions are not installed: these binaries do not write them here" >&2
 	@test -n "$(DESTDIR)" || echo "installed; next: systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload, then see docs/install/single-host.md"
 
 # Puts the debug information where backtraces, gdb and perf look for it.

@@ -101,7 +101,7 @@ pub(crate) enum Command {
                       install -D /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
     )]
     Libvirt(crate::commands::libvirt::LibvirtCommand),
-    /// Show the state of the cluster, remove a lost chunkserver, finish an upgrade
+    /// Show the state of the cluster; drain, remove, maintain or scrub disks; finish an upgrade
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(ClusterCommand),
     /// Short for `cluster status`

@@ -370,7 +370,7 @@ pub(crate) fn remove(
             shared.is_none(),
             "the export's process has other exports too, stop the process yourself: pid={pid} \
              other={}",
-            shared.map(|other| other.volume).unwrap_or_default()
+            shared.map(|other| other.content.volume).unwrap_or_default()
         );
         ensure!(
             status::names_its_holder(&export),

@@ -76,7 +76,8 @@ fn export(
 
     // A guest that has lost its disk must find the same device again.
     let dead = known.filter(|export| !export.alive);
-    let (queues, serial) = dead.map(|export| (export.queues, export.serial)).unwrap_or_default();
+    let (queues, serial) =
+        dead.map(|export| (export.queues, export.content.serial)).unwrap_or_default();
     let queues = args.queues.max(queues.unwrap_or_default());
     let device = VhostDevice {
         socket: socket.clone(),

@@ -20,7 +20,7 @@ const OPTION_REPLY_BYTES_MAX: u32 = 64 << 10;
 
 /// Why a request of this client did not succeed.
 #[derive(Debug, thiserror::Error)]
-pub enum NbdError {
+pub(crate) enum NbdError {
     /// The connection failed or timed out.
     #[error("nbd connection failed")]
     Io(#[from] io::Error),
@@ -81,7 +81,7 @@ trait Duplex: Read + Write + Send {}
 impl<T: Read + Write + Send> Duplex for T {}
 
 /// A connection in transmission mode.
-pub struct NbdClient {
+pub(crate) struct NbdClient {
     stream: Box<dyn Duplex>,
     size: u64,
     flags: u16,
@@ -94,7 +94,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn connect(
+    pub(crate) fn connect(
         address: &NbdAddress,
         export: &str,
         timeout: Duration,
@@ -135,12 +135,12 @@ impl NbdClient {
     }
 
     /// Bytes of the export.
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
     /// Whether the export refuses writes.
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.flags & FLAG_READ_ONLY != 0
     }
 
@@ -148,7 +148,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), NbdError> {
+    pub(crate) fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), NbdError> {
         self.send(Command::Read, offset, buffer.len() as u32, &[])?;
         self.receive(Command::Read)?;
         Ok(self.stream.read_exact(buffer)?)
@@ -158,7 +158,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
         self.send(Command::Write, offset, data.len() as u32, data)?;
         self.receive(Command::Write)
     }
@@ -167,7 +167,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn flush(&mut self) -> Result<(), NbdError> {
+    pub(crate) fn flush(&mut self) -> Result<(), NbdError> {
         self.send(Command::Flush, 0, 0, &[])?;
         self.receive(Command::Flush)
     }
@@ -176,7 +176,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn trim(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
+    pub(crate) fn trim(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
         self.send(Command::Trim, offset, length, &[])?;
         self.receive(Command::Trim)
     }
@@ -185,7 +185,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn write_zeroes(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
+    pub(crate) fn write_zeroes(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
         self.send(Command::WriteZeroes, offset, length, &[])?;
         self.receive(Command::WriteZeroes)
     }
@@ -194,7 +194,7 @@ impl NbdClient {
     ///
     /// # Errors
     /// See [`NbdError`].
-    pub fn disconnect(mut self) -> Result<(), NbdError> {
+    pub(crate) fn disconnect(mut self) -> Result<(), NbdError> {
         self.send(Command::Disconnect, 0, 0, &[])
     }
 

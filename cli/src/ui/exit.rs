@@ -1,7 +1,8 @@
 //! Exit statuses that tell scripts why a command was refused.
 //!
-//! Used by the commands on snapshots, clones, tasks and backups, and by `spline export`. The others
-//! exit with 1 for every refusal, on which scripts rely. Pure.
+//! Used by the commands on snapshots, clones, tasks and backups, and some others:
+//! docs/reference/exit-codes.md lists them. The rest exit with 1 for every refusal, on which
+//! scripts rely. Pure.
 
 use spline_admin::Error;
 

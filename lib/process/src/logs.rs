@@ -10,9 +10,9 @@
 //!
 //! Two messages are of one kind if they come from the same place in the source and concern the same
 //! thing. So put the thing in a field of its own, not in the text: `volume`, `copyset`,
-//! `chunkserver`, `peer`, `address`, `path` and others, see `NAMES` in `logs/sameness.rs`. In other
-//! fields, different numbers do not make a new kind, but different words do: another `error` is
-//! another kind. In messages of libraries, numbers never make a new kind.
+//! `chunkserver`, `peer`, `address`, `path` and others, see `NAMES` in `logs/message_kind.rs`. In
+//! other fields, different numbers do not make a new kind, but different words do: another `error`
+//! is another kind. In messages of libraries, numbers never make a new kind.
 //!
 //! The field `fault` marks failed requests, of which thousands may fail at once: the first is
 //! written, then one a minute.

@@ -1,10 +1,10 @@
 //! Names the cluster in calls to the metadata server, and in its answers. The cluster's id is sent
 //! as gRPC metadata.
 //!
-//! Called by the metadata server, which wraps its services in [`ClusterService`], and by all its clients. A
-//! metadata server that starts on an empty directory is a new cluster. It answers at the address of
-//! the old one, but knows neither volumes nor chunks. A client that believed it would give up
-//! everything.
+//! Called by the metadata server, which wraps its services in [`ClusterService`], and by all its
+//! clients. A metadata server that starts on an empty directory is a new cluster. It answers at the
+//! address of the old one, but knows neither volumes nor chunks. A client that believed it would
+//! give up everything.
 //!
 //! Builds from before this module send no id. Their calls are served, and their answers are
 //! accepted.

@@ -1,8 +1,8 @@
 //! Serves gRPC on connections whose other end is known, and tells the [`guard`](crate::guard) who
 //! that is.
 //!
-//! Called by the servers, with the connections of a [`Acceptor`] or a unix socket. Must never know what
-//! a call means.
+//! Called by the servers, with the connections of a [`Acceptor`] or a unix socket. Must never know
+//! what a call means.
 
 use crate::caller::Caller;
 use crate::guard::JOIN_BYTES_MAX;

@@ -1,5 +1,5 @@
-//! Who may speak on the data plane: the [`RoleAcceptor`] of a server, and whether a chunkserver's id
-//! belongs to a host.
+//! Who may speak on the data plane: the [`RoleAcceptor`] of a server, and whether a chunkserver's
+//! id belongs to a host.
 //!
 //! Called by `connection`, and by the listeners of chunkserver and worker. Must never know frames
 //! or copysets. `bounded`: callers without a role get none of a server's connections, and only

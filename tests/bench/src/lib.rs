@@ -5,15 +5,15 @@
 //! how a server works inside. Only [`large_disk`] knows the files of a chunkserver, to give it more
 //! data than could be written, and only [`large_cluster`] the tables of a metadata server.
 //!
-//! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`idle_server`] measures an idle server,
-//! [`idle`] many idle guests. [`upgrade`] measures how long guests wait when the gateway is
+//! Modules: [`fio`], [`load`] and [`guest`] run one workload. [`idle_server`] measures an idle
+//! server, [`idle`] many idle guests. [`upgrade`] measures how long guests wait when the gateway is
 //! replaced, with `probe_guest`. [`ceph`] compares ways to an image of Ceph, and [`replicated`] our
 //! cluster with it and other peers; `kernel_counters` and `diskstats` count what that costs.
 //! `exports` starts many exports, [`peers`] the other servers. [`cpu`] reads processor times,
-//! [`disk_baseline`] measures the disk, [`report`] makes tables and [`page`] a page of them. `src/main.rs` uses all of them.
-//! [`metadata`] measures three metadata servers, [`drain`] the move of a disk, [`snapshots`] cuts
-//! and backups, [`migration`] the pause of a guest that moves, [`tls`] the cost of encryption,
-//! [`grey`] what one sick server costs.
+//! [`disk_baseline`] measures the disk, [`report`] makes tables and [`page`] a page of them.
+//! `src/main.rs` uses all of them. [`metadata`] measures three metadata servers, [`drain`] the move
+//! of a disk, [`snapshots`] cuts and backups, [`migration`] the pause of a guest that moves,
+//! [`tls`] the cost of encryption, [`grey`] what one sick server costs.
 
 pub mod ceph;
 pub mod cpu;

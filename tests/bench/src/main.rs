@@ -48,8 +48,7 @@ const PARTS: [&str; 22] = [
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
 #[derive(Parser, Debug)]
-#[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --out \
-                        docs/reference/benchmarks.md")]
+#[command(after_help = "Example: spline-bench --rounds 5 --seconds 10 --engine vhost")]
 struct Args {
     /// Number of rounds. The tables contain medians.
     #[arg(long, default_value_t = 5)]

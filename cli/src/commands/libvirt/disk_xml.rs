@@ -100,7 +100,7 @@ pub(crate) fn nbd(args: &DiskXmlFlags, output: Output) -> anyhow::Result<()> {
     } else {
         let export = exports::find(Kind::Nbd, &args.volume, &args.dir.runtime_dir)?;
         let address = export.nbd_addresses().next().context("the status file names no socket")?;
-        (address, export.read_only == Some(true), export.export)
+        (address, export.read_only == Some(true), export.content.export)
     };
     let libvirt =
         qemu_version::output_of(Command::new("virsh").arg("--version"), qemu_version::LIMIT)

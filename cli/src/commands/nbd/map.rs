@@ -307,7 +307,10 @@ fn find(what: &str, runtime_dir: &Path) -> anyhow::Result<(Device, String)> {
         })?;
         let mut exports = status::read_all(runtime_dir, Kind::Device)?.into_iter();
         let volume = exports.find(|export| backend(&export.volume) == taken.backend);
-        return Ok((device, volume.map_or_else(|| name.to_owned(), |export| export.volume)));
+        return Ok((
+            device,
+            volume.map_or_else(|| name.to_owned(), |export| export.content.volume),
+        ));
     }
     let device = Device::of_backend(&backend(what));
     Ok((

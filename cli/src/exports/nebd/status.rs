@@ -25,7 +25,7 @@ pub(crate) use spline_export::status::Kind;
 
 /// One export. Its process may have others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ExportStatus {
+pub(crate) struct ExportStatus {
     /// What its file says, except that the state is `dead` if the process has died.
     #[serde(flatten)]
     pub content: Status,
@@ -47,12 +47,12 @@ impl Deref for ExportStatus {
 
 impl ExportStatus {
     /// Where NBD clients connect.
-    pub fn nbd_addresses(&self) -> impl Iterator<Item = NbdAddress> {
+    pub(crate) fn nbd_addresses(&self) -> impl Iterator<Item = NbdAddress> {
         self.sockets.iter().filter_map(|uri| NbdAddress::of_uri(uri))
     }
 
     /// The unix sockets at which it listens.
-    pub fn unix_sockets(&self) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn unix_sockets(&self) -> impl Iterator<Item = PathBuf> {
         self.sockets.iter().filter_map(|found| match self.kind {
             Kind::Vhost => Some(PathBuf::from(found)),
             Kind::Device => None,
@@ -64,7 +64,7 @@ impl ExportStatus {
     }
 
     /// Whether its clients connect to this unix socket.
-    pub fn listens_at(&self, socket: &Path) -> bool {
+    pub(crate) fn listens_at(&self, socket: &Path) -> bool {
         self.unix_sockets().any(|found| found == socket)
     }
 }
@@ -73,7 +73,7 @@ impl ExportStatus {
 ///
 /// # Errors
 /// As [`read_all`].
-pub fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
+pub(crate) fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
     let kinds = [Kind::Nbd, Kind::Vhost, Kind::Device];
     Ok(kinds
         .map(|kind| read_all(runtime_dir, kind))
@@ -87,7 +87,7 @@ pub fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
 ///
 /// # Errors
 /// If the directory exists but can not be read.
-pub fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStatus>> {
+pub(crate) fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStatus>> {
     let dir = status::dir(runtime_dir);
     let entries = match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -128,7 +128,7 @@ pub fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<ExportStat
 }
 
 /// The file from which a nebd with `--migrate` continues the migration of one that has died.
-pub fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
+pub(crate) fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
     path(runtime_dir, kind, volume).with_extension("turn")
 }
 
@@ -136,7 +136,7 @@ pub fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
 ///
 /// # Errors
 /// Those of the file system.
-pub fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
+pub(crate) fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
     use std::io::ErrorKind::{InvalidFilename, NotFound};
     let path = turn_path(runtime_dir, kind, volume);
     match std::fs::remove_file(&path) {
@@ -149,7 +149,7 @@ pub fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Resu
 
 /// Whether a nebd has locked the status file of an export that does not serve yet, because it waits
 /// for its gateway or for the volume.
-pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
+pub(crate) fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
     open(&path(runtime_dir, kind, volume))
         .is_ok_and(|file| file.metadata().is_ok_and(|status| status.len() == 0) && is_locked(&file))
 }
@@ -158,7 +158,7 @@ pub fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool {
 ///
 /// # Errors
 /// Those of the file system.
-pub fn forget(export: &ExportStatus) -> std::io::Result<()> {
+pub(crate) fn forget(export: &ExportStatus) -> std::io::Result<()> {
     let removed = match open(&export.file) {
         Ok(file) if is_locked(&file) => Ok(()),
         Ok(_) => std::fs::remove_file(&export.file),
@@ -177,7 +177,7 @@ fn open(path: &Path) -> std::io::Result<File> {
 
 /// Whether the kernel confirms that the process which the file names has locked it. A block
 /// device's file names its supervisor instead.
-pub fn names_its_holder(export: &ExportStatus) -> bool {
+pub(crate) fn names_its_holder(export: &ExportStatus) -> bool {
     let Ok(file) = export.file.symlink_metadata() else { return false };
     // Without the device, for which btrfs and overlayfs have two numbers.
     let (pid, inode) = (export.pid.to_string(), format!(":{}", file.ino()));

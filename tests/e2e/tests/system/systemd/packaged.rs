@@ -48,7 +48,16 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
         said.contains("/usr/share/doc/spline/install/single-host.md"),
         "says what to do next: {said}"
     );
-    machine.run("test", &["-e", "/usr/share/doc/spline/install/single-host.md"])?;
+    for file in [
+        "doc/spline/install/single-host.md",
+        "doc/spline/systemd.md",
+        "man/man1/spline-volume-create.1.gz",
+        "man/man8/spline-nebd.8.gz",
+        "bash-completion/completions/spline",
+    ] {
+        machine.run("test", &["-s", &format!("/usr/share/{file}")])?;
+    }
+
     host::add_a_guest(&machine, "")?;
     let mut loads = host::loads(&machine)?;
 
