@@ -53,7 +53,7 @@ pub(crate) enum Command {
         visible_alias = "snap",
         after_help = format!(
             "Example:\n  spline snapshot create vm1@monday\n\n{}",
-            crate::ui::exit::HELP
+            crate::ui::exit_status::HELP
         )
     )]
     Snapshot(crate::commands::snapshot::SnapshotCommand),
@@ -62,18 +62,18 @@ pub(crate) enum Command {
     Clones(crate::commands::clone::CloneCommand),
     /// Copy into a clone what it still reads from its parent or backup, also while it is in use.
     /// Needs a worker
-    #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::ui::exit::HELP))]
+    #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::ui::exit_status::HELP))]
     Flatten(crate::commands::task::Flatten),
     /// Back volumes up to S3 or a directory, and restore them. Needs a worker
     #[command(
         subcommand,
-        after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::ui::exit::HELP)
+        after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::ui::exit_status::HELP)
     )]
     Backup(crate::commands::backup::VolumeBackupCommand),
     /// List, wait for and cancel what the workers do
     #[command(
         subcommand,
-        after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit::HELP)
+        after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit_status::HELP)
     )]
     Task(crate::commands::task::TaskCommand),
     /// Serve volumes to NBD clients
@@ -90,7 +90,7 @@ pub(crate) enum Command {
         subcommand,
         after_help = format!(
             "Example:\n  spline export start disk0 --migrate\n\n{}",
-            crate::ui::exit::HELP
+            crate::ui::exit_status::HELP
         )
     )]
     Export(crate::commands::export::ExportCommand),

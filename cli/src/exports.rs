@@ -2,14 +2,14 @@
 //!
 //! Called by `nbd`, `vhost` and [`guest_export`]. Must not know NBD, vhost-user or nebd's flags.
 
-pub(crate) mod clients;
+pub(crate) mod client_count;
 pub(crate) mod guest_export;
 pub(crate) mod nbd_client;
 pub(crate) mod nebd;
 pub(crate) mod qemu_version;
-pub(crate) mod systemd;
+pub(crate) mod systemctl;
+mod systemd_unit;
 pub(crate) mod takeover;
-mod unit;
 pub(crate) mod vhost_disk;
 
 use crate::flags;
@@ -378,7 +378,7 @@ pub(crate) fn remove(
              and stop that: pid={pid} path={}",
             export.file.display()
         );
-        clients = clients::count(&export);
+        clients = client_count::count(&export);
         nebd::stop(pid, STOP_LIMIT, || !nebd::is_alive(pid))
             .with_context(|| format!("can not stop nebd: pid={pid}"))?;
     }

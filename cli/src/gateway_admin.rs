@@ -3,11 +3,11 @@
 //!
 //! Called by the commands. Must not know how results are printed.
 
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use anyhow::bail;
 use serde::Serialize;
-use spline_admin::limits::Limits;
-use spline_admin::probe::Service;
+use spline_admin::connection::Service;
+use spline_admin::volume_limits::Limits;
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_client::GatewayClient;
 use std::path::Path;

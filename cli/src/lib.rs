@@ -28,7 +28,7 @@ use ui::output::{Output, WrongUsage};
 const WRONG_USAGE: u8 = 2;
 
 /// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2
-/// wrong usage, or one of `ui::exit`.
+/// wrong usage, or one of `ui::exit_status`.
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     if let [_, first, rest @ ..] = &arguments[..]
@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
         }
         Err(error) => {
             output.fail(&error);
-            match ui::exit::Refusal::of(&error) {
+            match ui::exit_status::Refusal::of(&error) {
                 Some(refused) if tells_why => refused.status().into(),
                 _ if error.is::<WrongUsage>() => WRONG_USAGE.into(),
                 _ => ExitCode::FAILURE,
@@ -65,7 +65,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Whether a command has the statuses of [`ui::exit`].
+/// Whether a command has the statuses of [`ui::exit_status`].
 fn tells_why(command: &args::Command) -> bool {
     use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Status, Top, Volume};
     matches!(command, Volume(commands::volume::VolumeCommand::Transfer(_)))

@@ -4,12 +4,12 @@
 //! never know where chunks lie.
 //!
 //! `save` reads a `snapshot_image` and writes to a `sink`. `load` reads a `source`. `piece` is what
-//! they pass on, `rbd_diff` is rbd's format. `container` knows what is not a raw disk, `archive`
+//! they pass on, `rbd_diff` is rbd's format. `container_formats` knows what is not a raw disk, `archive`
 //! looks into it, and `container_advice` says what to run instead.
 
 mod archive;
-mod container;
 mod container_advice;
+mod container_formats;
 mod load;
 mod piece;
 mod rbd_diff;
@@ -21,7 +21,7 @@ mod tar_header;
 
 use crate::flags::BlockSizeArg;
 use crate::flags::value;
-use crate::ui::exit::{self, Refusal};
+use crate::ui::exit_status::{self, Refusal};
 use crate::ui::output::Output;
 use crate::ui::progress::ProgressFlags;
 use spline_admin::MdsClient;
@@ -44,7 +44,7 @@ pub(crate) enum TransferCommand {
          spline volume save vm1@a vm1.img\n  \
          spline volume save vm1@b - --from a | rbd import-diff - pool/vm1\n\n\
          {}",
-        exit::HELP
+        exit_status::HELP
     ))]
     Save(Save),
     /// Create a volume from a raw image or from a diff of rbd, or apply such a diff to the volume
@@ -54,7 +54,7 @@ pub(crate) enum TransferCommand {
          spline volume load debian.raw vm1\n  \
          rbd export-diff --from-snap a pool/vm1@b - | spline volume load - vm1\n\n\
          {}",
-        exit::HELP
+        exit_status::HELP
     ))]
     Load(Load),
 }
@@ -155,7 +155,7 @@ pub(crate) fn warn_unless_raw(volume: &str, output: Output) {
     let Some(path) = volume.strip_prefix("file:") else { return };
     // The gateway may be allowed to read what this user is not.
     let found = source::container_at(path.as_ref())
-        .unwrap_or_else(|_| container::Container::of_name(path).map(|(named, _)| named));
+        .unwrap_or_else(|_| container_formats::Container::of_name(path).map(|(named, _)| named));
     if let Some(found) = found {
         output.warn(&format!(
             "this file looks like {}, but is served as a raw disk, and a guest that writes would \

@@ -1,7 +1,7 @@
 //! How commands speak with people and scripts: output, progress, questions and exit statuses.
 
-pub(crate) mod confirm;
-pub(crate) mod exit;
+pub(crate) mod confirmation;
+pub(crate) mod exit_status;
 pub(crate) mod output;
 pub(crate) mod progress;
-pub(crate) mod shell;
+pub(crate) mod shell_quoting;

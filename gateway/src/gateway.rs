@@ -12,7 +12,9 @@ use crate::link::event_loops::EventLoops;
 use crate::link::listener::Listener;
 use crate::metrics::{self, Metrics};
 use crate::service::watchdog;
-use crate::service::{Admin, Service, activity, serve_people, take_from_parent, wait_report};
+use crate::service::{
+    Admin, Service, activity_reporter, serve_people, take_from_parent, wait_report,
+};
 use crate::session::registry::{Registry, SessionLimits};
 use crate::upgrade::{
     ExitDecision, Expendable, HandoverSender, Launch, ListeningSockets, Outcome, Predecessor,
@@ -21,8 +23,8 @@ use crate::upgrade::{
 use spline_process::unix_listener;
 use spline_process::watchdog::Watchdog;
 use spline_rpc::guard::Guard;
-use spline_rpc::hosts;
-use spline_rpc::relay::Relay;
+use spline_rpc::mds_relay::Relay;
+use spline_rpc::policy_follower;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -166,12 +168,12 @@ impl Parts {
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());
-            let follows = hosts::follow(
+            let follows = policy_follower::follow(
                 Arc::clone(&mds),
-                hosts::Process { name: "gateway", listen: None, cluster },
+                policy_follower::Process { name: "gateway", listen: None, cluster },
             );
             servers.spawn(gone.clone().run_until_cancelled_owned(follows));
-            let reports = activity::report(
+            let reports = activity_reporter::report(
                 id.clone(),
                 mds,
                 Arc::clone(&registry),

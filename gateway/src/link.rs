@@ -3,21 +3,21 @@
 //! Started by the listener. One task serves the whole link, so that a burst of requests costs one
 //! wakeup, not one for each request. `hello` negotiates with nebd. Afterwards requests travel in a
 //! ring of shared memory (`ring`, with frames over `control`), or over the socket if nebd is an
-//! earlier build without a ring (`compat`). If the volume is a file, nebd borrows it and sends no
+//! earlier build without a ring (`socket_transport`). If the volume is a file, nebd borrows it and sends no
 //! requests (`lent_file`).
 //!
 //! Knows: frames and how a request ends. Must not know: how a session serves. Invariants:
 //! `complete_once` (a request's id is answered once, by the link that took it), `replay_before_new`
 //! (a new link is served only when its predecessors' requests have ended), `bounded`.
 
-mod compat;
 mod control;
 pub(crate) mod event_loops;
 mod hello;
 mod lent_file;
 pub(crate) mod listener;
-pub(crate) mod regions;
+pub(crate) mod memory_regions;
 pub(crate) mod ring;
+mod socket_transport;
 #[cfg(test)]
 mod tests;
 
@@ -71,7 +71,7 @@ enum ContractViolation {
     Direction,
     /// nebd shared memory that can not be mapped.
     #[error(transparent)]
-    Memory(#[from] spline_link::memory::MemoryError),
+    Memory(#[from] spline_link::shared_memory::MemoryError),
     /// The kernel drops a received descriptor if this process has reached its limit on open files.
     #[error(
         "no descriptor for memory that nebd passed on, raise the limit on open files \
@@ -83,7 +83,7 @@ enum ContractViolation {
     Region(u32),
     /// A request refers to memory that nebd has not shared.
     #[error(transparent)]
-    NotShared(#[from] crate::link::regions::NotShared),
+    NotShared(#[from] crate::link::memory_regions::NotShared),
 }
 
 /// Why a link ends.
@@ -139,8 +139,12 @@ pub(crate) async fn serve(mut stream: UnixStream, links: Arc<Links>) {
             lent_file::LentLink::new(stream).run(membership, greeted.facts, socket, &links).await
         }
         Carrier::Socket => {
-            let link =
-                compat::Link::new(stream, Arc::clone(&session), greeted.facts.read_only, &links);
+            let link = socket_transport::Link::new(
+                stream,
+                Arc::clone(&session),
+                greeted.facts.read_only,
+                &links,
+            );
             link.run(membership, socket, links.drain_limit).await
         }
     };

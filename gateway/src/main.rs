@@ -6,7 +6,7 @@ use spline_gateway::{Config, Gateway, Launch, Predecessor};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
 use spline_process::flags::exit_code;
-use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_process::{CommonFlags, allocator, environment, metrics, signals};
 use spline_trust::{HostDir, Trust};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -92,7 +92,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         Launch::of_this_process().context("can not find out how this process was started")?;
     let predecessor = Predecessor::of_environment()?;
 
-    memory::keep_freed();
+    allocator::keep_freed();
     let stop = signals::Stop::install().context("can not install signal handlers")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
 

@@ -15,7 +15,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use spline_link::LoanCounters;
-use spline_link::counts::LATENCY_BOUNDS;
+use spline_link::loan_counters::LATENCY_BOUNDS;
 use spline_process::metrics::latency_histogram;
 use spline_types::{BlockOp, Fault, VolumeName};
 use std::net::{SocketAddr, TcpListener};

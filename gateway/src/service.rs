@@ -5,7 +5,7 @@
 //! TCP address, and on a unix socket for users of this host. [`spline_rpc::guard`] decides which
 //! caller may do what. The socket also passes calls on to the metadata servers.
 
-pub(crate) mod activity;
+pub(crate) mod activity_reporter;
 pub(crate) mod wait_report;
 pub(crate) mod watchdog;
 

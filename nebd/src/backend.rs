@@ -1,20 +1,20 @@
 //! The side of the gateway, which all front-ends share.
 //!
 //! Each thread that serves requests owns a [`Backend`]: its [`link`] to the gateway, and the way
-//! that requests take, which is the link's ring or a lent [`file`](mod@file). The thread keeps its
+//! that requests take, which is the link's ring or a lent [`lent_file`](mod@file). The thread keeps its
 //! unanswered requests in an [`inflight`] table. Must not know: NBD, virtio.
 
-pub mod export;
-pub(crate) mod file;
+pub mod export_info;
 pub mod inflight;
+pub(crate) mod lent_file;
 pub mod link;
 pub(crate) mod status_file;
 pub mod takeover;
 
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
-use file::uring::Ring;
-use file::{Ended, LentFile};
+use lent_file::uring::Ring;
+use lent_file::{Ended, LentFile};
 use link::frames::{Frames, LinkRing};
 use link::lent_file::{LentLink, News};
 use link::{Link, LinkDown, Next};

@@ -3,7 +3,7 @@
 //! Read and checked once by `main`. Everything after that uses [`ExportSettings`], one for each
 //! export.
 
-use crate::sys::user::Account;
+use crate::sys::user_switch::Account;
 use anyhow::{Context, Error, bail, ensure};
 use serde::{Deserialize, Serialize};
 use spline_export::status::Kind;
@@ -105,7 +105,7 @@ pub struct ExportConfig {
     /// cores, and at most 4.
     pub vhost_threads: Option<u16>,
     /// Serial number of the device, at most 20 printable ASCII characters. Empty: the volume's name
-    /// if it fits, else a number derived from it ([`crate::frontend::vhost::serial`]).
+    /// if it fits, else a number derived from it ([`crate::frontend::vhost::serial_number`]).
     pub serial: String,
 }
 

@@ -1,13 +1,13 @@
 //! The side of the guests: the NBD server, the vhost-user-blk device, and `/dev/nbdX`.
 
 pub mod connection_id;
-pub mod device;
+pub mod kernel_nbd;
 pub(crate) mod listener;
 pub mod nbd;
 pub mod resources;
 pub mod vhost;
 
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::backend::inflight::{Inflight, Limits};
 use crate::backend::link::Link;
 use crate::config::{ExportSettings, NbdSettings};

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use spline_nebd::Config;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
-use spline_nebd::frontend::device::supervisor;
+use spline_nebd::frontend::kernel_nbd::supervisor;
 use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_nebd::sandbox::confinement::{self, Reach};

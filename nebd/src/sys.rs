@@ -6,4 +6,4 @@ pub(crate) mod poller;
 pub(crate) mod random;
 pub(crate) mod socket;
 pub(crate) mod uring;
-pub(crate) mod user;
+pub(crate) mod user_switch;

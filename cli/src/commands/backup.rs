@@ -11,7 +11,7 @@ mod store;
 use crate::commands::schedule;
 use crate::commands::task::{self, WaitFlags};
 use crate::mds_connection;
-use crate::ui::confirm;
+use crate::ui::confirmation;
 use crate::ui::output::{Output, WrongUsage};
 use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
@@ -216,13 +216,13 @@ async fn remove(
         pin.as_ref().map(|pin| format!("pin {pin} of ")).unwrap_or_default() + "backup " + &id;
     if !yes {
         ensure!(
-            confirm::can_ask(),
+            confirmation::can_ask(),
             WrongUsage(format!(
                 "can not ask for confirmation without a terminal, add --yes to delete {what}"
             ))
         );
         ensure!(
-            confirm::confirmed(&format!("delete {what}?"))?,
+            confirmation::confirmed(&format!("delete {what}?"))?,
             "not confirmed, nothing has changed"
         );
     }

@@ -5,7 +5,7 @@
 use crate::flags::size::NewSize;
 use crate::flags::value;
 use crate::mds_connection;
-use crate::ui::exit::{self, Refusal};
+use crate::ui::exit_status::{self, Refusal};
 use crate::ui::output::{Output, WrongUsage};
 use spline_admin::MdsClient;
 use spline_types::{ByteSize, VolumeName};
@@ -18,7 +18,7 @@ pub(crate) enum CloneCommand {
     #[command(
         after_help = format!(
             "Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}",
-            exit::HELP
+            exit_status::HELP
         )
     )]
     Clone {

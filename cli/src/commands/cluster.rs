@@ -2,8 +2,8 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
+pub(crate) mod close_open;
 mod disks;
-pub(crate) mod plain_text;
 mod scrub;
 mod settings;
 mod status;
@@ -34,7 +34,7 @@ pub(crate) async fn run(
     match command {
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
-        ClusterCommand::Access(command) => plain_text::run(command, mds, output).await,
+        ClusterCommand::Access(command) => close_open::run(command, mds, output).await,
         ClusterCommand::Scrub(args) => scrub::run(&args, mds, output).await,
         ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
         ClusterCommand::Upgrade { force } => upgrade(force, mds, output).await,
@@ -92,7 +92,7 @@ pub(crate) enum ClusterCommand {
     Disks(crate::commands::cluster::disks::Command),
     /// Commands that close and open the cluster.
     #[command(flatten)]
-    Access(crate::commands::cluster::plain_text::Command),
+    Access(crate::commands::cluster::close_open::Command),
     /// Check all disks: read every block, compare the replicas, and repair what is damaged. The
     /// chunkservers also do that all the time, slowly
     #[command(after_help = "Examples:\n  \

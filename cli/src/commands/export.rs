@@ -5,11 +5,11 @@
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
-use crate::exports::{clients, guest_export, takeover};
+use crate::exports::{client_count, guest_export, takeover};
 use crate::flags;
 use crate::flags::GatewayAddress;
 use crate::flags::value;
-use crate::ui::exit::HELP;
+use crate::ui::exit_status::HELP;
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -196,7 +196,7 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
             found.retain(|export| export.kind != Kind::Device);
             let listed: Vec<_> = found
                 .iter()
-                .map(|export| ListEntry { export, clients: clients::count(export) })
+                .map(|export| ListEntry { export, clients: client_count::count(export) })
                 .collect();
             output.print(&listed, |_| crate::exports::list(&found, &runtime_dir))
         }

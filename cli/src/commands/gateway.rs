@@ -136,7 +136,7 @@ pub(crate) enum GatewayCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_admin::limits::Limits;
+    use spline_admin::volume_limits::Limits;
 
     #[test]
     fn a_status_is_a_line_and_a_table() {

@@ -2,11 +2,11 @@
 //!
 //! Called by `main`. Must not know generated types or what a certificate contains.
 
-use crate::commands::cluster::plain_text;
+use crate::commands::cluster::close_open;
 use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, list, table, unix_ms, utc};
-use crate::ui::shell::quoted;
+use crate::ui::shell_quoting::quoted;
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
 use serde_json::json;
@@ -164,7 +164,7 @@ pub(crate) async fn run(
                 let cut_off = list(chunkservers);
                 format!("host {removed} is removed; chunkservers that are cut off: {cut_off}")
             };
-            plain_text::print_change(&client.remove_host(name, force).await?, describe, output)
+            close_open::print_change(&client.remove_host(name, force).await?, describe, output)
         }
         HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,
         HostCommand::Adopt { name, chunkservers } => {
@@ -270,7 +270,7 @@ fn describe(all: &Hosts) -> String {
     };
     let plain: String =
         all.speak_plain.iter().map(|who| format!("! needs plain text: {who}\n")).collect();
-    format!("{hosts}\n{}\n{plain}", plain_text::describe(&all.plain))
+    format!("{hosts}\n{}\n{plain}", close_open::describe(&all.plain))
 }
 
 fn row(host: &Host) -> Vec<String> {

@@ -84,7 +84,7 @@ pub(crate) async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow:
 /// Not left to clap, whose error would repeat the secret.
 fn read_token(mut text: String) -> anyhow::Result<Token> {
     if text == "-" {
-        text = spline_process::text::first_line(std::io::stdin().lock())
+        text = spline_process::text_decoder::first_line(std::io::stdin().lock())
             .context("can not read the token from standard input")?;
     }
     text.parse().map_err(|error: TrustError| WrongUsage(error.to_string()).into())

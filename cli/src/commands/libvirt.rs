@@ -11,14 +11,14 @@
 pub(crate) mod disk_xml;
 mod disks;
 mod domain_xml;
-mod follow;
+mod migration_watch;
 
 use crate::commands::export::{Host, RuntimeDir};
 use crate::exports::nebd::{LOOK_EVERY, files, last_error, status};
 use crate::exports::{self, guest_export};
 use crate::flags::GatewayAddress;
 use crate::flags::value::{is_of_cluster, snapshot};
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use crate::ui::output::Output;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
@@ -88,9 +88,9 @@ pub(crate) struct Hook {
 pub(crate) fn run(command: LibvirtCommand, output: Output) -> anyhow::Result<()> {
     match command {
         LibvirtCommand::Hook(hook) => hook.run(),
-        LibvirtCommand::Follow { domain, volumes, at, dir } => {
-            crate::commands::block_on(follow::run(&domain, &volumes, &at, &dir.runtime_dir, output))
-        }
+        LibvirtCommand::Follow { domain, volumes, at, dir } => crate::commands::block_on(
+            migration_watch::run(&domain, &volumes, &at, &dir.runtime_dir, output),
+        ),
     }
 }
 
@@ -164,7 +164,7 @@ impl Hook {
 
         // virsh takes a name such as `101` for the id of another domain, which may run already.
         let domain = DomainXml::parse(xml)?;
-        follow::spawn(
+        migration_watch::spawn(
             domain.uuid().unwrap_or(&self.domain),
             &incoming,
             &self.at,

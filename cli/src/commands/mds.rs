@@ -10,7 +10,7 @@ use crate::ui::output::{Output, ago, table};
 use anyhow::ensure;
 use clap::Subcommand;
 use spline_admin::MdsClient;
-use spline_admin::members::{MdsGroup, Member};
+use spline_admin::metadata_servers::{MdsGroup, Member};
 use std::time::{Duration, Instant};
 
 /// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.

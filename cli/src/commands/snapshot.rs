@@ -6,7 +6,7 @@ use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
-use crate::ui::{confirm, exit};
+use crate::ui::{confirmation, exit_status};
 use crate::volume_names::{sibling, volume_of};
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
@@ -138,7 +138,7 @@ pub(crate) async fn run(
             delete(&client, &names, output).await
         }
         SnapshotCommand::Purge { volume, yes } => {
-            let found = exit::if_found(client.snapshots(Some(&volume), false).await)?;
+            let found = exit_status::if_found(client.snapshots(Some(&volume), false).await)?;
             let names: Vec<_> = found.iter().flatten().map(Snapshot::full_name).collect();
             ask(
                 yes || names.is_empty(),
@@ -160,7 +160,7 @@ pub(crate) async fn run(
 /// Asks a person. Scripts are not asked, as with `rbd snap`.
 fn ask(yes: bool, question: &str) -> anyhow::Result<()> {
     ensure!(
-        yes || !confirm::can_ask() || confirm::confirmed(question)?,
+        yes || !confirmation::can_ask() || confirmation::confirmed(question)?,
         "not confirmed, nothing has changed"
     );
     Ok(())

@@ -5,7 +5,7 @@
 
 use crate::flags::value;
 use crate::mds_connection;
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};

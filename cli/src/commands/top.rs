@@ -11,7 +11,7 @@ use crate::ui::output::Output;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::activity::{self, Activity, Disk};
-use spline_rpc::activity::OFTEN;
+use spline_rpc::activity_reporter::OFTEN;
 use std::time::{Duration, Instant};
 use terminal::{Event, Terminal};
 

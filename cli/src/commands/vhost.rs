@@ -9,7 +9,7 @@ use crate::exports::vhost_disk::Disk;
 use crate::exports::{self, qemu_version, vhost_disk};
 use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
 use crate::ui::output::Output;
-use crate::ui::shell::quoted;
+use crate::ui::shell_quoting::quoted;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use spline_process::config::path;

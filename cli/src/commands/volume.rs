@@ -8,7 +8,7 @@ use crate::flags;
 use crate::flags::BlockSizeArg;
 use crate::flags::size::NewSize;
 use crate::mds_connection;
-use crate::ui::confirm;
+use crate::ui::confirmation;
 use crate::ui::output::{Output, WrongUsage, ago, pairs, unix_ms};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
@@ -31,7 +31,7 @@ pub(crate) async fn run(
     output: Output,
 ) -> anyhow::Result<()> {
     if let VolumeCommand::Rm { name, yes: false, .. } = &command
-        && !confirm::can_ask()
+        && !confirmation::can_ask()
     {
         let why = format!(
             "can not ask for confirmation without a terminal, add --yes to delete the volume: \
@@ -110,7 +110,7 @@ async fn remove(
         ),
     };
     let question = format!("delete volume {name} ({size}, {stored} stored) {with}?");
-    if !yes && !confirm::confirmed(&question)? {
+    if !yes && !confirmation::confirmed(&question)? {
         anyhow::bail!("not deleted: volume={name}");
     }
     client.delete(name, force, snapshots.map(Into::into)).await?;
@@ -297,7 +297,7 @@ impl From<SnapshotsArg> for SnapshotDisposal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_admin::limits::Limits;
+    use spline_admin::volume_limits::Limits;
     use spline_admin::volumes::Session;
 
     fn example() -> Volume {

@@ -4,11 +4,11 @@
 //! replaced. They would reconnect, and a guest that has lost its volume would write to it again.
 //! Must not know: libvirt, the names of units.
 
-use super::unit::{self, Unit};
-use super::{SERVE_LIMIT, clients, status_of};
+use super::systemd_unit::{self, Unit};
+use super::{SERVE_LIMIT, client_count, status_of};
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Exposure, LOOK_EVERY, NebdSpec, files};
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use anyhow::{Context, bail};
 use serde::Serialize;
 use std::fs::File;
@@ -79,7 +79,7 @@ pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExpo
     };
 
     if let Some(found) = status_of(kind, volume, runtime_dir)? {
-        match decide(&found, clients::count(&found) > 0, spec.migrate, guest) {
+        match decide(&found, client_count::count(&found) > 0, spec.migrate, guest) {
             Decision::Keep => {
                 let export = super::same(found, spec)
                     .map_err(|error| Refusal::Differs(format!("{error:#}")))?;
@@ -117,7 +117,7 @@ pub(crate) fn stop(
     let _lock = lock(volume, runtime_dir)?;
     if let Some(found) = status_of(kind, volume, runtime_dir)?.filter(|_| !force) {
         let deadline = Instant::now() + LEAVE_LIMIT;
-        while let clients @ 1.. = clients::count(&found) {
+        while let clients @ 1.. = client_count::count(&found) {
             if Instant::now() >= deadline {
                 bail!(Refusal::InUse(format!(
                     "export has clients, end them first or use --force: volume={volume} \
@@ -149,7 +149,11 @@ fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
 /// # Errors
 /// If this user may not.
 pub(crate) fn own_dir(runtime_dir: &Path) -> anyhow::Result<PathBuf> {
-    let dir = if unit::is_for(runtime_dir) { unit::DIR.into() } else { runtime_dir.join("export") };
+    let dir = if systemd_unit::is_for(runtime_dir) {
+        systemd_unit::DIR.into()
+    } else {
+        runtime_dir.join("export")
+    };
     std::fs::create_dir_all(&dir).with_context(|| {
         format!("can not create the directory, use sudo: path={}", dir.display())
     })?;

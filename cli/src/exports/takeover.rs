@@ -3,7 +3,7 @@
 //! Called by `spline export take-over` and by libvirt's hook. Must not know where the guest runs:
 //! the caller does.
 
-use super::unit::Unit;
+use super::systemd_unit::Unit;
 use crate::exports::nebd::status::Kind;
 use crate::flags::GatewayAddress;
 use crate::gateway_admin::{GatewayAdmin, TakeoverReport, TryAgain};

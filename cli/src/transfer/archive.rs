@@ -4,7 +4,7 @@
 //! is unusual or damaged is `None`. An ISO image often only accompanies a disk, so it is taken only
 //! if the archive is seen to end without another one.
 
-use super::container::{Container, Extraction, is_disk};
+use super::container_formats::{Container, Extraction, is_disk};
 use super::tar_header::{BLOCK_BYTES, is_tar, number, text};
 
 /// Endings of the names of raw disks.

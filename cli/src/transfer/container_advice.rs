@@ -5,8 +5,8 @@
 //! know the cluster.
 
 use super::archive::{disk_in_tar, disk_in_zip};
-use super::container::{COMPRESS, Container, Extraction, TAR};
-use crate::ui::shell::quoted;
+use super::container_formats::{COMPRESS, Container, Extraction, TAR};
+use crate::ui::shell_quoting::quoted;
 use spline_types::VolumeName;
 use std::io::{Read, Write};
 use std::path::Path;

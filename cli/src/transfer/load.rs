@@ -1,18 +1,18 @@
 //! `spline volume load`
 //!
 //! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot
-//! (`resume`). If the result exists already, it is only compared (`compare`). `target` writes.
+//! (`diff_precheck`). If the result exists already, it is only compared (`comparison`). `target` writes.
 //! Invariant: nothing is overwritten that neither a snapshot nor the input has.
 
-mod compare;
-mod resume;
+mod comparison;
+mod diff_precheck;
 mod target;
 
 use super::piece::Piece;
 use super::source::Source;
 use super::{Cluster, Format, Load, snapshot_of, unique};
 use crate::flags::BlockSizeArg;
-use crate::ui::exit::{Refusal, if_found};
+use crate::ui::exit_status::{Refusal, if_found};
 use crate::ui::output::Output;
 use crate::ui::progress::Interrupt;
 use anyhow::{Context, bail, ensure};
@@ -146,7 +146,7 @@ impl Loader<'_> {
             ));
         }
         let agrees =
-            self.interrupt.or(compare::agrees(reader, base.as_ref(), &mut self.source)).await;
+            self.interrupt.or(comparison::agrees(reader, base.as_ref(), &mut self.source)).await;
         for reader in base.iter().chain([reader]) {
             reader.close().await;
         }
@@ -213,7 +213,8 @@ impl Loader<'_> {
         let now = self.cluster.open(self.name).await?;
         // Volumes do not shrink.
         self.source.pad_to(base.geometry().size);
-        let missing = self.interrupt.or(resume::catch_up(base, &now, &mut self.source)).await;
+        let missing =
+            self.interrupt.or(diff_precheck::catch_up(base, &now, &mut self.source)).await;
         now.close().await;
         let Some(missing) = missing.context(UNCHANGED)?? else {
             bail!(Refusal::Differs(format!(

@@ -110,7 +110,9 @@ fn ensure_name_fits(args: &Save, kind: Kind, output: Output) -> Result<(), Wrong
         Kind::Stream | Kind::Device => return Ok(()),
     };
     let (format, flags) = match (&args.from, args.format) {
-        (Some(from), _) => ("rbd-diff", format!(" --from={}", crate::ui::shell::quoted(from))),
+        (Some(from), _) => {
+            ("rbd-diff", format!(" --from={}", crate::ui::shell_quoting::quoted(from)))
+        }
         (None, Some(Format::RbdDiff)) => ("rbd-diff", " --format rbd-diff".to_owned()),
         (None, _) => ("raw", String::new()),
     };

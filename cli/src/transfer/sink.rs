@@ -6,7 +6,7 @@
 use super::piece::{Piece, ZEROS, length, steps};
 use super::rbd_diff::{self, Header};
 use super::{Format, STANDARD, unique};
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use crate::ui::output::WrongUsage;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};

@@ -3,12 +3,12 @@
 //!
 //! Called by `load`. Must not know the cluster.
 
-use super::container::{Container, HEAD_BYTES, TAIL_BYTES};
+use super::container_formats::{Container, HEAD_BYTES, TAIL_BYTES};
 use super::piece::{PIECE_BYTES, Piece, ZEROS};
 use super::rbd_diff::{self, Parser};
 use super::{Format, Load, STANDARD, container_advice};
 use crate::flags::BlockSizeArg;
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Progress, Unit};
 use anyhow::{Context, anyhow, bail, ensure};

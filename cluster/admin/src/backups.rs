@@ -4,12 +4,12 @@
 use crate::MdsClient;
 use crate::client::SILENCE;
 use crate::error::Result;
-use crate::plain_message::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
 use crate::tasks::Task;
 use crate::volumes::{Volume, volume};
-use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
+use spline_rpc::mds_leader::{Call, Leader, Repeat};
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
 use tonic::{Request, Response, Status};

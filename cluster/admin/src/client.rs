@@ -4,11 +4,11 @@
 //!
 //! Called by the modules with the calls. Must not know any of them.
 
+use crate::connection::Service;
 use crate::error::{Error, Result};
-use crate::probe::Service;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
-use spline_rpc::leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
+use spline_rpc::mds_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use crate::MdsClient;
 use crate::error::{Error, Result};
 use serde::Serialize;
 use spline_rpc::mds::hosts_client::HostsClient;
-use spline_rpc::{hosts, mds as pb};
+use spline_rpc::{mds as pb, policy_follower};
 use std::sync::Arc;
 
 /// What lets a host join.
@@ -117,10 +117,13 @@ impl MdsClient {
     /// Keeps the cluster's policy up to date in this process. It tells which chunkservers are
     /// revoked, or have no certificate yet.
     pub async fn follow_policy(&self) -> Result<()> {
-        let process =
-            hosts::Process { name: hosts::COMMAND, listen: None, cluster: Box::new(|| None) };
-        hosts::follow_once(&self.leader, &process).await.map_err(Error::TrustPolicy)?;
-        tokio::spawn(hosts::follow(Arc::clone(&self.leader), process));
+        let process = policy_follower::Process {
+            name: policy_follower::COMMAND,
+            listen: None,
+            cluster: Box::new(|| None),
+        };
+        policy_follower::follow_once(&self.leader, &process).await.map_err(Error::TrustPolicy)?;
+        tokio::spawn(policy_follower::follow(Arc::clone(&self.leader), process));
         Ok(())
     }
 

@@ -1,13 +1,13 @@
 //! The call by which a host joins. It has connections of its own: the token goes only to a server
 //! that has shown the token's authority.
 
+use crate::connection;
 use crate::error::{Error, Result};
-use crate::probe;
 use anyhow::bail;
 use spline_rpc::fault::cause_of;
-use spline_rpc::leader::{is_passing, servers_in};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::hosts_client::HostsClient;
+use spline_rpc::mds_leader::{is_passing, servers_in};
 use spline_trust::{Certificate, Credentials, HostKey, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
@@ -37,7 +37,7 @@ pub struct Membership {
 pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Membership> {
     let mut given = VecDeque::new();
     for address in addresses.split(',') {
-        let resolved = probe::resolve(address).await.map_err(|error| {
+        let resolved = connection::resolve(address).await.map_err(|error| {
             Error::NoServer(format!(
                 "name a metadata server as host:port: address={address}: {error:#}"
             ))
@@ -113,7 +113,7 @@ async fn ask(
 ) -> anyhow::Result<Result<pb::HostCertificate, Status>> {
     let stream = match spline_trust::connect_to_join(address, token).await {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            bail!(probe::NOBODY_LISTENS)
+            bail!(connection::NOBODY_LISTENS)
         }
         made => made?,
     };

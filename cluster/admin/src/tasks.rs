@@ -2,7 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::plain_message::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::{schedules_client::SchedulesClient, tasks_client::TasksClient};
 use spline_types::VolumeName;

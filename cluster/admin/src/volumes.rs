@@ -3,11 +3,11 @@
 use crate::MdsClient;
 use crate::client::LOOK;
 use crate::error::{Error, Result};
-use crate::limits::Limits;
+use crate::volume_limits::Limits;
 use serde::Serialize;
-use spline_rpc::leader::Failure;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::volumes_client::VolumesClient;
+use spline_rpc::mds_leader::Failure;
 use spline_types::{BlockSize, ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
 use tonic::Code;
 

@@ -3,7 +3,7 @@
 
 use crate::error::if_readable;
 use crate::family_folder::FamilyFolder;
-use crate::key::{Key, Object};
+use crate::object_keys::{Key, Object};
 use crate::store::{Item, each};
 use crate::{BackupId, Error, Result};
 use rand::seq::SliceRandom;

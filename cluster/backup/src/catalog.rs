@@ -2,7 +2,7 @@
 
 use crate::family_folder::FamilyFolder;
 use crate::format::Manifest;
-use crate::key::{Key, Object, ROOT, ensure_name};
+use crate::object_keys::{Key, Object, ROOT, ensure_name};
 use crate::store::each;
 use crate::{BackupId, BackupRef, Error, Family, Result, Store};
 use spline_types::{Era, Geometry, SegmentIndex, VolumeId};

@@ -1,8 +1,8 @@
 //! Deletes a backup: by a mark, or by removals alone if the store has no room for one.
 
 use crate::family_folder::FamilyFolder;
-use crate::inventory::Inventory;
-use crate::key::Key;
+use crate::object_keys::Key;
+use crate::referenced_objects::Inventory;
 use crate::sweep::Sweep;
 use crate::{BackupId, BackupRef, Error, Result, Store};
 

@@ -1,8 +1,8 @@
 //! The folder of one family: reads and writes its objects and marks, and checks what it reads.
 
-use crate::family_index::FamilyIndex;
 use crate::format::{self, Entry, List, Manifest, Unreadable};
-use crate::key::{Key, Object, ROOT, ensure_name};
+use crate::live_backups::FamilyIndex;
+use crate::object_keys::{Key, Object, ROOT, ensure_name};
 use crate::store::{aside, each};
 use crate::{BackupId, Error, Family, Result, Store};
 use bytes::Bytes;

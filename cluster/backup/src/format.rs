@@ -1,6 +1,6 @@
 //! The bytes of data, lists and manifests. `docs/reference/backup-format.md` describes them. Pure.
 
-use crate::key::{BackupId, Object, Writer};
+use crate::object_keys::{BackupId, Object, Writer};
 use aws_lc_rs::digest;
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};

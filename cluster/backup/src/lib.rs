@@ -8,40 +8,40 @@
 //! Used by the worker. Must never know: clusters, tasks, or where a [`Source`] gets its data.
 
 mod archived_objects;
-mod cache;
 mod catalog;
 mod deletion;
 mod error;
 mod family_folder;
-mod family_index;
 mod format;
-mod inventory;
-mod key;
-mod location;
+mod incremental_plan;
+mod live_backups;
 mod metrics;
-mod plan;
-mod probe;
+mod object_keys;
 mod progress;
+mod read_cache;
 mod read_only;
 mod reader;
+mod referenced_objects;
 mod store;
+mod store_location;
+mod store_probe;
 mod sweep;
 #[cfg(test)]
 mod tests;
 mod upload;
 mod verify;
 
-pub use cache::Cache;
 pub use catalog::{Info, ListedBackup};
 pub use deletion::DeletionReport;
 pub use error::{Error, Result};
-pub use key::{BackupId, BackupRef, Family};
-pub use location::{Keys, Location};
 pub use metrics::Metrics;
-pub use probe::ProbeReport;
+pub use object_keys::{BackupId, BackupRef, Family};
 pub use progress::Progress;
+pub use read_cache::Cache;
 pub use reader::Reader;
 pub use store::Store;
+pub use store_location::{Keys, Location};
+pub use store_probe::ProbeReport;
 pub use sweep::SweepReport;
 pub use upload::{Job, Outcome, Source};
 pub use verify::VerifyReport;

@@ -2,10 +2,10 @@
 //! is an error, never zeros.
 
 use crate::family_folder::FamilyFolder;
-use crate::family_index::FamilyIndex;
 use crate::format::{Manifest, Segment};
-use crate::inventory::mark_damage;
-use crate::key::Object;
+use crate::live_backups::FamilyIndex;
+use crate::object_keys::Object;
+use crate::referenced_objects::mark_damage;
 use crate::{BackupId, BackupRef, Cache, Error, Info, Result, Store};
 use bytes::Bytes;
 use futures_util::future::try_join_all;

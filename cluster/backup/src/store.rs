@@ -11,7 +11,7 @@ mod watchdog;
 
 pub(crate) use watchdog::Activity;
 
-use crate::location::Address;
+use crate::store_location::Address;
 use crate::{Error, Keys, Location, Metrics, Result};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

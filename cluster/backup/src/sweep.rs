@@ -6,9 +6,9 @@
 use crate::archived_objects;
 use crate::error::is_damaged;
 use crate::family_folder::{FamilyFolder, Medium};
-use crate::family_index::FamilyIndex;
-use crate::inventory::{Damage, Inventory, mark_damage};
-use crate::key::{Key, Object, Writer};
+use crate::live_backups::FamilyIndex;
+use crate::object_keys::{Key, Object, Writer};
+use crate::referenced_objects::{Damage, Inventory, mark_damage};
 use crate::store::{Item, PARALLEL, each};
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use std::collections::{BTreeMap, BTreeSet};

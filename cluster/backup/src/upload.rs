@@ -7,11 +7,11 @@ use crate::archived_objects;
 use crate::catalog::count_damage;
 use crate::error::if_readable;
 use crate::family_folder::{FamilyFolder, Medium, compute};
-use crate::family_index::FamilyIndex;
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment};
-use crate::inventory::mark_damage;
-use crate::key::{Key, Object, Writer};
-use crate::plan::{self, Step};
+use crate::incremental_plan::{self, Step};
+use crate::live_backups::FamilyIndex;
+use crate::object_keys::{Key, Object, Writer};
+use crate::referenced_objects::mark_damage;
 use crate::store::{PARALLEL, each};
 use crate::{BackupId, BackupRef, Error, Info, Progress, Result, Store};
 use bytes::Bytes;
@@ -192,12 +192,12 @@ impl<S: Source> Upload<'_, S> {
 
         let changes =
             self.source.changes(base.as_ref().map(|base| base.era)).await.map_err(Error::Source)?;
-        let mut steps = plan::steps(geometry.size, &changes, base.as_ref());
-        let samples = plan::samples(&steps, self.writer.id.get());
+        let mut steps = incremental_plan::steps(geometry.size, &changes, base.as_ref());
+        let samples = incremental_plan::samples(&steps, self.writer.id.get());
         let mismatch =
             each(samples, |(step, eighth)| self.differs(step, eighth)).await?.contains(&true);
         if mismatch {
-            steps = plan::steps(geometry.size, &changes, None);
+            steps = incremental_plan::steps(geometry.size, &changes, None);
         }
         self.progress
             .add_total(steps.iter().map(|step| self.bytes_of(step.index, step.changed)).sum());
@@ -434,7 +434,7 @@ impl<S: Source> Upload<'_, S> {
     }
 
     fn range_of(&self, index: SegmentIndex, eighth: u16) -> ByteRange {
-        plan::range_of(self.source.geometry().size, index, eighth)
+        incremental_plan::range_of(self.source.geometry().size, index, eighth)
     }
 
     fn bytes_of(&self, index: SegmentIndex, eighths: Eighths) -> u64 {

@@ -2,9 +2,9 @@
 
 use crate::archived_objects;
 use crate::family_folder::FamilyFolder;
-use crate::family_index::FamilyIndex;
-use crate::inventory::{Inventory, mark_damage};
-use crate::key::{Key, Object};
+use crate::live_backups::FamilyIndex;
+use crate::object_keys::{Key, Object};
+use crate::referenced_objects::{Inventory, mark_damage};
 use crate::store::each;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use rand::seq::SliceRandom;

@@ -19,7 +19,7 @@
 use crate::replica::registry::directories::{self, ReplicaDirectories};
 use crate::state_machine::checkpoint::{Meta, checked, take_chunk, take_count};
 use crate::store::checksum::crc32c;
-use crate::store::map::{Map, PART_BLOCKS, PARTS, Slot};
+use crate::store::chunk_map::{Map, PART_BLOCKS, PARTS, Slot};
 use crate::store::slab::{Kind, STEP};
 use anyhow::Context;
 use spline_types::limits::CHUNK_BLOCKS;

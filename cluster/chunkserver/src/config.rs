@@ -4,10 +4,10 @@
 //! Used by `main.rs`, and by programs that run a chunkserver in their own process. Must not know:
 //! how settings are used.
 
-pub(crate) mod memory;
+pub(crate) mod memory_limit;
 
 use anyhow::{Error, ensure};
-use memory::Memory;
+use memory_limit::Memory;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration, size};
 use spline_types::ByteSize;

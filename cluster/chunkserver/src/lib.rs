@@ -44,7 +44,7 @@ use service::rejected_peers::RejectedPeers;
 use spline_disk::{DiskQueue, Engine, IoThread, Probe};
 use spline_raft::wal::WalError;
 use spline_raft::{LogSpaceNeeds, RaftConfig, RaftError, RaftHost, WalConfig};
-use spline_rpc::hosts;
+use spline_rpc::policy_follower;
 use spline_trust::RateLimit;
 use spline_types::{ChunkserverId, ClusterLevel, Level};
 use spline_wire::{Identity, Party};
@@ -89,7 +89,7 @@ impl Chunkserver {
 
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
-        let open_chunks = store::open_files::chunks(config.open_chunks)?;
+        let open_chunks = store::open_file_limit::chunks(config.open_chunks)?;
         let mut data = DataDir::open(&config.data_dir)?;
         let listen = config.listen()?;
         let engine = if config.io_uring { Engine::IoUring } else { Engine::Threads };
@@ -127,7 +127,7 @@ impl Chunkserver {
             level.clone(),
         )?;
         host.attach(Arc::new(LargeWrites::new(&disk.io, &metrics)));
-        let activity = control::activity::Activity::new(
+        let activity = control::disk_activity::Activity::new(
             id,
             host.log_space_needs(),
             Arc::clone(&disk),
@@ -153,7 +153,8 @@ impl Chunkserver {
         ));
         let trust = spline_trust::current();
         trust.register(registry);
-        let follow = hosts::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
+        let follow =
+            policy_follower::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
         tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
         let rejected_peers = Arc::<RejectedPeers>::default();
         let service = Service {
@@ -344,7 +345,8 @@ async fn register(
                 .await?;
             // Before the id is saved, so that this directory never serves without the cluster's
             // policy.
-            hosts::follow_once(&mds.leader(), &follower(address, &registered.cluster)).await?;
+            policy_follower::follow_once(&mds.leader(), &follower(address, &registered.cluster))
+                .await?;
             Ok(registered)
         };
         match registered.await {
@@ -372,9 +374,9 @@ async fn register(
 }
 
 /// This server, as it asks for the cluster's policy.
-fn follower(address: SocketAddr, cluster: &str) -> hosts::Process {
+fn follower(address: SocketAddr, cluster: &str) -> policy_follower::Process {
     let cluster = cluster.parse().ok();
-    hosts::Process {
+    policy_follower::Process {
         name: "chunkserver",
         listen: Some(address),
         cluster: Box::new(move || Option::clone(&cluster)),
@@ -433,8 +435,8 @@ fn open_disk(
     let slabs =
         slabs.with_context(|| format!("could not open the slabs: path={}", dir.display()))?;
 
-    let cache =
-        config.cache(store::slabs::disk_bytes(&dir)?, config::memory::Memory::of_this_process())?;
+    let cache = config
+        .cache(store::slabs::disk_bytes(&dir)?, config::memory_limit::Memory::of_this_process())?;
     let io = SlotIo::start(slabs, queue.clone(), cache);
     let io =
         io.with_context(|| format!("could not open the checksum log: path={}", dir.display()))?;

@@ -3,11 +3,11 @@
 
 use clap::Parser;
 use prometheus_client::registry::Registry;
-use spline_chunkserver::store::open_files;
+use spline_chunkserver::store::open_file_limit;
 use spline_chunkserver::{Chunkserver, Config};
 use spline_process::config::{address, path, size};
 use spline_process::flags::exit_code;
-use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_process::{CommonFlags, allocator, environment, metrics, signals};
 use spline_trust::{HostDir, POLICY_FILE, Settings, Trust};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -85,12 +85,12 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     };
     let check = |config: &Config| {
         config.check()?;
-        open_files::chunks(config.open_chunks).map(drop)
+        open_file_limit::chunks(config.open_chunks).map(drop)
     };
     let Some(mut config) = flags.common.start("chunkserver", overrides, check)? else {
         return Ok(());
     };
-    memory::keep_freed();
+    allocator::keep_freed();
     let stop = signals::Stop::install()?;
     config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);
     spline_trust::install(Trust::open(Settings {

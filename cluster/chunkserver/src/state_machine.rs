@@ -10,22 +10,22 @@ pub mod blobs;
 pub mod checkpoint;
 pub mod command;
 pub(crate) mod fence;
-mod freshness;
+mod last_change;
 pub mod transfer;
 
 use crate::blocking::{blocking, to_completion};
 use crate::metrics::Metrics;
-use crate::store::map::Slot;
-use crate::store::shortages::WaitGuard;
+use crate::store::chunk_map::Slot;
+use crate::store::resource_waits::WaitGuard;
 use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, UnsyncedChanges};
 use bytes::Bytes;
 use checkpoint::map_file::MapFile;
 use checkpoint::{Meta, boot_id};
 use command::{Command, encode_answer};
 use fence::FenceTable;
-use freshness::{ChunkIndexes, Freshness, PieceIndexes};
 use futures_util::future::{BoxFuture, join_all};
-use spline_process::shortage::Shortage;
+use last_change::{ChunkIndexes, Freshness, PieceIndexes};
+use spline_process::resource_shortage::Shortage;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
     StateMachine,
@@ -39,7 +39,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
-use transfer::incoming::{IncomingChunks, IncomingMaps};
+use transfer::receiver::{IncomingChunks, IncomingMaps};
 use transfer::{Sink, Source, StagedTransfer};
 
 /// How often to try again while the machine lacks something.

@@ -3,20 +3,20 @@
 //! Called by the state machine and the copysets. Must never know: the log, the network, who asks.
 //!
 //! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) →
-//! [`chunk`] (its [`map`] says which slot has each part, its [`map_history`] for which snapshots) →
+//! [`chunk`] (its [`chunk_map`] says which slot has each part, its [`map_history`] for which snapshots) →
 //! [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) → [`slab`] (the
-//! format of a file). [`shortages`] logs when work waits because the machine lacks something.
+//! format of a file). [`resource_waits`] logs when work waits because the machine lacks something.
 //!
 //! Invariants: `replicas_identical`.
 
-mod address;
+mod block_address;
 pub mod checksum;
 pub mod chunk;
+pub mod chunk_map;
 pub(crate) mod chunk_store;
-pub mod map;
 pub(crate) mod map_history;
-pub mod open_files;
-pub(crate) mod shortages;
+pub mod open_file_limit;
+pub(crate) mod resource_waits;
 pub mod slab;
 pub mod slabs;
 pub mod slot_io;
@@ -28,8 +28,8 @@ pub use slabs::{Reservation, Slabs};
 pub use slot_io::{Miss, SlotIo};
 
 use prometheus_client::metrics::counter::Counter;
-use shortages::ShortageWaits;
-use spline_process::shortage::Shortage;
+use resource_waits::ShortageWaits;
+use spline_process::resource_shortage::Shortage;
 use spline_types::ClusterLevel;
 use std::fs::File;
 use std::io;

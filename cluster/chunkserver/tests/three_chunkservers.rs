@@ -14,7 +14,7 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Fault,
     FenceTag, Level, Seq, Unavailable, VolumeId,
 };
-use spline_wire::chunk::{Reply, decode_extents, decode_request, encode_request};
+use spline_wire::chunk_messages::{Reply, decode_extents, decode_request, encode_request};
 use spline_wire::{Caller, Frame, Greeting, Identity, Kind, Party};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;

@@ -1,9 +1,9 @@
 //! The client of one cluster: everything that all sessions of a process share. Called by the
 //! gateway's cluster engine. Must never know guests' requests.
 
+use crate::clone_layers::{Layer, copysets_of};
 use crate::eras::follower::Followers;
 use crate::fencing::{FencingPermits, UnfinishedFencing};
-use crate::layers::{Layer, copysets_of};
 use crate::mds_types::{MetaError, OpenedSession, Renewal, SessionOptions};
 use crate::metrics::Metrics;
 use crate::recovery_report::RecoveryReports;
@@ -14,7 +14,7 @@ use crate::waiting_requests::Waits;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
-use spline_rpc::leader::Leader;
+use spline_rpc::mds_leader::Leader;
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, Fault, OnUnavailable, SegmentIndex, VolumeId, VolumeName,
 };

@@ -8,8 +8,8 @@
 //! which sessions need it.
 
 use crate::OpenedSession;
-use crate::layers::bitmap_cache::TRUST;
-use crate::layers::is_layered;
+use crate::clone_layers::bitmap_cache::TRUST;
+use crate::clone_layers::is_layered;
 use crate::transport::Network;
 use crate::volume::{ChunkView, Session, Span, VolumeClient};
 use futures_util::stream::{FuturesUnordered, StreamExt};

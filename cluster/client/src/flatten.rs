@@ -6,7 +6,7 @@
 //! chunk is copied up to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
-use crate::layers::{Layer, LayerRead, Segments, is_zero};
+use crate::clone_layers::{Layer, LayerRead, Segments, is_zero};
 use crate::transport::{Network, Transport};
 use crate::volume::{Session, Span};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};

@@ -17,38 +17,38 @@
 //! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
 //! `waiting_requests` shows a caller which copysets hold it up.
 //!
-//! `eras` cuts a session, `layers` reads through to what lies below a clone. `snapshot`,
-//! `flatten` and `writer` serve the worker and the command line too; `renewal` keeps their
+//! `eras` cuts a session, `clone_layers` reads through to what lies below a clone. `snapshot_reader`,
+//! `flatten` and `volume_writer` serve the worker and the command line too; `lease_renewal` keeps their
 //! leases. `takeover_waiter` reads a volume whose session another gateway has.
 
 mod attempt;
 mod client;
+mod clone_layers;
 mod eras;
 mod fencing;
 mod flatten;
-mod layers;
+mod lease_renewal;
 mod mds_types;
 mod metrics;
 mod recovery_report;
-mod renewal;
 mod retry;
 mod route;
-mod snapshot;
+mod snapshot_reader;
 mod takeover_waiter;
 mod transport;
 mod volume;
+mod volume_writer;
 mod waiting_requests;
-mod writer;
 
 pub use client::{ClientConfig, ClusterClient};
+pub use clone_layers::Layer;
 pub use fencing::NotFenced;
 pub use flatten::Flattener;
-pub use layers::Layer;
 pub use mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, SessionOptions, SessionState,
 };
-pub use snapshot::SnapshotReader;
+pub use snapshot_reader::SnapshotReader;
 pub use takeover_waiter::Waiter;
 pub use volume::{Span, SpanAnswer, VolumeClient};
+pub use volume_writer::VolumeWriter;
 pub use waiting_requests::{SilentServer, VolumeWait, Waits};
-pub use writer::VolumeWriter;

@@ -1,7 +1,7 @@
 //! Types for calls to the metadata server. Called by `client` and `route`. Must never know
 //! generated types, which are used only in `transport/mds.rs`.
 
-use crate::layers::Layer;
+use crate::clone_layers::Layer;
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, OnUnavailable, SegmentIndex,

@@ -6,10 +6,10 @@
 
 use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
+use crate::clone_layers::bitmap_cache::BitmapCache;
+use crate::clone_layers::{Layer, is_layered};
 use crate::eras::Eras;
 use crate::fencing::FenceTargets;
-use crate::layers::bitmap_cache::BitmapCache;
-use crate::layers::{Layer, is_layered};
 use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
 use crate::recovery_report::RecoveryReport;
@@ -22,7 +22,7 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
     Fault, FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
 };
-use spline_wire::chunk::decode_extents;
+use spline_wire::chunk_messages::decode_extents;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

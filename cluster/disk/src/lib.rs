@@ -3,28 +3,28 @@
 //!
 //! Knows: io_uring, direct IO, threads. Must never know: what the files contain.
 //!
-//! Modules in the order in which a request passes them: `queue` → `request` → `ring`, or `pool`
-//! where io_uring is forbidden. `thread` runs them. `aligned` has the memory that direct IO needs,
-//! `file` opens files for it. `timing` measures the disk, and `probe` gives it something to
+//! Modules in the order in which a request passes them: `queue` → `request` → `uring_engine`, or `thread_pool_engine`
+//! where io_uring is forbidden. `io_thread` runs them. `aligned_buffer` has the memory that direct IO needs,
+//! `direct_file` opens files for it. `service_time` measures the disk, and `hang_probe` gives it something to
 //! measure.
 
-mod aligned;
-mod file;
+mod aligned_buffer;
+mod direct_file;
+mod hang_probe;
+mod io_thread;
 mod metrics;
-mod pool;
-mod probe;
 mod queue;
 mod request;
-mod ring;
-mod thread;
-mod timing;
+mod service_time;
+mod thread_pool_engine;
+mod uring_engine;
 
-pub use aligned::{ALIGNMENT, AlignedBuffer};
-pub use file::{open_direct, wait_for_writes};
-pub use probe::Probe;
+pub use aligned_buffer::{ALIGNMENT, AlignedBuffer};
+pub use direct_file::{open_direct, wait_for_writes};
+pub use hang_probe::Probe;
+pub use io_thread::{Engine, IoThread};
 pub use queue::{Access, AccessKind, DiskQueue};
-pub use thread::{Engine, IoThread};
-pub use timing::DiskSpeed;
+pub use service_time::DiskSpeed;
 
 #[cfg(test)]
 mod tests;

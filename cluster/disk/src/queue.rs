@@ -3,8 +3,8 @@
 
 use crate::metrics::Metrics;
 use crate::request::{Operation, PendingRequests, Request};
-use crate::timing::{DiskSpeed, Timing};
-use crate::timing::{TimingGuard, lock};
+use crate::service_time::{DiskSpeed, Timing};
+use crate::service_time::{TimingGuard, lock};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;

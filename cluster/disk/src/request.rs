@@ -2,7 +2,7 @@
 //! harm.
 
 use crate::AlignedBuffer;
-use crate::timing::TimingGuard;
+use crate::service_time::TimingGuard;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;

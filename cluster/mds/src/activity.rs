@@ -5,7 +5,7 @@
 //! within seconds, so a change of leader needs no care. Must never know: what a report contains.
 //! Invariant: `bounded`.
 
-use spline_rpc::activity::{OFTEN, RARELY};
+use spline_rpc::activity_reporter::{OFTEN, RARELY};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Metrics of the metadata server, all named `spline_mds_*`.
 //!
-//! Called by [`crate::storage::machine`] (applied commands), [`crate::service`] (requests) and
+//! Called by [`crate::storage::state_machine`] (applied commands), [`crate::service`] (requests) and
 //! [`crate::ops::chunkservers`] (gauges, on each tick).
 
 pub(crate) mod heartbeats;

@@ -3,8 +3,8 @@
 pub(crate) mod data_dir;
 pub(crate) mod identity;
 pub(crate) mod members;
+pub(crate) mod peer_client;
 pub(crate) mod peer_info;
-pub(crate) mod peers;
 pub(crate) mod restore;
 
 /// The data directory must never serve again. Contains why, and the remedy.

@@ -4,38 +4,40 @@
 //! are part of the view, so a new leader continues where the old one stopped. Must never know: the
 //! log, the network, clocks.
 //!
-//! In this order: `cancel` ends changes, `rebuild` replaces lost and drained replicas,
-//! `replica_count` corrects the number, hosts and zones of members, `create` adds copysets,
-//! `balance` evens out disks, [`leaders`] spreads leadership. They read the [`view`], and order
-//! through `round`, which has the throttles and the safety rules. `load` counts what each
-//! chunkserver holds, `domains` keeps replicas apart. [`obstacle`] tells why a change has no place,
-//! [`removal`] whether chunkservers can be spared. [`operator_history`] adds to the view what a
+//! In this order: `cancellation` ends changes, `rebuild` replaces lost and drained replicas,
+//! `replica_count` corrects the number, hosts and zones of members, `copyset_growth` adds copysets,
+//! `replica_balance` evens out disks, [`leader_balance`] spreads leadership. They read the [`cluster_view`], and order
+//! through `round`, which has the throttles and the safety rules. `projected_load` counts what each
+//! chunkserver holds, `failure_domains` keeps replicas apart. [`obstacle`] tells why a change has no place,
+//! [`removal_safety`] whether chunkservers can be spared. [`change_progress`] adds to the view what a
 //! leader remembers of earlier rounds.
 
-pub(crate) mod allocation;
-mod balance;
-mod cancel;
-mod create;
-mod domains;
-pub(crate) mod leaders;
-mod load;
+mod cancellation;
+pub(crate) mod change_progress;
+pub(crate) mod cluster_view;
+mod copyset_growth;
+pub(crate) mod copyset_members;
+mod failure_domains;
+pub(crate) mod leader_balance;
 pub(crate) mod obstacle;
-pub(crate) mod operator_history;
+mod projected_load;
 mod rebuild;
-pub(crate) mod removal;
+pub(crate) mod removal_safety;
+mod replica_balance;
 mod replica_count;
 mod round;
+pub(crate) mod segment_allocation;
+pub(crate) mod segment_copysets;
 pub(crate) mod topology;
-pub(crate) mod view;
 
 use crate::config::Config;
 use crate::state::record::Reason;
-pub(crate) use cancel::Cause;
+pub(crate) use cancellation::Cause;
+pub(crate) use cluster_view::{CopysetView, ServerView, View};
 use rand::Rng;
 use round::Round;
 use spline_types::{ChunkserverId, CopysetId};
 use std::time::Duration;
-pub(crate) use view::{CopysetView, ServerView, View};
 
 /// What a scheduler orders.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,10 +111,10 @@ pub(crate) struct Plan {
 pub(crate) fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     let mut round = Round::new(view, limits);
 
-    cancel::pointless(&mut round);
-    leaders::evacuate(&mut round);
+    cancellation::pointless(&mut round);
+    leader_balance::evacuate(&mut round);
     if rebuild::repair(&mut round) == round::OrderOutcome::Throttled {
-        cancel::balancing(&mut round);
+        cancellation::balancing(&mut round);
     }
 
     let is_whole = view
@@ -122,9 +124,9 @@ pub(crate) fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     if view.is_managed {
         rebuild::drain(&mut round);
         replica_count::correct(&mut round);
-        create::grow(&mut round, random);
+        copyset_growth::grow(&mut round, random);
         if is_whole && round.operators.is_empty() {
-            balance::even_out(&mut round);
+            replica_balance::even_out(&mut round);
         }
     }
 
@@ -132,7 +134,7 @@ pub(crate) fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     // removed.
     let is_calm = is_whole && round.operators.is_empty() && round.changes == 0;
     if is_calm || view.is_rapid {
-        leaders::spread(&mut round, view.is_rapid);
+        leader_balance::spread(&mut round, view.is_rapid);
     }
 
     let obstacles =

@@ -8,16 +8,16 @@
 
 mod activity;
 mod audit;
+pub(crate) mod authority_keys;
 mod backups;
-pub(crate) mod catalogues;
 mod cluster;
+mod cuts_and_readers;
 mod disks;
-mod eras;
 mod hosts;
-pub(crate) mod keys;
 pub(crate) mod listener;
 mod members;
 mod recovery;
+pub(crate) mod restore_server;
 mod sessions;
 mod snapshots;
 mod tasks;
@@ -30,7 +30,7 @@ use crate::ops::leadership::{Leadership, Leaderships};
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, ClusterService, Refused};
 use spline_rpc::guard::{Guard, Guarded};
-use spline_rpc::{leader, mds as pb};
+use spline_rpc::{mds as pb, mds_leader};
 use spline_types::VolumeName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -65,7 +65,7 @@ impl Service {
     async fn leadership(&self) -> Result<Arc<Leadership>, Status> {
         self.leaderships.current().await.map_err(|refusal| match refusal.kind {
             RefusalKind::Unavailable => {
-                leader::not_leader(self.members.why_not_leading(), &self.members.addresses())
+                mds_leader::not_leader(self.members.why_not_leading(), &self.members.addresses())
             }
             _ => refusal.into(),
         })
@@ -139,7 +139,7 @@ impl Service {
         self.leaderships.metrics.request(method, code, start.elapsed());
         let respond = |message| {
             let mut response = Response::new(message);
-            leader::name_servers(response.metadata_mut(), &self.members.addresses());
+            mds_leader::name_servers(response.metadata_mut(), &self.members.addresses());
             response
         };
         result.map(respond).map_err(|refusal| {

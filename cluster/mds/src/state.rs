@@ -1,11 +1,11 @@
 //! The metadata as a deterministic state machine: [`MetaState::apply`] applies one [`Command`].
 //!
-//! Called by [`crate::storage::machine`] (apply), and read by the operations. Commands contain all
+//! Called by [`crate::storage::state_machine`] (apply), and read by the operations. Commands contain all
 //! times and choices, so that every replica and every replay has the same result
 //! (`replicas_identical`). A refused command changes nothing. Must never know: disk, network,
 //! clocks, randomness, raft.
 //!
-//! Parts: [`record`] defines the rows, `key` their keys and [`command`] the changes; these are
+//! Parts: [`record`] defines the rows, `row_key` their keys and [`command`] the changes; these are
 //! plain data. `rows` converts the state to and from JSON. The other modules apply commands, each
 //! for its topic.
 
@@ -13,14 +13,13 @@ pub(crate) mod audit;
 pub mod command;
 mod copysets;
 pub(crate) mod hosts;
-pub(crate) mod json;
-pub(crate) mod key;
+pub(crate) mod json_encoding;
 pub(crate) mod members;
-pub(crate) mod placement;
 pub mod record;
 pub(crate) mod recovery;
 pub(crate) mod refusal;
 pub(crate) mod replicas;
+pub(crate) mod row_key;
 pub(crate) mod rows;
 pub(crate) mod schedule_rule;
 mod segment;
@@ -29,9 +28,9 @@ pub(crate) mod task_table;
 mod volumes;
 
 use command::{Answer, Command, Outcome};
-use key::Key;
 use record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
 use refusal::Refusal;
+use row_key::Key;
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! How the metadata is replicated and kept: the log, the tables on disk, and dumps of them.
 
-pub(crate) mod audit;
+pub(crate) mod audited_call;
 pub(crate) mod dump;
-pub(crate) mod log;
-pub(crate) mod machine;
+pub(crate) mod meta_log;
+pub(crate) mod state_machine;
 pub mod tables;
 pub(crate) mod voters;

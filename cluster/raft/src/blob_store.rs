@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::command::LogCommand;
+use crate::vocabulary::LogCommand;
 
 /// Stores the large data of commands.
 pub trait BlobStore: Send + Sync + 'static {

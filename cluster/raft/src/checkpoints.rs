@@ -10,12 +10,12 @@ use std::sync::Arc;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
 
-use crate::command::NodeId;
 use crate::error::RaftError;
 use crate::host::{CAUGHT_UP_ENTRIES, HostState};
-use crate::member::Member;
+use crate::hosted_replica::Member;
+use crate::openraft_types::LogId;
 use crate::ticker::poke;
-use crate::types::LogId;
+use crate::vocabulary::NodeId;
 
 /// Checkpoints that are made at once. Each syncs many files.
 const CHECKPOINTS_AT_ONCE: usize = 2;
@@ -203,10 +203,10 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::command::{GroupId, HostId, LogCommand};
     use crate::group::Role;
     use crate::host::{RaftConfig, RaftHost};
     use crate::ticker::tests::{Nothing, until};
+    use crate::vocabulary::{GroupId, HostId, LogCommand};
 
     /// The state machine answers a write, and the core publishes only afterwards that it is
     /// applied. Here the core stands still meanwhile.

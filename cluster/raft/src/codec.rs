@@ -7,7 +7,7 @@
 //! - leader: term u64 | node u64; position: leader | index u64; optional x: 0, or 1 followed by x.
 //! - vote record: version | leader | committed u8.
 //! - entry header: version | kind u8 | leader | (kind membership: sets). The log itself has the
-//!   index. The commands of a bundle are in its payload (`bundle`).
+//!   index. The commands of a bundle are in its payload (`entry_bundle`).
 //! - sets: configs u32 { count u32 | node u64 … } … | nodes u32 | node u64 …
 //! - membership record: version | optional position | sets.
 
@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use spline_types::{Level, Versions};
 
-use crate::command::LogCommand;
+use crate::openraft_types::{Entry, LeaderId, LogId, Membership, StoredMembership, Vote};
 use crate::proposal_quota::EntryCommand;
-use crate::types::{Entry, LeaderId, LogId, Membership, StoredMembership, Vote};
+use crate::vocabulary::LogCommand;
 
 /// Versions of the records on disk.
 const RECORD: Versions = Versions::new(&[

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::command::NodeId;
+use crate::vocabulary::NodeId;
 
 /// Why a host or group operation failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! What a replica has promised its leader: after it has heard from the leader, it votes for no
 //! other node until the lease ends.
 //!
-//! Used by `member` (votes), `ticker` (own campaigns), `network::receive` (appends) and
+//! Used by `hosted_replica` (votes), `ticker` (own campaigns), `network::receiver` (appends) and
 //! `network::heartbeats` (heartbeats). Leaders read under this promise, so it must hold in whatever
 //! order events happen. openraft keeps such a promise too, but only for messages that pass through
 //! its core, which heartbeats do not (see `network::heartbeats`).
@@ -36,8 +36,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::clock::Moment;
-use crate::command::NodeId;
-use crate::types::{LeaderId, Vote};
+use crate::openraft_types::{LeaderId, Vote};
+use crate::vocabulary::NodeId;
 
 /// How much of the configured lease a leader relies on when it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

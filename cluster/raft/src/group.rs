@@ -20,12 +20,12 @@ use openraft::{ChangeMembers, ServerState};
 
 use crate::checkpoints::{Purge, checkpoint};
 use crate::clock::Moment;
-use crate::command::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::error::{ProposeError, RaftError};
-use crate::member::Member;
+use crate::hosted_replica::Member;
+use crate::openraft_types::{position, proposer};
 use crate::proposal_quota::{ENTRY_COST, EntryCommand, ProposalQuota};
 use crate::proposal_rounds::Proposal;
-use crate::types::{position, proposer};
+use crate::vocabulary::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::wal::{AdmissionPermit, Wal};
 
 /// Longest wait for room in the log, well below the time that clients give one attempt. Usually a

@@ -1,7 +1,7 @@
 //! All replicas of one data directory, and what they share: the WAL, the connections to the peers,
 //! the clock.
 //!
-//! Used by the chunkserver and the metadata server. A group's own state is in `member`.
+//! Used by the chunkserver and the metadata server. A group's own state is in `hosted_replica`.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -24,27 +24,27 @@ use crate::blob_store::BlobStore;
 use crate::checkpoints::{Purge, checkpoint};
 use crate::clock::Moment;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
-use crate::command::{GroupId, HostId, NodeId};
 use crate::error::RaftError;
 use crate::follower_lease::{Lease, Promise};
 use crate::group::Group;
-use crate::health::{HostHealth, PeerHealth, Symptom, Thresholds};
+use crate::host_health::{HostHealth, PeerHealth, Symptom, Thresholds};
+use crate::hosted_replica::{Member, Timing};
 use crate::leader_transfer;
 use crate::log_store::LogStore;
-use crate::member::{Member, Timing};
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
 use crate::network::peers::{Address, Peers};
 use crate::network::request_quota::RequestQuota;
-use crate::network::{Factory, heartbeats, receive};
+use crate::network::{Factory, heartbeats, receiver};
+use crate::openraft_instance::Replica;
+use crate::openraft_types::TypeConfig;
 use crate::proposal_quota::{self, ProposalQuota};
 use crate::proposal_rounds::RoundTracker;
-use crate::replica::Replica;
 use crate::snapshot::{Receivers, Throttle};
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;
 use crate::ticker;
-use crate::types::TypeConfig;
+use crate::vocabulary::{GroupId, HostId, NodeId};
 use crate::wal::{LogSpaceNeeds, Wal, WalConfig, WalDone};
 
 /// A learner that is at most this many entries behind has caught up. It gets the rest during the
@@ -506,10 +506,10 @@ impl RaftHost {
                     Some(_) if !may_speak(to.group) => {
                         let reason =
                             format!("the sender is not known as a member here: group={}", to.group);
-                        receive::refuse(number, reason, replies);
+                        receiver::refuse(number, reason, replies);
                     }
                     Some(member) => {
-                        receive::dispatch(
+                        receiver::dispatch(
                             member,
                             request,
                             number,
@@ -519,7 +519,7 @@ impl RaftHost {
                     }
                     None => {
                         let To { group, node } = to;
-                        receive::refuse(
+                        receiver::refuse(
                             number,
                             format!("replica is not here: group={group} replica={node}"),
                             replies,
@@ -529,7 +529,7 @@ impl RaftHost {
             }
             Err(error) => {
                 tracing::warn!(%error, "raft request could not be decoded");
-                receive::refuse(number, error.to_string(), replies);
+                receiver::refuse(number, error.to_string(), replies);
             }
         }
     }

@@ -13,12 +13,12 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::clock::Moment;
-use crate::command::{HostId, NodeId};
-use crate::health::{PeerHealth, Suspicion, Symptom, judge};
 use crate::host::{CAUGHT_UP_ENTRIES, HostState};
-use crate::member::Member;
+use crate::host_health::{PeerHealth, Suspicion, Symptom, judge};
+use crate::hosted_replica::Member;
 use crate::network::heartbeats;
 use crate::ticker::{rank, voter_hosts};
+use crate::vocabulary::{HostId, NodeId};
 
 /// How often the host looks at itself. Nothing is sent unless it suspects something.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -25,10 +25,10 @@ use tokio::sync::Notify;
 
 use crate::clock::Moment;
 use crate::codec;
-use crate::command::{GroupId, LogPosition};
+use crate::openraft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::proposal_quota::Permit;
 use crate::state_machine::Hold;
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::vocabulary::{GroupId, LogPosition};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.

@@ -2,19 +2,19 @@
 //! connection.
 //!
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
-//! connections, [`reachability`] knows which peers are lost, [`stream`] sends the pipelined
-//! appends, [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receive`] handles the
-//! requests that arrive. `bounded`: a stream has at most [`stream::WINDOW_MESSAGES`] unanswered
+//! connections, [`reachability`] knows which peers are lost, [`append_stream`] sends the pipelined
+//! appends, [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receiver`] handles the
+//! requests that arrive. `bounded`: a stream has at most [`append_stream::WINDOW_MESSAGES`] unanswered
 //! messages, [`request_quota`] limits what is accepted from peers, and a silent connection is cut.
 
 pub(crate) mod acks;
+pub(crate) mod append_stream;
 pub(crate) mod heartbeats;
 mod packet_loss;
 pub(crate) mod peers;
 pub(crate) mod reachability;
-pub(crate) mod receive;
+pub(crate) mod receiver;
 pub(crate) mod request_quota;
-pub(crate) mod stream;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -33,13 +33,13 @@ use openraft::network::{
 use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderResponse};
 
 use crate::codec::message::{Reply, Request, To};
-use crate::command::{GroupId, NodeId};
 use crate::follower_lease::Promise;
-use crate::snapshot;
-use crate::state_machine::adapter::SnapshotData;
-use crate::types::{
+use crate::openraft_types::{
     AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,
 };
+use crate::snapshot;
+use crate::state_machine::adapter::SnapshotData;
+use crate::vocabulary::{GroupId, NodeId};
 use acks::Acks;
 use peers::{Peer, Peers};
 
@@ -144,7 +144,7 @@ impl NetStreamAppend<TypeConfig> for Client {
             // away.
             let link = self.peer.link_within(AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = self.peers.metrics.clone();
-            let answers = stream::run(self.to, self.acks.clone(), link, metrics, input);
+            let answers = append_stream::run(self.to, self.acks.clone(), link, metrics, input);
             // openraft purges nothing that a running stream still needs, however slow its peer is.
             let receivers = self.receivers.clone();
             let answers = futures_util::StreamExt::map(answers, move |answer| match answer {
@@ -240,9 +240,9 @@ impl NetSnapshot<TypeConfig> for Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::HostId;
     use crate::metrics::Metrics;
-    use crate::types::LeaderId;
+    use crate::openraft_types::LeaderId;
+    use crate::vocabulary::HostId;
     use peers::Address;
     use prometheus_client::registry::Registry;
     use spline_trust::Role;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::command::LogCommand;
+use crate::vocabulary::LogCommand;
 use crate::wal::AdmissionPermit;
 
 /// Bytes that an entry takes in the queue in addition to its command: record and entry headers, and
@@ -101,7 +101,7 @@ pub(crate) struct EntryCommand {
     pub(crate) command: LogCommand,
     /// `None` if the entry came from a peer or was read from the log.
     pub(crate) permit: Option<Permit>,
-    /// The command is a [`bundle`](crate::bundle) of several.
+    /// The command is a [`bundle`](crate::entry_bundle) of several.
     pub(crate) is_bundle: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Gathers proposals into rounds: those that arrive while one round is under way form the next one.
 //!
-//! `group` sends every proposal through here, on its way to `replica`. A caller that writes one
+//! `group` sends every proposal through here, on its way to `openraft_instance`. A caller that writes one
 //! command at a time never waits here. A caller with many commands in flight saves work, because a
 //! whole round shares one log record, one message to each peer, one commit and one set of wake-ups
 //! per group, and one sync per host. For that reason all groups of a host start their rounds
@@ -18,11 +18,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use crate::bundle;
+use crate::entry_bundle;
 use crate::metrics::Metrics;
+use crate::openraft_instance::Replica;
+use crate::openraft_types::{Proposed, Proposer};
 use crate::proposal_quota::{EntryCommand, Permit};
-use crate::replica::Replica;
-use crate::types::{Proposed, Proposer};
 
 /// Proposals of one group that can wait for a round; further callers wait until there is room. A
 /// copyset accepts as many requests.
@@ -188,15 +188,16 @@ async fn run(
 
 /// Returns `first`, bundled with the small proposals that directly follow it in `rest`.
 fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>) -> Proposal {
-    let is_small = |proposal: &Proposal| proposal.command.bytes() <= bundle::COMMAND_BYTES_MAX;
+    let is_small =
+        |proposal: &Proposal| proposal.command.bytes() <= entry_bundle::COMMAND_BYTES_MAX;
     if !is_small(&first) || !rest.peek().is_some_and(is_small) {
         return first;
     }
     let Proposal { command: EntryCommand { command, mut permit, .. }, mut proposer } = first;
     let mut bytes = command.bytes();
     let mut commands = vec![command];
-    while bytes < bundle::BYTES
-        && commands.len() < bundle::COMMANDS_MAX
+    while bytes < entry_bundle::BYTES
+        && commands.len() < entry_bundle::COMMANDS_MAX
         && let Some(next) = rest.next_if(is_small)
     {
         bytes += next.command.bytes();
@@ -205,7 +206,7 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
         proposer.join(next.proposer);
     }
     Proposal {
-        command: EntryCommand { command: bundle::tie(&commands), permit, is_bundle: true },
+        command: EntryCommand { command: entry_bundle::tie(&commands), permit, is_bundle: true },
         proposer,
     }
 }
@@ -267,8 +268,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::command::LogCommand;
-    use crate::types::proposer;
+    use crate::openraft_types::proposer;
+    use crate::vocabulary::LogCommand;
 
     fn proposal(bytes: usize) -> Proposal {
         let command = LogCommand::new(Bytes::new(), Bytes::from(vec![0; bytes]));
@@ -361,7 +362,7 @@ mod tests {
         while let Some(first) = round.next() {
             let Proposal { command, proposer } = bundled(first, &mut round);
             let commands = if command.is_bundle {
-                bundle::untie(&command.command).expect("a bundle")
+                entry_bundle::untie(&command.command).expect("a bundle")
             } else {
                 vec![command.command]
             };
@@ -372,9 +373,9 @@ mod tests {
             [&[4096, 512], &[1 << 20], &[4096], &[32 << 10], &[16 << 10; 4], &[16 << 10, 1]];
         assert_eq!(entries, expected);
 
-        let mut round = (0..bundle::COMMANDS_MAX + 1).map(|_| proposal(1)).peekable();
+        let mut round = (0..entry_bundle::COMMANDS_MAX + 1).map(|_| proposal(1)).peekable();
         let first = round.next().expect("there is one");
-        assert_eq!(bundled(first, &mut round).proposer.waiting(), bundle::COMMANDS_MAX);
+        assert_eq!(bundled(first, &mut round).proposer.waiting(), entry_bundle::COMMANDS_MAX);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Sends a whole state to a replica that the log can no longer bring up to date: in items,
 //! throttled, resumable.
 //!
-//! Called by `network` ([`send`]) and by `network::receive` ([`Inbound`]). The user defines the
+//! Called by `network` ([`send`]) and by `network::receiver` ([`Inbound`]). The user defines the
 //! contents. The receiver says which items it still needs, so an interrupted transfer continues
 //! where it ended. `bounded`: only a few items are in flight at once, all transfers of a host share
 //! one [`Throttle`], and a transfer is given up if its sender falls silent. [`Receivers`] makes
@@ -25,13 +25,13 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::codec::message::{Reply, Request, To};
-use crate::command::GroupId;
-use crate::member::Member;
+use crate::hosted_replica::Member;
 use crate::metrics::Metrics;
 use crate::network::peers::Link;
+use crate::openraft_types::{RpcError, SnapshotMeta, TypeConfig, Vote};
 use crate::state_machine::SnapshotSink;
 use crate::state_machine::adapter::SnapshotData;
-use crate::types::{RpcError, SnapshotMeta, TypeConfig, Vote};
+use crate::vocabulary::GroupId;
 
 /// Items of one transfer that are in flight at once.
 const ITEMS_IN_FLIGHT: usize = 4;
@@ -329,7 +329,7 @@ mod tests {
     use futures_util::future::BoxFuture;
 
     use super::*;
-    use crate::types::LeaderId;
+    use crate::openraft_types::LeaderId;
 
     struct NullSink;
 

@@ -10,7 +10,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::command::{Answer, LogCommand, LogPosition};
+use crate::vocabulary::{Answer, LogCommand, LogPosition};
 
 pub(crate) mod adapter;
 

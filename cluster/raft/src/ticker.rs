@@ -25,10 +25,10 @@ use tokio::sync::Semaphore;
 use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
 use crate::clock::Moment;
 use crate::codec::message::{Heartbeat, To};
-use crate::command::{GroupId, HostId, NodeId};
 use crate::host::HostState;
-use crate::member::Member;
+use crate::hosted_replica::Member;
 use crate::network::heartbeats::{self, OutgoingHeartbeat};
+use crate::vocabulary::{GroupId, HostId, NodeId};
 
 /// How often a group without a leader is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

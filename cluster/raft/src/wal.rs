@@ -17,10 +17,10 @@
 mod admission;
 mod cache;
 mod committer;
-mod config;
 pub mod disk;
 pub mod format;
-mod group;
+mod group_log;
+mod interface;
 mod metrics;
 mod pending_blobs;
 mod queue;
@@ -48,9 +48,9 @@ use spline_disk::{DiskQueue, Engine, IoThread};
 use tokio::runtime::Handle;
 
 use crate::blob_store::{BlobRef, BlobStore};
-use crate::command::GroupId;
+use crate::vocabulary::GroupId;
 pub use admission::AdmissionPermit;
-pub use config::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
+pub use interface::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
 pub use space_needs::LogSpaceNeeds;
 
 use committer::{Committer, Cursor};
@@ -204,7 +204,7 @@ impl Wal {
     fn control(&self, group: GroupId, record: Record, done: WalDone) {
         let shared = &self.open.shared;
         let mut state = shared.lock();
-        let refusal = state.refusal().or_else(|| config::too_large(&record));
+        let refusal = state.refusal().or_else(|| interface::too_large(&record));
         match refusal {
             None => {
                 state.control(group, record, done);

@@ -5,11 +5,11 @@
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
 //! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` →
-//! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `layers` →
+//! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `backup_layers` →
 //! `stores`.
 
+mod backup_layers;
 mod config;
-mod layers;
 mod listener;
 mod metrics;
 mod rate_limiter;
@@ -34,7 +34,7 @@ struct Shared {
     mds: service::Mds,
     client: ClusterClient,
     stores: stores::Stores,
-    layers: layers::Layers,
+    layers: backup_layers::Layers,
     rate_limiter: rate_limiter::RateLimiter,
     metrics: metrics::Metrics,
 }
@@ -79,7 +79,7 @@ impl Worker {
             mds: service::Mds::new(&client.metadata_leader(), advertised),
             client,
             stores: stores::Stores::new(config.keys, registry),
-            layers: layers::Layers::new(config.cache),
+            layers: backup_layers::Layers::new(config.cache),
             rate_limiter: rate_limiter::RateLimiter::new(config.task_rate),
             metrics: metrics::Metrics::register(registry),
         });
@@ -91,7 +91,7 @@ impl Worker {
             advertised,
             listener::run(Arc::clone(&shared), socket),
         ));
-        serving.spawn(layers::forget_ended(Arc::clone(&shared)));
+        serving.spawn(backup_layers::forget_ended(Arc::clone(&shared)));
         let working = JoinSet::from_iter([service::run(shared, config.tasks, stop.clone())]);
 
         Ok(Self { address, stop, working, serving })

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_trust::{Role, Stream};
 use spline_types::{Fault, Invalid, Level};
-use spline_wire::chunk::{Reply, decode_request};
+use spline_wire::chunk_messages::{Reply, decode_request};
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;

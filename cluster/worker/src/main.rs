@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 use spline_process::config::address::{self, Listen};
 use spline_process::config::{path, rate};
 use spline_process::flags::exit_code;
-use spline_process::{CommonFlags, environment, memory, metrics, signals};
+use spline_process::{CommonFlags, allocator, environment, metrics, signals};
 use spline_trust::{HostDir, Settings, Trust};
 use spline_types::ByteSize;
 use spline_worker::{Config, Worker};
@@ -68,7 +68,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         return Ok(());
     };
 
-    memory::keep_freed();
+    allocator::keep_freed();
     let stop = signals::Stop::install()?;
 
     config.mds = HostDir::new(&config.trust_dir).servers_or(config.mds);

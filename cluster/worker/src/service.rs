@@ -7,16 +7,16 @@
 
 mod attempt;
 mod conversions;
-mod mds;
-mod stall;
+mod mds_client;
+mod stall_detector;
 mod store_query;
 
-pub(crate) use mds::Mds;
+pub(crate) use mds_client::Mds;
 
 use crate::Shared;
 use attempt::Attempt;
-use spline_rpc::hosts;
 use spline_rpc::mds as pb;
+use spline_rpc::policy_follower;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,12 +55,12 @@ pub(crate) async fn under_policy(
 ) {
     let leader = shared.client.metadata_leader();
     let cluster = Box::new(move || shared.mds.cluster().cloned());
-    let process = hosts::Process { name: "worker", listen: Some(address), cluster };
+    let process = policy_follower::Process { name: "worker", listen: Some(address), cluster };
     // The calls for work fail too then, and the log says why.
-    while hosts::follow_once(&leader, &process).await.is_err() {
-        tokio::time::sleep(mds::PAUSE).await;
+    while policy_follower::follow_once(&leader, &process).await.is_err() {
+        tokio::time::sleep(mds_client::PAUSE).await;
     }
-    tokio::join!(hosts::follow(leader, process), listener);
+    tokio::join!(policy_follower::follow(leader, process), listener);
 }
 
 async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
@@ -81,7 +81,7 @@ async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
             }
             Err(failure) => {
                 shared.metrics.connected.set(0);
-                let error = Some(mds::explain(&failure));
+                let error = Some(mds_client::explain(&failure));
                 if error != trouble {
                     tracing::warn!(
                         error,
@@ -89,7 +89,7 @@ async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
                     );
                 }
                 trouble = error;
-                tokio::time::sleep(mds::PAUSE).await;
+                tokio::time::sleep(mds_client::PAUSE).await;
             }
         }
     }

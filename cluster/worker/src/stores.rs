@@ -5,7 +5,7 @@ use crate::config::{Config, KeyTable};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
 use spline_backup::{BackupRef, Error, Keys, Location, Metrics, Store};
-use spline_process::{config, text};
+use spline_process::{config, text_decoder};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -101,7 +101,7 @@ fn keys_in(table: &KeyTable, name: &str) -> Result<Keys, Error> {
     keys.check().map_err(|why| unreadable(anyhow::anyhow!("keys.{name}.{why}")))?;
 
     if let Some(file) = &keys.ca_file {
-        keys.ca_text = text::read(file).map_err(|error| {
+        keys.ca_text = text_decoder::read(file).map_err(|error| {
             Error::Refused(format!(
                 "can not read the store's certificates, give a file in PEM form that the worker's \
                  user and service may read: ca_file={} cause={error}",

@@ -8,7 +8,7 @@
 //!   `Engine` of one of them. `volume`: serves its requests.
 //! - `name`: which image a volume is. `connections`: connections to a cluster. `client_file`: the
 //!   connections of earlier processes.
-//! - `holder`: takes an image and gives it back; `record`: what it stores there.
+//! - `exclusive_lock`: takes an image and gives it back; `session_record`: what it stores there.
 //! - `takeover`: gets an image from the source of a migration, by `takeover_notes`.
 //! - `blocking_calls`: threads for calls that may hang.
 
@@ -16,11 +16,11 @@ mod blocking_calls;
 mod client_file;
 mod connections;
 mod engine;
-mod holder;
+mod exclusive_lock;
 mod image_table;
 mod name;
 mod open;
-mod record;
+mod session_record;
 mod takeover;
 mod takeover_notes;
 mod volume;
@@ -32,7 +32,7 @@ use blocking_calls::{DroppedApart, apart};
 use client_file::ClientFile;
 use connections::{Connections, refused};
 use engine::RbdEngine;
-use holder::Holder;
+use exclusive_lock::Holder;
 use image_table::ImageTable;
 use open::{Purpose, ReadyImage, inspect, open};
 use prometheus_client::metrics::counter::Counter;

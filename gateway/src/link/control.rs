@@ -6,9 +6,9 @@
 //! frames are limited by [`UNSENT_MAX`].
 
 use super::ContractViolation;
-use crate::link::regions::REGIONS_MAX;
-use spline_link::memory::SharedMemory;
-use spline_link::{HEADER_BYTES, Header, Message, passing};
+use crate::link::memory_regions::REGIONS_MAX;
+use spline_link::shared_memory::SharedMemory;
+use spline_link::{HEADER_BYTES, Header, Message, fd_passing};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -169,7 +169,7 @@ fn read(
 ) -> io::Result<usize> {
     let mut bytes = [0; READ_BYTES];
     let mut came = Vec::new();
-    let count = passing::receive(stream.as_fd(), &mut bytes, &mut came)?;
+    let count = fd_passing::receive(stream.as_fd(), &mut bytes, &mut came)?;
     partial.extend_from_slice(&bytes[..count]);
     fds.extend(came);
     // A frame has one descriptor at most.

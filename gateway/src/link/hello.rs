@@ -9,12 +9,12 @@ use crate::session::frozen_link::LinkFacts;
 use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
 use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTES};
-use spline_link::ring::shared::RING_FDS;
+use spline_link::ring::memfd::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
     FEATURE_WAITS, Hello, LinkError, LinkVersion, Loan, LoanProof, Mode, Refusal, Refused,
-    VolumeTraits, Welcome, passing,
+    VolumeTraits, Welcome, fd_passing,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
@@ -146,7 +146,7 @@ pub(super) fn process_of(stream: &UnixStream) -> Option<i32> {
         .ok()?
         .pid()
         .filter(|process| *process > 0)
-        .map(|peer| spline_link::sender::of(stream.as_fd(), peer))
+        .map(|peer| spline_link::owner_pid::of(stream.as_fd(), peer))
 }
 
 /// How nebd has borrowed the volume's file.
@@ -234,7 +234,8 @@ async fn lend(
 async fn send_with(stream: &mut UnixStream, welcome: &Welcome, loan: Option<Loan>) -> bool {
     let Some(loan) = loan else { return send(stream, welcome).await };
     let (bytes, fds) = (welcome.encode(), loan.fds());
-    let send = stream.async_io(Interest::WRITABLE, || passing::send(stream.as_fd(), &bytes, &fds));
+    let send =
+        stream.async_io(Interest::WRITABLE, || fd_passing::send(stream.as_fd(), &bytes, &fds));
     // A unix socket accepts a message of this size whole or not at all.
     matches!(tokio::time::timeout(HELLO_LIMIT, send).await, Ok(Ok(count)) if count == bytes.len())
 }
@@ -364,7 +365,7 @@ async fn read_hello(stream: &UnixStream) -> Result<(Hello, Vec<OwnedFd>), HelloE
     loop {
         while have < want {
             let part = &mut bytes[have..want];
-            let receive = || passing::receive(stream.as_fd(), part, &mut fds);
+            let receive = || fd_passing::receive(stream.as_fd(), part, &mut fds);
             let read = stream.async_io(Interest::READABLE, receive).await?;
             match (read, have) {
                 (0, 0) => return Err(HelloError::Closed),

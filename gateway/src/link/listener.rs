@@ -7,7 +7,7 @@
 use crate::link::{self, Links};
 use anyhow::Context;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
-use spline_process::{activation, unix_listener};
+use spline_process::{socket_activation, unix_listener};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
@@ -74,7 +74,7 @@ impl Listener {
     /// dead gateway's socket is replaced; a socket on which somebody listens is left alone.
     pub(crate) fn bind(path: &Path) -> anyhow::Result<Self> {
         let (lock, is_awaited) = hold(path)?;
-        let (listener, is_systemds) = match activation::take_unix_listener(path)? {
+        let (listener, is_systemds) = match socket_activation::take_unix_listener(path)? {
             Some(listener) => {
                 info!(path = %path.display(), "socket from systemd is used");
                 listener.set_nonblocking(true)?;

@@ -8,7 +8,7 @@
 //!
 //! `complete_once`: a request is answered when its ticket leaves the table.
 //! `guest_cannot_crash_us`: what nebd wrote is checked by the ring and by
-//! [`shared`](crate::link::regions). `bounded`: each request needs a permit; without one it stays
+//! [`shared`](crate::link::memory_regions). `bounded`: each request needs a permit; without one it stays
 //! in the ring. nebd's memory is touched only while the link, or the process that resumes it, holds
 //! the request: before the next link is served, the requests of this one must have ended.
 
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Doorbell;
-use crate::link::regions::{Regions, SharedData};
+use crate::link::memory_regions::{Regions, SharedData};
 use crate::metrics::Metrics;
 use crate::session::PartedSocket;
 use crate::session::admission::Permit;

@@ -6,7 +6,7 @@
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::histogram::exponential_buckets_range;
 use prometheus_client::metrics::{MetricType, TypedMetric};
-use spline_link::counts::{LATENCIES, OpCounters};
+use spline_link::loan_counters::{LATENCIES, OpCounters};
 use spline_types::BlockOp;
 use std::fmt;
 use std::sync::Arc;
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn a_nebd_counts_by_the_same_bounds() {
         let ours = Latency::default().0.bounds;
-        let theirs = spline_link::counts::LATENCY_BOUNDS;
+        let theirs = spline_link::loan_counters::LATENCY_BOUNDS;
         assert!(
             ours.iter().zip(theirs).all(|(ours, theirs)| ours.abs_diff(theirs) <= 1),
             "{ours:?}"

@@ -12,7 +12,7 @@ use super::latency::Latency;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use spline_link::counts::OpCounters;
+use spline_link::loan_counters::OpCounters;
 use spline_types::{BlockOp, Fault, VolumeLimits, VolumeName};
 use std::collections::BTreeMap;
 use std::fmt;

@@ -4,7 +4,7 @@
 //! Started by the gateway. A gateway that has nothing to tell makes no call.
 
 use spline_client::{ClusterClient, VolumeWait};
-use spline_rpc::activity::{WAIT_MIN, report_waits};
+use spline_rpc::activity_reporter::{WAIT_MIN, report_waits};
 use spline_rpc::mds as pb;
 use std::time::Duration;
 

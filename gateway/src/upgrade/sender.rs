@@ -377,7 +377,7 @@ impl HandoverSender {
             }
             came => return Err(unexpected("taken", &came)),
         };
-        spline_process::ready::name_main(pid);
+        spline_process::readiness::name_main(pid);
         channel.send(&Message::Main, &[]).await?;
         Ok(serves)
     }

@@ -13,16 +13,16 @@
 
 mod alignment;
 mod error;
-mod inode;
+mod shared_inode;
 #[cfg(test)]
 mod tests;
 
 use alignment::Alignment;
 pub use error::{DiskError, is_full};
-use inode::Inode;
-pub use inode::PartWrite;
 use rustix::fs::{FallocateFlags, FileType, SeekFrom, fallocate, fdatasync, fstat, seek};
 use rustix::io::{Errno, ReadWriteFlags};
+use shared_inode::Inode;
+pub use shared_inode::PartWrite;
 use spline_types::{BlockOp, BlockSize, ByteRange, Extent};
 use std::cell::Cell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -108,7 +108,7 @@ impl Disk {
             _ => return Err(Errno::INVAL),
         };
         let alignment = Alignment::of(direct.as_ref());
-        let inode = inode::of(&stat);
+        let inode = shared_inode::of(&stat);
         Ok(Self { buffered, direct, syncs, is_device, alignment, inode, syncing: Mutex::default() })
     }
 

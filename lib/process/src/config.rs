@@ -9,7 +9,7 @@ pub mod path;
 pub mod rate;
 pub mod size;
 
-use crate::text;
+use crate::text_decoder;
 use anyhow::Context;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error, Visitor};
@@ -31,8 +31,8 @@ const SECRET_WORDS: [&str; 7] =
 pub fn load<T: DeserializeOwned + Default>(path: Option<&Path>) -> anyhow::Result<T> {
     let Some(path) = path else { return Ok(T::default()) };
     let shown = path.display();
-    let text =
-        text::read(path).with_context(|| format!("can not read the config file: path={shown}"))?;
+    let text = text_decoder::read(path)
+        .with_context(|| format!("can not read the config file: path={shown}"))?;
     for warning in rate::warnings(&text) {
         // At a start, logging is set up only later.
         if tracing::dispatcher::has_been_set() {
@@ -54,7 +54,7 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         let number = 1 + before.matches('\n').count();
         let line = text.lines().nth(number - 1).unwrap_or_default();
         let lookalike =
-            text::lookalike(line).map(|clause| format!("; {clause}")).unwrap_or_default();
+            text_decoder::lookalike(line).map(|clause| format!("; {clause}")).unwrap_or_default();
         let why = error.message().replace('\n', ", ").replace("a sequence", "a list in [ ]");
 
         let in_force = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_huge_or_missing_file_is_refused() {
-        let (dir, path) = write("#".repeat(text::BYTES_MAX as usize + 1));
+        let (dir, path) = write("#".repeat(text_decoder::BYTES_MAX as usize + 1));
         assert!(
             format!("{:#}", load::<Example>(Some(&path)).expect_err("refused"))
                 .contains("too large")

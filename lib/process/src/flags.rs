@@ -3,7 +3,7 @@
 //! Called by each `main.rs`, which includes [`CommonFlags`] in its own clap struct.
 
 use crate::config::path;
-use crate::ready::{self, PidFile};
+use crate::readiness::{self, PidFile};
 use crate::{config, logs, open_files};
 use anyhow::Context;
 use serde::Serialize;
@@ -74,7 +74,7 @@ impl CommonFlags {
         Ok(Some(loaded))
     }
 
-    /// Writes the pid file under a temporary name, if one is wanted. [`ready::announce`] renames it
+    /// Writes the pid file under a temporary name, if one is wanted. [`readiness::announce`] renames it
     /// later, in a process that may no longer write files then.
     ///
     /// # Errors
@@ -86,13 +86,13 @@ impl CommonFlags {
             .with_context(|| format!("can not write the pid file: path={}", path.display()))
     }
 
-    /// Reports that the process is ready; see [`ready::announce`]. Keep the result until the
+    /// Reports that the process is ready; see [`readiness::announce`]. Keep the result until the
     /// process ends.
     ///
     /// # Errors
     /// If the pid file can not be written.
-    pub fn announce(&self, what: &str) -> anyhow::Result<ready::ReadyGuard> {
-        Ok(ready::announce(what, self.prepare_pid_file()?)?)
+    pub fn announce(&self, what: &str) -> anyhow::Result<readiness::ReadyGuard> {
+        Ok(readiness::announce(what, self.prepare_pid_file()?)?)
     }
 }
 

@@ -7,26 +7,26 @@
 //! Must never know: what the process does, the cluster, any wire format.
 //!
 //! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] →
-//! [`logs`] → [`open_files`] → [`activation`] → [`unix_listener`] → [`metrics`] → [`ready`] →
+//! [`logs`] → [`open_files`] → [`socket_activation`] → [`unix_listener`] → [`metrics`] → [`readiness`] →
 //! [`watchdog`] → [`signals`]. A process that replaces another one uses
-//! [`standard_streams`]. [`shortage`] explains errors of the system, [`memory`] configures the
-//! allocator, [`text`] decodes the files that people type.
+//! [`standard_streams`]. [`resource_shortage`] explains errors of the system, [`allocator`] configures the
+//! allocator, [`text_decoder`] decodes the files that people type.
 
 #![deny(unsafe_code)]
 
-pub mod activation;
+pub mod allocator;
 pub mod config;
 pub mod environment;
 pub mod flags;
 pub mod logs;
-pub mod memory;
 pub mod metrics;
 pub mod open_files;
-pub mod ready;
-pub mod shortage;
+pub mod readiness;
+pub mod resource_shortage;
 pub mod signals;
+pub mod socket_activation;
 pub mod standard_streams;
-pub mod text;
+pub mod text_decoder;
 pub mod unix_listener;
 pub mod watchdog;
 

@@ -1,7 +1,7 @@
 //! systemd's watchdog (`WatchdogSec=`): systemd kills and restarts a process that does not report
 //! in time that it is working.
 //!
-//! Called first by [`crate::ready`], then by the code that can tell whether the process makes
+//! Called first by [`crate::readiness`], then by the code that can tell whether the process makes
 //! progress. This module has no thread and no timer: the caller reports, and only while work gets
 //! done. Must not know: what work.
 
@@ -42,7 +42,7 @@ impl Watchdog {
 
     /// Reports that this process is working (`WATCHDOG=1`).
     pub fn feed(&self) {
-        crate::ready::notify(&[NotifyState::Watchdog]);
+        crate::readiness::notify(&[NotifyState::Watchdog]);
     }
 }
 

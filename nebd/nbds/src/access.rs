@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
 use spline_process::config;
-use spline_process::text::Text;
+use spline_process::text_decoder::Text;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;

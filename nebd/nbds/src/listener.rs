@@ -7,7 +7,8 @@
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use spline_process::{ready, signals::Stop};
+use spline_process::readiness;
+use spline_process::signals::Stop;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::num::NonZeroUsize;
@@ -57,7 +58,7 @@ pub fn run(
     let listener = TcpListener::bind(address)
         .with_context(|| format!("can not listen, see --listen: address={address}"))?;
     listener.set_nonblocking(true)?;
-    let _announced = ready::announce(&format!("nbds://{}", listener.local_addr()?), None)?;
+    let _announced = readiness::announce(&format!("nbds://{}", listener.local_addr()?), None)?;
 
     let mut running: Vec<(IpAddr, Child)> = Vec::new();
     loop {

@@ -117,7 +117,7 @@ fn serve_known(
     };
     let volume = chosen.volume.clone();
     tracing::info!(%volume, right = %chosen.right, "client is served");
-    spline_process::memory::keep_freed();
+    spline_process::allocator::keep_freed();
     let relay::Traffic { received, sent } = relay::run(client, chosen, rights)?;
     tracing::info!(%volume, received_bytes = received, sent_bytes = sent, "connection has ended");
     Ok(())

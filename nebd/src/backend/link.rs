@@ -27,7 +27,7 @@ use rustix::io::Errno;
 use spline_link::ring::NebdRing;
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header,
-    Hello, LinkError, Loan, LoanProof, Message, Mode, Refusal, Refused, Welcome, passing,
+    Hello, LinkError, Loan, LoanProof, Message, Mode, Refusal, Refused, Welcome, fd_passing,
 };
 use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
@@ -337,8 +337,9 @@ impl Link {
                 let socket = socket::unix()?;
                 socket::connect(&socket, &self.path)?;
                 // The hello fits the socket's empty buffer.
-                let (_, ring) = self
-                    .say_hello(|hello, fds| passing::send(socket.as_fd(), &hello.encode(), fds))?;
+                let (_, ring) = self.say_hello(|hello, fds| {
+                    fd_passing::send(socket.as_fd(), &hello.encode(), fds)
+                })?;
                 (socket, ring, None)
             }
         };
@@ -397,7 +398,7 @@ impl Link {
         }
 
         let mut buffer = [0; GREETING_BYTES];
-        match passing::receive(socket.as_fd(), &mut buffer, &mut self.came) {
+        match fd_passing::receive(socket.as_fd(), &mut buffer, &mut self.came) {
             Ok(count) => {
                 self.greeting.extend_from_slice(&buffer[..count]);
                 Ok(count == 0)

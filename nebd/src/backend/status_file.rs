@@ -1,4 +1,4 @@
-//! Writes the status file of an export ([`spline_export::status`]), for `spline nbd ls` and
+//! Writes the status file of an export ([`spline_export::status_codes`]), for `spline nbd ls` and
 //! `spline vhost ls`.
 //!
 //! Claimed before this process gives up its privileges ([`crate::frontend::resources`]), written

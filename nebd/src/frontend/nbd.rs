@@ -5,8 +5,8 @@
 //! [`event_loop`], one thread for all clients → [`connection`] → [`handshake`], then
 //! [`transmission`] → [`volume`] → [`ring_transport`], or `event_loop/file.rs` → back through
 //! [`reply`] and [`errno`]. [`socket_reader`] and [`send_queue`] move the bytes between sockets and
-//! the [`buffer_area`], which holds the data of requests; both use [`vectored`]. Long reads of a
-//! file that is in the page cache go through [`pipes`] instead. [`memory_budget`] bounds the memory
+//! the [`buffer_area`], which holds the data of requests; both use [`vectored_io`]. Long reads of a
+//! file that is in the page cache go through [`splice_pipes`] instead. [`memory_budget`] bounds the memory
 //! of all clients together. [`long_request`] cuts requests of 4 GiB and more into pieces.
 //!
 //! Must not know: the cluster. Handshake, transmission and reply are state machines over bytes and
@@ -19,11 +19,11 @@ pub(crate) mod event_loop;
 mod handshake;
 mod long_request;
 pub mod memory_budget;
-mod pipes;
 mod reply;
 pub(crate) mod ring_transport;
 mod send_queue;
 pub mod socket_reader;
+mod splice_pipes;
 pub mod transmission;
-mod vectored;
+mod vectored_io;
 pub mod volume;

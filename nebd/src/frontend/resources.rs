@@ -5,11 +5,11 @@
 //! the sockets and write the status files once the gateway has accepted the volume. Must not know:
 //! the protocols, the gateway.
 
-use crate::backend::file::uring::Ring;
+use crate::backend::lent_file::uring::Ring;
 use crate::backend::status_file::StatusFile;
 use crate::backend::takeover::Takeover;
 use crate::config::ExportSettings;
-use crate::frontend::device::attachment::Attachment;
+use crate::frontend::kernel_nbd::attachment::Attachment;
 use crate::frontend::listener::Listener;
 use spline_export::status::Kind;
 use std::net::SocketAddr;

@@ -6,29 +6,29 @@
 //! queues of different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
-//! [`message`] → [`device`] with [`config`], [`serial`], [`memory`] and [`inflight_record`] →
-//! [`order`] → [`worker`]. In the order in which a request meets them: [`worker`] → [`queue`] →
+//! [`message`] → [`kernel_nbd`] with [`config_space`], [`serial_number`], [`memory`] and [`inflight_record`] →
+//! [`mailbox`] → [`worker`]. In the order in which a request meets them: [`worker`] → [`virtqueue`] →
 //! [`request`] → [`ring_transport`], which leads to the gateway, or a lent
-//! [`file`](crate::backend::file), which leads to the disk → back through [`status`].
+//! [`file`](crate::backend::lent_file), which leads to the disk → back through [`status_codes`].
 //!
 //! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its
 //! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then
 //! checked, then used.
 
-mod config;
+mod config_space;
 mod connection;
 mod control;
 pub mod device;
 pub mod inflight_record;
+pub mod mailbox;
 pub mod memory;
 pub mod message;
-pub mod order;
 mod pending_request;
-pub mod queue;
 pub mod request;
 pub(crate) mod ring_transport;
-pub(crate) mod serial;
-pub mod status;
+pub(crate) mod serial_number;
+pub mod status_codes;
+pub mod virtqueue;
 mod worker;
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ use crate::frontend::resources::VhostResources;
 use crate::frontend::{Nebd, Stopper};
 use crate::metrics::Families;
 use anyhow::Context;
-use order::{Mailbox, Order};
+use mailbox::{Mailbox, Order};
 use spline_link::FEATURE_RING;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //! exports, links.
 //!
 //! There are three layers, each for what the others cannot do:
-//! - [`crate::sys::user`]: becomes another user, for good. Whatever the kernel denies that user is
+//! - [`crate::sys::user_switch`]: becomes another user, for good. Whatever the kernel denies that user is
 //!   out of reach.
 //! - Landlock: puts files out of reach, whatever the user may do.
 //! - [`seccomp`]: refuses to open, remove and rename files, also where there is no Landlock. It
@@ -24,7 +24,7 @@
 
 mod seccomp;
 
-use crate::sys::user::Account;
+use crate::sys::user_switch::Account;
 use landlock::{
     ABI, Access, AccessFs, AccessNet, BitFlags, PathBeneath, PathFd, Ruleset, RulesetAttr,
     RulesetCreatedAttr, RulesetStatus, Scope,

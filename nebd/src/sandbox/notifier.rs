@@ -7,7 +7,7 @@
 
 use crate::sandbox::porter;
 use spline_process::environment;
-use spline_process::ready::{self, PidFile, ReadyGuard};
+use spline_process::readiness::{self, PidFile, ReadyGuard};
 use std::ffi::OsStr;
 use std::io;
 use std::mem::ManuallyDrop;
@@ -57,7 +57,7 @@ impl Notifier {
         if let Some(Err(error)) = self.systemd.take().map(|socket| socket?.send(b"READY=1\n")) {
             tracing::warn!(%error, "systemd's notify socket does not answer, see NOTIFY_SOCKET");
         }
-        self.announced = Some(ready::announce(what, None)?);
+        self.announced = Some(readiness::announce(what, None)?);
         Ok(())
     }
 }

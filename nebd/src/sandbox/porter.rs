@@ -18,7 +18,7 @@ pub mod process;
 #[cfg(test)]
 mod tests;
 
-use spline_link::{Hello, passing};
+use spline_link::{Hello, fd_passing};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -87,7 +87,7 @@ impl Porter {
 
     fn ask(&self, kind: u8, body: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair()?;
-        passing::send(
+        fd_passing::send(
             self.0.as_fd(),
             &[&[kind], body].concat(),
             &[&[theirs.as_fd()], fds].concat(),
@@ -130,7 +130,7 @@ impl Answer {
     /// Reads once, without waiting. Returns whether the stream has ended.
     fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
         let mut buffer = [0; MESSAGE_BYTES];
-        match passing::receive(socket, &mut buffer, &mut self.fds) {
+        match fd_passing::receive(socket, &mut buffer, &mut self.fds) {
             Ok(count) => {
                 self.bytes.extend_from_slice(&buffer[..count]);
                 Ok(count == 0)

@@ -2,11 +2,11 @@
 //! On a test's order it holds or withdraws answers, refuses hellos, lies, leaves or dies.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use spline_link::memory::SharedMemory;
 use spline_link::ring::{GatewayRing, Piece, Position, RingAnswer, RingFds};
+use spline_link::shared_memory::SharedMemory;
 use spline_link::{
     Accepted, FEATURE_RING, FEATURE_WAITS, HEADER_BYTES, Header, Hello, Identity, LinkVersion,
-    Message, Mode, Refusal, Refused, VolumeTraits, Welcome, extents, passing,
+    Message, Mode, Refusal, Refused, VolumeTraits, Welcome, extents, fd_passing,
 };
 use spline_types::{
     BlockOp, BlockRequest, BlockSize, ByteRange, Completion, Epoch, Extent, Fault, Geometry,
@@ -274,7 +274,7 @@ fn receive(
     let timeout = Timespec { tv_sec: 0, tv_nsec: wait_ms.max(0) * 1_000_000 };
     let timeout = (wait_ms >= 0).then_some(&timeout);
     poll(&mut [PollFd::new(stream, PollFlags::IN)], timeout).ok()?;
-    passing::receive(stream.as_fd(), into, fds).ok()
+    fd_passing::receive(stream.as_fd(), into, fds).ok()
 }
 
 /// A link that is served.
@@ -355,7 +355,7 @@ impl RingLink {
     fn take_frames(&mut self) -> bool {
         let mut is_up = loop {
             let mut part = [0; 4096];
-            match passing::receive(self.stream.as_fd(), &mut part, &mut self.fds) {
+            match fd_passing::receive(self.stream.as_fd(), &mut part, &mut self.fds) {
                 Ok(0) => break false,
                 Ok(count) => self.partial.extend_from_slice(&part[..count]),
                 Err(error) => break error.kind() == ErrorKind::WouldBlock,

@@ -5,10 +5,10 @@
 //! kind does not use are zero; `Resized` carries its size in `length`, `Region` and `RegionGone`
 //! their number in `request`, `Renewed` its epoch there.
 
-use crate::counts::COUNTS_BYTES;
+use crate::completion_code::{completion_code, completion_from_code};
 use crate::error::LinkError;
-use crate::fault::{completion_code, completion_from_code};
 use crate::fields::{put, u16_at, u32_at, u64_at, within, zero};
+use crate::loan_counters::COUNTS_BYTES;
 use spline_types::limits::{REQUEST_BYTES_MAX, VOLUME_BYTES_MAX};
 use spline_types::{BlockOp, BlockRequest, ByteRange, Completion, Epoch, RequestId};
 

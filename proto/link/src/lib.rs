@@ -1,8 +1,8 @@
 //! The protocol between nebd and gateway, over one unix stream socket.
 //!
 //! Used by nebd's `link` and the gateway's `link`. Codecs are pure: bytes in, bytes out, without a
-//! clock or tokio. These need the kernel: [`FileMapping`], [`memory`], [`ring::shared`],
-//! [`passing`] and [`sender`].
+//! clock or tokio. These need the kernel: [`FileMapping`], [`shared_memory`], [`ring::memfd`],
+//! [`fd_passing`] and [`owner_pid`].
 //!
 //! A connection starts with one [`Hello`] from nebd and one [`Welcome`] from the gateway. If the
 //! hello was accepted, both sides then send frames, each a [`Header`] of 48 bytes and its payload:
@@ -42,21 +42,21 @@
 //! what runs at either end.
 //!
 //! Modules in the order in which a request meets them: [`version`] → [`hello`] → [`welcome`] →
-//! [`frame`] → [`ring`] → [`extents`], or [`loan`] → [`counts`]; [`fault`] and [`error`] serve all
+//! [`frame`] → [`ring`] → [`extents`], or [`loan`] → [`loan_counters`]; [`completion_code`] and [`error`] serve all
 //! of them.
 
-pub mod counts;
+mod completion_code;
 mod error;
 pub mod extents;
-mod fault;
+pub mod fd_passing;
 pub mod frame;
 pub mod hello;
 pub mod loan;
+pub mod loan_counters;
 mod mapping;
-pub mod memory;
-pub mod passing;
+pub mod owner_pid;
 pub mod ring;
-pub mod sender;
+pub mod shared_memory;
 mod version;
 pub mod welcome;
 
@@ -65,11 +65,11 @@ mod fields;
 #[cfg(test)]
 mod tests;
 
-pub use counts::LoanCounters;
 pub use error::LinkError;
 pub use frame::{HEADER_BYTES, Header, Message};
 pub use hello::{Hello, Identity, InstanceId, Mode};
 pub use loan::{Loan, LoanProof};
+pub use loan_counters::LoanCounters;
 pub use mapping::FileMapping;
 pub use version::{
     FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,

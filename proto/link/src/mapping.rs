@@ -1,6 +1,6 @@
 //! A range of a file that another process also writes, mapped into this one.
 //!
-//! Used by [`memory`](crate::memory), and by nebd for the memory of guests. `vm-memory` maps and
+//! Used by [`shared_memory`](crate::shared_memory), and by nebd for the memory of guests. `vm-memory` maps and
 //! checks each access; this module rounds to pages, which may be huge ones. Touching a page that
 //! has vanished from the file raises SIGBUS, so each caller must prevent or handle that.
 

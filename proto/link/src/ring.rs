@@ -2,7 +2,7 @@
 //!
 //! Used by nebd's link ([`NebdEnd`]) and the gateway's ([`GatewayEnd`]), each by one thread or
 //! task. Pure: it only reads and writes cells. The results of `publish` and `sleep` tell the caller
-//! when to ring or wait for a doorbell. [`shared`] puts the ring into a memfd. Data is not in the
+//! when to ring or wait for a doorbell. [`memfd`] puts the ring into a memfd. Data is not in the
 //! ring: a request names [`Piece`]s of regions that both sides have mapped.
 //!
 //! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version,
@@ -23,12 +23,12 @@
 //! other one sleeps. Fences in between ensure that at least one of them sees the other.
 
 mod entry;
-pub mod shared;
+pub mod memfd;
 #[cfg(test)]
 mod tests;
 
 pub use entry::{Piece, RingAnswer};
-pub use shared::{GatewayRing, NebdRing, RingError, RingFds};
+pub use memfd::{GatewayRing, NebdRing, RingError, RingFds};
 
 use crate::error::LinkError;
 use entry::{ANSWER_CELLS, PIECE_CELLS, PIECES_INLINE, SUBMISSION_CELLS};

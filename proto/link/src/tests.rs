@@ -1,7 +1,7 @@
 //! Golden bytes of versions 3 to 6, round trips, and arbitrary bytes against every decoder.
 
+use crate::completion_code::fault_from_code;
 use crate::extents;
-use crate::fault::fault_from_code;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::hello::{Hello, Identity, InstanceId, Mode};
 use crate::version::{LinkVersion, VersionRange};

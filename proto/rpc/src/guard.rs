@@ -9,8 +9,8 @@ mod authorization;
 mod log_limit;
 
 use crate::caller::{Caller, Origin, user_in};
+use crate::mds_relay::Relay;
 use crate::raw_message;
-use crate::relay::Relay;
 use crate::rights::{self, Right, Role};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -7,7 +7,7 @@
 mod new_connection;
 mod pending_pool;
 
-use crate::{Peer, RateLimit, Refusal, Stream, Trust, local};
+use crate::{Peer, RateLimit, Refusal, Stream, Trust, socket_owner};
 use new_connection::NewConnection;
 use pending_pool::{PendingPool, Source};
 use std::io;
@@ -51,7 +51,7 @@ impl Acceptor {
     /// Guards `listener`. If the kernel does not name the users of connections, all local callers
     /// count as this process's user: refusing the cluster's own processes would stop the cluster.
     pub fn new(listener: TcpListener, trust: Trust) -> Self {
-        let is_blind = local::never_tells();
+        let is_blind = socket_owner::never_tells();
         if is_blind {
             tracing::warn!(
                 "kernel does not tell who owns TCP connections, so every user of this host may \
@@ -71,7 +71,7 @@ impl Acceptor {
             own: PendingPool::new(pending_pool::OWN),
             handshakes: Arc::new(Mutex::new(RateLimit::per_second(HANDSHAKES_PER_SECOND))),
             is_blind,
-            addresses: (Instant::now(), local::addresses()),
+            addresses: (Instant::now(), socket_owner::addresses()),
         }
     }
 
@@ -128,7 +128,7 @@ impl Acceptor {
         there.set_ip(there.ip().to_canonical());
         let source = self.source(here, there);
         let (pool, is_limited) = match source {
-            Source::User(uid) if local::is_privileged(uid) => (&mut self.own, false),
+            Source::User(uid) if socket_owner::is_privileged(uid) => (&mut self.own, false),
             Source::User(_) | Source::Unnamed => (&mut self.users, true),
             Source::Remote(address) if self.trust.knows(address) => (&mut self.hosts, false),
             Source::Remote(_) => (&mut self.strangers, true),
@@ -144,18 +144,18 @@ impl Acceptor {
     }
 
     fn source(&mut self, here: SocketAddr, there: SocketAddr) -> Source {
-        if !local::is_loop(here, there) && !self.is_ours(there.ip()) {
+        if !socket_owner::is_loop(here, there) && !self.is_ours(there.ip()) {
             Source::Remote(there.ip())
         } else if self.is_blind {
-            Source::User(local::own_user())
+            Source::User(socket_owner::own_user())
         } else {
-            local::user_of(there, here).ok().flatten().map_or(Source::Unnamed, Source::User)
+            socket_owner::user_of(there, here).ok().flatten().map_or(Source::Unnamed, Source::User)
         }
     }
 
     fn is_ours(&mut self, address: IpAddr) -> bool {
         if self.addresses.0.elapsed() > ADDRESSES_AGE {
-            self.addresses = (Instant::now(), local::addresses());
+            self.addresses = (Instant::now(), socket_owner::addresses());
         }
         self.addresses.1.contains(&address)
     }

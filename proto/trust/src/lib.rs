@@ -8,23 +8,22 @@
 //! Must never know: what is said on a connection, or which role may make which call.
 //!
 //! An [`Authority`] certifies a [`Host`], which keeps its [`Credentials`] in a [`HostDir`]. A
-//! process's [`Trust`] combines them with the cluster's [`Policy`]. [`Trust::connect`] and
+//! process's [`Trust`] combines them with the cluster's [`Policy`]. [`Trust::connector`] and
 //! [`Acceptor::accept`] make a [`Stream`], whose other end is a [`Peer`].
 
 #![forbid(unsafe_code)]
 
 mod acceptor;
+mod address_range;
 mod authority;
 mod certificate;
-mod connect;
+mod connector;
 mod credentials;
 mod encoding;
 mod error;
-mod host;
 mod host_dir;
-mod kill_switch;
-pub mod local;
-mod network;
+mod host_identity;
+mod join_token;
 mod peer;
 mod policy;
 mod policy_view;
@@ -32,28 +31,29 @@ mod private_files;
 mod rate_limit;
 mod recent_set;
 mod refusal;
+pub mod socket_owner;
 mod stream;
+mod stream_canceller;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod token;
 mod trust;
 
 pub use acceptor::Acceptor;
+pub use address_range::Network;
 pub use authority::Authority;
 pub use certificate::{Certificate, Fingerprint};
-pub use connect::connect_to_join;
+pub use connector::connect_to_join;
 pub use credentials::{Credentials, HostKey, PublicKey};
 pub use error::TrustError;
-pub use host::{Generation, Host, HostName, Role};
 pub use host_dir::{DEFAULT_DIR, HostDir, HostLock};
-pub use network::Network;
+pub use host_identity::{Generation, Host, HostName, Role};
+pub use join_token::{Secret, SecretHash, Token};
 pub use peer::{Peer, PeerKind};
 pub use policy::{POLICY_FILE, Plain, Policy};
 pub use rate_limit::RateLimit;
 pub use refusal::Refusal;
 pub use stream::{ReadHalf, Stream, WriteHalf};
-pub use token::{Secret, SecretHash, Token};
 pub use trust::{OldKey, Settings, Trust, current, install};
 
 /// The first byte of TLS. Neither HTTP/2 nor our frames start with it.

@@ -1,6 +1,6 @@
 //! Who is at the other end of a connection.
 
-use crate::local::is_privileged;
+use crate::socket_owner::is_privileged;
 use crate::{Host, Refusal, Role};
 use std::fmt;
 use std::net::SocketAddr;

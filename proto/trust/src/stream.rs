@@ -40,7 +40,7 @@ mod buffered_tls;
 pub(crate) use buffered_tls::{Carrier, Socket};
 
 use crate::Peer;
-use crate::kill_switch::{KillSwitch, Side};
+use crate::stream_canceller::{KillSwitch, Side};
 use buffered_tls::BufferedTls;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;

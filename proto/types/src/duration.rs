@@ -13,7 +13,7 @@
 //! not whole microseconds. A number without a unit is accepted only for settings whose name
 //! contains the unit ([`parse_counting`]).
 
-use crate::number::Number;
+use crate::number_with_unit::Number;
 use std::time::Duration;
 
 /// Names of the units, and their length in microseconds.

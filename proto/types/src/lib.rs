@@ -15,7 +15,7 @@ pub mod geometry;
 mod ids;
 mod level;
 pub mod limits;
-mod number;
+mod number_with_unit;
 mod range;
 mod request;
 mod size;

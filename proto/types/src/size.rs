@@ -10,7 +10,7 @@
 //! Units are powers of 1024, however they are written: `GB` is never 1000³ bytes. There are K, M,
 //! G, T, P and E.
 
-use crate::number::Number;
+use crate::number_with_unit::Number;
 use std::fmt;
 use std::str::FromStr;
 

@@ -5,19 +5,19 @@
 //! [`CallError`] tells the caller what it may conclude from a failed call. Only `NotSent` proves
 //! that the request was not executed; `no_late_duplicate` relies on this.
 //!
-//! `link` is one connection, and ends it if the peer falls silent. `peer` makes connections:
+//! `pending_calls` is one connection, and ends it if the peer falls silent. `peer_connector` makes connections:
 //! directly, or else by way of a relay.
 //!
 //! `bounded`: at most [`CALLS_MAX`] calls are unanswered, and each ends by its deadline.
 
-mod link;
-mod peer;
+mod peer_connector;
+mod pending_calls;
 
 use crate::frame::{Frame, Kind};
 use crate::greeting::Greeting;
 use crate::relay::Server;
 use bytes::Bytes;
-use peer::Peer;
+use peer_connector::Peer;
 use spline_trust::Role;
 use spline_types::Level;
 use std::net::SocketAddr;

@@ -8,33 +8,33 @@
 //! encoding of chunk requests and replies. Must never know: routes, retries, sessions, raft
 //! messages, how chunks are stored.
 //!
-//! Modules in the order in which a request meets them: [`chunk`] (its meta) → `call` → [`frame`]
-//! → `outbox` → `connection` → [`fault`] (on the way back). `greeting` identifies the two
+//! Modules in the order in which a request meets them: [`chunk_messages`] (its meta) → `call` → [`frame`]
+//! → `outbox` → `connection` → [`fault_codes`] (on the way back). `greeting` identifies the two
 //! sides, [`version`] lists the changes between versions. [`access`] says who may connect.
 //! [`relay`] is the way to a chunkserver that can not be reached directly.
 
 pub mod access;
+mod batching;
 mod call;
-pub mod chunk;
+pub mod chunk_messages;
+pub mod clone_payloads;
 mod connection;
-pub mod fault;
+pub mod fault_codes;
 pub mod frame;
 mod greeting;
-pub mod layered;
 mod outbox;
 pub mod relay;
 pub mod version;
 
 mod error;
-mod scheduling;
 mod tcp_info;
 
 pub use access::RoleAcceptor;
+pub use batching::yield_to_ready;
 pub use call::{CallError, Caller};
 pub use connection::{FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split};
 pub use error::WireError;
 pub use frame::{Frame, Kind};
 pub use greeting::{Greeting, Identity, Party};
 pub use outbox::{Closed, TrySendError};
-pub use scheduling::yield_to_ready;
 pub use tcp_info::Segments;

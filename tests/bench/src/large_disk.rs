@@ -15,7 +15,7 @@ use load::Sample;
 use rand::seq::SliceRandom;
 use spline_chunkserver::state_machine::checkpoint::Meta;
 use spline_chunkserver::store::checksum::{self, ZERO_BLOCK};
-use spline_chunkserver::store::map::{Map, PART_BLOCKS, PARTS, Slot};
+use spline_chunkserver::store::chunk_map::{Map, PART_BLOCKS, PARTS, Slot};
 use spline_chunkserver::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use spline_chunkserver::store::slabs::SPARSE_MARK;
 use spline_chunkserver::store::slot_io::Page;

@@ -13,7 +13,7 @@ mod replies;
 use libfuzzer_sys::fuzz_target;
 use prometheus_client::registry::Registry;
 use replies::{Expected, Replies};
-use spline_nebd::backend::export::Export;
+use spline_nebd::backend::export_info::Export;
 use spline_nebd::backend::inflight::{Inflight, Limits, Outcome};
 use spline_nebd::frontend::connection_id::ConnectionId;
 use spline_nebd::frontend::nbd::connection::{Connection, Disconnect};

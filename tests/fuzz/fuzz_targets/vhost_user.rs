@@ -10,12 +10,12 @@
 use libfuzzer_sys::fuzz_target;
 use rustix::event::EventfdFlags;
 use rustix::fs::MemfdFlags;
-use spline_nebd::backend::export::Export;
+use spline_nebd::backend::export_info::Export;
 use spline_nebd::frontend::vhost::device::{Device, Effects, Shape};
+use spline_nebd::frontend::vhost::mailbox::Order;
 use spline_nebd::frontend::vhost::message::{HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, Request};
-use spline_nebd::frontend::vhost::order::Order;
-use spline_nebd::frontend::vhost::queue::QueueStart;
-use spline_nebd::frontend::vhost::queue::{Chain, Queue};
+use spline_nebd::frontend::vhost::virtqueue::QueueStart;
+use spline_nebd::frontend::vhost::virtqueue::{Chain, Queue};
 use spline_types::{BlockSize, Geometry};
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -10,14 +10,14 @@
 
 use libfuzzer_sys::fuzz_target;
 use rustix::fs::MemfdFlags;
-use spline_nebd::backend::export::Export;
+use spline_nebd::backend::export_info::Export;
 use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
-use spline_nebd::frontend::vhost::queue::QueueStart;
-use spline_nebd::frontend::vhost::queue::{
+use spline_nebd::frontend::vhost::request::{self, Command};
+use spline_nebd::frontend::vhost::status_codes::BlkStatus;
+use spline_nebd::frontend::vhost::virtqueue::QueueStart;
+use spline_nebd::frontend::vhost::virtqueue::{
     Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings,
 };
-use spline_nebd::frontend::vhost::request::{self, Command};
-use spline_nebd::frontend::vhost::status::BlkStatus;
 use spline_types::{BlockOp, BlockSize, Geometry};
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;

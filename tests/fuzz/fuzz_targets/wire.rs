@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use spline_types::Level;
-use spline_wire::{chunk, frame};
+use spline_wire::{chunk_messages, frame};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Some(head) = bytes.first_chunk::<{ frame::HEADER_BYTES }>() {
@@ -13,20 +13,22 @@ fuzz_target!(|bytes: &[u8]| {
         }
         let _ = frame::Head::verify(head, &bytes[frame::HEADER_BYTES..]);
     }
-    if let Ok(command) = chunk::decode_request(bytes) {
+    if let Ok(command) = chunk_messages::decode_request(bytes) {
         assert_eq!(
-            chunk::decode_request(&chunk::encode_request(&command, Level::NAMED))
+            chunk_messages::decode_request(&chunk_messages::encode_request(&command, Level::NAMED))
                 .expect("own bytes decode"),
             command
         );
     }
-    if let Ok(reply) = chunk::Reply::decode(bytes) {
-        let again = chunk::Reply::decode(&reply.encode(Level::NAMED)).expect("own bytes decode");
+    if let Ok(reply) = chunk_messages::Reply::decode(bytes) {
+        let again =
+            chunk_messages::Reply::decode(&reply.encode(Level::NAMED)).expect("own bytes decode");
         assert_eq!(format!("{again:?}"), format!("{reply:?}"));
     }
-    if let Ok(extents) = chunk::decode_extents(bytes) {
+    if let Ok(extents) = chunk_messages::decode_extents(bytes) {
         assert_eq!(
-            chunk::decode_extents(&chunk::encode_extents(&extents)).expect("own bytes decode"),
+            chunk_messages::decode_extents(&chunk_messages::encode_extents(&extents))
+                .expect("own bytes decode"),
             extents
         );
     }

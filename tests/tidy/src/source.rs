@@ -30,10 +30,10 @@ const GENERATED_TYPES: &[&str] = &[
     "/service.rs",
     "/service/",
     "cluster/client/src/transport",
-    "cluster/chunkserver/src/control/activity.rs",
+    "cluster/chunkserver/src/control/disk_activity.rs",
     "cluster/chunkserver/src/control/heartbeat/transport.rs",
     "cluster/chunkserver/src/control/recovery/transport.rs",
-    "cluster/mds/src/node/peers.rs",
+    "cluster/mds/src/node/peer_client.rs",
     "cluster/mds/src/ops/hosts/key_client.rs",
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",

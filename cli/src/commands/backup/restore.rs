@@ -6,7 +6,7 @@ use crate::commands::task::{self, WaitFlags};
 use crate::flags::value;
 use crate::ui::output::{Output, WrongUsage, ago, unix_ms};
 use crate::ui::progress::ProgressFlags;
-use crate::ui::shell::quoted;
+use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail};
 use spline_admin::MdsClient;
 use spline_admin::backups::VolumeBackup;

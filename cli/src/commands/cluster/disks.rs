@@ -6,7 +6,7 @@
 use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, table};
-use crate::ui::shell::quoted;
+use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use spline_admin::MdsClient;

@@ -188,7 +188,7 @@ fn verify(client: &mut NbdClient, offset: u64, wanted: &[u8]) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_admin::limits::Limits;
+    use spline_admin::volume_limits::Limits;
 
     #[test]
     fn patterns_tell_seed_and_offset() {

@@ -6,7 +6,7 @@ use super::directory::DevDir;
 use super::servers::Servers;
 use crate::exports::nebd::status::Kind;
 use crate::exports::nebd::{NebdSpec, files};
-use crate::ui::shell::quoted;
+use crate::ui::shell_quoting::quoted;
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::net::SocketAddr;

@@ -2,12 +2,12 @@
 //!
 //! Must not know: generated types, what a backup contains.
 
-use crate::ui::confirm;
+use crate::ui::confirmation;
 use crate::ui::output::{Output, pairs};
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use spline_admin::MdsClient;
-use spline_admin::recovery::Loss;
+use spline_admin::metadata_backup::Loss;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::Write;
@@ -49,7 +49,9 @@ pub(crate) async fn run(
             let loss = mds.accept_loss(yes).await?;
             output.print(&loss, describe)?;
             if !yes {
-                if output.json || !confirm::can_ask() || !confirm::confirmed("Go on without them?")?
+                if output.json
+                    || !confirmation::can_ask()
+                    || !confirmation::confirmed("Go on without them?")?
                 {
                     bail!(
                         "nothing has changed; if those disks are lost for good, repeat with --yes"

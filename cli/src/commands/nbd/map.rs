@@ -1,11 +1,11 @@
 //! `spline nbd map` and `unmap`: volumes as block devices of this host.
 //!
-//! Called by `nbd`. Each device has a nebd of its own, which systemd runs if it can ([`unit`]), or
+//! Called by `nbd`. Each device has a nebd of its own, which systemd runs if it can ([`systemd_unit`]), or
 //! else this command starts. [`nbdtab`] reads the list of volumes to map at boot. Must not know:
 //! how the kernel is told, nebd's flags.
 
 mod nbdtab;
-mod unit;
+mod systemd_unit;
 
 use crate::exports;
 use crate::exports::nebd::Listen;
@@ -151,9 +151,9 @@ fn start(
     // Its status file is gone after kill -9 and a cleaned runtime directory.
     let there = there.or_else(|| Device::of_backend(&backend(&args.volume)));
     // Or it waits for the cluster.
-    let there = there.or_else(|| unit::device_of(&args.volume));
+    let there = there.or_else(|| systemd_unit::device_of(&args.volume));
 
-    let is_used = |device: &Device| device.taken().is_some() || unit::is_used(*device);
+    let is_used = |device: &Device| device.taken().is_some() || systemd_unit::is_used(*device);
     if let Some(there) =
         there.filter(|there| device.is_some_and(|asked| asked != *there) && is_used(there))
     {
@@ -165,19 +165,21 @@ fn start(
 
     let device = match device.or(there) {
         Some(device) => device,
-        None => Device::unused(|device| reserved.contains(&device) || unit::is_used(device))?,
+        None => {
+            Device::unused(|device| reserved.contains(&device) || systemd_unit::is_used(device))?
+        }
     };
     if let Some(taken) = device.taken().filter(|taken| taken.backend != backend(&args.volume)) {
         let what = volume(&taken.backend).unwrap_or("something else");
         bail!("device is in use, choose another or leave it out: device={device} by={what}");
     }
-    if let Some(other) = unit::volume_of(device).filter(|other| *other != args.volume) {
+    if let Some(other) = systemd_unit::volume_of(device).filter(|other| *other != args.volume) {
         bail!("device is in use, choose another or leave it out: device={device} by={other}");
     }
 
     let alive = known.filter(|export| export.alive);
-    if alive.is_none() && unit::is_there() {
-        return Ok((device, unit::start(&args, device, waits)?));
+    if alive.is_none() && systemd_unit::is_there() {
+        return Ok((device, systemd_unit::start(&args, device, waits)?));
     }
     let (_, export) = exports::start(args, Listen::Device(device), false)?;
     Ok((device, Some(export)))
@@ -211,11 +213,11 @@ fn load_driver() -> anyhow::Result<()> {
 /// # Errors
 /// If it is used, and by whom. `force` unmaps it all the same.
 pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Result<UnmappedDevice> {
-    let waiting =
-        unit::device_of(what).or_else(|| what.parse().ok().filter(|device| unit::is_used(*device)));
+    let waiting = systemd_unit::device_of(what)
+        .or_else(|| what.parse().ok().filter(|device| systemd_unit::is_used(*device)));
     if let Some(device) = waiting.filter(|device| device.taken().is_none()) {
-        let volume = unit::volume_of(device).unwrap_or_default();
-        unit::stop(device)?;
+        let volume = systemd_unit::volume_of(device).unwrap_or_default();
+        systemd_unit::stop(device)?;
         return Ok(UnmappedDevice { volume, device: device.to_string() });
     }
 
@@ -244,7 +246,7 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
     while is_mapped()? && Instant::now() < deadline {
         std::thread::sleep(crate::exports::nebd::LOOK_EVERY);
     }
-    unit::stop(device)?;
+    systemd_unit::stop(device)?;
 
     // The device's processes end by themselves. None is killed here: nebd, which has no rights,
     // could have written any process id into its status file.

@@ -5,7 +5,7 @@
 
 mod files;
 
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use crate::ui::output::{self, Output};
 use anyhow::bail;
 use clap::{Args, Subcommand};

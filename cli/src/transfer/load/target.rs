@@ -6,7 +6,7 @@
 use super::volume_size;
 use crate::transfer::piece::{Piece, length, overlap};
 use crate::transfer::{Cluster, refusal, snapshot_of, unique};
-use crate::ui::exit::Refusal;
+use crate::ui::exit_status::Refusal;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;

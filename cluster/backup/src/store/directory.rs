@@ -4,7 +4,7 @@
 //! is an error, and no empty store.
 
 use super::{Activity, Answer, Backend, Item, OBJECT_BYTES_MAX, aside};
-use crate::key::{ROOT, is_plain};
+use crate::object_keys::{ROOT, is_plain};
 use crate::{Error, Result};
 use bytes::Bytes;
 use std::collections::BTreeMap;

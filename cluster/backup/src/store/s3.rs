@@ -16,7 +16,7 @@ mod tests;
 mod tls;
 
 use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside};
-use crate::location::Bucket;
+use crate::store_location::Bucket;
 use crate::{Error, Keys, Result};
 use bytes::Bytes;
 use client::Client;

@@ -2,7 +2,7 @@
 
 use super::volume::Volume;
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment, Unreadable, sha256};
-use crate::key::{Key, Object, Writer};
+use crate::object_keys::{Key, Object, Writer};
 use crate::{BackupId, Source};
 use spline_types::{Era, SegmentIndex};
 

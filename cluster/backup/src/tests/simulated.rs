@@ -2,7 +2,7 @@
 //! could break it.
 
 use super::volume::{Volume, content, family};
-use crate::key::{Key, Object};
+use crate::object_keys::{Key, Object};
 use crate::store::{Answer, Backend, Item};
 use crate::{BackupId, Error, Metrics, Progress, Result, Store, SweepReport, format};
 use bytes::Bytes;

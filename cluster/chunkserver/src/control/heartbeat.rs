@@ -1,16 +1,16 @@
 //! The heartbeat: reports to the metadata server, and passes the orders that come back to the
 //! [`OrderExecutor`].
 //!
-//! [`Heartbeat::run`] loops from start to shutdown. [`transport`] sends the reports, [`usage`]
+//! [`Heartbeat::run`] loops from start to shutdown. [`transport`] sends the reports, [`usage_deltas`]
 //! keeps them short. Must not know: generated types, chunk files, how an order is executed.
 //! Replicas serve without it. While no metadata server answers, no replica is created, moved or
 //! deleted.
 
 mod systemd_unit;
 pub(crate) mod transport;
-mod usage;
+mod usage_deltas;
 
-use super::messages::{CopysetReport, Digests, Orders, Report, Usage};
+use super::heartbeat_messages::{CopysetReport, Digests, Orders, Report, Usage};
 use super::orders::{OrderExecutor, OrderStatus};
 use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, chunkserver_of};
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use transport::{MdsClient, MdsError};
-use usage::ReportedUsage;
+use usage_deltas::ReportedUsage;
 
 /// The allowed interval between heartbeats. The metadata server chooses one.
 const INTERVAL: std::ops::RangeInclusive<Duration> =

@@ -1,14 +1,14 @@
 //! Executes the orders that come back with a heartbeat: creates and deletes replicas, changes
-//! members and leaders, removes deleted volumes, and logs orders about snapshots ([`eras`]).
+//! members and leaders, removes deleted volumes, and logs orders about snapshots ([`snapshot_orders`]).
 //!
 //! Called by the heartbeat, which reports the [`OrderStatus`]. The metadata server repeats an order
 //! until it sees it done, so a failure is not retried here. Long work runs in tasks, one of each
 //! kind for a copyset. Must not know: generated types, chunk files, how orders arrive.
 
-mod eras;
+mod snapshot_orders;
 
 use super::address_book::{PeerAddress, Revision, resolve, save};
-use super::messages::{Assignment, Digests, EraOrder, Operator, Orders};
+use super::heartbeat_messages::{Assignment, Digests, EraOrder, Operator, Orders};
 use crate::blocking::blocking;
 use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
 use crate::replica::registry::{Copysets, ReplicaStatus};
@@ -16,7 +16,7 @@ use crate::replica::scrub::Scrub;
 use crate::replica::server_state::ServerState;
 use crate::state_machine::command::Command;
 use bytes::Bytes;
-use eras::AppliedOrders;
+use snapshot_orders::AppliedOrders;
 use spline_raft::{Group, NodeId, RaftError, Role};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

@@ -1,11 +1,11 @@
-//! Helps to get lost metadata back: keeps a [`catalogue`] of it, and tells a restored metadata
+//! Helps to get lost metadata back: keeps a [`metadata_copy`] of it, and tells a restored metadata
 //! server what the replicas here hold.
 //!
 //! [`RecoveryReporter::run`] loops from start to shutdown, beside the heartbeat, because its
 //! messages may be large. [`transport`] sends them. It changes no replica. Must not know: generated
 //! types, what a catalogue contains.
 
-mod catalogue;
+mod metadata_copy;
 pub(crate) mod transport;
 
 use crate::control::address_book::{PeerAddress, resolve};
@@ -13,7 +13,7 @@ use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
 use crate::replica::server_state::ServerState;
 use crate::state_machine::fence::eras::Eras;
-use catalogue::Catalogue;
+use metadata_copy::Catalogue;
 use spline_raft::{GroupStatus, LogPosition, NodeId, Role};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
 use spline_types::{ChunkRange, CloneBitmap, CopysetId, Epoch, VolumeId};

@@ -5,8 +5,8 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
-mod eras;
 pub mod reads;
+mod snapshots;
 
 use crate::replica::leader_transfer::TransferAttempts;
 use crate::replica::repair::{self, Hashes, Progress, RepairFailure};
@@ -14,7 +14,7 @@ use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
 use crate::state_machine::fence::FenceTable;
-use crate::store::map::Parts;
+use crate::store::chunk_map::Parts;
 use crate::store::{MapId, Reservation, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -70,7 +70,8 @@ impl Copyset {
     pub fn new(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) -> Self {
         let restoring =
             repair::restore_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
-        let freeing = eras::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let freeing =
+            snapshots::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
         tokio::spawn(async move {
             stop.run_until_cancelled(futures_util::future::join(restoring, freeing)).await

@@ -16,7 +16,7 @@ use crate::replica::server_state::ServerState;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
 use crate::state_machine::{CopysetMachine, ReplicaFiles, Shared};
 use crate::store::Disk;
-use crate::store::map::Slot;
+use crate::store::chunk_map::Slot;
 use anyhow::Context;
 use directories::ReplicaDirectories;
 use spline_raft::{GroupId, RaftError, RaftHost};

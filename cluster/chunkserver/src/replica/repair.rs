@@ -26,7 +26,7 @@ use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::Proof;
-use crate::store::map::{PARTS, parts_of};
+use crate::store::chunk_map::{PARTS, parts_of};
 use crate::store::{Chunk, MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::StreamExt;
@@ -37,7 +37,7 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq,
     Unavailable, View, VolumeId,
 };
-use spline_wire::chunk::{Reply, encode_request};
+use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::{Caller, Kind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -18,7 +18,7 @@ pub(crate) use findings::FindingTotals;
 use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
-use crate::store::map::{PARTS, Parts, parts_of};
+use crate::store::chunk_map::{PARTS, Parts, parts_of};
 use crate::store::{Chunk, MapId};
 use checked_slots::CheckedSlots;
 use comparison::{bytes_differ, checksums_differ};

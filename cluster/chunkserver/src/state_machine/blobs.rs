@@ -14,7 +14,7 @@
 use crate::metrics::Metrics;
 use crate::state_machine::command::Command;
 use crate::store::checksum;
-use crate::store::map::{PART_BLOCKS, Slot};
+use crate::store::chunk_map::{PART_BLOCKS, Slot};
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{Slabs, SlotIo};
 use bytes::{Buf, BufMut, Bytes};

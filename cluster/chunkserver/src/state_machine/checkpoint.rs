@@ -15,7 +15,7 @@
 //! Sections: count u32, (tag u32, length u32, bytes)*. New content gets a new section. A reader
 //! must know every section with an even tag, and skips unknown ones with an odd tag. Tag 1: the
 //! boot id of the machine. Tag 2: the chunks, count u32, (volume u64, index u32, map as in
-//! [`crate::store::map`])*. Tag 4, instead of tag 2: the part of a [map
+//! [`crate::store::chunk_map`])*. Tag 4, instead of tag 2: the part of a [map
 //! file](super::checkpoint::map_file) that has the chunks, number u64 | bytes u64. A running
 //! replica writes tag 4. Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume
 //! was cut: count u32, (volume u64, era u64, first era that the list does not know u64, snapshot,
@@ -26,11 +26,11 @@
 
 pub(crate) mod map_file;
 
-use super::freshness::ChunkIndexes;
+use super::last_change::ChunkIndexes;
 use crate::state_machine::fence::eras::{Eras, LivingSnapshots};
 use crate::state_machine::fence::{FenceTable, Mark};
 use crate::store::checksum::crc32c;
-use crate::store::map::Map;
+use crate::store::chunk_map::Map;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut, Bytes};
 use map_file::{MapFile, Prefix};
@@ -471,7 +471,7 @@ pub fn take_chunk(body: &mut &[u8]) -> Result<ChunkId, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::map::Slot;
+    use crate::store::chunk_map::Slot;
     use spline_types::FenceTag;
 
     const ID: ChunkId = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };

@@ -4,7 +4,7 @@
 //! files.
 //!
 //! Meta: version u8 | kind u8 | body. Little-endian.
-//! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk`. The data of a write is the entry's
+//! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk_messages`. The data of a write is the entry's
 //!   payload.
 //! - Kind 2, fence: volume u64 | epoch u64.
 //! - Kind 3, delete volume: volume u64.
@@ -12,7 +12,7 @@
 //! - Kind 5, living snapshots: volume u64 | before u64. The payload has an era u64 for each.
 //! - Kind 6, roll back: volume u64 | snapshot u64 | epoch u64 | era u64.
 //!
-//! Answer: fault u16 as numbered by `spline_wire::fault`; 0 means done. Answers are never stored.
+//! Answer: fault u16 as numbered by `spline_wire::fault_codes`; 0 means done. Answers are never stored.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_raft::{Answer, LogCommand};
@@ -78,7 +78,7 @@ impl Command {
     /// not heard so yet.
     fn level(&self) -> Level {
         match self {
-            Self::Chunk(command) => spline_wire::chunk::level_of(command),
+            Self::Chunk(command) => spline_wire::chunk_messages::level_of(command),
             Self::Fence { .. } | Self::DeleteVolume(_) => Level::FIRST,
             Self::Seal { .. } | Self::Living { .. } | Self::RollBack { .. } => Level::SNAPSHOTS,
         }
@@ -86,7 +86,7 @@ impl Command {
 
     /// Encodes the command for the log of a cluster of `level`, with the payload of a write.
     pub fn encode(&self, payload: Bytes, level: Level) -> LogCommand {
-        let mut meta = BytesMut::with_capacity(2 + spline_wire::chunk::REQUEST_BYTES);
+        let mut meta = BytesMut::with_capacity(2 + spline_wire::chunk_messages::REQUEST_BYTES);
         meta.put_u8(VERSIONS.at(level.max(self.level())) as u8);
         let mut put = |kind, numbers: &[u64]| {
             meta.put_u8(kind);
@@ -95,7 +95,7 @@ impl Command {
         match self {
             Self::Chunk(command) => {
                 meta.put_u8(CHUNK);
-                meta.put_slice(&spline_wire::chunk::encode_request(command, level));
+                meta.put_slice(&spline_wire::chunk_messages::encode_request(command, level));
             }
             Self::Fence { volume, epoch } => put(FENCE, &[volume.get(), epoch.get()]),
             Self::DeleteVolume(volume) => put(DELETE_VOLUME, &[volume.get()]),
@@ -120,7 +120,7 @@ impl Command {
             ));
         }
         match (kind, body.len()) {
-            (CHUNK, _) => spline_wire::chunk::decode_request(body)
+            (CHUNK, _) => spline_wire::chunk_messages::decode_request(body)
                 .map(Self::Chunk)
                 .map_err(|error| error.to_string()),
             (FENCE, 16) => Ok(Self::Fence {
@@ -192,7 +192,9 @@ pub fn encode_answer(result: Result<(), Fault>) -> Answer {
     const DONE: &[u8] = &[0, 0];
     match result {
         Ok(()) => Bytes::from_static(DONE),
-        Err(fault) => Bytes::copy_from_slice(&spline_wire::fault::number_of(fault).to_le_bytes()),
+        Err(fault) => {
+            Bytes::copy_from_slice(&spline_wire::fault_codes::number_of(fault).to_le_bytes())
+        }
     }
 }
 
@@ -205,7 +207,7 @@ pub fn decode_answer(answer: &[u8]) -> Result<(), Fault> {
         <[u8; 2]>::try_from(answer).map(u16::from_le_bytes).map_err(|_| Fault::Internal)?;
     match number {
         0 => Ok(()),
-        number => Err(spline_wire::fault::fault_of(number).unwrap_or(Fault::Internal)),
+        number => Err(spline_wire::fault_codes::fault_of(number).unwrap_or(Fault::Internal)),
     }
 }
 

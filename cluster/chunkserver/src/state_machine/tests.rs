@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::state_machine::command::{Command, decode_answer};
-use crate::store::map::Start;
+use crate::store::chunk_map::Start;
 use crate::store::slabs::tests::opened;
 use crate::store::slot_io::tests::{Running, wait};
 use futures_util::FutureExt;
@@ -215,7 +215,7 @@ async fn old_entries_that_are_applied_while_a_copy_arrives_do_not_spoil_it() {
         to = Replica::open(dirs[1].path());
     }
     assert_eq!(to.apply(7, write(chunk(1, 1), 2, 7, 1, 5), b"newer").await, Ok(()));
-    assert!(!dirs[1].path().join(transfer::incoming::FILE_NAME).exists(), "nothing is left over");
+    assert!(!dirs[1].path().join(transfer::receiver::FILE_NAME).exists(), "nothing is left over");
 }
 
 /// Makes two replicas in `dirs`. Up to entry 2 they are equal in chunk 1 of volume 1; elsewhere

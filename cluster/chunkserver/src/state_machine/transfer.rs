@@ -3,31 +3,31 @@
 //! Called by raft through the state machine. Must not know: the network, throttling.
 //!
 //! The manifest names every chunk with digests of its pieces, and their
-//! [freshness](super::freshness). The receiver asks only for pieces that differ or are newer
+//! [freshness](super::last_change). The receiver asks only for pieces that differ or are newer
 //! than its own, so an interrupted copy continues where it stopped. Arriving data is collected in
-//! [`super::transfer::incoming`], and replaces the old state at once when everything is durable. So
+//! [`super::transfer::receiver`], and replaces the old state at once when everything is durable. So
 //! old log entries that are applied meanwhile never touch new content. The fence comes with its
-//! position, which is compared with raft's. [`source`] sends, [`shared_slots`] sees to it that a
+//! position, which is compared with raft's. [`sender`] sends, [`shared_slots`] sees to it that a
 //! slot is sent once, [`manifest`] has the formats.
 
-pub mod incoming;
 mod manifest;
+pub mod receiver;
+mod sender;
 mod shared_slots;
-mod source;
 
-pub use source::Source;
+pub use sender::Source;
 
 use super::checkpoint::{Meta, boot_id};
 use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
-use crate::state_machine::freshness::{Freshness, PieceIndexes};
+use crate::state_machine::last_change::{Freshness, PieceIndexes};
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, Maps, StoreError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use incoming::IncomingChunks;
 use manifest::{Entry, Manifest, decode_item};
+use receiver::IncomingChunks;
 use shared_slots::Recipe;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSink};
 use spline_types::{ChunkId, Level};

@@ -5,7 +5,7 @@
 //! They find damage, but do not identify content: all versions of a block that ends with its own
 //! crc32c have one checksum.
 
-use super::map::Map;
+use super::chunk_map::Map;
 use crc_fast::{CrcAlgorithm, Digest};
 use spline_types::ChunkId;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
@@ -87,7 +87,7 @@ pub fn piece_digest(map: &Map, table: &[u32], blocks: Range<u32>) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::map::Slot;
+    use crate::store::chunk_map::Slot;
     use spline_types::{ChunkIndex, VolumeId};
 
     #[test]

@@ -29,7 +29,7 @@ mod slot_sharing;
 mod writes;
 
 use super::checksum::{self, DAMAGED};
-use super::map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of};
+use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of};
 use super::map_history::{History, MapId};
 use super::slot_io::{Address, Miss, Page, StoredBlock};
 use super::{SlotIo, StoreError};

@@ -8,18 +8,18 @@
 //! damaged until they are written or restored from a peer.
 //!
 //! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
-//! begins in [`apply`], a read in [`views`]. [`space`] counts slots.
+//! begins in [`apply`], a read in [`snapshot_views`]. [`space`] counts slots.
 
 mod apply;
+mod snapshot_views;
 mod snapshots;
 mod space;
-mod views;
 
 pub(crate) use apply::{Change, PartsInSlots};
-pub(crate) use views::ChunkView;
+pub(crate) use snapshot_views::ChunkView;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, Merge};
-use super::map::{Map, Slot};
+use super::chunk_map::{Map, Slot};
 use super::map_history::MapId;
 use super::slot_io::Page;
 use super::{Disk, SlotIo, StoreError};

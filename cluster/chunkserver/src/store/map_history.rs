@@ -1,7 +1,7 @@
 //! What a map has beside its slots: since when it is valid, when its eighths were changed, and its
 //! cover. Also the names of maps.
 //!
-//! Called by [`super::map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is
+//! Called by [`super::chunk_map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is
 //! equal on all replicas.
 //!
 //! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth |

@@ -16,9 +16,9 @@
 //! directory. It has 256 slots, its checksums from byte 8192 on, and its slots from byte 24576 on.
 //! What is before them has no meaning any more.
 
-use super::address::Address;
+use super::block_address::Address;
 use super::checksum::crc32c;
-use super::map::{PART_BLOCKS, SLOTS_MAX, Slot};
+use super::chunk_map::{PART_BLOCKS, SLOTS_MAX, Slot};
 use arc_swap::ArcSwapOption;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{Level, Versions};

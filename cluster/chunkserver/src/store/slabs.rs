@@ -25,14 +25,14 @@ mod reservation;
 pub use reservation::Reservation;
 
 use super::StoreError;
-use super::map::{Map, Slot};
+use super::chunk_map::{Map, Slot};
 use super::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use arc_swap::ArcSwap;
 use free_slots::FreeSlots;
 use preallocator::SLAB_SLOTS;
 use prometheus_client::metrics::counter::Counter;
 use rustix::fs::statvfs;
-use spline_process::shortage::Shortage;
+use spline_process::resource_shortage::Shortage;
 use spline_types::{ClusterLevel, Level};
 use std::collections::VecDeque;
 use std::fs;

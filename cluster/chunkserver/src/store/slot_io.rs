@@ -19,16 +19,16 @@ mod flusher;
 mod metrics;
 mod write_buffer;
 
-pub use crate::store::address::{Address, Page};
+pub use crate::store::block_address::{Address, Page};
 pub use flush_holds::Hold;
 pub use metrics::Metrics;
 
-use super::map::Slot;
-use super::shortages::ShortageWaits;
+use super::chunk_map::Slot;
+use super::resource_waits::ShortageWaits;
 use super::slab::Slab;
 use super::{Slabs, StoreError};
 use crate::config::CACHE_BYTES_MIN;
-use crate::store::address::PAGE_SUMS;
+use crate::store::block_address::PAGE_SUMS;
 use block_cache::{BLOCK_COST, BlockCache};
 use bytes::Bytes;
 use checksum_cache::{ChecksumCache, PAGE_COST};

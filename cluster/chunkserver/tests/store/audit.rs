@@ -2,7 +2,7 @@
 //! counts.
 
 use spline_chunkserver::state_machine::blobs::Parts;
-use spline_chunkserver::store::map::Slot;
+use spline_chunkserver::store::chunk_map::Slot;
 use spline_chunkserver::store::{Maps, Slabs};
 use spline_raft::Blob;
 use spline_types::ChunkId;

@@ -11,7 +11,7 @@ use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART}
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View,
 };
-use spline_wire::layered::decode_changes;
+use spline_wire::clone_payloads::decode_changes;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 

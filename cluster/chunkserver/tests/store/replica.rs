@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use spline_chunkserver::state_machine::blobs::LargeWrites;
 use spline_chunkserver::state_machine::checkpoint::Meta;
 use spline_chunkserver::state_machine::command::encode_answer;
-use spline_chunkserver::state_machine::transfer::incoming::IncomingMaps;
+use spline_chunkserver::state_machine::transfer::receiver::IncomingMaps;
 use spline_chunkserver::state_machine::{CopysetMachine, ReplicaFiles, Shared};
 use spline_chunkserver::store::{Chunk, Slabs, StoreError};
 use spline_disk::{AccessKind, IoThread};

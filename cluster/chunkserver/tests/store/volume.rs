@@ -18,7 +18,7 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault,
     Invalid, View, VolumeId,
 };
-use spline_wire::layered::take_bitmap;
+use spline_wire::clone_payloads::take_bitmap;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
-use spline_wire::chunk::{Reply, encode_request};
+use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::relay::Server;
 use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
 use std::collections::{BTreeMap, HashMap};

@@ -10,7 +10,7 @@ mod newest_revision;
 mod takeover;
 
 use crate::client::ClientConfig;
-use crate::layers::Layer;
+use crate::clone_layers::Layer;
 use crate::mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionOptions, SessionState,
 };
@@ -20,10 +20,10 @@ use gateway_nonce::GatewayNonce;
 use newest_revision::{NewestRevision, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
-use spline_rpc::leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
+use spline_rpc::mds_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, OnUnavailable,

@@ -2,8 +2,8 @@
 //! metadata server that orders cuts.
 
 use super::Network;
+use crate::clone_layers::{Layer, is_zero};
 use crate::eras::SessionEra;
-use crate::layers::{Layer, is_zero};
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::{Answer, Outcome};
@@ -15,8 +15,8 @@ use spline_types::{
     CloneBitmap, CopysetId, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
 };
 use spline_wire::CallError;
-use spline_wire::chunk::encode_extents;
-use spline_wire::layered::{encode_bitmap, encode_changes};
+use spline_wire::chunk_messages::encode_extents;
+use spline_wire::clone_payloads::{encode_bitmap, encode_changes};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};

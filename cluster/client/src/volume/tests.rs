@@ -5,7 +5,7 @@ use crate::eras::SessionEra;
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::retry::Outcome;
 use spline_wire::CallError;
-use spline_wire::chunk::encode_extents;
+use spline_wire::chunk_messages::encode_extents;
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 

@@ -6,18 +6,18 @@
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::node::identity::{self, Identity, random_id};
-use crate::node::{Retired, peers};
+use crate::node::{Retired, peer_client};
 use crate::ops::hosts::own_certificate::uses_trust_dir;
 use crate::state::command::Command;
 use crate::state::record::members::MemberId;
-use crate::storage::log::MetaLog;
-use crate::storage::machine::Machine;
+use crate::storage::meta_log::MetaLog;
+use crate::storage::state_machine::Machine;
 use crate::storage::tables::{Store, TABLES};
 use crate::storage::voters::node_of;
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
-use spline_rpc::leader::Failure;
+use spline_rpc::mds_leader::Failure;
 use spline_trust::{Credentials, HostDir, Role};
 use spline_types::Level;
 use std::fs::File;
@@ -192,7 +192,7 @@ async fn identify(
         // Saved first, so that a server that is killed now gets the same id again.
         identity.save(&config.data_dir)?;
         let begun = Instant::now();
-        while let Err(failure) = peers::join(others.clone(), &mut identity, address).await {
+        while let Err(failure) = peer_client::join(others.clone(), &mut identity, address).await {
             ensure!(
                 begun.elapsed() < JOIN_LIMIT && !matches!(failure, Failure::Refused { .. }),
                 "can not join: {failure}"
@@ -318,7 +318,7 @@ mod tests {
             ..Config::default()
         };
         let mut restoring = std::pin::pin!(restore_with_key(
-            Source::Chunkservers(crate::service::catalogues::serve),
+            Source::Chunkservers(crate::service::restore_server::serve),
             None,
             &config
         ));

@@ -2,7 +2,7 @@
 //! has moved, that one was removed, or that one runs on an old copy. Has no side effects.
 
 use crate::state::record::members::MemberId;
-use crate::storage::log::Revision;
+use crate::storage::meta_log::Revision;
 use spline_types::Level;
 use std::net::SocketAddr;
 

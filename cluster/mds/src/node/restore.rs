@@ -5,7 +5,7 @@
 //! them up to date. A restore that is interrupted leaves nothing that serves, and can be repeated.
 //! Must never know: raft, generated types.
 
-pub(crate) mod catalogues;
+pub(crate) mod catalogue_fetch;
 mod keys;
 
 use crate::clock::unix_ms;
@@ -17,7 +17,7 @@ use crate::state::MetaState;
 use crate::storage::dump;
 use crate::storage::tables::{Store, TABLES};
 use anyhow::{Context, bail, ensure};
-use catalogues::Gathering;
+use catalogue_fetch::Gathering;
 use futures_util::future::LocalBoxFuture;
 use spline_types::Level;
 use std::collections::BTreeSet;
@@ -110,7 +110,7 @@ async fn restore_from(
             if let Some(own) = &own {
                 spline_trust::current().apply(own.clone())?;
             }
-            let state = catalogues::gather(listener, server).await?;
+            let state = catalogue_fetch::gather(listener, server).await?;
             // Without any catalogue, the authorities are those that the chunkservers have just
             // accepted.
             own = own.or_else(|| keys::first_policy(state.cluster()));

@@ -1,6 +1,6 @@
 //! Writes the audit log, and the same to the journal.
 //!
-//! Work runs inside [`Call::run`]. The [`log`](crate::storage::log) then wraps each command that it
+//! Work runs inside [`Call::run`]. The [`meta_log`](crate::storage::meta_log) then wraps each command that it
 //! proposes in the call's entry, so no operation has to think of it. [`end`] logs the
 //! outcome, unless the last command has said it. Must never know: generated types.
 
@@ -10,7 +10,7 @@ use crate::ops::context::Context;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::refusal::Refusal;
-use crate::storage::audit::{Call, LEVEL};
+use crate::storage::audited_call::{Call, LEVEL};
 use futures_util::FutureExt;
 use spline_rpc::caller::Origin;
 

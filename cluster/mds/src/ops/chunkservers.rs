@@ -6,30 +6,30 @@
 //! which groups have had a leader, which replicas are being replaced. Must never know: generated
 //! types.
 //!
-//! Parts: [`registration`] decides which chunkservers may join, [`orders`] answers heartbeats,
-//! [`upgrade`] raises the cluster's level, [`scrub`] follows a check of all disks, [`status`] makes
+//! Parts: [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers heartbeats,
+//! [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all disks, [`status`] makes
 //! the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
 
+pub(crate) mod cluster_level;
 pub(crate) mod disks;
-pub(crate) mod orders;
+pub(crate) mod heartbeat_reply;
 pub(crate) mod registration;
+mod scheduler_tick;
 pub(crate) mod scrub;
 pub(crate) mod status;
-mod tick;
-pub(crate) mod upgrade;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::{lack, sites};
 use crate::ops::volume::no_such_volume;
+use crate::scheduler::copyset_members::{Shape, plan_copysets};
 use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use crate::state::MetaState;
 use crate::state::command::{Answer, Command, LeaderReport, Members};
-use crate::state::placement::{Shape, plan_copysets};
 use crate::state::record::{Chunkserver, Copyset};
 use crate::state::refusal::{Refusal, RefusalKind};
-use crate::storage::log::Revision;
-use orders::{Digests, Orders};
+use crate::storage::meta_log::Revision;
+use heartbeat_reply::{Digests, Orders};
 use registration::{
     Caller, DEFAULT_ZONE, Registration, admit, check_address, check_text, ensure_address_free,
     kept_zone,
@@ -68,7 +68,7 @@ pub(crate) struct Cluster {
     context: Arc<Context>,
     /// Held while copysets are created, so that simultaneous heartbeats do not create them twice.
     forming: Arc<tokio::sync::Mutex<()>>,
-    plans: Arc<tick::Plans>,
+    plans: Arc<scheduler_tick::Plans>,
     watch: Arc<Mutex<status::Watch>>,
     scrubs: Arc<Mutex<Scrubs>>,
 }
@@ -415,7 +415,7 @@ impl Cluster {
         let orders = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let transfers = self.transfers_in_flight();
-            orders::orders(
+            heartbeat_reply::orders(
                 state,
                 &topology,
                 &transfers,

@@ -8,11 +8,11 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::soft_state::host_reports::Reports;
 use crate::ops::soft_state::leases::Leases;
-use crate::ops::soft_state::waiters::Waiters;
+use crate::ops::soft_state::takeover_leases::Waiters;
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::scheduler::topology::Topology;
 use crate::state::refusal::Refusal;
-use crate::storage::log::{MetaLog, Revision};
+use crate::storage::meta_log::{MetaLog, Revision};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ pub(crate) struct Context {
     /// The metrics.
     pub metrics: Metrics,
     /// The inventory after a restore, and the catalogue.
-    pub recovery: crate::ops::soft_state::recovery::Recovery,
+    pub recovery: crate::ops::soft_state::recovery_progress::Recovery,
     leases: Mutex<Leases>,
     topology: Mutex<Topology>,
     worker_registry: Mutex<WorkerRegistry>,

@@ -4,33 +4,33 @@
 //! gauges, which show the same, and before it creates copysets. Has no side effects: callers pass
 //! the time. Must never know: the log, the network, generated types.
 //!
-//! Parts: [`survey`] looks at all copysets; `copysets` and `servers` make warnings of that, with
-//! the help of `phrases`; [`time_left`] reckons the time that copies take; [`transitions`] logs.
-//! `tasks` warns of workers, tasks, backups and schedules, `hosts` of security, `stalls` of guests
+//! Parts: [`copyset_survey`] looks at all copysets; `copyset_warnings` and `server_warnings` make warnings of that, with
+//! the help of `phrases`; [`rebuild_estimate`] reckons the time that copies take; [`condition_log`] logs.
+//! `task_warnings` warns of workers, tasks, backups and schedules, `security_warnings` of security, `stall_warnings` of guests
 //! that wait and of sick disks and links.
 
-mod copysets;
-mod hosts;
+pub(crate) mod condition_log;
+pub(crate) mod copyset_survey;
+mod copyset_warnings;
 mod phrases;
-mod servers;
-mod stalls;
-pub(crate) mod survey;
-mod tasks;
-pub(crate) mod time_left;
-pub(crate) mod transitions;
+pub(crate) mod rebuild_estimate;
+mod security_warnings;
+mod server_warnings;
+mod stall_warnings;
+mod task_warnings;
 
 use crate::condition::{Condition, Writes};
 use crate::config::Config;
+use crate::scheduler::copyset_members::Site;
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
-use crate::state::placement::Site;
+use copyset_survey::Survey;
+use rebuild_estimate::Speeds;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use survey::Survey;
-use time_left::Speeds;
 
 /// Everything that is known at one moment.
 #[derive(Clone, Copy)]
@@ -83,8 +83,8 @@ impl Past {
     /// Adds a look.
     pub(crate) fn note(&mut self, scene: &Scene, survey: &Survey) {
         self.speeds.note(&survey.left, scene.now);
-        self.mixed_since =
-            (servers::builds(scene).len() > 1).then(|| self.mixed_since.unwrap_or(scene.now));
+        self.mixed_since = (server_warnings::builds(scene).len() > 1)
+            .then(|| self.mixed_since.unwrap_or(scene.now));
     }
 }
 
@@ -110,15 +110,15 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
         condition.warn_about("no_copysets", why, text);
     }
 
-    stalls::warn_of_waits(&mut condition, scene);
-    copysets::warn_of_writes(&mut condition, scene, survey);
-    stalls::warn_of_sick(&mut condition, scene);
-    copysets::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
-    servers::warn_of_absent(&mut condition, scene, survey);
-    servers::warn_of_disks(&mut condition, scene, survey);
-    copysets::warn_of_places(&mut condition, scene, survey);
-    servers::warn_of_strangers(&mut condition, scene);
-    servers::warn_of_builds(&mut condition, scene, past.mixed_since);
+    stall_warnings::warn_of_waits(&mut condition, scene);
+    copyset_warnings::warn_of_writes(&mut condition, scene, survey);
+    stall_warnings::warn_of_sick(&mut condition, scene);
+    copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
+    server_warnings::warn_of_absent(&mut condition, scene, survey);
+    server_warnings::warn_of_disks(&mut condition, scene, survey);
+    copyset_warnings::warn_of_places(&mut condition, scene, survey);
+    server_warnings::warn_of_strangers(&mut condition, scene);
+    server_warnings::warn_of_builds(&mut condition, scene, past.mixed_since);
     condition
 }
 

@@ -2,24 +2,24 @@
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
 //! [register](crate::state::hosts), so the next leader carries them on; the reports of hosts belong
-//! to a leadership. `admin` serves operators, `certificates` and `policy_sync` serve hosts.
+//! to a leadership. `operator_commands` serves operators, `certificates` and `policy_sync` serve hosts.
 //! `background` is what a server does unasked, as [`super::trust_plan`] decides. [`keyring`] has
 //! the secrets, which `key_client` fetches from other servers, [`own_certificate`] this host's
 //! certificate, [`worker_role`] the role of workers. Locks: the reports come last. Must never know:
 //! generated types, how TLS works.
 
-mod admin;
 mod background;
 mod certificates;
 mod key_client;
 pub(crate) mod keyring;
+mod operator_commands;
 pub(crate) mod own_certificate;
 pub(crate) mod policy;
 mod policy_sync;
 pub(crate) mod worker_role;
 
-pub(crate) use admin::Invitee;
 pub(crate) use certificates::CertificateGrant;
+pub(crate) use operator_commands::Invitee;
 
 use crate::ops::context::Context;
 use crate::ops::leadership::Leaderships;

@@ -16,7 +16,7 @@ use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::record::members::Settings;
 use crate::state::refusal::Refusal;
-use crate::storage::log::MetaLog;
+use crate::storage::meta_log::MetaLog;
 use spline_types::Level;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -5,12 +5,12 @@
 //! ordered. Open volumes go on, and their gateways tell their segments. A gateway that does not,
 //! because it is old or cut off, may fill more chunks afterwards. So its volumes are counted once
 //! more when they are next opened. The log says whether an inventory is due; the answers are soft
-//! state. [`catalogue`] prepares for the loss of all backups.
+//! state. [`metadata_copies`] prepares for the loss of all backups.
 //!
 //! Called by [`crate::service`] and [`crate::ops::session`]. Locks: the round comes last. Must
 //! never know: generated types.
 
-pub(crate) mod catalogue;
+pub(crate) mod metadata_copies;
 pub(crate) mod sessions;
 
 use crate::clock::unix_ms;

@@ -11,7 +11,7 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, no_such_volume};
-use crate::scheduler::allocation::Allocator;
+use crate::scheduler::segment_allocation::Allocator;
 use crate::state::MetaState;
 use crate::state::command::{Answer, Command};
 use crate::state::record::{Gateway, Segment, Volume};

@@ -4,7 +4,7 @@
 //! readers is judged here; `apply` checks the rest. Must never know: generated types.
 //!
 //! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the
-//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `readers` has the leases of
+//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `reader_leases` has the leases of
 //! those who read one. `cleanup` removes what nobody needs and gives orders to copysets.
 //! [`crate::metrics::snapshots`] has the metrics.
 
@@ -13,12 +13,12 @@ mod clone;
 mod cut;
 mod cut_coordinator;
 mod list;
-mod readers;
+mod reader_leases;
 
 pub(crate) use cut::Origin;
 pub(crate) use cut_coordinator::{Hold, SessionEra};
 pub(crate) use list::SnapshotInfo;
-pub(crate) use readers::Reader;
+pub(crate) use reader_leases::Reader;
 
 use crate::ops::context::Context;
 use crate::ops::recovery::{self, sessions as restored};
@@ -29,7 +29,7 @@ use crate::state::command::snapshots::SnapshotCommand;
 use crate::state::record::Volume;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::{Refusal, RefusalKind};
-use readers::Readers;
+use reader_leases::Readers;
 use spline_types::{SnapshotName, VolumeName};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;

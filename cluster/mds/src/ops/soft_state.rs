@@ -6,7 +6,7 @@
 pub(crate) mod host_reports;
 pub(crate) mod inventory;
 pub(crate) mod leases;
-pub(crate) mod recovery;
+pub(crate) mod recovery_progress;
 pub(crate) mod store_query;
-pub(crate) mod waiters;
+pub(crate) mod takeover_leases;
 pub(crate) mod worker_registry;

@@ -8,7 +8,7 @@ use super::soft_state::host_reports::{MEMORY, Process, Report, Reports, outward}
 use crate::state::MetaState;
 use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, Register};
 use crate::state::refusal::Refusal;
-use spline_rpc::hosts::COMMAND;
+use spline_rpc::policy_follower::COMMAND;
 use spline_trust::{HostName, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

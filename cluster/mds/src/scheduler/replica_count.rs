@@ -1,6 +1,6 @@
 //! Gives each copyset the configured number of members, each on a host and in a zone of its own.
 
-use super::domains::Shared;
+use super::failure_domains::Shared;
 use super::round::{COPIES_MAX, Round};
 use super::{CopysetView, rebuild};
 use crate::state::record::Reason;

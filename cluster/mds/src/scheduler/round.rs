@@ -1,9 +1,9 @@
 //! One round of the schedulers: what they have ordered so far, where a new replica goes, and the
 //! rules that every change must keep.
 
-use super::domains::{Domains, Shared};
-use super::load::Loads;
+use super::failure_domains::{Domains, Shared};
 use super::obstacle::Rule;
+use super::projected_load::Loads;
 use super::{CopysetView, Limits, Operator, View};
 use crate::scheduler::topology::ServerState;
 use crate::state::record::Reason;

@@ -3,8 +3,8 @@
 
 use super::tests::{GIB, id, limits, moving, server};
 use super::*;
+use crate::scheduler::copyset_members::{Shape, Site, plan_copysets};
 use crate::scheduler::topology::ServerState;
-use crate::state::placement::{Shape, Site, plan_copysets};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,7 +88,7 @@ impl World {
                 assert!(copyset.change.is_none() && copyset.leader != remove, "{copyset:?}");
                 self.copies += add.len();
                 self.copied_bytes += add.len() as u64 * copyset.bytes;
-                copyset.change = Some(view::Moving { add, remove, ..moving(0, 0, reason) });
+                copyset.change = Some(cluster_view::Moving { add, remove, ..moving(0, 0, reason) });
             }
             Operator::Cancel(copyset, _) => self.view.copysets[at(copyset)].change = None,
             Operator::Transfer { copyset, to } => {

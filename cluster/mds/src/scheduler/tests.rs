@@ -1,7 +1,7 @@
 //! Tables: a view in, operators out.
 
-use super::operator_history::Memory;
-use super::view::Moving;
+use super::change_progress::Memory;
+use super::cluster_view::Moving;
 use super::*;
 use crate::scheduler::topology::ServerState::{Down, Gone, Up};
 use Reason::{Balance, Drain, Repair, Replicas, Zone};
@@ -350,8 +350,9 @@ fn hosts_come_before_zones_and_too_few_hosts_move_nothing() {
 
 #[test]
 fn drain_and_maintenance_count_hosts() {
-    let refusal =
-        |view: &View, raw| removal::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
+    let refusal = |view: &View, raw| {
+        removal_safety::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default()
+    };
     assert!(refusal(&view("abcd", 1).on("xyzx"), 3).ends_with("hosts_left=2 replicas=3"));
     assert_eq!(refusal(&view("abcd", 1).on("xyzx"), 1), "");
     assert_eq!(refusal(&view("abcd", 1).on("xxxx"), 3), "", "one machine has only zones");
@@ -362,9 +363,9 @@ fn drain_and_maintenance_count_hosts() {
     assert!(refusal(&small, 3).contains("find no room"), "the room on 4 is of no use");
 
     let crowded = view("abc", 2).on("xxy");
-    let refused = removal::may_maintain(&crowded, &ids(&[1, 2])).expect_err("two of three");
+    let refused = removal_safety::may_maintain(&crowded, &ids(&[1, 2])).expect_err("two of three");
     assert!(refused.ends_with("host=x copysets=2"), "{refused}");
-    assert_eq!(removal::may_maintain(&crowded, &ids(&[1])), Ok(()));
+    assert_eq!(removal_safety::may_maintain(&crowded, &ids(&[1])), Ok(()));
 }
 
 #[test]
@@ -420,7 +421,7 @@ fn a_copyset_beyond_repair_holds_up_nothing_else() {
     (view.copysets[3].members, view.copysets[3].leader) = (ids(&[2, 5, 6]), None);
     assert_eq!(view.planned(), [change(1, &[4], 3, Balance)]);
     assert!(view.under(limits()).obstacles.concat().contains("the majority is lost"));
-    assert_eq!(removal::dependent(&view, &[id(2)], Duration::MAX), 0);
+    assert_eq!(removal_safety::dependent(&view, &[id(2)], Duration::MAX), 0);
     (view.copysets[3].members, view.copysets[3].missing) = (ids(&[1, 2, 6]), ids(&[1]));
     assert_eq!(
         view.planned(),
@@ -441,7 +442,7 @@ fn leadership_moves_only_when_far_from_fair_and_gently() {
         .iter_mut()
         .for_each(|copyset| copyset.leader = Some(id(2 + copyset.id.get() % 2)));
     assert_eq!(view.planned(), []);
-    assert!(!leaders::are_even(&view, limits()));
+    assert!(!leader_balance::are_even(&view, limits()));
     assert_eq!(View { is_rapid: true, ..view }.planned().len(), 4);
     assert_eq!(View { is_rapid: true, ..self::view("abc", 300) }.planned().len(), 64);
 }
@@ -464,8 +465,9 @@ fn a_chunkserver_out_of_reach_hands_over_whatever_else_is_going_on() {
 #[test]
 fn a_drain_needs_zones_and_room() {
     let mut view = view("abcc", 2);
-    let refusal =
-        |view: &View, raw| removal::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default();
+    let refusal = |view: &View, raw| {
+        removal_safety::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default()
+    };
     assert_eq!(refusal(&view, 3), "");
     assert!(refusal(&view, 2).ends_with("zones_left=2 replicas=3"));
     view.copysets.iter_mut().for_each(|copyset| copyset.bytes = 48);
@@ -477,7 +479,7 @@ fn a_drain_needs_zones_and_room() {
 #[test]
 fn a_chunkserver_can_stop_when_it_leads_nothing_and_the_others_are_there() {
     let mut view = view("abc", 1);
-    let dependent = |view: &View| removal::dependent(view, &[id(1)], seconds(1));
+    let dependent = |view: &View| removal_safety::dependent(view, &[id(1)], seconds(1));
     view.at(1).is_maintained = true;
     assert_eq!((dependent(&view), view.planned()), (1, vec![transfer(1, 2)]));
     view.copysets[0].leader = Some(id(2));

@@ -6,7 +6,7 @@ use super::cluster::legible;
 use crate::activity::{Reports, Watchers};
 use crate::scheduler::topology::{GatewayReport, Topology, VolumeWait};
 use crate::state::MetaState;
-use spline_rpc::activity::WAIT_MIN;
+use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;

@@ -7,14 +7,14 @@ use super::{Service, millis};
 use crate::ops::address_book;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::chunkservers::Reporter;
-use crate::ops::chunkservers::orders::{Digests, MemberChange, Orders};
+use crate::ops::chunkservers::heartbeat_reply::{Digests, MemberChange, Orders};
 use crate::ops::chunkservers::registration::{Caller, Registration};
 use crate::ops::chunkservers::scrub::{Check, Report, Stage};
 use crate::ops::hosts;
 use crate::scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
-use crate::storage::log::Revision;
+use crate::storage::meta_log::Revision;
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
@@ -96,7 +96,7 @@ impl pb::cluster_server::Cluster for Service {
             let led = asked.copysets.iter().filter(|report| report.leader);
             let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
             let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
-            let done = done.filter_map(super::eras::order_done).collect();
+            let done = done.filter_map(super::cuts_and_readers::order_done).collect();
             let heartbeat = Heartbeat {
                 capacity: asked.capacity_bytes,
                 used: asked.used_bytes,
@@ -140,7 +140,10 @@ impl pb::cluster_server::Cluster for Service {
                 revision: now.index,
                 level,
                 thresholds: Some(thresholds(leadership.context.config.thresholds())),
-                era_orders: era_orders.into_iter().map(super::eras::copyset_order).collect(),
+                era_orders: era_orders
+                    .into_iter()
+                    .map(super::cuts_and_readers::copyset_order)
+                    .collect(),
                 ..heartbeat_reply(orders)
             })
         })

@@ -3,7 +3,7 @@
 
 mod messages;
 
-use super::{Service, keys};
+use super::{Service, authority_keys};
 use crate::state::refusal::Refusal;
 use messages::{parse, parse_all, texts};
 use spline_rpc::caller::Origin;
@@ -231,6 +231,10 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::FetchKeysRequest>,
     ) -> Result<Response<pb::FetchKeysReply>, Status> {
-        Ok(Response::new(keys::reply(&self.hosts, &Origin::of(&request), request.get_ref())))
+        Ok(Response::new(authority_keys::reply(
+            &self.hosts,
+            &Origin::of(&request),
+            request.get_ref(),
+        )))
     }
 }

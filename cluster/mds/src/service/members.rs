@@ -3,7 +3,7 @@
 
 use super::{Service, millis};
 use crate::node::members::status::Server;
-use crate::node::peers::{message_of, peer_info_of};
+use crate::node::peer_client::{message_of, peer_info_of};
 use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;

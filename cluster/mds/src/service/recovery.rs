@@ -4,7 +4,7 @@
 use super::{Service, name};
 use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
-use crate::ops::recovery::{self, catalogue};
+use crate::ops::recovery::{self, metadata_copies};
 use crate::ops::session::check_gateway;
 use crate::ops::soft_state::inventory::{Covered, Holdings, ReplicaInventory};
 use crate::ops::volume::check_size;
@@ -15,7 +15,7 @@ use crate::state::command::recovery::{
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::{Gateway, Segment};
 use crate::state::refusal::Refusal;
-use crate::storage::log::Revision;
+use crate::storage::meta_log::Revision;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
@@ -40,8 +40,8 @@ impl pb::recovery_server::Recovery for Service {
     ) -> Result<Response<Pieces>, Status> {
         let leadership = self.leadership().await?;
         self.serve("recovery.backup", async {
-            let all = catalogue::backup(&leadership.context).await?;
-            let mut keys = super::keys::for_backup(&self.hosts, &Origin::of(&request));
+            let all = metadata_copies::backup(&leadership.context).await?;
+            let mut keys = super::authority_keys::for_backup(&self.hosts, &Origin::of(&request));
             let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
                 data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
                 total_bytes: all.len() as u64,
@@ -81,7 +81,7 @@ impl pb::recovery_server::Recovery for Service {
                 place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
             crate::ops::hosts::check_owner(&leadership.context, &who, from.id)?;
             let kept = asked.catalogue.unwrap_or_default();
-            let newer = catalogue::newer(
+            let newer = metadata_copies::newer(
                 &leadership.context,
                 from.id,
                 Revision { history: kept.history, index: kept.revision },

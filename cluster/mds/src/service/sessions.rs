@@ -4,12 +4,12 @@ use super::volumes::volume;
 use super::{Service, millis, name};
 use crate::ops::leadership::Leadership;
 use crate::ops::session::{OpenedSession, Renewal};
-use crate::service::eras::segment;
+use crate::service::cuts_and_readers::segment;
 use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
-use crate::storage::log::Revision;
-use spline_rpc::leader::unreached_in;
+use crate::storage::meta_log::Revision;
 use spline_rpc::mds as pb;
+use spline_rpc::mds_leader::unreached_in;
 use spline_types::{Epoch, Level, SegmentIndex, VolumeId, VolumeName};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -197,6 +197,6 @@ fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::O
         history: now.history,
         revision: now.index,
         era: opened.info.volume.lineage.era.get(),
-        layers: opened.layers.iter().map(super::eras::layer).collect(),
+        layers: opened.layers.iter().map(super::cuts_and_readers::layer).collect(),
     }
 }

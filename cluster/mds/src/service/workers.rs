@@ -241,7 +241,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
                 index: index.get(),
                 copysets: segment.stripe().iter().map(|copyset| copyset.get()).collect(),
             });
-            let layers = super::eras::layers(state, state.layers(state.volume(id)?));
+            let layers = super::cuts_and_readers::layers(state, state.layers(state.volume(id)?));
             WorkMessage::Flatten(pb::FlattenWork {
                 volume_id: id.get(),
                 segments: segments.collect(),

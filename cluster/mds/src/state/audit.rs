@@ -5,7 +5,7 @@
 //! lie on disk. Must never know: what an entry means.
 
 use super::MetaState;
-use super::key::Key;
+use super::row_key::Key;
 use crate::state::command::{Answer, Command, Outcome};
 use crate::state::record::audit::Entry;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Commands: every change of the metadata, as versioned JSON in the log, and the answers to them.
 //!
-//! Written by [`crate::storage::log`], read by [`crate::storage::machine`]. Decisions that depend
+//! Written by [`crate::storage::meta_log`], read by [`crate::storage::state_machine`]. Decisions that depend
 //! on time, load or chance are made before the command is logged, and are part of it, so that
 //! `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
@@ -9,7 +9,7 @@ pub(crate) mod replicas;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
 
-use crate::state::json::{block_size, id, ids, text};
+use crate::state::json_encoding::{block_size, id, ids, text};
 use crate::state::record::Gateway;
 use crate::state::record::members::{MemberId, Settings};
 use crate::state::refusal::Refusal;

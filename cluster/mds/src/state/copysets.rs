@@ -1,9 +1,9 @@
 //! Applies commands about chunkservers and copysets.
 
 use super::MetaState;
-use super::key::Key;
 use super::record::{Change, Chunkserver, Copyset, Reason, Replacing};
 use super::replicas::forgotten;
+use super::row_key::Key;
 use crate::state::command::{Answer, LeaderReport, Members, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};

@@ -2,13 +2,13 @@
 //! text. It is one row, and has no secret.
 //!
 //! Each change has the next revision, and the policy is a function of the register alone. `command`
-//! has the changes, `restored` what follows a restore.
+//! has the changes, `after_restore` what follows a restore.
 
+mod after_restore;
 mod command;
-mod restored;
 
+pub(crate) use after_restore::{Later, Restored};
 pub(crate) use command::HostCommand;
-pub(crate) use restored::{Later, Restored};
 
 use super::MetaState;
 use crate::state::refusal::Refusal;

@@ -2,7 +2,7 @@
 //! Raft keeps who votes.
 
 use super::MetaState;
-use super::key::Key;
+use super::row_key::Key;
 use crate::state::command::{Answer, MemberCommand, Outcome};
 use crate::state::record::members::{Member, Roster, Settings};
 use crate::state::refusal::Refusal;

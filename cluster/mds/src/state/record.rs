@@ -9,7 +9,7 @@ pub(crate) mod snapshots;
 pub(crate) mod tasks;
 
 pub use super::segment::Segment;
-use crate::state::json::{block_size, id, ids, text};
+use crate::state::json_encoding::{block_size, id, ids, text};
 use serde::{Deserialize, Serialize};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId,

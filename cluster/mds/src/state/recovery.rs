@@ -8,13 +8,13 @@
 mod eras;
 mod layers;
 
-use super::key::Key;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
+use super::row_key::Key;
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
+use crate::scheduler::segment_copysets::SEGMENT_COPYSETS;
 use crate::state::command::recovery::{Claim, Group, RecoveryReport, Step, VolumeData};
 use crate::state::command::{Answer, Command, Outcome};
-use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::record::{Restored, Writer};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};

@@ -6,8 +6,8 @@
 pub(crate) mod hosts;
 
 use super::MetaState;
-use super::key::Key;
 use super::record::{Chunkserver, Copyset};
+use super::row_key::Key;
 use crate::state::command::replicas::Decision;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::{Change, Reason};

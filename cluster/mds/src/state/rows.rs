@@ -5,8 +5,8 @@
 
 use super::MetaState;
 use super::record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
-use crate::state::json::ids;
-use crate::state::key::Key;
+use crate::state::json_encoding::ids;
+use crate::state::row_key::Key;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use spline_types::CopysetId;

@@ -16,8 +16,8 @@ mod pending_orders;
 pub(crate) use clones::LayerLocation;
 
 use super::MetaState;
-use super::key::Key;
 use super::record::Volume;
+use super::row_key::Key;
 use crate::state::command::snapshots::SnapshotCommand;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::snapshots::{Lineage, PendingOrder, Snapshot, SnapshotId, Stage};

@@ -9,6 +9,7 @@
 //! its purpose.
 
 mod schedules;
+mod snapshot_retention;
 mod stores;
 mod tasks;
 mod upkeep;
@@ -16,8 +17,8 @@ mod upkeep;
 pub(crate) use tasks::BackupSpec;
 
 use super::MetaState;
-use super::key::Key;
 use super::record::snapshots::SnapshotId;
+use super::row_key::Key;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::tasks::{

@@ -2,9 +2,9 @@
 
 use super::MetaState;
 use super::command::snapshots::NewVolume;
-use super::key::Key;
 use super::record::snapshots::Lineage;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
+use super::row_key::Key;
 use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;

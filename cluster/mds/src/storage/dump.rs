@@ -11,9 +11,9 @@
 //! - end: CRC-32C of everything before it (u32)
 
 use crate::state::MetaState;
-use crate::state::key::Key;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::RowId;
+use crate::state::row_key::Key;
 use crate::state::rows::Loading;
 use crate::storage::tables::{Store, check_format};
 use bytes::{Buf, BufMut, TryGetError};

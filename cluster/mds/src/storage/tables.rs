@@ -1,15 +1,15 @@
 //! The tables on disk (redb): every row of the state as JSON, and the applied position of the log.
 //!
-//! Called by [`crate::storage::machine`]. Each batch of commands is one transaction, which writes
+//! Called by [`crate::storage::state_machine`]. Each batch of commands is one transaction, which writes
 //! the changed rows and the applied position. So rows and position always match, and a batch that
 //! is applied again after a restart is recognised. Must never know: the meaning of rows, raft's
 //! encodings.
 
-use crate::state::key::Key;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::RowId;
+use crate::state::row_key::Key;
 use crate::state::rows::Loading;
-use crate::state::{MetaState, json};
+use crate::state::{MetaState, json_encoding};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
 };
@@ -82,7 +82,7 @@ struct Position {
 #[derive(Serialize, Deserialize)]
 struct CheckpointRow {
     position: Option<Position>,
-    membership: json::Hex,
+    membership: json_encoding::Hex,
 }
 
 /// The content of the tables when they were opened.
@@ -192,7 +192,7 @@ impl Store {
     pub fn record_checkpoint(&self, checkpoint: &Checkpoint) -> io::Result<()> {
         let row = CheckpointRow {
             position: checkpoint.position.map(Into::into),
-            membership: json::Hex(checkpoint.membership.to_vec()),
+            membership: json_encoding::Hex(checkpoint.membership.to_vec()),
         };
         let row = serde_json::to_vec(&row)?;
         let write = self.begin()?;

@@ -27,12 +27,12 @@ use super::{
     DecodeError, Reader, decode_entry, encode_entry, put_optional_leader, put_optional_log_id,
     put_stored, put_vote, stored,
 };
-use crate::command::{GroupId, HostId, LogCommand, NodeId};
 use crate::follower_lease::Lease;
-use crate::health::PeerHealth;
-use crate::types::{
+use crate::host_health::PeerHealth;
+use crate::openraft_types::{
     AppendRequest, Entry, LeaderId, SnapshotMeta, TransferRequest, Vote, VoteRequest, VoteResponse,
 };
+use crate::vocabulary::{GroupId, HostId, LogCommand, NodeId};
 
 /// Versions of the peer messages. Two earlier versions are no longer spoken, because their requests
 /// do not name the replica that they are for.

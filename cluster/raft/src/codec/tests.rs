@@ -6,9 +6,11 @@ use spline_wire::{Frame, Kind};
 
 use super::message::{Heartbeat, Reply, Request, To};
 use super::*;
-use crate::command::{GroupId, NodeId};
 use crate::follower_lease::Lease;
-use crate::types::{AppendRequest, SnapshotMeta, TransferRequest, VoteRequest, VoteResponse};
+use crate::openraft_types::{
+    AppendRequest, SnapshotMeta, TransferRequest, VoteRequest, VoteResponse,
+};
+use crate::vocabulary::{GroupId, NodeId};
 
 const LEVEL: Level = Level::NAMED;
 const TO: To = To { group: GroupId(7), node: NodeId(0x1_0000_0003) };
@@ -121,7 +123,7 @@ fn golden_heartbeats() {
 #[test]
 fn golden_health_is_told_only_to_builds_that_know_it() {
     let service_time = std::time::Duration::from_micros(300);
-    let health = crate::health::PeerHealth {
+    let health = crate::host_health::PeerHealth {
         service_time,
         is_demoted: true,
         unreached: vec![crate::HostId(7)],

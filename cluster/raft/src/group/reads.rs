@@ -12,8 +12,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::Group;
 use crate::clock::Moment;
 use crate::error::ProposeError;
-use crate::member::Member;
-use crate::types::LeaderId;
+use crate::hosted_replica::Member;
+use crate::openraft_types::LeaderId;
 
 /// The right to answer one local read linearizably. Read first, then check
 /// [`ReadLease::still_held`].

@@ -1,8 +1,8 @@
 //! How recently a majority has accepted this replica as leader. Lease reads and read rounds rely on
 //! this.
 //!
-//! `stream` and `heartbeats` report every message that a peer has accepted, with a time before it
-//! was sent. `member` and `group` read the result. openraft keeps such a record too, but may count
+//! `append_stream` and `heartbeats` report every message that a peer has accepted, with a time before it
+//! was sent. `hosted_replica` and `group` read the result. openraft keeps such a record too, but may count
 //! a message as accepted when the peer has only answered an earlier one. A leader would then read
 //! under a lease that no follower has granted.
 
@@ -13,8 +13,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 use crate::clock::Moment;
-use crate::command::NodeId;
-use crate::types::LeaderId;
+use crate::openraft_types::LeaderId;
+use crate::vocabulary::NodeId;
 
 /// The acknowledgements of one group.
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! Heartbeats: one message per peer for all groups that are led here. The peer answers without
 //! waking a group.
 //!
-//! `ticker` calls [`send`], `host` calls [`receive`]. openraft's own heartbeats cost a message, an
+//! `ticker` calls [`send`], `host` calls [`receiver`]. openraft's own heartbeats cost a message, an
 //! answer and several wake-ups per group and peer, so a hundred idle groups would keep a core busy.
 //! A group still uses them if its follower refuses a heartbeat of this kind: the follower has just
 //! started, lags behind, votes, campaigns, or knows another leader.
@@ -15,12 +15,12 @@ use std::time::Duration;
 use super::peers::Peer;
 use crate::clock::Moment;
 use crate::codec::message::{HEARTBEATS_MAX, Heartbeat, Reply};
-use crate::command::GroupId;
 use crate::follower_lease::Lease;
-use crate::health::PeerHealth;
-use crate::member::Member;
+use crate::host_health::PeerHealth;
+use crate::hosted_replica::Member;
+use crate::openraft_types::LeaderId;
 use crate::ticker::poke;
-use crate::types::LeaderId;
+use crate::vocabulary::GroupId;
 
 /// A follower that refuses a heartbeat but accepted something this recently needs none from
 /// openraft. It only lags a little behind a stream of entries.

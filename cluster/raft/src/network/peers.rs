@@ -15,12 +15,12 @@ use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting, Identity, Kind, P
 use tokio::sync::{mpsc, oneshot};
 
 use crate::codec::message::{Heartbeat, Reply, Request, To};
-use crate::command::HostId;
 use crate::follower_lease::Lease;
-use crate::health::{PeerHealth, Thresholds};
+use crate::host_health::{PeerHealth, Thresholds};
 use crate::metrics::Metrics;
 use crate::network::packet_loss::PacketLoss;
 use crate::network::reachability::Reachability;
+use crate::vocabulary::HostId;
 
 /// Longest wait for a connection. A peer on the same network answers much faster.
 const CONNECT_LIMIT: Duration = Duration::from_millis(800);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::command::HostId;
+use crate::vocabulary::HostId;
 
 /// A peer that is back this soon was only restarted, or its connection broke. That is not logged.
 const GRACE: Duration = Duration::from_secs(1);

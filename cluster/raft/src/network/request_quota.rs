@@ -1,18 +1,18 @@
 //! Limits the requests that were accepted from peers and are not answered yet: their number per
 //! group, and the bytes of their entries per host.
 //!
-//! `receive` asks here before it accepts a request. If the log can not keep up or the disk is full,
+//! `receiver` asks here before it accepts a request. If the log can not keep up or the disk is full,
 //! entries stay in memory until they are synced. A log whose own limit is exceeded refuses entries,
 //! which ends the replica, so leaders must be refused earlier. They try again after a pause
-//! (`stream`). `bounded`.
+//! (`append_stream`). `bounded`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::codec::message::Request;
-use crate::member::Member;
+use crate::hosted_replica::Member;
+use crate::openraft_types::{Entry, command_bytes};
 use crate::proposal_quota::ENTRY_COST;
-use crate::types::{Entry, command_bytes};
 use crate::wal::{AdmissionPermit, Wal};
 
 /// Most unanswered requests of one group: four times a stream's window, because streams of broken

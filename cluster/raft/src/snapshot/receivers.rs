@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::command::NodeId;
+use crate::vocabulary::NodeId;
 
 /// Between transfers, a receiver is forgotten if it takes no entry for this long. That is enough
 /// for a restart.

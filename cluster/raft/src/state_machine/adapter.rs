@@ -16,13 +16,13 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use spline_types::Level;
 use tokio::sync::oneshot;
 
-use crate::command::{GroupId, LogCommand, LogPosition};
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
+use crate::openraft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id, position};
 use crate::proposal_quota::EntryCommand;
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
-use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id, position};
-use crate::{bundle, codec};
+use crate::vocabulary::{GroupId, LogCommand, LogPosition};
+use crate::{codec, entry_bundle};
 
 /// A batch for `apply` ends at this many bytes (a single larger command goes alone),
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -189,7 +189,7 @@ impl Batch {
         self.bytes += entry_command.bytes();
         let before = self.commands.len();
         if entry_command.is_bundle {
-            let commands = bundle::untie(&entry_command.command)?;
+            let commands = entry_bundle::untie(&entry_command.command)?;
             self.commands.extend(commands.into_iter().map(|command| (at, command)));
         } else {
             self.commands.push((at, entry_command.command));

@@ -7,12 +7,12 @@ use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 
 use super::*;
-use crate::command::{Answer, GroupId, LogCommand, LogPosition};
 use crate::error::ProposeError;
 use crate::group::{Group, Role};
 use crate::host::{RaftConfig, RaftHost};
+use crate::openraft_types::{AppendRequest, Entry, Membership, Vote, log_id};
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
-use crate::types::{AppendRequest, Entry, Membership, Vote, log_id};
+use crate::vocabulary::{Answer, GroupId, LogCommand, LogPosition};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::command::GroupId;
+use crate::vocabulary::GroupId;
 
 /// Lines of entries that are gone are removed once there are this many more lines than twice the
 /// cached entries.

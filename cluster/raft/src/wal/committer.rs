@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use spline_disk::{AlignedBuffer, DiskQueue};
 
 use super::format::{self, BatchHeader, SECTOR, SEGMENT_HEADER};
-use super::group::Location;
+use super::group_log::Location;
 use super::queue::{Op, Pick, Room};
 use super::segments::Segment;
 use super::state::{self, Shared, State};

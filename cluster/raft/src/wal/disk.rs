@@ -12,10 +12,10 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags};
 use spline_disk::{AlignedBuffer, DiskQueue};
-use spline_process::shortage::Shortage;
+use spline_process::resource_shortage::Shortage;
 
-use super::config::WalError;
 use super::format::SECTOR;
+use super::interface::WalError;
 
 /// Bytes per write while a new file is filled with zeros.
 const ZERO_CHUNK: usize = 1 << 20;

@@ -15,9 +15,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use spline_types::{Level, Versions};
 
-use super::config::WalEntry;
+use super::interface::WalEntry;
 use crate::blob_store::BlobRef;
-use crate::command::{GroupId, LogCommand};
+use crate::vocabulary::{GroupId, LogCommand};
 use spline_disk::AlignedBuffer;
 
 /// Unit of writing, in bytes. No two batches share a sector, so a torn write never damages an

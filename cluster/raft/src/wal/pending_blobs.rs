@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::queue::Op;
 use super::state::Shared;
 use crate::blob_store::BlobStore;
-use crate::command::{GroupId, LogCommand};
+use crate::vocabulary::{GroupId, LogCommand};
 
 /// Tasks that store data.
 pub(super) const TASKS: usize = 3;

@@ -11,10 +11,10 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::config::WalDone;
 use super::format::{BATCH_HEADER, Record, SECTOR};
+use super::interface::WalDone;
 use crate::blob_store::BlobRef;
-use crate::command::{GroupId, LogCommand};
+use crate::vocabulary::{GroupId, LogCommand};
 
 /// Most records that one pick checks while the disk is full.
 const LOOK_MAX: usize = 1024;
@@ -247,7 +247,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wal::config::WalEntry;
+    use crate::wal::interface::WalEntry;
 
     fn op(group: u32, record: Record) -> Op {
         Op::new(GroupId(group), record, 0, WalDone::Nobody)

@@ -6,13 +6,13 @@
 
 use std::io;
 
-use super::config::WalEntry;
 use super::format::{RawRecord, Record, SECTOR};
-use super::group::Location;
+use super::group_log::Location;
+use super::interface::WalEntry;
 use super::segments::Segment;
 use super::state::EntrySource;
 use crate::blob_store::BlobRef;
-use crate::command::GroupId;
+use crate::vocabulary::GroupId;
 use spline_disk::AlignedBuffer;
 
 /// Most bytes of one disk read, unless a single record is larger.

@@ -15,16 +15,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::committer::Cursor;
-use super::config::{WalConfig, WalError};
 use super::disk::{Disk, DiskFile};
 use super::format::{
     BATCH_HEADER, BatchHeader, HeaderError, RawRecord, Record, SECTOR, SEGMENT_HEADER,
     SegmentHeader,
 };
-use super::group::{EntryCell, Group, Location};
+use super::group_log::{EntryCell, Group, Location};
+use super::interface::{WalConfig, WalError};
 use super::segments::{Segment, Segments, file_number};
 use crate::blob_store::BlobRef;
-use crate::command::GroupId;
+use crate::vocabulary::GroupId;
 use spline_disk::AlignedBuffer;
 
 /// What recovery found.

@@ -8,11 +8,11 @@
 use std::io;
 use std::sync::{Arc, PoisonError};
 
-use spline_process::shortage::remedy;
+use spline_process::resource_shortage::remedy;
 
-use super::config::SMALLEST_SEGMENT;
 use super::disk::{Disk, DiskFile, is_full};
 use super::format::SegmentHeader;
+use super::interface::SMALLEST_SEGMENT;
 use super::segments::{Segment, SegmentWork};
 use super::state::{Shared, State};
 

@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::WalConfig;
 use super::disk::DiskFile;
+use super::interface::WalConfig;
 
 /// Room for entries in the existing segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

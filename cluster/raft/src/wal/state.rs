@@ -17,15 +17,15 @@ use tokio::sync::Notify;
 
 use super::admission::Admission;
 use super::cache::{Line, TailCache};
-use super::config::{WalConfig, WalDone, WalEntry};
 use super::format::{Record, entry_length};
-use super::group::{DroppedEntries, EntryCell, Group, Location, cost};
+use super::group_log::{DroppedEntries, EntryCell, Group, Location, cost};
+use super::interface::{WalConfig, WalDone, WalEntry};
 use super::metrics::Metrics;
 use super::pending_blobs::PendingBlobs;
 use super::queue::{Op, Queue};
 use super::segments::{Segment, Segments};
 use crate::blob_store::{BlobRef, BlobStore};
-use crate::command::GroupId;
+use crate::vocabulary::GroupId;
 
 /// State shared by the handles, the committer and the preparer.
 pub(super) struct Shared {

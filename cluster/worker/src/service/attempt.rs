@@ -1,7 +1,7 @@
 //! One attempt at a task, from its order to the report of its end.
 
 use super::conversions::{self, Failure};
-use super::stall::{Stall, WaitReason};
+use super::stall_detector::{Stall, WaitReason};
 use crate::Shared;
 use crate::stores::StoreSpec;
 use crate::tasks::{self, FlattenProgress};

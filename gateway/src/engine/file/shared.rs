@@ -6,31 +6,31 @@
 //!
 //! | | destination | source | state of the record |
 //! |---|---|---|---|
-//! | 1 | knocks, and reads past the page cache (`waiter`) | looks more often (`holder`) | held |
+//! | 1 | knocks, and reads past the page cache (`takeover_waiter`) | looks more often (`ownership_watch`) | held |
 //! | 2 | asks (`claim`) | | held |
 //! | 3 | | loses its session, which recalls the file | yielding |
 //! | 4 | | proves that nobody on its host has the file, and syncs | yielded |
 //! | 5 | locks the file, and empties its page cache | | held, in the next epoch |
 //!
-//! A gateway that is killed at any step goes on from the record. `rules` has the rules, `record`
-//! the bytes, `store` the file.
+//! A gateway that is killed at any step goes on from the record. `record_rules` has the rules, `ownership_record`
+//! the bytes, `record_file` the file.
 
 mod claim;
-pub(super) mod holder;
-mod record;
-pub(super) mod rules;
-mod store;
-pub(super) mod waiter;
+mod ownership_record;
+pub(super) mod ownership_watch;
+mod record_file;
+pub(super) mod record_rules;
+pub(super) mod takeover_waiter;
 
 use crate::config::{Config, SharedFiles};
 use crate::engine::OpenError;
-use holder::{Holding, Holdings};
-use record::{Name, UnixTime};
+use ownership_record::{Name, UnixTime};
+use ownership_watch::{Holding, Holdings};
+use record_file::Store;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use store::Store;
-use waiter::Waiting;
+use takeover_waiter::Waiting;
 
 /// Time between two looks at a record while nobody waits. Each costs a few calls to a file server.
 const LOOK_SELDOM: Duration = Duration::from_millis(500);

@@ -5,9 +5,9 @@
 
 use super::Cluster;
 use super::connections::{OpenImage, refused};
-use super::holder::Holder;
+use super::exclusive_lock::Holder;
 use super::image_table::{ImageEntry, ImageTable};
-use super::record::Record;
+use super::session_record::Record;
 use super::takeover::{Takeover, epoch_of};
 use super::volume::usable;
 use crate::engine::{OpenError, OpenMode, OpenOptions, replaced};

@@ -5,15 +5,15 @@
 //! source that does neither is blocklisted. That comes last, because it stalls every image of the
 //! source's connection.
 //!
-//! Only the [record](super::record) decides who may take over. It is written last, so an
+//! Only the [record](super::session_record) decides who may take over. It is written last, so an
 //! interrupted takeover can be repeated.
 //!
 //! Everything here blocks.
 
 use super::client_file::ClientOrigin;
 use super::connections::{OpenImage, refused};
-use super::holder::{Holder, break_lock};
-use super::record::{Record, State};
+use super::exclusive_lock::{Holder, break_lock};
+use super::session_record::{Record, State};
 use super::takeover_notes::{KEY, is_offered, request};
 use crate::engine::OpenError;
 use spline_link::Identity;

@@ -7,8 +7,8 @@
 
 use super::blocking_calls::{DroppedApart, apart};
 use super::connections::{self, Connection, Connections, OpenImage};
-use super::holder::Holder;
-use super::record::{Record, State};
+use super::exclusive_lock::Holder;
+use super::session_record::{Record, State};
 use super::takeover::Takeover;
 use super::takeover_notes;
 use crate::engine::buffer::BufferPool;

@@ -9,7 +9,7 @@ use super::{RingLink, requests};
 use crate::link::{WindsUp, data_of};
 use crate::session::frozen_link::{Freeze, Frozen, FrozenRegion};
 use spline_link::Message;
-use spline_link::memory::SharedMemory;
+use spline_link::shared_memory::SharedMemory;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;

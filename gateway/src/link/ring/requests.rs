@@ -5,7 +5,7 @@
 use crate::engine::EngineAnswer;
 use crate::engine::buffer::BufferPool;
 use crate::link::fitting;
-use crate::link::regions::{SharedData, vanished};
+use crate::link::memory_regions::{SharedData, vanished};
 use crate::session::admission::Permit;
 use crate::session::{Session, hung_up};
 use bytes::Bytes;

@@ -3,7 +3,9 @@
 use super::*;
 use crate::config::Limit;
 use crate::engine::Engines;
-use spline_link::{Accepted, FEATURE_HOLDS, FEATURE_LEND, Loan, LoanCounters, LoanProof, passing};
+use spline_link::{
+    Accepted, FEATURE_HOLDS, FEATURE_LEND, Loan, LoanCounters, LoanProof, fd_passing,
+};
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
@@ -62,13 +64,13 @@ async fn greet(
 ) -> (Nebd, Accepted, Vec<OwnedFd>) {
     let (mut ours, theirs) = UnixStream::pair().expect("a pair");
     tokio::spawn(serve(theirs, Arc::clone(links)));
-    passing::send(ours.as_fd(), &hello.encode(), fds).expect("sends");
+    fd_passing::send(ours.as_fd(), &hello.encode(), fds).expect("sends");
     // Byte by byte, so that a frame that follows the welcome is not read with it.
     let (mut bytes, mut came, mut part) = (Vec::new(), Vec::new(), [0; 1]);
     loop {
         ours.readable().await.expect("reads");
         let read = ours.try_io(tokio::io::Interest::READABLE, || {
-            passing::receive(ours.as_fd(), &mut part, &mut came)
+            fd_passing::receive(ours.as_fd(), &mut part, &mut came)
         });
         match read {
             Ok(count) => bytes.extend_from_slice(&part[..count]),

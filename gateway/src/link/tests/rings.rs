@@ -6,9 +6,9 @@ use crate::service::watchdog::progress;
 use crate::session::frozen_link::{Freeze, Frozen};
 use crate::upgrade::Reopening;
 use futures_util::FutureExt;
-use spline_link::memory::SharedMemory;
 use spline_link::ring::{ENTRIES, NebdRing, Piece, RingAnswer, RingFds};
-use spline_link::{FEATURE_RING, passing};
+use spline_link::shared_memory::SharedMemory;
+use spline_link::{FEATURE_RING, fd_passing};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::pin::pin;
 use std::time::Instant;
@@ -49,7 +49,7 @@ fn region_frame(number: u32, offset: u64, length: u64) -> Vec<u8> {
 
 /// Sends a hello with descriptors. Returns the socket and the features that were agreed on.
 async fn greet(mut stream: UnixStream, hello: &Hello, fds: &[BorrowedFd<'_>]) -> (UnixStream, u64) {
-    passing::send(stream.as_fd(), &hello.encode(), fds).expect("sends");
+    fd_passing::send(stream.as_fd(), &hello.encode(), fds).expect("sends");
     let mut bytes = Vec::new();
     loop {
         if let Some((Welcome::Accepted(accepted), _)) = Welcome::decode(&bytes).expect("a welcome")
@@ -67,7 +67,7 @@ impl RingNebd {
         let (stream, features) = greet(stream, &hello(volume, VersionRange::OURS), &list).await;
         assert_eq!(features, FEATURE_RING);
         let memory = SharedMemory::create("guest", REGION).expect("creates");
-        passing::send(stream.as_fd(), &region_frame(0, 0, REGION as u64), &[memory.fd()])
+        fd_passing::send(stream.as_fd(), &region_frame(0, 0, REGION as u64), &[memory.fd()])
             .expect("sends");
         Self { control: Nebd { stream }, ring, memory }
     }
@@ -199,7 +199,7 @@ async fn memory_that_could_vanish_is_served_and_what_has_vanished_fails() {
     rustix::fs::ftruncate(&loose, 1 << 20).expect("sizes");
     rustix::io::pwrite(&loose, &[7; 8192], 4096).expect("writes");
     let frame = region_frame(1, 4096, (1 << 20) - 4096);
-    passing::send(nebd.control.stream.as_fd(), &frame, &[loose.as_fd()]).expect("sends");
+    fd_passing::send(nebd.control.stream.as_fd(), &frame, &[loose.as_fd()]).expect("sends");
     assert_eq!(nebd.ask(1, BlockOp::Write, 0, 8192, &[piece(1, 0, 8192)]).await, DONE);
     assert_eq!(nebd.ask(2, BlockOp::Read, 0, 512, &[piece(0, 3, 512)]).await, DONE);
     let mut back = [0; 512];
@@ -232,19 +232,20 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
         }),
         ("a number that was used", |nebd| {
             let frame = region_frame(0, 0, 4096);
-            passing::send(nebd.control.stream.as_fd(), &frame, &[nebd.memory.fd()]).expect("sends");
+            fd_passing::send(nebd.control.stream.as_fd(), &frame, &[nebd.memory.fd()])
+                .expect("sends");
         }),
         ("a region without its file", |nebd| {
-            passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[])
+            fd_passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[])
                 .expect("sends");
         }),
         ("descriptors without frames", |nebd| {
             let socket = nebd.control.stream.as_fd();
-            passing::send(socket, b"S", &[nebd.memory.fd(), nebd.memory.fd()]).expect("sends");
+            fd_passing::send(socket, b"S", &[nebd.memory.fd(), nebd.memory.fd()]).expect("sends");
         }),
         ("a request on the socket", |nebd| {
             let flush = Header::request(request(1, BlockOp::Flush, 0, 0)).encode();
-            passing::send(nebd.control.stream.as_fd(), &flush, &[]).expect("sends");
+            fd_passing::send(nebd.control.stream.as_fd(), &flush, &[]).expect("sends");
         }),
     ];
 
@@ -267,7 +268,7 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
     let (stream, _) =
         greet(connect(&gateway).await, &hello(&volume, VersionRange::OURS), &list).await;
     let memory = SharedMemory::create("guest", 4096).expect("creates");
-    passing::send(stream.as_fd(), &region_frame(0, 0, 4096), &[memory.fd()]).expect("sends");
+    fd_passing::send(stream.as_fd(), &region_frame(0, 0, 4096), &[memory.fd()]).expect("sends");
     let mut control = Nebd { stream };
 
     // These requests are refused, so that many end in one iteration.
@@ -334,7 +335,7 @@ async fn a_hello_with_more_descriptors_than_a_ring_has_is_cut() {
     let four =
         [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd(), fds.memory.as_fd()];
     let mut stream = connect(&gateway).await;
-    passing::send(stream.as_fd(), &hello(&volume, VersionRange::OURS).encode(), &four)
+    fd_passing::send(stream.as_fd(), &hello(&volume, VersionRange::OURS).encode(), &four)
         .expect("sends");
     let mut answer = [0; 16];
     let cut = tokio::time::timeout(PATIENCE, stream.read(&mut answer)).await.expect("in time");
@@ -460,7 +461,7 @@ async fn a_link_is_given_away_and_gone_on_with() {
     nebd.push(&request(1004, BlockOp::Write, 0, 512), &[piece(1, 0, 512)]);
     nebd.ring.publish();
     let more = SharedMemory::create("more", 4096).expect("creates");
-    passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[more.fd()])
+    fd_passing::send(nebd.control.stream.as_fd(), &region_frame(1, 0, 4096), &[more.fd()])
         .expect("sends");
     for (id, op) in (1..).zip(EACH) {
         let answer = nebd.next().await;

@@ -8,7 +8,7 @@ use super::{Counters, OTHERS, Volumes, lock};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use spline_link::counts::LATENCIES;
+use spline_link::loan_counters::LATENCIES;
 use spline_types::{BlockOp, VolumeName};
 use std::fmt;
 use std::sync::Mutex;

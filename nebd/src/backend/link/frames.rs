@@ -9,7 +9,7 @@ use crate::sys::poller::Poller;
 use crate::sys::socket::{READS_PER_ITERATION, Received, read_after};
 use rustix::event::epoll::EventFlags;
 use spline_link::ring::NebdRing;
-use spline_link::{HEADER_BYTES, Header, Message, passing};
+use spline_link::{HEADER_BYTES, Header, Message, fd_passing};
 use spline_types::Epoch;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -146,7 +146,7 @@ impl Frames {
     ) -> Result<bool, LinkDown> {
         let Some(socket) = link.socket() else { return Ok(false) };
         loop {
-            match passing::send(socket, frames, fds) {
+            match fd_passing::send(socket, frames, fds) {
                 // A unix socket accepts a message of this size whole or not at all.
                 Ok(count) if count == frames.len() => return Ok(true),
                 Ok(_) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),

@@ -6,7 +6,7 @@
 //! replay copies data. [`pages`] records which pages are free.
 //!
 //! The gateway may write to the area at any time, so no reference to its bytes may exist. Bytes go
-//! to and from sockets through [`vectored`](super::vectored), or are copied
+//! to and from sockets through [`vectored_io`](super::vectored_io), or are copied
 //! (`guest_cannot_crash_us`). `bounded`: the area is as large as the budget of all clients, which
 //! counts in the same pages. Pages that were never used, or were returned by [`rest`](Area::rest),
 //! take no memory.
@@ -19,8 +19,8 @@ mod pages;
 
 use pages::{PAGE_BYTES, Pages, RUNS_MAX, Run, Runs};
 use rustix::fs::{FallocateFlags, fallocate};
-use spline_link::memory::{MemoryError, SharedMemory};
 use spline_link::ring::{PIECES_MAX, Piece};
+use spline_link::shared_memory::{MemoryError, SharedMemory};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;

@@ -1,11 +1,11 @@
 //! The event loop of the NBD server: one thread that owns all clients, the link and the volume. If
-//! the gateway has lent the volume's file, `file` executes the requests instead of the link.
+//! the gateway has lent the volume's file, `lent_file` executes the requests instead of the link.
 //!
 //! Started by [`frontend`](crate::frontend). Each iteration handles everything that is ready, then
 //! sends the results in as few calls as possible. Must not know: the bytes of NBD or of the link.
 
-mod device;
-mod file;
+mod kernel_client;
+mod lent_file;
 
 use crate::backend::link::{Link, LinkDown, Next};
 use crate::backend::status_file::StatusFile;
@@ -13,13 +13,13 @@ use crate::backend::takeover::Takeover;
 use crate::backend::{Backend, DOORBELL, LINK, Transport};
 use crate::config::{ExportSettings, NbdSettings};
 use crate::frontend::connection_id::ConnectionId;
-use crate::frontend::device::attachment::Attachment;
+use crate::frontend::kernel_nbd::attachment::Attachment;
 use crate::frontend::listener::{ACCEPT_PAUSE, Listener};
 use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::connection::{Connection, Disconnect};
-use crate::frontend::nbd::pipes::Pipes;
 use crate::frontend::nbd::ring_transport::RingTransport;
 use crate::frontend::nbd::socket_reader::SCRATCH_BYTES;
+use crate::frontend::nbd::splice_pipes::Pipes;
 use crate::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
 use crate::frontend::resources::NbdResources;
 use crate::frontend::{STOP_LIMIT, Serving};

@@ -7,7 +7,7 @@
 //! the connection. `guest_cannot_crash_us`: names must be UTF-8 without NUL, and lengths are
 //! checked before use.
 
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::frontend::nbd::send_queue::SendQueue;
 use crate::frontend::nbd::transmission::{Negotiated, Style};
 use spline_export::nbd::*;

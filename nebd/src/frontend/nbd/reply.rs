@@ -8,8 +8,8 @@
 use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::errno::NbdError;
 use crate::frontend::nbd::handshake::ALLOCATION_CONTEXT;
-use crate::frontend::nbd::pipes::PipedData;
 use crate::frontend::nbd::send_queue::SendQueue;
+use crate::frontend::nbd::splice_pipes::PipedData;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Style, Ticket};
 use spline_export::nbd::*;
 use spline_types::Extent;

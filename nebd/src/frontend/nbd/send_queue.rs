@@ -5,8 +5,8 @@
 //! [`SendQueue::bytes`] (`bounded`). Must not know: what the bytes mean.
 
 use crate::frontend::nbd::buffer_area::Buffer;
-use crate::frontend::nbd::pipes::PipedData;
-use crate::frontend::nbd::vectored::Outgoing;
+use crate::frontend::nbd::splice_pipes::PipedData;
+use crate::frontend::nbd::vectored_io::Outgoing;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;

@@ -5,7 +5,7 @@
 //! buffer ([`read_after`](crate::sys::socket::read_after)). Must not know: what the bytes mean.
 
 use super::buffer_area::Buffer;
-use super::vectored::Incoming;
+use super::vectored_io::Incoming;
 use crate::sys::socket::{Received, retry};
 use std::io;
 use std::os::fd::BorrowedFd;

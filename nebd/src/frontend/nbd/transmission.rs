@@ -6,7 +6,7 @@
 //! a refusal. `guest_cannot_crash_us`: no length is used before it is checked. `bounded`: a
 //! request's buffer is taken only within the connection's [`Allowance`].
 
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::frontend::nbd::buffer_area::{Area, Buffer, page_bytes};
 use crate::frontend::nbd::errno::{NbdError, nbd_error};
 use spline_export::nbd::*;

@@ -4,16 +4,16 @@
 //! Used by the connections and the carrier; owned by the event loop. Must not know: sockets.
 //! `complete_once`: an answer that fits no sent request is an error and ends the link.
 
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::backend::inflight::{Entry, Inflight, Outcome};
 use crate::backend::link::LinkDown;
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::buffer_area::{Area, Buffer};
 use crate::frontend::nbd::memory_budget::{Budget, COMMON_BYTES, SHARE_BYTES};
-use crate::frontend::nbd::pipes::PipedData;
+use crate::frontend::nbd::splice_pipes::PipedData;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Ticket};
 use crate::metrics::Metrics;
-use spline_link::memory::MemoryError;
+use spline_link::shared_memory::MemoryError;
 use spline_link::{Accepted, extents};
 use spline_types::{BlockOp, Completion, Extent, Fault, RequestId, Unavailable};
 use std::rc::Rc;

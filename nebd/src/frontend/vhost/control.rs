@@ -1,6 +1,6 @@
 //! Control: the thread of a vhost-user-blk export that speaks with its front-end.
 //!
-//! Started by `vhost`. It accepts one front-end at a time and has `device` check each message. It
+//! Started by `vhost`. It accepts one front-end at a time and has `kernel_nbd` check each message. It
 //! sends the resulting orders to the workers, and the reply once they have executed them. It
 //! shares nothing with workers except mailboxes. Must not know: virtqueues, requests.
 //!
@@ -12,15 +12,15 @@
 mod front_end;
 mod worker_pool;
 
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::backend::takeover::Takeover;
 use crate::config::VhostSettings;
 use crate::frontend::listener::ACCEPT_PAUSE;
 use crate::frontend::resources::VhostResources;
 use crate::frontend::vhost::connection::Closed;
 use crate::frontend::vhost::device::Shape;
-use crate::frontend::vhost::order::{Done, Mailbox, Order, Report};
-use crate::frontend::vhost::serial;
+use crate::frontend::vhost::mailbox::{Done, Mailbox, Order, Report};
+use crate::frontend::vhost::serial_number;
 use crate::frontend::{STOP_LIMIT, Serving};
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
@@ -260,7 +260,7 @@ impl Control {
         let wanted = self.device.serial.clone();
         let serial = self
             .serial
-            .get_or_init(|| wanted.unwrap_or_else(|| serial::of(&self.volume, identity)));
+            .get_or_init(|| wanted.unwrap_or_else(|| serial_number::of(&self.volume, identity)));
         self.resources.listener.open()?;
         self.poller.add(self.resources.listener.socket(), LISTENER, EventFlags::empty())?;
         self.open = true;

@@ -6,18 +6,18 @@
 //! impossible values, are refused and change nothing. `no_late_duplicate`: queues are held and not
 //! started while workers still have requests of an abandoned connection.
 
-mod queue;
+mod queue_settings;
 mod refusal;
 
 pub use refusal::Refusal;
 
-use super::config::{self, ConfigSpace};
+use super::config_space::{self, ConfigSpace};
 use super::inflight_record::{InflightRegion, QueueRecord};
+use super::mailbox::{Doorbell, Order};
 use super::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
 use super::message::{Body, Header, InflightLayout, QueueAddresses, QueueNumber, Reply, Request};
-use super::order::{Doorbell, Order};
-use crate::backend::export::Export;
-use queue::{Phase, QueueState};
+use crate::backend::export_info::Export;
+use queue_settings::{Phase, QueueState};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -69,8 +69,8 @@ impl Device {
     pub fn new(export: &Export, shape: Shape, held: bool) -> Self {
         Self {
             shape,
-            offered: config::features(export),
-            space: config::config_space(export, shape.queues),
+            offered: config_space::features(export),
+            space: config_space::config_space(export, shape.queues),
             space_known: false,
             features: 0,
             protocol: None,
@@ -111,7 +111,7 @@ impl Device {
     /// (VHOST_USER_PROTOCOL_F_REPLY_ACK).
     pub fn refuse(&self, header: &Header) -> Option<Reply> {
         let waits = header.need_reply
-            && self.has(config::PROTOCOL_REPLY_ACK)
+            && self.has(config_space::PROTOCOL_REPLY_ACK)
             && !Request::has_reply(header.request);
         waits.then(|| Reply::acknowledge(header.request, false))
     }
@@ -120,26 +120,26 @@ impl Device {
         match request {
             Request::GetFeatures => Ok(number(asked, self.offered)),
             Request::SetFeatures(features) => self.set_features(features),
-            Request::GetProtocolFeatures => Ok(number(asked, config::PROTOCOL_FEATURES)),
+            Request::GetProtocolFeatures => Ok(number(asked, config_space::PROTOCOL_FEATURES)),
             Request::SetProtocolFeatures(features) => self.set_protocol_features(features),
             Request::SetOwner => Ok(self.begin()),
             Request::ResetOwner => Ok(self.reset()),
             Request::ResetDevice => {
-                self.needs(config::PROTOCOL_RESET_DEVICE)?;
+                self.needs(config_space::PROTOCOL_RESET_DEVICE)?;
                 Ok(self.reset())
             }
             Request::GetQueueNum => Ok(number(asked, self.shape.queues.into())),
             Request::SetMemTable(table) => self.remap(GuestMemory::map(table)?),
             Request::GetMaxMemSlots => {
-                self.needs(config::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
+                self.needs(config_space::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
                 Ok(number(asked, REGIONS_MAX as u64))
             }
             Request::AddMemReg(layout, fd) => {
-                self.needs(config::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
+                self.needs(config_space::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
                 self.remap(self.memory.with_region(layout, fd)?)
             }
             Request::RemMemReg(layout) => {
-                self.needs(config::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
+                self.needs(config_space::PROTOCOL_CONFIGURE_MEM_SLOTS)?;
                 self.remap(self.memory.without_region(layout)?)
             }
             Request::SetLogBase { bytes, offset, fd } => self.set_log(bytes, offset, &fd),
@@ -155,7 +155,7 @@ impl Device {
             Request::SetVringErr { queue, fd } => self.set_doorbell(queue, Doorbell::Error, fd),
             Request::SetVringEnable { queue, enabled } => self.enable(queue, enabled),
             Request::SetBackendReqFd(fd) => {
-                self.needs(config::PROTOCOL_BACKEND_REQ)?;
+                self.needs(config_space::PROTOCOL_BACKEND_REQ)?;
                 self.channel = Some(fd);
                 Ok(Effects::default())
             }
@@ -174,7 +174,7 @@ impl Device {
     /// earlier nebd, and gets all. QEMU 7.2 reconnects without a handshake if its disk is not
     /// started yet.
     fn needs(&mut self, protocol: u64) -> Result<(), Refusal> {
-        self.protocol.get_or_insert(config::PROTOCOL_FEATURES);
+        self.protocol.get_or_insert(config_space::PROTOCOL_FEATURES);
         if self.has(protocol) { Ok(()) } else { Err(Refusal::NotNegotiated(protocol)) }
     }
 
@@ -196,16 +196,16 @@ impl Device {
     fn set_features(&mut self, features: u64) -> Result<Effects, Refusal> {
         // QEMU itself offers ANY_LAYOUT to old drivers. FLUSH is harmless; a driver may have
         // accepted it when another gateway served the volume.
-        let unknown = features & !(self.offered | config::ANY_LAYOUT | config::FLUSH);
+        let unknown = features & !(self.offered | config_space::ANY_LAYOUT | config_space::FLUSH);
         if unknown != 0 {
             return Err(Refusal::Features(unknown));
         }
         let changed = features ^ self.features;
-        if changed & !config::LOG_ALL != 0 && self.is_serving() {
+        if changed & !config_space::LOG_ALL != 0 && self.is_serving() {
             return Err(Refusal::Serving("features"));
         }
         let before = std::mem::replace(&mut self.features, features);
-        if changed & config::LOG_ALL == 0 {
+        if changed & config_space::LOG_ALL == 0 {
             return Ok(Effects::default());
         }
         let effects = self.remap(GuestMemory::clone(&self.memory));
@@ -216,7 +216,7 @@ impl Device {
     }
 
     fn set_protocol_features(&mut self, features: u64) -> Result<Effects, Refusal> {
-        match features & !config::PROTOCOL_FEATURES {
+        match features & !config_space::PROTOCOL_FEATURES {
             0 => {
                 self.protocol = Some(features);
                 Ok(Effects::default())
@@ -228,7 +228,7 @@ impl Device {
     /// Replaces the guest's memory, with the dirty log if everything must be logged. Running queues
     /// continue with their rings in the new memory.
     fn remap(&mut self, memory: GuestMemory) -> Result<Effects, Refusal> {
-        let log = self.log.clone().filter(|_| self.features & config::LOG_ALL != 0);
+        let log = self.log.clone().filter(|_| self.features & config_space::LOG_ALL != 0);
         if let Some(log) = &log
             && !log.covers(memory.guest_end())
         {
@@ -259,7 +259,7 @@ impl Device {
     }
 
     fn set_log(&mut self, bytes: u64, offset: u64, fd: &OwnedFd) -> Result<Effects, Refusal> {
-        self.needs(config::PROTOCOL_LOG_SHMFD)?;
+        self.needs(config_space::PROTOCOL_LOG_SHMFD)?;
         let log = DirtyLog::map(fd.as_fd(), offset, bytes).map_err(Refusal::Log)?;
         if !log.covers(self.memory.guest_end()) {
             return Err(Refusal::LogSize(self.memory.guest_end()));
@@ -340,7 +340,8 @@ impl Device {
         let ours = state.doorbell(doorbell);
         // The device does not keep the kick, because a queue that was stopped needs a new one to
         // start.
-        let fd = if doorbell == Doorbell::Kick { ours.take() } else { queue::duplicate(ours) };
+        let fd =
+            if doorbell == Doorbell::Kick { ours.take() } else { queue_settings::duplicate(ours) };
         Ok(Effects { orders: vec![Order::Doorbell { queue, doorbell, fd }], ..Effects::default() })
     }
 
@@ -451,7 +452,7 @@ impl Device {
     /// Whether the guest migrates while a queue is held. No message is taken then: the queue would
     /// stop without answering the requests in its record, which the destination does not get.
     pub fn holds_up_migration(&self) -> bool {
-        self.features & config::LOG_ALL != 0
+        self.features & config_space::LOG_ALL != 0
             && self.queues.iter().any(|queue| queue.phase == Phase::Held)
     }
 
@@ -482,7 +483,7 @@ impl Device {
     }
 
     fn config(&mut self, offset: u32, bytes: u32, flags: u32) -> Result<Effects, Refusal> {
-        self.needs(config::PROTOCOL_CONFIG)?;
+        self.needs(config_space::PROTOCOL_CONFIG)?;
         // The part that was read includes the capacity, the only field that changes.
         self.space_known |= offset == 0 && bytes as usize >= size_of::<u64>();
         let end = u64::from(offset) + u64::from(bytes);
@@ -494,7 +495,7 @@ impl Device {
 
     fn create_inflight(&mut self, command: InflightLayout) -> Result<Effects, Refusal> {
         let InflightLayout { queues, queue_size, .. } = command;
-        self.needs(config::PROTOCOL_INFLIGHT_SHMFD)?;
+        self.needs(config_space::PROTOCOL_INFLIGHT_SHMFD)?;
         let (fd, bytes) = InflightRegion::create(queues, queue_size)?;
         let layout = InflightLayout { bytes, offset: 0, queues, queue_size };
         // The record is used from now on, whether or not the front-end sends it back with
@@ -508,7 +509,7 @@ impl Device {
         layout: InflightLayout,
         fd: BorrowedFd<'_>,
     ) -> Result<Effects, Refusal> {
-        self.needs(config::PROTOCOL_INFLIGHT_SHMFD)?;
+        self.needs(config_space::PROTOCOL_INFLIGHT_SHMFD)?;
         if self.is_serving() {
             return Err(Refusal::Serving("inflight_region"));
         }
@@ -520,7 +521,7 @@ impl Device {
 
     /// Takes over changes of the volume. Returns whether the config space has changed.
     pub fn update(&mut self, export: &Export) -> bool {
-        let space = config::config_space(export, self.shape.queues);
+        let space = config_space::config_space(export, self.shape.queues);
         let changed = std::mem::replace(&mut self.space, space) != space;
         self.space_known &= !changed;
         changed
@@ -540,7 +541,7 @@ impl Device {
 
     /// The socket for messages to the front-end, if it wants to hear of changes.
     pub fn channel(&self) -> Option<BorrowedFd<'_>> {
-        let wanted = config::PROTOCOL_BACKEND_REQ | config::PROTOCOL_CONFIG;
+        let wanted = config_space::PROTOCOL_BACKEND_REQ | config_space::PROTOCOL_CONFIG;
         self.channel.as_ref().filter(|_| self.has(wanted)).map(AsFd::as_fd)
     }
 

@@ -5,9 +5,9 @@
 //! status byte). The guest may split each part into buffers as it likes.
 
 use super::memory::{GuestMemory, Segment};
-use super::queue::{Chain, QueueError};
-use super::status::BlkStatus;
-use crate::backend::export::Export;
+use super::status_codes::BlkStatus;
+use super::virtqueue::{Chain, QueueError};
+use crate::backend::export_info::Export;
 use crate::config::SERIAL_BYTES;
 use spline_types::{BlockOp, ByteRange, Fault};
 use virtio_bindings::virtio_blk::*;

@@ -12,7 +12,7 @@ use crate::backend::Transport;
 use crate::backend::inflight::Inflight;
 use crate::backend::link::frames::{LinkRing, News};
 use crate::backend::link::{Link, LinkDown};
-use spline_link::passing::FDS_MAX;
+use spline_link::fd_passing::FDS_MAX;
 use spline_link::ring::{PIECES_MAX, Piece};
 use spline_link::{Header, Message};
 use spline_types::BlockOp;

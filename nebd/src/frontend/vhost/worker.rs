@@ -6,7 +6,7 @@
 //! front-ends.
 //!
 //! Its parts: `orders` executes control's orders. `requests` turns chains into requests and answers
-//! them, for each [`served_queue`]. `link` sends requests to the gateway; `file` executes them
+//! them, for each [`served_queue`]. `link` sends requests to the gateway; `lent_file` executes them
 //! instead if the gateway has lent the volume's file. [`polling`] decides how long the worker polls
 //! the queues before it sleeps. `last_flush` flushes before a queue stops or pauses.
 //!
@@ -16,26 +16,26 @@
 //! it only after all requests of the old link have ended. `bounded`: by the entries of the table; a
 //! chain for which there is none stays in its queue.
 
-mod file;
 mod last_flush;
+mod lent_file;
 mod link;
 mod orders;
 mod polling;
 mod requests;
 mod served_queue;
 
-use crate::backend::export::Export;
-use crate::backend::file::uring::Ring;
+use crate::backend::export_info::Export;
 use crate::backend::inflight::unflushed::Unflushed;
 use crate::backend::inflight::{Entry, Inflight, Limits};
+use crate::backend::lent_file::uring::Ring;
 use crate::backend::link::Link;
 use crate::backend::takeover::Takeover;
 use crate::backend::{Backend, DOORBELL, LINK, Transport};
+use crate::frontend::vhost::mailbox::{Done, Doorbell, Mailbox, Order, Report};
 use crate::frontend::vhost::memory::{GuestMemory, Segment};
-use crate::frontend::vhost::order::{Done, Doorbell, Mailbox, Order, Report};
 use crate::frontend::vhost::pending_request::PendingRequest;
-use crate::frontend::vhost::queue::{Chain, QueueError};
 use crate::frontend::vhost::ring_transport::RingTransport;
+use crate::frontend::vhost::virtqueue::{Chain, QueueError};
 use crate::metrics::Metrics;
 use crate::sys::allocator;
 use crate::sys::poller::Poller;

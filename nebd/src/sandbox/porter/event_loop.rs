@@ -11,7 +11,7 @@ use crate::config::{EXPORTS_MAX, QUEUES_MAX};
 use crate::sys::socket::{self, retry};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
-use spline_link::{Hello, Welcome, passing, sender};
+use spline_link::{Hello, Welcome, fd_passing, owner_pid};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -158,15 +158,17 @@ impl SharedState {
         }
 
         let gateway = socket::unix()?;
-        if let Err(error) =
-            sender::name(gateway.as_fd(), self.orders.nebd, crate::sys::random::random_instance().0)
-        {
+        if let Err(error) = owner_pid::name(
+            gateway.as_fd(),
+            self.orders.nebd,
+            crate::sys::random::random_instance().0,
+        ) {
             tracing::debug!(%error, "the gateway will name the porter instead of nebd");
         }
         socket::connect(&gateway, &self.orders.gateway)?;
         // Encoded anew, so that the gateway reads just what was checked. It fits the socket's empty
         // buffer.
-        passing::send(gateway.as_fd(), &hello.encode(), &borrowed(fds))?;
+        fd_passing::send(gateway.as_fd(), &hello.encode(), &borrowed(fds))?;
         Ok(Call { grant, hello, gateway, came: Answer::default() })
     }
 
@@ -227,7 +229,7 @@ pub(super) fn answer(asker: &impl AsFd, outcome: io::Result<Answer>) {
         Err(error) => (FAILED, Answer { bytes: error.to_string().into_bytes(), fds: Vec::new() }),
     };
     if let Err(error) =
-        passing::send(asker.as_fd(), &[&[first], &bytes[..]].concat(), &borrowed(&fds))
+        fd_passing::send(asker.as_fd(), &[&[first], &bytes[..]].concat(), &borrowed(&fds))
     {
         tracing::debug!(%error, "nebd did not take the porter's answer");
     }

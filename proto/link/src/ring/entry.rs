@@ -2,8 +2,8 @@
 //!
 //! Used by both ends of the ring. Operations, flags and statuses have the same codes as in frames.
 
+use crate::completion_code::{completion_code, completion_from_code};
 use crate::error::LinkError;
-use crate::fault::{completion_code, completion_from_code};
 use crate::fields::{within, zero};
 use crate::frame::{decode_op, op_code};
 use spline_types::limits::REQUEST_BYTES_MAX;

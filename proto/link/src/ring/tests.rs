@@ -3,7 +3,7 @@
 //! doorbell.
 
 use super::*;
-use crate::memory::SharedMemory;
+use crate::shared_memory::SharedMemory;
 use proptest::prelude::*;
 use spline_types::{BlockOp, BlockRequest, ByteRange, Completion, Fault, RequestId};
 use std::os::fd::{AsFd, OwnedFd};

@@ -2,12 +2,12 @@
 //! handshake. Counts each refusal once.
 
 use super::pending_pool::{Permit, Source};
-use crate::kill_switch::End;
 use crate::policy_view::Basis;
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
 use crate::stream::{Carrier, Socket, first_byte};
+use crate::stream_canceller::End;
 use crate::tls::{Anchor, PeerCheck};
-use crate::{Peer, PeerKind, RateLimit, Refusal, Stream, TLS_HANDSHAKE, Trust, local, lock};
+use crate::{Peer, PeerKind, RateLimit, Refusal, Stream, TLS_HANDSHAKE, Trust, lock, socket_owner};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -109,7 +109,7 @@ impl NewConnection {
     async fn ask_again(&self) -> Option<u32> {
         for pause in PAUSES_MILLIS {
             sleep(Duration::from_millis(pause)).await;
-            if let Ok(Some(uid)) = local::user_of(self.there, self.here) {
+            if let Ok(Some(uid)) = socket_owner::user_of(self.there, self.here) {
                 return Some(uid);
             }
         }

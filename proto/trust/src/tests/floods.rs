@@ -88,7 +88,10 @@ async fn own_processes_are_named_while_many_connect() {
         });
     }
     for _ in 0..2000 {
-        assert_eq!(soon(server.acceptor.accept()).await.1.kind, PeerKind::Local(local::own_user()));
+        assert_eq!(
+            soon(server.acceptor.accept()).await.1.kind,
+            PeerKind::Local(socket_owner::own_user())
+        );
     }
 }
 

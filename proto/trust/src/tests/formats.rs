@@ -144,7 +144,7 @@ fn the_next_key_outlives_a_crash_and_is_used_once() {
 #[test]
 fn keys_belong_to_the_servers_user_alone_also_if_root_writes_them() {
     let root = tempfile::tempdir().unwrap();
-    let user = if local::own_user() == 0 { 54_321 } else { local::own_user() };
+    let user = if socket_owner::own_user() == 0 { 54_321 } else { socket_owner::own_user() };
     std::os::unix::fs::chown(&root, Some(user), None).unwrap();
     let dir = HostDir::new(root.path().join("trust"));
     dir.store(&Credentials::decode(HOST).unwrap()).unwrap();

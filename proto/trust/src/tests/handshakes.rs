@@ -38,7 +38,10 @@ async fn within_a_host_the_kernel_names_both_users() {
     client.trust = Trust::open(Settings { local_tls: false, ..settings(&client.dir) }).unwrap();
     let (made, accepted) = client.call(&mut server).await;
     for end in [made, accepted] {
-        assert_eq!((end.is_tls(), &end.peer().kind), (false, &PeerKind::Local(local::own_user())));
+        assert_eq!(
+            (end.is_tls(), &end.peer().kind),
+            (false, &PeerKind::Local(socket_owner::own_user()))
+        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! Judges open connections again, and ends those that policy or credentials no longer allow.
 
-use crate::kill_switch::{End, KillSwitch};
 use crate::policy_view::{Basis, PolicyView, Verdict};
+use crate::stream_canceller::{End, KillSwitch};
 use crate::{Stream, Trust, lock};
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;

@@ -8,7 +8,7 @@ use spline_harness::cluster::START_LIMIT;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Seq, View,
 };
-use spline_wire::chunk::{Reply, encode_request};
+use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::{Caller, Greeting, Kind};
 use std::net::SocketAddr;
 use tokio::time::Instant;

@@ -17,7 +17,7 @@ use spline_trust::{
     Authority, Credentials, HostDir, HostKey, POLICY_FILE, Policy, Refusal, Role, Token, Trust,
 };
 use spline_types::{ChunkOp, Fault, Unavailable};
-use spline_wire::chunk::Reply;
+use spline_wire::chunk_messages::Reply;
 use spline_wire::{Frame, Kind};
 
 const NOBODY: u32 = 65_534;

@@ -1,6 +1,6 @@
 //! A cluster with a worker and a directory store, and volumes whose content is known.
 
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -18,7 +18,7 @@ pub(crate) struct BackupFixture {
 
 impl BackupFixture {
     pub(crate) fn start(worker_config: &str) -> anyhow::Result<Self> {
-        let cluster = helpers::start()?;
+        let cluster = volume_io::start()?;
         let worker = cluster.start_worker(worker_config)?;
         Ok(Self { store: cluster.add_store("local")?, worker, cluster })
     }
@@ -105,10 +105,10 @@ impl Model {
         ranges: &[(usize, usize)],
     ) -> anyhow::Result<Self> {
         let export = cluster.export(volume, false)?;
-        let (mut client, mut model) = (helpers::connect(&export)?, self.clone());
+        let (mut client, mut model) = (volume_io::connect(&export)?, self.clone());
         ranges.iter().try_for_each(|&(at, length)| model.write(&mut client, at, length))?;
         client.close()?;
-        helpers::close(cluster, export).map(|()| model)
+        volume_io::close(cluster, export).map(|()| model)
     }
 
     /// Writes noise, which can not be compressed.
@@ -135,7 +135,7 @@ impl Model {
     }
 
     pub(crate) fn ensure_in(&self, cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-        let found = helpers::content(cluster, name)?;
+        let found = volume_io::content(cluster, name)?;
         ensure!(
             found == self.0,
             "other data: name={name} offset={:?}",

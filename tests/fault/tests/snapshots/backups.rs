@@ -1,7 +1,7 @@
 //! Backups to a directory: what they send, what they restore, and what they leave behind.
 
 use crate::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -65,7 +65,7 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
     fixture.run("backup sweep")?;
     fixture.says("backup store rm local", 5, "lazy")?;
     let export = fixture.cluster.export("lazy", false)?;
-    let mut client = helpers::connect(&export)?;
+    let mut client = volume_io::connect(&export)?;
     model.write(&mut client, 512, 512)?;
     model.check(&mut client, 0, MIB)?;
 
@@ -139,7 +139,7 @@ fn damage_is_found_and_never_read_and_the_next_backup_is_sound() -> anyhow::Resu
     std::fs::write(first_eighth, bytes)?;
 
     let export = fixture.cluster.export("hurt", false)?;
-    let mut client = helpers::connect(&export)?;
+    let mut client = volume_io::connect(&export)?;
     ensure!(client.call(Kind::Read, 0, 4096, &[])?.0 == errno::EIO);
     ensure!(fixture.run("backup ls vm")?[0]["damaged_objects"] == 1);
     fixture.says(&format!("backup verify {first}"), 1, "objects=1")?;

@@ -2,7 +2,7 @@
 //! NBD, and compared with copies in memory. `SPLINE_SEED` repeats the steps of a run,
 //! `SPLINE_ROUNDS` makes it longer.
 
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -71,7 +71,7 @@ struct OpenVolume {
 impl OpenVolume {
     fn new(cluster: &Cluster, model: Model) -> anyhow::Result<Self> {
         let export = cluster.export(&model.name, false)?;
-        let client = helpers::connect(&export)?;
+        let client = volume_io::connect(&export)?;
         ensure!(
             client.size() == model.size,
             "{}: size={} expected={}",
@@ -139,7 +139,7 @@ impl OpenVolume {
             ensure!(fits, "{} has a wrong block status: {extent}", self.export.volume);
         }
         self.client.close()?;
-        helpers::close(cluster, self.export)?;
+        volume_io::close(cluster, self.export)?;
         Ok(self.model)
     }
 }
@@ -294,7 +294,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
 
 #[test]
 fn clone_is_its_model() -> anyhow::Result<()> {
-    let (cluster, seed) = (helpers::start()?, seed()?);
+    let (cluster, seed) = (volume_io::start()?, seed()?);
     let _worker = cluster.start_worker("")?;
     println!("SPLINE_SEED={seed}");
     run(&cluster, seed).with_context(|| format!("SPLINE_SEED={seed}\n{}", cluster.logs()))

@@ -1,7 +1,7 @@
 //! The commands on snapshots and clones as scripts and people use them: repeats, exit statuses,
 //! JSON and text.
 
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use spline_fault::operator::list;
@@ -81,9 +81,9 @@ pub(crate) fn ensure_refusal(output: &Output, status: i32, words: &str) -> anyho
 
 #[test]
 fn commands_may_be_repeated_and_say_why_not() -> anyhow::Result<()> {
-    let sh = Shell(helpers::start()?);
+    let sh = Shell(volume_io::start()?);
     sh.script("spline volume create vm1 1M; spline volume create vm2 2M")?;
-    helpers::write(&sh.0, "vm1", 0, b"first")?;
+    volume_io::write(&sh.0, "vm1", 0, b"first")?;
     [wrong_usage, create_and_rename, exports, rollback, clones, deletion]
         .iter()
         .try_for_each(|step| step(&sh))
@@ -152,22 +152,22 @@ fn exports(sh: &Shell) -> anyhow::Result<()> {
 }
 
 fn rollback(sh: &Shell) -> anyhow::Result<()> {
-    helpers::write(&sh.0, "vm1", 0, b"later")?;
+    volume_io::write(&sh.0, "vm1", 0, b"later")?;
     let export = sh.0.export("vm1", false)?;
     sh.refuses("snap rollback vm1@a", 5, "vm1")?;
-    helpers::close(&sh.0, export)?;
+    volume_io::close(&sh.0, export)?;
     sh.refuses("snap rollback vm1@x", 4, "vm1@x")?;
     let asked = sh.script(
         r#"echo n | script -qec '"$SPLINE" snap rollback vm1@a' /dev/null || echo status $?"#,
     )?;
     ensure!(asked.contains("[y/N]") && asked.ends_with("status 1\n"), "{asked}");
-    ensure!(helpers::content(&sh.0, "vm1")?.starts_with(b"later"));
+    ensure!(volume_io::content(&sh.0, "vm1")?.starts_with(b"later"));
     sh.0.chunkservers.iter().try_for_each(|it| it.stop())?;
     let begun = sh.script("spline snap rollback vm1@a --no-wait; spline volume info vm1");
     sh.0.chunkservers.iter().try_for_each(|it| it.cont())?;
     ensure!(begun?.contains("copysets left"));
     assert_eq!(sh.json("snap rollback vm1@a")?.get("rollback"), Some(&Value::Null));
-    ensure!(helpers::content(&sh.0, "vm1")?.starts_with(b"first"));
+    ensure!(volume_io::content(&sh.0, "vm1")?.starts_with(b"first"));
     Ok(())
 }
 
@@ -211,7 +211,7 @@ fn deletion(sh: &Shell) -> anyhow::Result<()> {
         assert_eq!(sh.names("snap purge vm1")?, deleted);
     }
     for clone in ["c1", "c2", "c3"] {
-        ensure!(helpers::content(&sh.0, clone)?.starts_with(b"first"), "{clone}");
+        ensure!(volume_io::content(&sh.0, clone)?.starts_with(b"first"), "{clone}");
         sh.json(&format!("volume rm {clone} -y"))?;
     }
     wait_until("hidden snapshots to go", RECOVERY_LIMIT, || {

@@ -1,6 +1,6 @@
 //! Exports of snapshots, and cuts and clones while gateways come and go.
 
-use crate::helpers::{self, connect};
+use crate::volume_io::{self, connect};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use spline_fault::broken::{build, go_on, reached};
@@ -30,14 +30,14 @@ fn cluster_of(rig: &Rig) -> &Cluster {
 /// Makes `vm1@a`, which begins with ones, while `vm1` begins with twos.
 fn cut(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.create_volume("vm1", "1M")?;
-    helpers::write(cluster, "vm1", 0, &[1; BLOCK as usize])?;
+    volume_io::write(cluster, "vm1", 0, &[1; BLOCK as usize])?;
     cluster.spline(&["snapshot", "create", "vm1@a"])?;
-    helpers::write(cluster, "vm1", 0, &[2; BLOCK as usize])
+    volume_io::write(cluster, "vm1", 0, &[2; BLOCK as usize])
 }
 
 #[test]
 fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
-    let (cluster, other_host) = (helpers::start()?, tempdir()?);
+    let (cluster, other_host) = (volume_io::start()?, tempdir()?);
     let (mut image, at) = (vec![0; 20 << 20], (16 << 20) - 65_536);
     rand::fill(&mut image[at..at + 131_072]);
     let file = cluster.dir().join("image");
@@ -120,8 +120,8 @@ fn an_export_keeps_its_snapshot_whatever_becomes_of_the_name() -> anyhow::Result
     rig.gateway_mut().restart()?;
     ensure!(read(&mut client)? == 1, "after a kill");
     client.close()?;
-    helpers::close(cluster_of(&rig), export)?;
-    ensure!(helpers::content(cluster_of(&rig), "vm1@a")?[0] == 2);
+    volume_io::close(cluster_of(&rig), export)?;
+    ensure!(volume_io::content(cluster_of(&rig), "vm1@a")?[0] == 2);
     Ok(())
 }
 
@@ -166,7 +166,7 @@ fn kill_parent_of(heir: u32) -> anyhow::Result<()> {
 #[test]
 fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
     const CUT_PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
-    let mut rig = Rig::Cluster(Box::new(helpers::start()?));
+    let mut rig = Rig::Cluster(Box::new(volume_io::start()?));
     let export = rig.serve("vm1", 1 << 20)?;
     let mut client = connect(&export)?;
 
@@ -195,7 +195,7 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
             Err(_) => drop(cluster_of(&rig).spline(&["snapshot", "create", name])?),
         }
         write(&mut client, 99)?;
-        ensure!(helpers::content(cluster_of(&rig), name)?[0] == 30, "{name}");
+        ensure!(volume_io::content(cluster_of(&rig), name)?[0] == 30, "{name}");
     }
     Ok(())
 }

@@ -190,7 +190,7 @@ impl Fixture {
             true,
         )?;
         let stamps = stamp_load::read_all(&export).with_context(|| format!("name={name}"))?;
-        crate::helpers::close(&self.cluster, export).map(|()| stamps)
+        crate::volume_io::close(&self.cluster, export).map(|()| stamps)
     }
 
     fn check_unchanged(&mut self, kept: &SavedContent) -> anyhow::Result<()> {
@@ -310,7 +310,7 @@ impl Fixture {
         self.cluster.restart_all()?;
         for mut disk in std::mem::take(&mut self.disks) {
             StampLoad::start(&disk.export, disk.load.finish()?, 0)?.finish()?;
-            crate::helpers::close(&self.cluster, disk.export)?;
+            crate::volume_io::close(&self.cluster, disk.export)?;
         }
         self.snapshots.clone().iter().try_for_each(|kept| self.check_unchanged(kept))?;
         while let Some(backup) = self.backups.pop() {
@@ -338,9 +338,9 @@ fn space_comes_back(cluster: &Cluster, most_used: f64) -> anyhow::Result<f64> {
 #[test]
 fn space_of_large_writes_comes_back_after_a_restart() -> anyhow::Result<()> {
     const BYTES: usize = 1 << 20;
-    let mut cluster = crate::helpers::start()?;
+    let mut cluster = crate::volume_io::start()?;
     cluster.create_volume("disk", "1M")?;
-    crate::helpers::write(&cluster, "disk", 0, &vec![1; BYTES])?;
+    crate::volume_io::write(&cluster, "disk", 0, &vec![1; BYTES])?;
     cluster.restart_all()?;
     cluster.wait_until_led()?;
     insist(&cluster, &["volume", "rm", "disk", "--yes"])?;

@@ -1,7 +1,7 @@
 //! Follows docs/operations/lost-cluster.md: a new cluster gets all volumes from the store alone.
 
 use crate::backup_fixture::{MIB, Model, id_of, objects};
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, binaries, tempdir, tool, wait_until};
@@ -31,7 +31,7 @@ fn follow(part: &str, cluster: &Cluster, store: &Path) -> anyhow::Result<()> {
 fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
     let (before, after) = PAGE.split_once("## After the loss").context("a heading")?;
     let store = tempdir()?;
-    let old = helpers::start()?;
+    let old = volume_io::start()?;
     let worker = old.start_worker("")?;
     let web = Model::create(&old, "web", 18 * MIB, &[(512, MIB), (17 * MIB, 4096)])?;
     old.spline(&["clone", "web", "db"])?;
@@ -46,7 +46,7 @@ fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
         old.spline(&["backup", "ls"])?[0]["cluster"].as_str().context("a cluster")?.to_owned();
     drop((worker, old));
 
-    let new = helpers::start()?;
+    let new = volume_io::start()?;
     let _worker = new.start_worker("")?;
     follow(after, &new, store.path())?;
     let pin = wait_until("only the lost cluster's pin to be left", RECOVERY_LIMIT, || {

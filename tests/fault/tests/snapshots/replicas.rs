@@ -1,7 +1,7 @@
 //! A replica that is rebuilt or repaired has all snapshots and clones again, in the same space as
 //! before.
 
-use crate::helpers::{close, connect, content, write};
+use crate::volume_io::{close, connect, content, write};
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::disk::{damage, find};

@@ -4,7 +4,7 @@ mod containers;
 mod diffs;
 
 use crate::commands::{Shell, ensure_refusal};
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ use std::process::{Child, Output, Stdio};
 fn compare(sh: &Shell, name: &str, file: &str) -> anyhow::Result<()> {
     let export = sh.0.export(name, true)?;
     sh.script(&format!("qemu-img compare -f raw -F raw {file} '{}'", export.uri()))?;
-    helpers::close(&sh.0, export)
+    volume_io::close(&sh.0, export)
 }
 
 /// Starts a command that gets this input, and then waits for more.
@@ -52,7 +52,7 @@ fn until(sh: &Shell, line: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Resu
 
 #[test]
 fn raw_images_come_back_as_they_were() -> anyhow::Result<()> {
-    let sh = Shell(helpers::start()?);
+    let sh = Shell(volume_io::start()?);
     // Data across the border of two chunks, written zeros, holes, and an odd end.
     sh.script(
         "truncate -s 15M in; { head -c 2M /dev/urandom; head -c 3M /dev/zero; } >> in; truncate \
@@ -87,9 +87,9 @@ fn files(sh: &Shell) -> anyhow::Result<()> {
 
     sh.json("snap create vm1@a")?;
     let export = sh.0.export("vm1", false)?;
-    helpers::connect(&export)?.succeed(Kind::Write, 0, 5, b"guest")?;
+    volume_io::connect(&export)?.succeed(Kind::Write, 0, 5, b"guest")?;
     assert_eq!(sh.json("volume save vm1 out")?["data_bytes"], (2 << 20) + 4096 + 512);
-    helpers::close(&sh.0, export)?;
+    volume_io::close(&sh.0, export)?;
 
     sh.refuses("volume save vm1@a out", 3, "--overwrite")?;
     sh.refuses("volume save vm1@x out --overwrite", 4, "vm1@x")?;
@@ -205,7 +205,7 @@ fn habits(sh: &Shell) -> anyhow::Result<()> {
 
 #[test]
 fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
-    let sh = Shell(helpers::start()?);
+    let sh = Shell(volume_io::start()?);
     sh.script("echo data | spline volume load - vm1")?;
 
     for signal in [Signal::INT, Signal::KILL] {
@@ -240,7 +240,7 @@ mod system {
 
     #[test]
     fn block_devices_are_saved_to_and_loaded_from() -> anyhow::Result<()> {
-        let sh = &Shell(helpers::start()?);
+        let sh = &Shell(volume_io::start()?);
         sh.script(
             "echo tiny | spline volume load - tiny; spline volume create vm1 36M; spline snap \
              create vm1@a",

@@ -6,7 +6,7 @@
 use crate::flags::value;
 use anyhow::{Context, bail, ensure};
 use spline_nbd_device::Device;
-use spline_process::text::{self, Text};
+use spline_process::text_decoder::{self, Text};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -31,7 +31,7 @@ pub(crate) struct Row {
 /// # Errors
 /// If it can not be read at all.
 pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<anyhow::Result<Row>>> {
-    let text = match Text::read(path, text::BYTES_MAX) {
+    let text = match Text::read(path, text_decoder::BYTES_MAX) {
         Err(error) if error.is_not_found() => Text::default(),
         text => text.with_context(|| path.display().to_string())?,
     };
@@ -45,8 +45,9 @@ fn parse(text: &Text) -> Vec<anyhow::Result<Row>> {
     let mut rows: Vec<anyhow::Result<Row>> = Vec::new();
     for (number, line) in text.entries() {
         let row = line.map_err(anyhow::Error::from).and_then(|line| {
-            let hint =
-                text::lookalike(line).map(|clause| format!(" ({clause})")).unwrap_or_default();
+            let hint = text_decoder::lookalike(line)
+                .map(|clause| format!(" ({clause})"))
+                .unwrap_or_default();
             row(number, line)
                 .and_then(|row| unique(row, &rows))
                 .with_context(|| format!("line {number}{hint}"))
@@ -73,7 +74,8 @@ fn unique(row: Row, before: &[anyhow::Result<Row>]) -> anyhow::Result<Row> {
 pub(crate) fn named_devices(path: &Path) -> Vec<Device> {
     let mut bytes = Vec::new();
     // `read` reports a file that can not be read.
-    let _ = File::open(path).and_then(|file| file.take(text::BYTES_MAX).read_to_end(&mut bytes));
+    let _ = File::open(path)
+        .and_then(|file| file.take(text_decoder::BYTES_MAX).read_to_end(&mut bytes));
     let text = Text::decode(&bytes);
     let mut devices = devices_in(&text);
 

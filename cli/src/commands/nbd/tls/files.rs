@@ -70,7 +70,7 @@ impl ConfigDir {
             );
             replace(&path, &Authority::generate()?, SECRET)?;
         }
-        let authority = spline_process::text::read(&path)
+        let authority = spline_process::text_decoder::read(&path)
             .map_err(anyhow::Error::from)
             .and_then(|pem| Authority::parse(&pem));
         authority.with_context(|| format!("can not use the authority: path={}", path.display()))

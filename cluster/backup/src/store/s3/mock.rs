@@ -2,7 +2,7 @@
 //! `tests/fault`.
 
 use super::S3;
-use crate::location::Address;
+use crate::store_location::Address;
 use crate::{Keys, Location, Result};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

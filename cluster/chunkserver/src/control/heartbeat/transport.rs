@@ -4,7 +4,7 @@
 //! orders.
 
 use crate::control::address_book::{PeerAddress, Revision};
-use crate::control::messages::{
+use crate::control::heartbeat_messages::{
     Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report,
 };
 use crate::data_dir::Identity;
@@ -12,9 +12,9 @@ use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
-use spline_rpc::leader::{Call, Failure, Leader, Repeat};
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
+use spline_rpc::mds_leader::{Call, Failure, Leader, Repeat};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::path::Path;
 use std::sync::Arc;

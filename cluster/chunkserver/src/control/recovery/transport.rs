@@ -1,13 +1,13 @@
 //! The call of the [`RecoveryReporter`](super::RecoveryReporter). Generated types stop here. Must
 //! not know: what requests and reports mean.
 
-use super::catalogue::Catalogue;
+use super::metadata_copy::Catalogue;
 use super::{Inventory, RecoveryReport, RecoveryRequest, VolumeInventory};
 use crate::control::address_book::{PeerAddress, Revision};
 use spline_rpc::cluster_id::ClusterId;
-use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::recovery_client::RecoveryClient;
+use spline_rpc::mds_leader::{Call, Leader, Repeat};
 use spline_types::{CopysetId, VolumeId};
 use spline_wire::Identity;
 use std::net::SocketAddr;

@@ -6,8 +6,8 @@ use super::Outcome;
 use crate::store::chunk_store::ChunkView;
 use crate::store::{ChunkStore, StoreError};
 use spline_types::{ChunkCommand, ChunkOp, CloneBitmap, Extent, Fault, Invalid};
-use spline_wire::chunk::encode_extents;
-use spline_wire::layered::encode_bitmap;
+use spline_wire::chunk_messages::encode_extents;
+use spline_wire::clone_payloads::encode_bitmap;
 
 /// How often a read starts again because its map was replaced meanwhile.
 const TRIES: usize = 4;

@@ -11,7 +11,7 @@ use super::{Progress, call};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::chunk::PartHash;
-use crate::store::map::Parts;
+use crate::store::chunk_map::Parts;
 use crate::store::{MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::{Group, NodeId};

@@ -3,7 +3,7 @@
 //! Called by [`super::Scrub`]. Pure. Must not know: how a block is checked.
 
 use crate::store::chunk::PIECE_BLOCKS;
-use crate::store::map::{Location, Map, PART_BLOCKS, PARTS, Parts, Slot, part_of};
+use crate::store::chunk_map::{Location, Map, PART_BLOCKS, PARTS, Parts, Slot, part_of};
 use spline_types::ChunkId;
 use std::collections::HashMap;
 use std::ops::Range;

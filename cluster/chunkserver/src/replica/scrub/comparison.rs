@@ -14,7 +14,7 @@ use crate::replica::copyset::Copyset;
 use crate::replica::repair::{Hashes, Progress};
 use crate::store::MapId;
 use crate::store::chunk::PIECE_BLOCKS;
-use crate::store::map::{PART_BLOCKS, Parts};
+use crate::store::chunk_map::{PART_BLOCKS, Parts};
 use spline_raft::NodeId;
 use spline_types::Fault;
 use std::time::Duration;

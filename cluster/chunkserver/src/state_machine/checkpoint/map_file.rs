@@ -11,12 +11,12 @@
 //! A record, little-endian: length u32 of what follows | magic "SPLCSMAP" | version u32 | copyset
 //! u32 | file number u64 | changed chunks as in the checkpoint | count u32, (volume u64, index
 //! u32)* of removed chunks | count u32, (volume u64, index u32, log index u64)* of chunks whose
-//! [freshness](crate::state_machine::freshness) has changed | from version 2 on count u32,
+//! [freshness](crate::state_machine::last_change) has changed | from version 2 on count u32,
 //! (volume u64, index u32, end u64)* of removed kept maps | crc32c u32 from the magic on. Zeros
 //! fill it up to a multiple of 4096 bytes, so that no sector is written twice.
 
 use super::{checked, put_chunk, put_count, put_maps, take_chunk, take_count, take_maps};
-use crate::state_machine::freshness::ChunkIndexes;
+use crate::state_machine::last_change::ChunkIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut};
@@ -232,7 +232,7 @@ fn encode(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::map::{Map, Slot};
+    use crate::store::chunk_map::{Map, Slot};
     use spline_types::{ChunkId, ChunkIndex, VolumeId};
 
     const COPYSET: CopysetId = CopysetId::new(5);

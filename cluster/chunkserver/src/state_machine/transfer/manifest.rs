@@ -21,7 +21,7 @@ use crate::state_machine::checkpoint::{
     take_fence, take_position,
 };
 use crate::state_machine::fence::FenceTable;
-use crate::state_machine::freshness::PieceIndexes;
+use crate::state_machine::last_change::PieceIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, StoreError};

@@ -8,7 +8,7 @@
 //! is u32)*.
 
 use crate::state_machine::checkpoint::{put_count, take_count};
-use crate::store::map::{Location, Map, PARTS, Slot};
+use crate::store::chunk_map::{Location, Map, PARTS, Slot};
 use crate::store::map_history::History;
 use bytes::{Buf, BufMut};
 use std::sync::Arc;

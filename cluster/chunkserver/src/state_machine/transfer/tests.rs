@@ -6,7 +6,7 @@ use crate::metrics::Metrics;
 use crate::state_machine::command::{Command, encode_eras};
 use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
-use crate::store::map::{Map, Slot};
+use crate::store::chunk_map::{Map, Slot};
 use crate::store::map_history::History;
 use crate::store::slot_io::tests::{Running, wait};
 use proptest::collection::vec;
@@ -329,7 +329,7 @@ async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() 
     for _ in 0..2048 {
         incoming.arrived(store, dir, COPYSET).await.expect("notes");
         saves += u32::from(
-            std::fs::remove_file(dir.join(crate::state_machine::transfer::incoming::FILE_NAME))
+            std::fs::remove_file(dir.join(crate::state_machine::transfer::receiver::FILE_NAME))
                 .is_ok(),
         );
     }

@@ -9,7 +9,9 @@
 use super::{BLOCK, Chunk, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
-use crate::store::map::{Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within};
+use crate::store::chunk_map::{
+    Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within,
+};
 use crate::store::slot_io::{Address, StoredBlock};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};

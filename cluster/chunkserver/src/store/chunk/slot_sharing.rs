@@ -3,7 +3,7 @@
 //! Called for replica transfers and by repairing. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
-use crate::store::map::{Location, Map, within};
+use crate::store::chunk_map::{Location, Map, within};
 use crate::store::map_history::History;
 use crate::store::{MapId, StoreError};
 use std::sync::Arc;

@@ -8,7 +8,9 @@
 use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
-use crate::store::map::{Location, PART_BLOCKS, PARTS, Parts, Slot, part_of, parts_of, within};
+use crate::store::chunk_map::{
+    Location, PART_BLOCKS, PARTS, Parts, Slot, part_of, parts_of, within,
+};
 use crate::store::map_history::Moment;
 use crate::store::slot_io::{Address, Miss, Page, StoredBlock};
 use bytes::{Buf, Bytes};

@@ -8,7 +8,7 @@
 use super::ChunkStore;
 use crate::store::StoreError;
 use crate::store::chunk::{Merge, partial_blocks};
-use crate::store::map::Slot;
+use crate::store::chunk_map::Slot;
 use crate::store::map_history::{History, Moment};
 use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;

@@ -6,7 +6,7 @@
 
 use super::ChunkStore;
 use crate::store::chunk::partial_blocks;
-use crate::store::map::{Location, Map, PARTS, parts_of};
+use crate::store::chunk_map::{Location, Map, PARTS, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, CloneBitmap, Era, VolumeId};

@@ -4,7 +4,7 @@
 use super::*;
 use crate::store::Slabs;
 use crate::store::chunk::Proof;
-use crate::store::map::Start;
+use crate::store::chunk_map::Start;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::slot_io::tests::{Running, wait};
 use prometheus_client::metrics::counter::Counter;

@@ -7,7 +7,7 @@
 //! slots left, large writes stay in the log.
 
 use super::Slabs;
-use crate::store::map::Slot;
+use crate::store::chunk_map::Slot;
 use std::sync::atomic::Ordering;
 
 impl Slabs {

@@ -5,7 +5,7 @@
 use super::Slabs;
 use crate::store::StoreError;
 use crate::store::slab::Slab;
-use spline_process::shortage::Shortage;
+use spline_process::resource_shortage::Shortage;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;

@@ -7,7 +7,7 @@
 //! free, a chunk gets one, with each part at its own place. So a chunk that is written in any order
 //! can be read in one piece.
 
-use crate::store::map::Slot;
+use crate::store::chunk_map::Slot;
 use crate::store::slab::{STEP, Slab};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,11 +3,11 @@
 //! Started by [`Slabs::open`]. Must not know: who takes the slots.
 
 use super::{Slabs, State, available};
-use crate::store::map::SLOTS_MAX;
+use crate::store::chunk_map::SLOTS_MAX;
 use crate::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
-use spline_process::shortage::remedy;
+use spline_process::resource_shortage::remedy;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::sync::{Arc, Weak};

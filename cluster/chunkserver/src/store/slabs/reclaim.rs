@@ -5,7 +5,7 @@
 //! who fills the disk.
 
 use super::{CHECKPOINT_ROOM, Slabs, available};
-use crate::store::map::Slot;
+use crate::store::chunk_map::Slot;
 use crate::store::slab::{SLOT_BYTES, Slab};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs;

@@ -6,7 +6,7 @@
 
 use super::{SlabRefusal, Slabs};
 use crate::store::StoreError;
-use spline_process::shortage::Shortage;
+use spline_process::resource_shortage::Shortage;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

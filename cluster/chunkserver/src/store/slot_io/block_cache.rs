@@ -104,7 +104,7 @@ impl BlockCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::map::Slot;
+    use crate::store::chunk_map::Slot;
 
     fn blocks(text: &'static str, count: usize) -> Vec<Option<Bytes>> {
         vec![Some(text.into()); count]

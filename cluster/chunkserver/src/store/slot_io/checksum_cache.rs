@@ -5,7 +5,7 @@
 
 use super::checksum_changes::ChecksumChanges;
 use super::{Address, Page};
-use crate::store::address::PAGE_SUMS;
+use crate::store::block_address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
 use std::collections::{HashMap, VecDeque};
 
@@ -175,7 +175,7 @@ impl ChecksumCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::map::Slot;
+    use crate::store::chunk_map::Slot;
 
     fn start(page: u32) -> Address {
         Address::new(Slot(page * 64), 0)

@@ -4,7 +4,7 @@
 //! page is written once.
 
 use super::{Address, Page};
-use crate::store::address::PAGE_SUMS;
+use crate::store::block_address::PAGE_SUMS;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 

@@ -5,7 +5,7 @@ use crate::store::slabs::tests::{opened, take, until};
 use crate::store::slabs::{Claim, Limits};
 use futures_util::FutureExt;
 use spline_disk::{Access, AccessKind, Engine, IoThread};
-use spline_process::shortage::Shortage;
+use spline_process::resource_shortage::Shortage;
 use spline_types::{ClusterLevel, Level};
 use std::future::ready;
 use std::os::unix::fs::FileExt;

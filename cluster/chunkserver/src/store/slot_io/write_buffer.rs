@@ -86,7 +86,7 @@ impl WriteBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::map::Slot;
+    use crate::store::chunk_map::Slot;
 
     #[test]
     fn a_block_that_is_written_again_during_its_round_waits_for_the_next() {

@@ -6,7 +6,7 @@
 use super::Cluster;
 use crate::clock::unix_ms;
 use crate::scheduler::topology::{ServerState, Topology};
-use crate::scheduler::{Limits, View, leaders, removal};
+use crate::scheduler::{Limits, View, leader_balance, removal_safety};
 use crate::state::MetaState;
 use crate::state::command::replicas::Decision;
 use crate::state::command::{Command, Members};
@@ -59,14 +59,14 @@ pub(crate) struct Disks {
     pub is_complete: bool,
     /// They may have a replica that becomes a member although no row says so.
     pub in_doubt: bool,
-    /// See [`removal::dependent`].
+    /// See [`removal_safety::dependent`].
     pub dependent: usize,
     /// See [`crate::scheduler::Plan::obstacles`].
     pub obstacles: Vec<String>,
 }
 
 impl Cluster {
-    /// The chunkservers that `what` names, or all. For `within`, see [`removal::dependent`].
+    /// The chunkservers that `what` names, or all. For `within`, see [`removal_safety::dependent`].
     ///
     /// # Errors
     /// `NotFound` if it names none.
@@ -100,7 +100,7 @@ impl Cluster {
                     || ids.iter().any(|id| {
                         may_yet_vote(state, &self.context.topology(), *id, Instant::now())
                     }),
-                dependent: removal::dependent(&view, &ids, within),
+                dependent: removal_safety::dependent(&view, &ids, within),
                 obstacles: self.plans.memory().obstacles.clone(),
             })
         };
@@ -165,7 +165,7 @@ impl Cluster {
         let now = Instant::now();
         let view = self.context.meta_log.read(|state| self.view(state, now)).await?;
         let is_even =
-            view.is_complete && leaders::are_even(&view, Limits::from(&self.context.config));
+            view.is_complete && leader_balance::are_even(&view, Limits::from(&self.context.config));
         self.plans.memory().rapid_since = (!is_even).then_some(now);
         Ok(is_even)
     }
@@ -205,7 +205,7 @@ fn commands(
             ));
         }
         DiskAction::Drain => {
-            removal::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
+            removal_safety::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
             Decision::Drain(chunkservers)
         }
         DiskAction::Lose => {
@@ -229,7 +229,7 @@ fn commands(
             )));
         }
         DiskAction::Maintain(time) => {
-            removal::may_maintain(view, ids).map_err(Refusal::precondition)?;
+            removal_safety::may_maintain(view, ids).map_err(Refusal::precondition)?;
             let now_ms = unix_ms();
             Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }
         }

@@ -497,7 +497,7 @@ fn a_drain_has_the_bytes_of_its_replicas_left() {
     lab.hear(1, heartbeat, lab.start);
     assert_eq!(
         Survey::of(&lab.scene(lab.start)).left,
-        [(time_left::Goal::Drain(id(3)), 77)].into()
+        [(rebuild_estimate::Goal::Drain(id(3)), 77)].into()
     );
     assert_eq!(lab.told(lab.start).1, [""; 0]);
 }

@@ -78,7 +78,7 @@ impl Hosts {
             .meta_log
             .peek(|state| state.register().joined_with(token.secret.hash(), key).cloned());
         if let Some(name) = repeated {
-            crate::storage::audit::note("host", &name);
+            crate::storage::audited_call::note("host", &name);
             return self.sign(context, name, key, "join");
         }
 
@@ -94,7 +94,7 @@ impl Hosts {
         })?;
 
         let signing = signing(&*self.signer(context)?, key);
-        crate::storage::audit::note("host", &name);
+        crate::storage::audited_call::note("host", &name);
         log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward)))
             .await?;
         self.sign(context, name, key, "join")

@@ -1,9 +1,9 @@
 //! Asks another metadata server for the keys of the authorities.
 
 use crate::ops::hosts::keyring::{self, Keys};
-use spline_rpc::leader::{Call, Leader, Repeat};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::hosts_client::HostsClient;
+use spline_rpc::mds_leader::{Call, Leader, Repeat};
 use spline_trust::{Authority, Fingerprint};
 use std::net::SocketAddr;
 use std::time::Duration;

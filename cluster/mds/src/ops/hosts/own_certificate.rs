@@ -118,7 +118,8 @@ impl Hosts {
 
         let (old, address, public) =
             (self.trust.credentials(), outward(self.address.ip()), key.public());
-        let here: Vec<_> = spline_trust::local::addresses().into_iter().chain(address).collect();
+        let here: Vec<_> =
+            spline_trust::socket_owner::addresses().into_iter().chain(address).collect();
         let (name, is_logged) = context.meta_log.peek(|state| {
             let register = state.register();
             ensure!(

@@ -4,7 +4,7 @@
 //!
 //! Called by [`crate::ops::session`]. Has no side effects.
 
-use crate::ops::soft_state::recovery::Recovery;
+use crate::ops::soft_state::recovery_progress::Recovery;
 use crate::state::MetaState;
 use crate::state::command::recovery::Claim;
 use crate::state::record::{Gateway, Volume, Writer};

@@ -5,13 +5,13 @@ mod snapshots;
 use super::sessions;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::soft_state::inventory::{Holdings, Inventory, ReplicaInventory};
-use crate::ops::soft_state::recovery::Recovery;
+use crate::ops::soft_state::recovery_progress::Recovery;
 use crate::state::MetaState;
 use crate::state::command::recovery::{Claim, Group, RecoveryReport, Step};
 use crate::state::command::{Answer, Command};
-use crate::state::key::Key;
 use crate::state::record::{Volume, Writer};
 use crate::state::refusal::RefusalKind;
+use crate::state::row_key::Key;
 use proptest::prelude::*;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{
@@ -371,7 +371,7 @@ fn a_count_is_as_old_as_its_first_answer() {
     assert!(!recovery.has_counted(
         &rig.state,
         volume,
-        begun + crate::ops::soft_state::recovery::RECOUNT_LIFE
+        begun + crate::ops::soft_state::recovery_progress::RECOUNT_LIFE
     ));
 }
 
@@ -421,9 +421,12 @@ fn a_loss_names_the_volumes_that_a_last_replica_knows() {
 fn keepers_are_up_and_in_distinct_zones() {
     let mut rig = Rig::new();
     rig.hear(Holdings { zone: "z2".to_owned(), ..leader(1, &[]) });
-    assert_eq!(super::catalogue::keepers(&rig.state, |_| true), [1, 2, 4].map(ChunkserverId::new));
     assert_eq!(
-        super::catalogue::keepers(&rig.state, |id| id.get() > 1),
+        super::metadata_copies::keepers(&rig.state, |_| true),
+        [1, 2, 4].map(ChunkserverId::new)
+    );
+    assert_eq!(
+        super::metadata_copies::keepers(&rig.state, |id| id.get() > 1),
         [2, 4, 3].map(ChunkserverId::new)
     );
 }

@@ -6,7 +6,7 @@
 
 use super::{OpenedSession, Sessions, on_record};
 use crate::ops::recovery::sessions as restored;
-use crate::ops::soft_state::waiters::may_follow;
+use crate::ops::soft_state::takeover_leases::may_follow;
 use crate::state::MetaState;
 use crate::state::record::{Gateway, Volume};
 use crate::state::refusal::Refusal;

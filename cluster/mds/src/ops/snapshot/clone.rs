@@ -97,7 +97,7 @@ impl Snapshots {
         let (count, needed) =
             (segments.iter().take(PLACES_MAX).count(), self.context.config.chunkservers_needed());
         let placed = self.context.meta_log.peek(|state| {
-            crate::scheduler::allocation::place_many(
+            crate::scheduler::segment_allocation::place_many(
                 state,
                 &self.context.topology(),
                 count,

@@ -1,7 +1,7 @@
 //! An inventory: what chunkservers have told about their replicas, who is missing, and which steps
 //! bring the state up to date.
 //!
-//! Called by [`crate::ops::recovery`]. Pure, and soft state: a new leader counts again. Must never
+//! Called by [`crate::ops::recovery_progress`]. Pure, and soft state: a new leader counts again. Must never
 //! know: the log, clocks, generated types.
 
 use crate::config::REPLICAS_MAX;

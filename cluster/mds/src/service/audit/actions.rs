@@ -1,7 +1,7 @@
 //! The table of audited calls, with the fields that the log keeps. What is not named here, such as
 //! a token, never gets there. Pure.
 
-use crate::storage::audit::text::Details;
+use crate::storage::audited_call::sanitizer::Details;
 use prost::Message;
 use spline_rpc::mds as pb;
 use std::collections::{BTreeMap, HashMap};

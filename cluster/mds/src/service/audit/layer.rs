@@ -6,7 +6,7 @@
 use super::actions::{self, Action};
 use crate::ops::audit::rate_limit::RateLimit;
 use crate::ops::leadership::Leaderships;
-use crate::storage::audit::Call;
+use crate::storage::audited_call::Call;
 use spline_rpc::caller::Origin;
 use spline_rpc::rights::{self, Role};
 use std::pin::Pin;
@@ -126,10 +126,9 @@ fn only_message(bytes: &[u8]) -> Option<&[u8]> {
 impl Recorder {
     async fn end(&self, call: &Call, error: Option<Status>, by_admin: bool) {
         let is_too_fast = |status: &Status| !by_admin && status.code() == Code::ResourceExhausted;
-        if error
-            .as_ref()
-            .is_some_and(|status| spline_rpc::leader::is_not_leader(status) || is_too_fast(status))
-        {
+        if error.as_ref().is_some_and(|status| {
+            spline_rpc::mds_leader::is_not_leader(status) || is_too_fast(status)
+        }) {
             // It was not looked at, and the caller repeats it.
             return call.forget();
         }

@@ -2,7 +2,7 @@
 
 use super::raw;
 use crate::ops::chunkservers::status::{RemainingCopy, ServerStatus, Status};
-use crate::ops::health::survey::Health;
+use crate::ops::health::copyset_survey::Health;
 use crate::scheduler::topology::Cause;
 use crate::service::millis;
 use spline_rpc::mds as pb;

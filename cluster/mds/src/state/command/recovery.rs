@@ -4,7 +4,7 @@
 //! Made by [`crate::ops::recovery`], applied by [`crate::state::recovery`]. Plain data. Every step
 //! may be repeated.
 
-use crate::state::json::{block_size, id, ids, text};
+use crate::state::json_encoding::{block_size, id, ids, text};
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::{Chunkserver, Gateway};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The commands about the placement of replicas. Their JSON is part of version 5 of the commands.
 
 use crate::state::command::Members;
-use crate::state::json::id;
+use crate::state::json_encoding::id;
 use crate::state::record::Reason;
 use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, CopysetId};

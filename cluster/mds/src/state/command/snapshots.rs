@@ -1,6 +1,6 @@
 //! The commands about snapshots and clones. None is written before version 6.
 
-use crate::state::json::{block_size, id, ids, optional_text, text};
+use crate::state::json_encoding::{block_size, id, ids, optional_text, text};
 use crate::state::record::snapshots::{Layer, Order, SnapshotId, Source};
 use serde::{Deserialize, Serialize};
 use spline_types::{

@@ -1,7 +1,7 @@
 //! The commands of the task table. None is written before version 6.
 
 use crate::state::command::snapshots::NewClone;
-use crate::state::json::{id, ids, text};
+use crate::state::json_encoding::{id, ids, text};
 use crate::state::record::tasks::{
     Address, Attempt, Backup, Findings, Location, Progress, RowId, Work,
 };

@@ -5,8 +5,8 @@ use super::{
     Roles, Signing,
 };
 use crate::state::MetaState;
-use crate::state::key::Key;
 use crate::state::refusal::Refusal;
+use crate::state::row_key::Key;
 use serde::{Deserialize, Serialize};
 use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretHash};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! The rows of snapshots, layers and orders to copysets. None is written before format 6.
 
-use crate::state::json::{id, ids, optional_text};
+use crate::state::json_encoding::{id, ids, optional_text};
 use serde::{Deserialize, Serialize};
 use spline_types::{CopysetId, Epoch, Era, SegmentIndex, SnapshotName, VolumeId};
 use std::collections::BTreeSet;

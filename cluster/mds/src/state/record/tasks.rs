@@ -1,7 +1,7 @@
 //! The rows of the task table. Their JSON form is part of the tables and of commands. Times are
 //! milliseconds since 1970.
 
-use crate::state::json::{id, text};
+use crate::state::json_encoding::{id, text};
 use crate::state::schedule_rule::Rule;
 use serde::{Deserialize, Serialize};
 use spline_types::{Era, VolumeId};

@@ -4,9 +4,9 @@
 //! what. If nobody tells, its layer is *lost*: it names a dead snapshot of the clone itself. So the
 //! clone's own blocks can be read, and the others give errors, not zeros.
 
+use crate::scheduler::segment_copysets::SEGMENT_COPYSETS;
 use crate::state::MetaState;
 use crate::state::command::recovery::{Covers, RecoveryReport, ReportedLayer};
-use crate::state::placement::SEGMENT_COPYSETS;
 use crate::state::record::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use crate::state::record::{Segment, Volume, Writer};
 use crate::state::refusal::Refusal;

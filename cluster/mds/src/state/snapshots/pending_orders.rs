@@ -4,9 +4,9 @@
 use super::{SnapshotTable, mark, with_any_volume};
 use crate::state::MetaState;
 use crate::state::command::snapshots::Done;
-use crate::state::key::Key;
 use crate::state::record::snapshots::{Order, PendingOrder, SnapshotId};
 use crate::state::refusal::Refusal;
+use crate::state::row_key::Key;
 use spline_types::{CopysetId, Epoch, Era, Level, VolumeId};
 use std::collections::BTreeSet;
 use std::mem::discriminant;

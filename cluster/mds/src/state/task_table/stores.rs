@@ -4,11 +4,11 @@
 use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::state::MetaState;
 use crate::state::command::snapshots::NewClone;
-use crate::state::key::Key;
 use crate::state::record::Volume;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::{Address, Cleanup, Location, Pin, RowId, Store, Work};
 use crate::state::refusal::Refusal;
+use crate::state::row_key::Key;
 use spline_types::{Level, VolumeId};
 use std::collections::BTreeMap;
 

@@ -4,12 +4,12 @@
 use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::state::MetaState;
 use crate::state::command::tasks::Ending;
-use crate::state::key::Key;
 use crate::state::record::Writer;
 use crate::state::record::tasks::{
     Attempt, Backup, Cleanup, Findings, Progress, RowId, Stage, Task, Work,
 };
 use crate::state::refusal::Refusal;
+use crate::state::row_key::Key;
 use spline_types::{Era, VolumeId};
 use std::collections::BTreeSet;
 

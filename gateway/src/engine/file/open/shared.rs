@@ -6,9 +6,9 @@
 use super::{Files, OpenFile};
 use crate::engine::file::FileEngine;
 use crate::engine::file::descriptor::direct;
-use crate::engine::file::shared::holder::Holding;
-use crate::engine::file::shared::rules::{Claim, FIRST, Obstacle};
-use crate::engine::file::shared::waiter::Waiting;
+use crate::engine::file::shared::ownership_watch::Holding;
+use crate::engine::file::shared::record_rules::{Claim, FIRST, Obstacle};
+use crate::engine::file::shared::takeover_waiter::Waiting;
 use crate::engine::file::shared::{Role, SharedFile};
 use crate::engine::{OpenError, OpenMode, OpenOptions};
 use rustix::fs::{Advice, fadvise};

@@ -2,8 +2,8 @@
 //!
 //! Called when the file is opened. Everything here blocks.
 
-use super::record::Record;
-use super::rules::{self, Claim, Obstacle};
+use super::ownership_record::Record;
+use super::record_rules::{self, Claim, Obstacle};
 use super::{LOOK_OFTEN, SharedFile, now};
 use crate::engine::OpenError;
 use spline_types::Epoch;
@@ -15,7 +15,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(3);
 
 impl SharedFile {
     fn judge(&self, record: Option<&Record>, claim: Claim) -> Result<(), Obstacle> {
-        rules::claim(record, &self.me, claim, false, now()).map(drop)
+        record_rules::claim(record, &self.me, claim, false, now()).map(drop)
     }
 
     /// Judges a claim by the record in the store, and leaves that as it is.
@@ -39,7 +39,7 @@ impl SharedFile {
                     "file is taken by force; if that host still writes, it destroys data"
                 );
             }
-            let claimed = rules::claim(record.as_ref(), &self.me, claim, force, now())?;
+            let claimed = record_rules::claim(record.as_ref(), &self.me, claim, force, now())?;
             Ok(record.insert(claimed).epoch)
         })
     }

@@ -2,7 +2,7 @@
 //! gateway.
 
 use super::*;
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::backend::inflight::{Inflight, Limits};
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::connection::Connection;

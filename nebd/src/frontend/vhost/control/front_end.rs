@@ -3,11 +3,11 @@
 //! Owned by `control`. Must not know: the listener, other front-ends.
 
 use super::worker_pool::WorkerPool;
-use crate::backend::export::Export;
+use crate::backend::export_info::Export;
 use crate::frontend::vhost::connection::{Closed, Connection, Received};
 use crate::frontend::vhost::device::{Device, Refusal, Shape};
+use crate::frontend::vhost::mailbox::Order;
 use crate::frontend::vhost::message::{MessageError, Reply, Request, config_changed};
-use crate::frontend::vhost::order::Order;
 use rustix::event::epoll::EventFlags;
 use rustix::net::SendFlags;
 use std::os::fd::{BorrowedFd, OwnedFd};

@@ -2,8 +2,8 @@ use super::*;
 use crate::backend::status_file::StatusFile;
 use crate::frontend::listener::Listener;
 use crate::frontend::vhost::memory::RegionLayout;
-use crate::frontend::vhost::queue::QueueStart;
 use crate::frontend::vhost::tests::gateway::Gateway;
+use crate::frontend::vhost::virtqueue::QueueStart;
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, poll};
@@ -213,7 +213,7 @@ impl FakeFrontEnd {
 
     /// Negotiates features and protocol features, and shares a memory.
     fn agree(&mut self) {
-        self.send(16, 1, &[crate::frontend::vhost::config::PROTOCOL_FEATURES], None);
+        self.send(16, 1, &[crate::frontend::vhost::config_space::PROTOCOL_FEATURES], None);
         self.send(2, 1, &[1 << 32 | 1 << 30], None);
         let memory = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
         rustix::fs::ftruncate(&memory, BYTES).expect("grows");

@@ -4,7 +4,7 @@
 //! Owned by `control`. Must not know: messages, sockets. `no_late_duplicate`: records whether a
 //! worker still has requests of an abandoned connection.
 
-use crate::frontend::vhost::order::{Done, Mailbox, Order};
+use crate::frontend::vhost::mailbox::{Done, Mailbox, Order};
 use spline_link::{Hello, Identity, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -186,7 +186,7 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::vhost::order::Doorbell;
+    use crate::frontend::vhost::mailbox::Doorbell;
     use spline_link::{InstanceId, VersionRange};
 
     fn worker_pool(workers: usize) -> (WorkerPool, Vec<Arc<Mailbox<Order>>>) {

@@ -1,7 +1,7 @@
 use super::*;
 use crate::frontend::vhost::memory::RegionLayout;
 use crate::frontend::vhost::message::decode;
-use crate::frontend::vhost::queue::QueueStart;
+use crate::frontend::vhost::virtqueue::QueueStart;
 use proptest::prelude::*;
 use rustix::event::EventfdFlags;
 use rustix::fs::MemfdFlags;
@@ -15,7 +15,7 @@ const GUEST: u64 = 0x10_0000;
 const USER: u64 = 0x7f00_0000_0000;
 const BYTES: u64 = 1 << 20;
 const SIZE: u16 = 16;
-const MODERN: u64 = config::VERSION_1 | config::PROTOCOL;
+const MODERN: u64 = config_space::VERSION_1 | config_space::PROTOCOL;
 const SET_OWNER: u32 = 3;
 
 fn export() -> Export {
@@ -62,7 +62,7 @@ impl Device {
     fn agreed(held: bool) -> Self {
         let mut device = Self::fresh(held);
         device.does(Request::SetFeatures(MODERN));
-        device.does(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES));
+        device.does(Request::SetProtocolFeatures(config_space::PROTOCOL_FEATURES));
         device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
         device
     }
@@ -126,9 +126,9 @@ fn base_of(reply: Option<&Reply>) -> u32 {
 fn a_front_end_brings_it_up_as_qemu_does() {
     let mut device = Device::fresh(false);
     let offered = number_of(&device.does(Request::GetFeatures));
-    assert_eq!(offered, config::features(&export()));
+    assert_eq!(offered, config_space::features(&export()));
 
-    device.does(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES));
+    device.does(Request::SetProtocolFeatures(config_space::PROTOCOL_FEATURES));
     device.does(Request::SetOwner);
     assert_eq!(number_of(&device.does(Request::GetQueueNum)), 4);
     assert_eq!(number_of(&device.does(Request::GetMaxMemSlots)), 509);
@@ -137,7 +137,7 @@ fn a_front_end_brings_it_up_as_qemu_does() {
     device.does(Request::SetVringCall { queue: 1, fd: Some(doorbell()) });
     device.does(Request::SetVringErr { queue: 1, fd: Some(doorbell()) });
 
-    device.does(Request::SetFeatures(offered & !config::LOG_ALL));
+    device.does(Request::SetFeatures(offered & !config_space::LOG_ALL));
     let command = InflightLayout { bytes: 0, offset: 0, queues: 4, queue_size: SIZE };
     let Some(Reply { body: Body::Inflight(region, fd), .. }) =
         device.does(Request::GetInflightFd(command)).reply
@@ -157,7 +157,7 @@ fn a_front_end_brings_it_up_as_qemu_does() {
             && start.record.is_some()
     );
     assert!(!start.enabled, "with protocol features queues start disabled");
-    assert_eq!(start.features, offered & !config::LOG_ALL);
+    assert_eq!(start.features, offered & !config_space::LOG_ALL);
 
     let effects = device.does(Request::SetVringEnable { queue: 1, enabled: true });
     assert!(matches!(effects.orders[..], [Order::Enable { queue: 1, enabled: true }]));
@@ -265,7 +265,7 @@ fn features_are_judged_and_do_not_change_under_a_queue() {
 #[test]
 fn without_protocol_features_a_queue_starts_enabled() {
     let mut device = Device::fresh(false);
-    device.does(Request::SetFeatures(config::VERSION_1));
+    device.does(Request::SetFeatures(config_space::VERSION_1));
     device.does(Request::SetMemTable(vec![(layout(0, BYTES), file(BYTES))]));
     assert!(device.run(0).enabled);
     let mut device = Device::agreed(false);
@@ -278,8 +278,9 @@ fn acknowledgements_are_sent_only_where_they_are_awaited() {
     let mut device = Device::fresh(false);
     let quiet = device.say(Request::SetOwner, true).expect("taken");
     assert!(quiet.reply.is_none(), "not negotiated");
-    let quiet =
-        device.say(Request::SetProtocolFeatures(config::PROTOCOL_FEATURES), true).expect("taken");
+    let quiet = device
+        .say(Request::SetProtocolFeatures(config_space::PROTOCOL_FEATURES), true)
+        .expect("taken");
     assert!(quiet.reply.is_none(), "negotiated by this very message");
     assert_eq!(number_of(&device.say(Request::SetOwner, true).expect("taken")), 0);
     assert!(device.say(Request::SetOwner, false).expect("taken").reply.is_none());
@@ -385,7 +386,7 @@ fn logging_is_switched_while_queues_run() {
         other => panic!("{other:?}"),
     };
     assert!(!is_logged(&effects), "not asked for yet");
-    assert!(is_logged(&device.does(Request::SetFeatures(MODERN | config::LOG_ALL))));
+    assert!(is_logged(&device.does(Request::SetFeatures(MODERN | config_space::LOG_ALL))));
     let logged = QueueAddresses { used_log: Some(0x1234), ..addresses(0) };
     let effects = device.does(Request::SetVringAddr { queue: 0, addresses: logged });
     let [Order::Memory { rings, .. }] = &effects.orders[..] else { panic!("{effects:?}") };
@@ -505,7 +506,7 @@ fn the_config_space_is_read_in_parts_and_never_written() {
     assert!(device.channel().is_none());
     device.does(Request::SetBackendReqFd(doorbell()));
     assert!(device.channel().is_some());
-    device.does(Request::SetProtocolFeatures(config::PROTOCOL_BACKEND_REQ));
+    device.does(Request::SetProtocolFeatures(config_space::PROTOCOL_BACKEND_REQ));
     assert!(device.channel().is_none(), "it cannot ask for the config space");
 }
 
@@ -544,9 +545,9 @@ fn words() -> impl Strategy<Value = Payload> {
 
     prop_oneof![
         1 => (1..45u32).prop_map(|request| (request, Vec::new(), Attachments::Nothing)),
-        1 => prop_oneof![Just(MODERN), Just(MODERN | config::LOG_ALL), Just(0), any::<u64>()]
+        1 => prop_oneof![Just(MODERN), Just(MODERN | config_space::LOG_ALL), Just(0), any::<u64>()]
             .prop_map(|features| (2, vec![features], Attachments::Nothing)),
-        1 => prop_oneof![8 => Just(config::PROTOCOL_FEATURES), 1 => Just(8u64), 1 => any::<u64>()]
+        1 => prop_oneof![8 => Just(config_space::PROTOCOL_FEATURES), 1 => Just(8u64), 1 => any::<u64>()]
             .prop_map(|features| (16, vec![features], Attachments::Nothing)),
         4 => Just((5, [vec![1], region(0, BYTES)].concat(), Attachments::Memory)),
         1 => (0..4u64, 37..39u32).prop_map(move |(page, request)| {
@@ -682,7 +683,7 @@ fn a_migration_waits_for_held_queues() {
     device.prepare(0);
     device.kicked(0);
     assert!(!device.holds_up_migration());
-    device.does(Request::SetFeatures(MODERN | config::LOG_ALL));
+    device.does(Request::SetFeatures(MODERN | config_space::LOG_ALL));
     assert!(device.holds_up_migration());
     device.release().expect("starts");
     assert!(!device.holds_up_migration());

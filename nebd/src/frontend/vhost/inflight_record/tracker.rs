@@ -1,7 +1,7 @@
 //! The order of steps that keeps a queue's record correct whenever the process dies (vhost-user
 //! specification, "Inflight I/O tracking").
 //!
-//! Used by `queue` through [`QueueRecord`](super::QueueRecord). A pure core over [`Cells`]: the
+//! Used by `virtqueue` through [`QueueRecord`](super::QueueRecord). A pure core over [`Cells`]: the
 //! next process sees a store only together with all stores before it. Must not know: where the
 //! cells are.
 

@@ -2,8 +2,8 @@
 //! entries.
 
 use crate::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
-use crate::frontend::vhost::queue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
-use crate::frontend::vhost::queue::{QueueStart, Rings};
+use crate::frontend::vhost::virtqueue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
+use crate::frontend::vhost::virtqueue::{QueueStart, Rings};
 use rustix::fs::MemfdFlags;
 use std::sync::Arc;
 

@@ -2,11 +2,11 @@
 //! tells it to.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use spline_link::memory::SharedMemory;
 use spline_link::ring::{GatewayRing, Piece, Position, RingAnswer, RingFds};
+use spline_link::shared_memory::SharedMemory;
 use spline_link::{
     Accepted, FEATURE_RING, HEADER_BYTES, Header, Hello, Identity, InstanceId, LinkVersion,
-    Message, Mode, Refusal, Refused, VersionRange, VolumeTraits, Welcome, passing,
+    Message, Mode, Refusal, Refused, VersionRange, VolumeTraits, Welcome, fd_passing,
 };
 use spline_types::{
     BlockOp, BlockRequest, BlockSize, Completion, Epoch, Geometry, OnUnavailable, RequestId,
@@ -82,7 +82,7 @@ impl Gateway {
         stream.set_read_timeout(Some(PATIENCE)).expect("sets");
         await_readable(stream.as_fd());
         let (mut bytes, mut fds) = ([0; 512], Vec::new());
-        let count = passing::receive(stream.as_fd(), &mut bytes, &mut fds).expect("reads");
+        let count = fd_passing::receive(stream.as_fd(), &mut bytes, &mut fds).expect("reads");
         let (hello, _) = Hello::decode(&bytes[..count]).expect("valid").expect("whole");
         (stream, hello, fds)
     }
@@ -136,7 +136,7 @@ impl RingEnd {
     /// Handles frames that share or withdraw regions.
     fn hear(&mut self, socket: &UnixStream) {
         let mut bytes = [0; 4096];
-        while let Ok(count) = passing::receive(socket.as_fd(), &mut bytes, &mut self.fds)
+        while let Ok(count) = fd_passing::receive(socket.as_fd(), &mut bytes, &mut self.fds)
             && count > 0
         {
             self.frames.extend_from_slice(&bytes[..count]);

@@ -7,7 +7,7 @@ use super::Worker;
 use crate::backend::Transport;
 use crate::backend::inflight::Entry;
 use crate::backend::link::{Link, LinkDown, Next};
-use crate::frontend::vhost::order::Report;
+use crate::frontend::vhost::mailbox::Report;
 use crate::frontend::vhost::pending_request::{Event, PendingRequest};
 use spline_link::Accepted;
 use spline_types::Fault;

@@ -6,10 +6,10 @@
 use super::served_queue::ServedQueue;
 use super::{QUEUES, Worker};
 use crate::backend::link::Link;
-use crate::frontend::vhost::order::{Done, Order, Report};
+use crate::frontend::vhost::mailbox::{Done, Order, Report};
 use crate::frontend::vhost::pending_request::PendingRequest;
-use crate::frontend::vhost::queue::QueueError;
-use crate::frontend::vhost::queue::QueueStart;
+use crate::frontend::vhost::virtqueue::QueueError;
+use crate::frontend::vhost::virtqueue::QueueStart;
 use spline_types::{BlockOp, ByteRange};
 
 impl Worker {

@@ -2,10 +2,10 @@
 //!
 //! Called by the worker. Must not know: requests, the link.
 
-use crate::frontend::vhost::config::FLUSH;
-use crate::frontend::vhost::order::Doorbell;
-use crate::frontend::vhost::queue::QueueStart;
-use crate::frontend::vhost::queue::{Queue, QueueError};
+use crate::frontend::vhost::config_space::FLUSH;
+use crate::frontend::vhost::mailbox::Doorbell;
+use crate::frontend::vhost::virtqueue::QueueStart;
+use crate::frontend::vhost::virtqueue::{Queue, QueueError};
 use crate::sys::poller::Poller;
 use rustix::event::epoll::EventFlags;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};

@@ -157,7 +157,7 @@ pub(super) fn request(copyset: u32, op: ChunkOp) -> Result<Frame> {
     let data = if op == ChunkOp::Write { vec![7; length as usize] } else { Vec::new() };
     Ok(frame(
         Kind::ChunkRequest,
-        spline_wire::chunk::encode_request(&command, Level::NAMED).to_vec(),
+        spline_wire::chunk_messages::encode_request(&command, Level::NAMED).to_vec(),
         data,
     ))
 }

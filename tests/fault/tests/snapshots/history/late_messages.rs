@@ -1,7 +1,7 @@
 //! Messages that come late: a write that arrives after its snapshot was read (`seal_before_read`),
 //! and the list of living snapshots that arrives after a newer cut (`snapshot_never_changes`).
 
-use crate::helpers::{close, connect, content};
+use crate::volume_io::{close, connect, content};
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::operator::insist;

@@ -234,7 +234,7 @@ impl Fixture {
             );
             self.lost_cells += usize::from(found.is_none());
         }
-        crate::helpers::close(&self.cluster, export)
+        crate::volume_io::close(&self.cluster, export)
     }
 
     /// Deletes what has come back and what may be damaged. Closed volumes are opened again, or

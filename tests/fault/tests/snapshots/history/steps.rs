@@ -1,7 +1,7 @@
 //! What happens to the cluster and its volumes while snapshots are cut.
 
 use super::{Disk, Fixture, Origin, ROTTING, STORE, SavedContent, late_messages};
-use crate::helpers::close;
+use crate::volume_io::close;
 use anyhow::Context;
 use rand::RngExt;
 use rand::seq::IndexedRandom;

@@ -3,7 +3,7 @@
 mod proxy;
 mod server;
 
-use crate::helpers;
+use crate::volume_io;
 use anyhow::{Context, ensure};
 use proxy::{Fault, Proxy};
 use rand::rngs::StdRng;
@@ -38,7 +38,7 @@ impl Fixture {
         let (server, seed) = (Server::start()?, seed()?);
         println!("SPLINE_SEED={seed}");
         let (cluster, proxy, dice) =
-            (helpers::start()?, Proxy::start(server.address)?, StdRng::seed_from_u64(seed));
+            (volume_io::start()?, Proxy::start(server.address)?, StdRng::seed_from_u64(seed));
         let mut fixture = Self {
             cluster,
             proxy,
@@ -85,7 +85,7 @@ impl Fixture {
 
     fn change(&mut self, volume: &str, eighths: &[usize]) -> anyhow::Result<()> {
         let export = self.cluster.export(volume, false)?;
-        let mut client = helpers::connect(&export)?;
+        let mut client = volume_io::connect(&export)?;
         for (segment, window) in
             self.volumes.get_mut(volume).context("no volume")?.iter_mut().enumerate()
         {
@@ -102,7 +102,7 @@ impl Fixture {
             }
         }
         client.close()?;
-        helpers::close(&self.cluster, export)
+        volume_io::close(&self.cluster, export)
     }
 
     /// Returns the ids of the backup and of its task.
@@ -141,13 +141,13 @@ impl Fixture {
             let volume = format!("restored-{}", self.dice.random::<u32>());
             self.spline(&format!("backup restore {id} {volume} {how}"))?;
             let export = self.cluster.export(&volume, true)?;
-            let mut client = helpers::connect(&export)?;
+            let mut client = volume_io::connect(&export)?;
             for (segment, window) in (0..).zip(content) {
                 let read = client.succeed(Kind::Read, segment << 30, WINDOW as u32, &[])?;
                 ensure!(read == *window, "backup_restores: backup={id} segment={segment} {how}");
             }
             client.close()?;
-            helpers::close(&self.cluster, export)?;
+            volume_io::close(&self.cluster, export)?;
             self.spline(&format!("volume rm {volume} --yes"))?;
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use super::{begin, compare, end, until};
 use crate::commands::{Shell, ensure_refusal};
-use crate::helpers;
+use crate::volume_io;
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -60,7 +60,7 @@ impl Follower {
 
 #[test]
 fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
-    let (mut it, seed) = (Follower { sh: Shell(helpers::start()?), model: Vec::new() }, seed()?);
+    let (mut it, seed) = (Follower { sh: Shell(volume_io::start()?), model: Vec::new() }, seed()?);
     println!("seed={seed}");
     let (mut random, mut from) = (StdRng::seed_from_u64(seed), String::new());
 
@@ -96,7 +96,7 @@ fn records_keep_their_order_and_chains_their_content() -> anyhow::Result<()> {
 
 #[test]
 fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
-    let mut it = Follower { sh: Shell(helpers::start()?), model: Vec::new() };
+    let mut it = Follower { sh: Shell(volume_io::start()?), model: Vec::new() };
     it.diff(["", "a"], MIB, &[(0..MIB, 1)])?;
     it.load("vm1@a")?;
     let records: Vec<_> =
@@ -105,24 +105,24 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
     sh.refuses("volume load diff other", 4, "other@a")?;
     let export = sh.0.export("vm1", false)?;
     sh.refuses("volume load diff vm1", 5, "volume is open")?;
-    helpers::close(&sh.0, export)?;
+    volume_io::close(&sh.0, export)?;
 
     let broken = begin(sh, "volume load - vm1", &diff[..diff.len() / 4])?.wait_with_output()?;
     ensure_refusal(&broken, 1, "load it again")?;
     // A guest changes a byte: in a record that was written, in one that was not, and beside them.
     for offset in [30_000, 900_000, 33_001] {
-        let mut content = helpers::content(&sh.0, "vm1")?;
+        let mut content = volume_io::content(&sh.0, "vm1")?;
         let before = std::mem::replace(&mut content[offset], 9);
-        helpers::write(&sh.0, "vm1", offset as u64, &[9])?;
+        volume_io::write(&sh.0, "vm1", offset as u64, &[9])?;
         sh.refuses("volume load diff vm1", 3, "snapshot rollback vm1@a")?;
         ensure!(
-            helpers::content(&sh.0, "vm1")? == content,
+            volume_io::content(&sh.0, "vm1")? == content,
             "a refused diff has written: offset={offset}"
         );
-        helpers::write(&sh.0, "vm1", offset as u64, &[before])?;
+        volume_io::write(&sh.0, "vm1", offset as u64, &[before])?;
     }
     // As if a write under way had been torn, and later ones had arrived.
-    helpers::write(&sh.0, "vm1", 30_000, &[1; 100])?;
+    volume_io::write(&sh.0, "vm1", 30_000, &[1; 100])?;
     for (signal, quarters) in [(Signal::INT, 2), (Signal::KILL, 3)] {
         let load = begin(sh, "volume load - vm1", &diff[..diff.len() * quarters / 4])?;
         let arrived = format!(
@@ -161,7 +161,7 @@ mod system {
     #[test]
     fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
         let ceph = Ceph::start(1)?;
-        let sh = Shell(helpers::start()?);
+        let sh = Shell(volume_io::start()?);
         let script = |text: &str| {
             sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()))
         };

@@ -7,7 +7,7 @@
 //! ```
 
 use crate::store::checksum::crc32c;
-use crate::store::map::{PART_BLOCKS, Slot};
+use crate::store::chunk_map::{PART_BLOCKS, Slot};
 use crate::store::slot_io::Address;
 use bytes::{Buf, BufMut};
 use spline_types::{Level, Versions};

@@ -1,7 +1,7 @@
 //! The ring against a model of the tables, with power cuts in the middle of appends.
 
 use super::*;
-use crate::store::map::Slot;
+use crate::store::chunk_map::Slot;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The role `worker`, before and after the level is raised.
 
 use super::*;
-use crate::ops::hosts::admin::roles_for;
+use crate::ops::hosts::operator_commands::roles_for;
 use crate::ops::hosts::worker_role::{check_roles, too_old};
 use crate::ops::soft_state::worker_registry::Worker;
 

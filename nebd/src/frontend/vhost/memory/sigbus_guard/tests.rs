@@ -48,7 +48,7 @@ fn a_sigbus_of_others_still_ends_the_process() {
         let status = Command::new(std::env::current_exe().expect("this program"))
             .args([
                 "--exact",
-                "frontend::vhost::memory::guard::tests::a_sigbus_of_others_still_ends_the_process",
+                "frontend::vhost::memory::sigbus_guard::tests::a_sigbus_of_others_still_ends_the_process",
             ])
             .env(HOW, how)
             .stdout(Stdio::null())

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::frontend::vhost::memory::DirtyLog;
-use crate::frontend::vhost::queue::Rings;
+use crate::frontend::vhost::virtqueue::Rings;
 use spline_types::Completion;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

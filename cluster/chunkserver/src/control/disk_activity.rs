@@ -1,0 +1,133 @@
+//! Tells how fast and how full this disk is: to the metadata server for `spline top`, and as
+//! metrics.
+//!
+//! [`Activity::run`] loops from start to shutdown. It is apart from the heartbeat, which writes
+//! files and so waits for a disk that hangs. Must not know: copysets, orders.
+
+use crate::metrics::Metrics;
+use crate::store::Disk;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use spline_raft::LogSpaceNeeds;
+use spline_raft::wal::sync_latency::Syncs;
+use spline_rpc::activity_reporter::{OFTEN, report_disk};
+use spline_rpc::cluster_id::ClusterId;
+use spline_rpc::mds as pb;
+use spline_rpc::mds_leader::Leader;
+use spline_types::ChunkserverId;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// The activity of one chunkserver.
+pub(crate) struct Activity {
+    id: ChunkserverId,
+    log: LogSpaceNeeds,
+    disk: Arc<Disk>,
+    written_once: Counter,
+    used: Gauge,
+    capacity: Gauge,
+}
+
+impl Activity {
+    /// Registers the metrics.
+    pub(crate) fn new(
+        id: ChunkserverId,
+        log: LogSpaceNeeds,
+        disk: Arc<Disk>,
+        metrics: &Metrics,
+        registry: &mut Registry,
+    ) -> Self {
+        let (used, capacity) = (Gauge::default(), Gauge::default());
+        let identity = Family::<[(&str, u32); 1], Gauge>::default();
+        identity.get_or_create(&[("chunkserver", id.get())]).set(1);
+        let registry = registry.sub_registry_with_prefix("spline_chunkserver");
+        registry.register("identity", "always 1; the label is the chunkserver's id", identity);
+        registry.register("used_bytes", "space that chunks use", used.clone());
+        registry.register("capacity_bytes", "space that chunks may use", capacity.clone());
+        disk.io.metrics.register(registry);
+        registry.register("maps_kept", "maps of chunks kept for snapshots", disk.kept_maps.clone());
+        registry.register(
+            "maps_dropped",
+            "kept maps dropped with their snapshots",
+            disk.dropped_maps.clone(),
+        );
+        registry.register(
+            "copied_on_write_bytes",
+            "bytes copied out of shared slots",
+            disk.slabs.copied.clone(),
+        );
+        Self { id, log, disk, written_once: metrics.written_once.clone(), used, capacity }
+    }
+
+    /// Reports to the metadata servers of `cluster` until `stop`.
+    pub(crate) async fn run(
+        self,
+        mds: Arc<Leader>,
+        cluster: Option<ClusterId>,
+        stop: CancellationToken,
+    ) {
+        let reporting = async {
+            // What the start has written belongs to no period.
+            self.log.take_syncs();
+            let mut since = Instant::now();
+            let mut bypassed = self.written_once.get();
+            let mut pause = OFTEN;
+            loop {
+                let usage = self.disk.slabs.usage();
+                self.used.set(usage.used.try_into().unwrap_or(i64::MAX));
+                self.capacity.set(usage.capacity.try_into().unwrap_or(i64::MAX));
+                tokio::time::sleep(pause).await;
+                let syncs = self.log.take_syncs();
+                let total = self.written_once.get();
+                let now = Instant::now();
+                let report = activity_report(self.id, syncs, total - bypassed, since, now);
+                (since, bypassed) = (now, total);
+                pause = report_disk(&mds, cluster.as_ref(), report).await;
+            }
+        };
+        stop.run_until_cancelled(reporting).await;
+    }
+}
+
+/// The report of a period in which `bypassed` bytes were written outside of the log.
+fn activity_report(
+    id: ChunkserverId,
+    syncs: Syncs,
+    bypassed: u64,
+    since: Instant,
+    now: Instant,
+) -> pb::DiskActivity {
+    let seconds = (now - since).as_secs_f64();
+    let micros = |time: Duration| time.as_micros() as u64;
+    let running = syncs.running_since.map(|since| micros(now - since));
+    pb::DiskActivity {
+        chunkserver_id: id.get(),
+        syncs_per_second: syncs.count as f64 / seconds,
+        sync_us: micros(syncs.time).checked_div(syncs.count).or(running),
+        slowest_sync_us: (syncs.count > 0).then(|| micros(syncs.slowest)).max(running),
+        write_bytes_per_second: ((syncs.bytes + bypassed) as f64 / seconds) as u64,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_hangs_is_slow_and_not_idle() {
+        let (since, ms) = (Instant::now(), Duration::from_millis);
+        let told = |syncs| {
+            let it = activity_report(ChunkserverId::new(1), syncs, 1000, since, since + ms(2000));
+            (it.sync_us, it.slowest_sync_us, it.write_bytes_per_second)
+        };
+        let busy =
+            Syncs { count: 4, bytes: 3000, time: ms(8), slowest: ms(5), running_since: None };
+        assert_eq!(told(busy), (Some(2000), Some(5000), 2000));
+        assert_eq!(told(Syncs::default()), (None, None, 500));
+        let hung = Syncs { running_since: Some(since), ..Syncs::default() };
+        assert_eq!(told(hung), (Some(2_000_000), Some(2_000_000), 500));
+    }
+}

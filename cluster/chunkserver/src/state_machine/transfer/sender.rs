@@ -1,0 +1,238 @@
+//! The sending side of a replica transfer.
+//!
+//! Made by the state machine between two batches, then read by raft. Must not know: what the
+//! receiver has.
+//!
+//! A *plain* chunk, without eras and cover, is read as it is when its turn comes, because the log
+//! is applied again on top. For the others that is wrong: an entry may keep a map, or skip what is
+//! covered. Their slots get a name until they are sent, so that writes go to copies meanwhile
+//! (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read it; the
+//! next one goes on.
+
+use super::invalid;
+use super::manifest::{Entry, Manifest, encode_item};
+use super::shared_slots::{Recipe, take_apart};
+use crate::state_machine::checkpoint::Meta;
+use crate::state_machine::fence::FenceTable;
+use crate::state_machine::{Shared, index_of};
+use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
+use crate::store::chunk_map::{Map, Slot};
+use crate::store::{Chunk, MapId, Slabs};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use spline_raft::{Checkpoint, LogPosition, SnapshotSource};
+use spline_types::{ChunkId, Era};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The sending side.
+pub struct Source {
+    shared: Arc<Shared>,
+    manifest: Manifest,
+    /// Until the manifest is made.
+    chunks: Option<Vec<ChunkCapture>>,
+    /// What is yet to be sent, by its number in the manifest.
+    unsent: BTreeMap<u32, Content>,
+}
+
+/// A chunk when the transfer began.
+enum ChunkCapture {
+    Plain(ChunkId),
+    Exact { keys: Vec<MapId>, maps: Vec<Arc<Map>>, names: Arc<SlotPins> },
+}
+
+/// Where the pieces of an entry are read.
+#[derive(Clone)]
+enum Content {
+    Plain(ChunkId),
+    Share { key: MapId, share: Arc<Map>, _names: Arc<SlotPins> },
+}
+
+/// Keeps slots as they are until it is dropped.
+struct SlotPins(Arc<Slabs>, Vec<Slot>);
+
+impl Drop for SlotPins {
+    fn drop(&mut self) {
+        self.0.end_names(self.1.drain(..));
+    }
+}
+
+impl Source {
+    /// Returns the last checkpoint, and a reader for the chunks, with the fence of that checkpoint.
+    pub fn new(shared: Arc<Shared>) -> (Checkpoint, Self) {
+        let Meta { position, membership, fence, .. } = shared.durable();
+        (Checkpoint { position, membership }, Self::at(shared, position, fence))
+    }
+
+    /// Returns a reader for the state at the last `applied` entry; `None` if the last checkpoint
+    /// will do, because all is plain.
+    pub fn exact(shared: &Arc<Shared>, applied: LogPosition) -> Option<Self> {
+        let fence = shared.fence.read().expect("no panic under the lock").clone();
+        // The log after the checkpoint may change a clone that is deleted by now. Without its
+        // cover, the receiver would answer otherwise.
+        let is_needed = fence.deleted() != shared.durable().fence.deleted()
+            || !fence.eras().is_empty()
+            || !shared.store.keys().into_iter().all(|key| is_plain(shared, key));
+        is_needed.then(|| Self::at(Arc::clone(shared), Some(applied), fence))
+    }
+
+    fn at(shared: Arc<Shared>, position: Option<LogPosition>, fence: FenceTable) -> Self {
+        let keys = shared.store.keys();
+        let families = keys.chunk_by(|one, next| one.chunk == next.chunk);
+        let chunks = Some(families.map(|family| capture(&shared, family)).collect());
+        Self {
+            shared,
+            manifest: Manifest { position, fence, chunks: Vec::new() },
+            chunks,
+            unsent: BTreeMap::new(),
+        }
+    }
+}
+
+fn is_plain(shared: &Shared, key: MapId) -> bool {
+    let era = shared
+        .fence
+        .read()
+        .expect("no panic under the lock")
+        .eras()
+        .get(&key.chunk.volume)
+        .map(|eras| eras.era);
+    !key.is_kept()
+        && era <= Some(Era::FIRST)
+        && shared.store.get(key).is_none_or(|chunk| chunk.map().history.is_plain())
+}
+
+/// `apply` waits for this, so it only names the slots.
+fn capture(shared: &Shared, family: &[MapId]) -> ChunkCapture {
+    if let [key] = family
+        && is_plain(shared, *key)
+    {
+        return ChunkCapture::Plain(key.chunk);
+    }
+    let mut keys = Vec::new();
+    let mut maps = Vec::<Arc<Map>>::new();
+    let mut slots = Vec::new();
+    for chunk in family.iter().filter_map(|key| shared.store.get(*key)) {
+        let map = chunk.map();
+        let is_new = |(part, _): &(usize, Slot)| {
+            maps.last().is_none_or(|older| older.location(*part) != map.location(*part))
+        };
+        slots.extend(map.slots().filter(is_new).map(|(_, slot)| slot));
+        keys.push(chunk.key());
+        maps.push(map);
+    }
+    let slabs = Arc::clone(&shared.store.disk().slabs);
+    slabs.add_names(slots.iter().copied());
+    ChunkCapture::Exact { keys, maps, names: Arc::new(SlotPins(slabs, slots)) }
+}
+
+impl Content {
+    /// Returns the chunk to read. A plain one that was discarded meanwhile is `None`. The log will
+    /// discard it on the receiver too.
+    fn open(&self, shared: &Shared) -> io::Result<Option<Arc<Chunk>>> {
+        match self {
+            Self::Share { .. } if shared.starved.load(Ordering::Acquire) => {
+                Err(io::Error::other("writes need the space that this copy holds, it begins again"))
+            }
+            Self::Share { key, share, .. } => Ok(Some(shared.store.chunk(*key, Arc::clone(share)))),
+            Self::Plain(id) => Ok(shared.store.get(*id)),
+        }
+    }
+
+    /// Checks that what was just read may be sent.
+    fn ensure_valid(&self, shared: &Shared) -> io::Result<()> {
+        match self {
+            Self::Plain(id) if !is_plain(shared, (*id).into()) => Err(io::Error::other(format!(
+                "a volume has got its first snapshot, the copy begins again: chunk={id}"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl ChunkCapture {
+    /// The maps to send.
+    fn into_contents(self) -> Vec<(MapId, Content, Option<Recipe>)> {
+        match self {
+            Self::Plain(id) => vec![(id.into(), Content::Plain(id), None)],
+            Self::Exact { keys, maps, names } => {
+                let content = |(key, (share, recipe))| {
+                    (
+                        key,
+                        Content::Share { key, share: Arc::new(share), _names: Arc::clone(&names) },
+                        Some(recipe),
+                    )
+                };
+                keys.into_iter().zip(take_apart(&maps)).map(content).collect()
+            }
+        }
+    }
+}
+
+/// Lists chunks for a replica transfer that covers the log up to `index`. Reads all their
+/// checksums.
+async fn list(
+    shared: &Shared,
+    chunks: Vec<ChunkCapture>,
+    index: u64,
+) -> io::Result<(Vec<Entry>, Vec<Content>)> {
+    let mut entries = Vec::new();
+    let mut contents = Vec::new();
+    for captured in chunks {
+        for (id, content, recipe) in captured.into_contents() {
+            let Summary { digest, pieces: digests } = match content.open(shared)? {
+                Some(chunk) => chunk.summary().await?,
+                None => Summary::default(),
+            };
+            content.ensure_valid(shared)?;
+
+            let pieces =
+                digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
+            // The receiver gets later changes from the log.
+            let changed = Some(shared.freshness().of(id.chunk).map(|changed| changed.min(index)));
+            if pieces != 0 || recipe.is_some() {
+                entries.push(Entry { id, digest, pieces, digests, changed, recipe });
+                contents.push(content);
+            }
+            // The checksums may all be in memory.
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok((entries, contents))
+}
+
+impl SnapshotSource for Source {
+    fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(async move {
+            let chunks =
+                self.chunks.take().ok_or_else(|| io::Error::other("a manifest is made once"))?;
+            let manifest = std::mem::take(&mut self.manifest);
+            let (chunks, contents) =
+                list(&self.shared, chunks, index_of(manifest.position)).await?;
+            self.unsent = (0..).zip(contents).collect();
+            Ok(Manifest { chunks, ..manifest }.encode(self.shared.copyset))
+        })
+    }
+
+    fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
+        // The receiver asks in the order of the manifest.
+        self.unsent = self.unsent.split_off(&(item / PIECES));
+        Box::pin(async move {
+            let content = self.unsent.get(&(item / PIECES));
+            let content =
+                content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
+            let blocks = match content.open(&self.shared)? {
+                Some(chunk) => {
+                    chunk
+                        .export(item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS)
+                        .await?
+                }
+                None => Blocks::default(),
+            };
+            content.ensure_valid(&self.shared)?;
+            Ok(encode_item(&blocks))
+        })
+    }
+}

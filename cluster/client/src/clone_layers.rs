@@ -1,0 +1,380 @@
+//! Reads through the layers below a clone, and copies up blocks of which a write changes only a
+//! part.
+//!
+//! Called by `volume` for chunks that have a layer below them, and by `snapshot_reader` and `flatten`.
+//! [`bitmap_cache`] spares round trips, [`overlay`] joins answers. Must never know: where a layer
+//! comes from, routes, retries.
+//!
+//! A session's layers never change. After a flatten they may vanish, so a layer that fails or does
+//! not answer is a reason to ask the clone again. A `Fill` carries nothing but what the layers
+//! show, so it may arrive at any time.
+
+pub(crate) mod bitmap_cache;
+mod overlay;
+
+use crate::transport::Network;
+use crate::volume::{ChunkView, Session, Span, SpanAnswer, answer_of};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, try_join_all};
+use overlay::{OwnData, between, padded, zeros};
+use spline_types::geometry::segment_of;
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, SEGMENT_CHUNKS};
+use spline_types::{
+    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, CopysetId, Era, Fault, Invalid,
+    SegmentIndex, VolumeId,
+};
+use spline_wire::clone_payloads::take_bitmap;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often a request that waits for a layer asks whether the clone still needs it.
+const LAYER_PATIENCE: Duration = Duration::from_secs(2);
+const UNCOVERED: Fault = Fault::Invalid(Invalid::Uncovered);
+/// A chunk beyond the largest volume. A clone bitmap in it marks its volume as a clone.
+const MARK: ChunkIndex = ChunkIndex::new(u32::MAX - 1);
+
+/// A snapshot or a backup that is read. It has zeros beyond its size and outside its segments,
+/// whatever lies below it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Layer {
+    pub(crate) volume: VolumeId,
+    pub(crate) era: Era,
+    /// Bytes.
+    pub(crate) size: u64,
+    pub(crate) segments: Segments,
+}
+
+/// The copysets of segments. They take turns among the chunks of their segment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Segments(pub(crate) BTreeMap<SegmentIndex, Arc<[CopysetId]>>);
+
+impl Segments {
+    pub(crate) fn copyset_of(&self, chunk: ChunkIndex) -> Option<CopysetId> {
+        let (segment, position) = segment_of(chunk);
+        let copysets = self.0.get(&segment)?;
+        Some(copysets[(position as usize).checked_rem(copysets.len())?])
+    }
+
+    /// Each copyset at least once, with one of its chunks.
+    pub(crate) fn placements(&self) -> impl Iterator<Item = (CopysetId, ChunkIndex)> {
+        self.0
+            .iter()
+            .flat_map(|(segment, copysets)| copysets.iter().copied().zip(chunks_of(*segment)))
+    }
+}
+
+fn chunks_of(segment: SegmentIndex) -> impl Iterator<Item = ChunkIndex> {
+    (0..SEGMENT_CHUNKS)
+        .map(move |position| ChunkIndex::new(segment.get() * SEGMENT_CHUNKS + position))
+}
+
+impl Layer {
+    /// The copyset of a chunk, and how many of its bytes lie inside the layer. `None` if the layer
+    /// does not have the chunk.
+    pub(crate) fn locate(&self, chunk: ChunkIndex) -> Option<(CopysetId, u32)> {
+        let inside = self.size.saturating_sub(ChunkRange::whole().in_volume(chunk).offset());
+        let copyset = self.segments.copyset_of(chunk).filter(|_| inside > 0)?;
+        Some((copyset, inside.min(CHUNK_BYTES.into()) as u32))
+    }
+
+    /// The chunks that it has, in order.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = ChunkIndex> {
+        self.segments
+            .0
+            .keys()
+            .copied()
+            .flat_map(chunks_of)
+            .filter(|chunk| self.locate(*chunk).is_some())
+    }
+}
+
+/// Whether the first of `layers` has a chunk, so that the one above it has a clone bitmap.
+pub(crate) fn is_layered(layers: &[Layer], chunk: ChunkIndex) -> bool {
+    layers.first().is_some_and(|layer| layer.locate(chunk).is_some())
+}
+
+/// Whether the first of `layers` is truly that of a clone, so that there are zeros wherever it has
+/// no chunk. A lost one names the clone.
+fn is_known(layers: &[Layer], clone: VolumeId) -> bool {
+    layers.first().is_some_and(|layer| layer.volume != clone)
+}
+
+/// The copysets of layers, some of them several times.
+pub(crate) fn copysets_of(layers: &[Layer]) -> impl Iterator<Item = CopysetId> {
+    layers.iter().flat_map(|layer| layer.segments.placements()).map(|(copyset, _)| copyset)
+}
+
+/// A read or a status of a part of a chunk, in whichever layer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LayerRead {
+    pub(crate) chunk: ChunkIndex,
+    pub(crate) op: ChunkOp,
+    pub(crate) range: ChunkRange,
+    pub(crate) give_up_at: Option<Instant>,
+}
+
+impl<N: Network> Session<N> {
+    /// Executes a span of a clone's chunk that has a layer below it.
+    pub(crate) async fn execute_layered(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> Result<SpanAnswer, Fault> {
+        let give_up_at = self.give_up_at(Instant::now());
+        let look =
+            LayerRead { chunk: span.chunk.index, op: span.op, range: span.range, give_up_at };
+        if span.op.modifies() {
+            self.change_clone(span, payload, look).await.map(|_| SpanAnswer::Written)
+        } else {
+            self.look_at_clone(span, look).await
+        }
+    }
+
+    /// Executes a span of a clone's chunk that has no layer below it.
+    pub(crate) async fn execute_beside_layers(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> Result<SpanAnswer, Fault> {
+        let give_up_at = self.give_up_at(Instant::now());
+        if matches!(span.op, ChunkOp::Write | ChunkOp::WriteZeroes) {
+            self.mark_clone(span, give_up_at).await;
+        }
+
+        let call =
+            || self.call(span, ChunkView::Session { layered: false }, payload.clone(), give_up_at);
+        let body = match call().await {
+            // The chunk was first written while a restore had lost the layer, and took it for
+            // larger.
+            Err(UNCOVERED) if is_known(&self.layers, span.chunk.volume) => {
+                self.copy_up(Span { range: ChunkRange::whole(), ..span }, None, give_up_at).await?;
+                call().await
+            }
+            answer => answer,
+        };
+        answer_of(&span, body?).inspect_err(|fault| self.metrics.failed(*fault))
+    }
+
+    /// Leaves a clone bitmap in the copyset of a write that makes none. Only clone bitmaps tell
+    /// restored metadata that a volume is a clone; without any, it would come back with zeros for
+    /// its layer. The clone bitmap takes no slot and needs no layer.
+    async fn mark_clone(&self, write: Span, give_up_at: Option<Instant>) {
+        // With a gap before it, no build takes it for the work of a flatten.
+        let Some(range) = ChunkRange::new(CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES) else { return };
+        let mark = Span { chunk: ChunkId { index: MARK, ..write.chunk }, range, ..write };
+        // What hinders the mark also hinders the write, which then returns the fault.
+        if !self.bitmaps.is_marked.load(Ordering::Acquire)
+            && self.copy_up(mark, None, give_up_at).await.is_ok()
+        {
+            self.bitmaps.is_marked.store(true, Ordering::Release);
+        }
+    }
+
+    async fn look_at_clone(&self, span: Span, look: LayerRead) -> Result<SpanAnswer, Fault> {
+        // A backup is far slower than the clone, which a worker may be flattening.
+        let bottom = self.layers.last().and_then(|layer| layer.segments.copyset_of(look.chunk));
+        let mut by_cache = bottom != Some(CopysetId::WORKERS);
+        let mut has_failed = false;
+        loop {
+            let own = self.own(span, ChunkView::CLONE, std::mem::take(&mut by_cache), look).await?;
+            tokio::select! {
+                biased;
+                answer = self.complete(own, &self.layers, look) => match answer {
+                    Err(_) if !has_failed => has_failed = true,
+                    answer => return answer,
+                },
+                () = self.copied_up(span) => {}
+            }
+        }
+    }
+
+    async fn change_clone(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+        look: LayerRead,
+    ) -> Result<Bytes, Fault> {
+        let _noted = self.bitmaps.changing(span.chunk, span.range);
+        let change = || self.call(span, ChunkView::CLONE, payload.clone(), look.give_up_at);
+        match change().await {
+            Err(UNCOVERED) => {}
+            done => return done,
+        }
+        let edges = partial_blocks(span.range)
+            .map(|range| self.copy_up_block(Span { range, ..span }, look));
+        let copied_up_edges = try_join_all(edges).await;
+        // Also after a failure: a flatten may have copied them up.
+        match (change().await, copied_up_edges) {
+            (Err(UNCOVERED), Err(fault)) => Err(fault),
+            (done, _) => done,
+        }
+    }
+
+    async fn copy_up_block(&self, block: Span, look: LayerRead) -> Result<(), Fault> {
+        let look = LayerRead { op: ChunkOp::Read, range: block.range, ..look };
+        let data = tokio::select! {
+            biased;
+            answer = self.look_through(&self.layers, look) => answer?.into_data()?,
+            () = self.copied_up(block) => return Ok(()),
+        };
+        self.copy_up(block, Some(data).filter(|data| !is_zero(data)), look.give_up_at).await
+    }
+
+    /// Sends what the layers show in whole blocks to the clone. `None` stands for zeros.
+    pub(crate) async fn copy_up(
+        &self,
+        span: Span,
+        data: Option<Bytes>,
+        give_up_at: Option<Instant>,
+    ) -> Result<(), Fault> {
+        self.call(
+            Span { op: ChunkOp::CopyUp, ..span },
+            ChunkView::BITMAP,
+            Vec::from_iter(data),
+            give_up_at,
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Asks for the clone bitmap of the clone's chunk in which a span lies.
+    pub(crate) async fn bitmap(&self, span: Span) -> Result<CloneBitmap, Fault> {
+        let span = Span { op: ChunkOp::Bitmap, range: ChunkRange::whole(), ..span };
+        bitmap_of(&span, &mut self.call(span, ChunkView::BITMAP, Vec::new(), None).await?)
+    }
+
+    /// Returns some time after the clone has all blocks of a span as its own.
+    async fn copied_up(&self, span: Span) {
+        loop {
+            tokio::time::sleep(LAYER_PATIENCE).await;
+            if Box::pin(self.bitmap(span))
+                .await
+                .is_ok_and(|bitmap| bitmap.gaps(span.range).next().is_none())
+            {
+                return;
+            }
+        }
+    }
+
+    /// Returns what the first of `layers` shows, with the others below it.
+    pub(crate) fn look_through<'a>(
+        &'a self,
+        layers: &'a [Layer],
+        look: LayerRead,
+    ) -> BoxFuture<'a, Result<SpanAnswer, Fault>> {
+        Box::pin(async move {
+            let LayerRead { chunk, op, range, give_up_at } = look;
+            let found = layers.split_first().and_then(|(layer, below)| {
+                let (copyset, inside) = layer.locate(chunk)?;
+                let range = between(range.offset(), range.end().min(inside))?;
+                let chunk = ChunkId { volume: layer.volume, index: chunk };
+                Some((Span { copyset, chunk, op, range }, layer.era, below))
+            });
+            let Some((span, era, below)) = found else { return Ok(zeros(op, range.length())) };
+            let plain = if is_layered(below, chunk) {
+                None
+            } else {
+                match self.call(span, ChunkView::snapshot(era, false), Vec::new(), give_up_at).await
+                {
+                    // As in `execute_beside_layers`.
+                    Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
+                    body => Some(body?),
+                }
+            };
+            let answer = match plain {
+                Some(body) => answer_of(&span, body)?,
+                None => {
+                    let look = LayerRead { range: span.range, ..look };
+                    let aim = ChunkView::snapshot(era, true);
+                    self.complete(self.own(span, aim, true, look).await?, below, look).await?
+                }
+            };
+            Ok(padded(answer, range.length() - span.range.length()))
+        })
+    }
+
+    /// Returns what a chunk with a clone bitmap has of a span; `None` if it has nothing.
+    async fn own(
+        &self,
+        span: Span,
+        aim: ChunkView,
+        by_cache: bool,
+        look: LayerRead,
+    ) -> Result<Option<Box<OwnData>>, Fault> {
+        let known = self.bitmaps.of(span.chunk);
+        let now = Instant::now();
+        let is_live = aim == ChunkView::CLONE;
+
+        if by_cache
+            && known.is_uncovered(span.range, now)
+            && (!is_live || self.bitmaps.is_trusted(now))
+        {
+            self.metrics.bitmap_hits.inc();
+            return Ok(None);
+        }
+
+        let mut body = self.call(span, aim, Vec::new(), look.give_up_at).await?;
+        let bitmap = bitmap_of(&span, &mut body)?;
+        known.learn(&bitmap, now);
+        // Without a session, somebody else changes the clone at any time.
+        if is_live && self.eras.has_session() {
+            self.bitmaps.confirmed(now);
+        }
+
+        if bitmap.has_any(span.range) {
+            Ok(Some(Box::new(OwnData {
+                answer: answer_of(&span, body)?,
+                bitmap,
+                range: span.range,
+            })))
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Completes `own` from the layers below it. One request spans all gaps, so that a scattered
+    /// clone bitmap costs no more round trips.
+    async fn complete(
+        &self,
+        own: Option<Box<OwnData>>,
+        below: &[Layer],
+        look: LayerRead,
+    ) -> Result<SpanAnswer, Fault> {
+        let through = |range| {
+            self.metrics.layer_reads.inc();
+            self.look_through(below, LayerRead { range, ..look })
+        };
+        let Some(own) = own else { return through(look.range).await };
+        match own.missing() {
+            Some(range) => own.over(&through(range).await?, range),
+            None => Ok(own.answer),
+        }
+    }
+}
+
+fn bitmap_of(span: &Span, body: &mut Bytes) -> Result<CloneBitmap, Fault> {
+    take_bitmap(body).map_err(|error| {
+        tracing::error!(chunk = %span.chunk, %error, "chunkserver returned an invalid cover");
+        Fault::Internal
+    })
+}
+
+/// The blocks of which a range has only a part: two at most.
+fn partial_blocks(range: ChunkRange) -> impl Iterator<Item = ChunkRange> {
+    let block =
+        |at: u32| (!at.is_multiple_of(CHUNK_BLOCK_BYTES)).then_some(at - at % CHUNK_BLOCK_BYTES);
+    let (first, last) = (block(range.offset()), block(range.end()));
+    let starts = first.into_iter().chain(last.filter(|_| last != first));
+    starts.filter_map(|start| ChunkRange::new(start, CHUNK_BLOCK_BYTES))
+}
+
+pub(crate) fn is_zero(data: &[u8]) -> bool {
+    static ZEROS: [u8; CHUNK_BLOCK_BYTES as usize] = [0; _];
+    data.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
+}
+
+#[cfg(test)]
+mod tests;

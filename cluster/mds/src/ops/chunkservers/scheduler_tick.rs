@@ -1,0 +1,169 @@
+//! The tick: runs the schedulers, starts what they plan, and sets the gauges.
+//!
+//! Called by [`crate::ops::background`] while this server leads. Must never know: generated types.
+
+use super::Cluster;
+use crate::clock::unix_ms;
+use crate::scheduler::change_progress::Memory;
+use crate::scheduler::topology::ServerState;
+use crate::scheduler::{self, Limits, Operator, View};
+use crate::state::MetaState;
+use crate::state::command::replicas::{Decision, Observation};
+use crate::state::command::{Command, Members};
+use crate::state::record::Reason;
+use futures_util::future::join_all;
+use spline_types::{ChunkserverId, CopysetId};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// The soft state of the schedulers.
+#[derive(Default)]
+pub(super) struct Plans {
+    /// Held from a view until what was decided on it is logged, so that the tick and operators do
+    /// not decide past each other.
+    pub(super) deciding: tokio::sync::Mutex<()>,
+    memory: Mutex<Memory>,
+}
+
+impl Plans {
+    pub(super) fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Cluster {
+    /// Runs the schedulers once and starts the operators that they plan. Also sets the gauges.
+    pub(crate) async fn tick(&self) {
+        self.watch(Instant::now());
+        if self.context.ensure_newest().is_err()
+            || self.context.meta_log.peek(MetaState::is_recovering)
+        {
+            return;
+        }
+        let _deciding = self.plans.deciding.lock().await;
+        let now = Instant::now();
+        let view = self.context.meta_log.peek(|state| self.view(state, now));
+        // Without any report this server may be cut off, or run on an old copy.
+        if view.servers.keys().any(|id| view.is_up(*id)) {
+            self.schedule(&view, now).await;
+        }
+    }
+
+    /// The view for the schedulers. Locks the topology.
+    pub(super) fn view(&self, state: &MetaState, now: Instant) -> View {
+        let topology = self.context.topology();
+        let mut view = View::of(state, &topology, now, unix_ms());
+        self.plans.memory().complete(&mut view, |copyset| topology.copied(copyset), now);
+        view
+    }
+
+    async fn schedule(&self, view: &View, now: Instant) {
+        let plan = scheduler::plan(view, Limits::from(&self.context.config), &mut rand::rng());
+        let obstacles = if view.is_complete { plan.obstacles } else { Vec::new() };
+        self.context.topology().set_obstacles(obstacles.clone());
+        self.plans.memory().obstacles = obstacles;
+        let observations = self.context.meta_log.peek(|state| observations(state, view, unix_ms()));
+        if !observations.is_empty()
+            && let Err(refusal) =
+                self.context.meta_log.propose(Command::Place(Decision::Observe(observations))).await
+        {
+            return tracing::warn!(
+                %refusal, "could not record which chunkservers are silent or full"
+            );
+        }
+        // Together, so that they share a round of the log.
+        join_all(plan.operators.iter().map(|operator| self.start(operator, view, now))).await;
+    }
+
+    async fn start(&self, operator: &Operator, view: &View, now: Instant) {
+        if let Some(command) = command(operator, view)
+            && let Err(refusal) = self.context.meta_log.propose(command).await
+        {
+            return tracing::warn!(
+                method = method(operator), %refusal, "could not start an operator"
+            );
+        }
+        self.plans.memory().started(operator, view, now);
+        self.context.metrics.operator(method(operator));
+        match operator {
+            Operator::Transfer { .. } => tracing::debug!(?operator, "leader transfer started"),
+            Operator::Create(copysets) => {
+                tracing::info!(count = copysets.len(), "copysets created")
+            }
+            _ => tracing::info!(?operator, "operator started"),
+        }
+    }
+
+    pub(super) fn transfers_in_flight(&self) -> BTreeMap<CopysetId, ChunkserverId> {
+        self.plans.memory().transfers()
+    }
+}
+
+/// The metric label of an operator.
+const fn method(operator: &Operator) -> &'static str {
+    match operator {
+        Operator::Change { reason: Reason::Repair, .. } => "replace",
+        Operator::Change { reason, .. } => reason.name(),
+        Operator::Cancel(..) => "abort",
+        Operator::Create(_) | Operator::NextFounder(_) => "create",
+        Operator::Transfer { .. } => "transfer",
+    }
+}
+
+/// What the log must have of an operator. While the previous build must be able to read it, there
+/// are only repairs.
+fn command(operator: &Operator, view: &View) -> Option<Command> {
+    let decision = match operator.clone() {
+        Operator::Transfer { .. } => return None,
+        Operator::Change { copyset, add, remove, .. } if !view.is_managed => {
+            return Some(Command::StartReplace { copyset, add: *add.first()?, remove: remove? });
+        }
+        Operator::Cancel(copyset, _) if !view.is_managed => {
+            return Some(Command::AbortReplace {
+                copyset,
+                add: *view.copyset(copyset)?.change.as_ref()?.add.first()?,
+            });
+        }
+        Operator::Change { copyset, add, remove, reason } => {
+            let members = Members(view.copyset(copyset)?.members.clone());
+            Decision::StartChange {
+                copyset,
+                members,
+                add: Members(add),
+                remove: Members(Vec::from_iter(remove)),
+                reason,
+            }
+        }
+        Operator::Cancel(copyset, _) => Decision::CancelChange(copyset),
+        Operator::Create(copysets) => Decision::AddCopysets {
+            existing: view.copysets.len(),
+            copysets: copysets.into_iter().map(Members).collect(),
+        },
+        Operator::NextFounder(copyset) => Decision::NextFounder(copyset),
+    };
+    Some(Command::Place(decision))
+}
+
+/// The chunkservers that have fallen silent, returned, filled up or got room since their rows were
+/// written.
+fn observations(state: &MetaState, view: &View, now_ms: u64) -> Vec<Observation> {
+    let news =
+        state.chunkservers().filter(|_| view.is_managed && view.is_complete).filter_map(|row| {
+            let server = view.servers.get(&row.id)?;
+            let silent_since_ms = match (server.state, row.silent_since_ms) {
+                (ServerState::Up, _) => 0,
+                (ServerState::Down, 0) => {
+                    now_ms.saturating_sub(server.silent_for.as_millis() as u64)
+                }
+                (_, logged) => logged,
+            };
+            let is_new = (silent_since_ms, server.full) != (row.silent_since_ms, row.full);
+            is_new.then_some(Observation {
+                chunkserver: row.id,
+                silent_since_ms,
+                full: server.full,
+            })
+        });
+    news.collect()
+}

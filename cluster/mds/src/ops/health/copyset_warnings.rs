@@ -1,0 +1,205 @@
+//! Warnings about copysets. Each is one line, however many copysets it concerns.
+//!
+//! Called by [`super::condition`].
+
+use super::Scene;
+use super::copyset_survey::{Health, Survey, Trouble};
+use super::phrases::{LINES_MAX, NAMED_MAX, are, have, span};
+use super::rebuild_estimate::{Goal, Speeds};
+use crate::condition::{Condition, Writes};
+use crate::ops::trust_plan::named;
+use crate::scheduler::copyset_members::has_enough;
+use crate::state::MetaState;
+use spline_types::{ByteSize, CopysetId, Level};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// Warns about copysets in which writes wait or are refused.
+pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let Scene { topology, now, .. } = *scene;
+    let (waiting, total) = (survey.count(|health| health.waits), survey.copysets.len());
+    if waiting > 0 && topology.is_starting(now) {
+        let text = "this metadata server has just started and has not heard from every \
+                    chunkserver yet; try again in some seconds";
+        condition.warn(Writes::Unknown, "starting", text.to_owned());
+    } else if waiting > 0 {
+        let remedy = if survey.with(Trouble::Hangs).is_empty() {
+            "start the chunkservers that are down, or repair the network between them"
+        } else {
+            "bring back the disks that hang, and any chunkserver that is down"
+        };
+        let text = format!(
+            "reads and writes wait in {waiting} of {total} copysets, which have no leader or no \
+             majority: {remedy}"
+        );
+        condition.warn(Writes::Wait, "unavailable", text);
+    }
+
+    let full: BTreeSet<_> =
+        survey.shares.keys().copied().filter(|id| topology.is_full(*id)).collect();
+    if !full.is_empty() {
+        let count =
+            survey.count(|health| health.members.iter().any(|member| full.contains(member)));
+        let text = format!(
+            "writes that need new space are refused in {count} of {total} copysets, {} full: add \
+             space, or delete volumes",
+            are(&full)
+        );
+        condition.warn(Writes::Refused, "full", text);
+    }
+}
+
+/// Warns about copysets whose replicas are missing or behind.
+pub(super) fn warn_of_replicas(
+    condition: &mut Condition,
+    scene: &Scene,
+    survey: &Survey,
+    speeds: &Speeds,
+) {
+    let total = survey.copysets.len();
+    let (at_risk, dead) =
+        (survey.count(Health::is_at_risk), survey.count(|health| health.living == 0));
+    if at_risk > 0 && !scene.topology.is_starting(scene.now) {
+        let have = match at_risk - dead {
+            0 => format!("{dead} of {total} copysets have no living replica"),
+            one if dead == 0 => format!("{one} of {total} copysets have one living replica"),
+            one => {
+                format!("{one} of {total} copysets have one living replica, and {dead} have none")
+            }
+        };
+        let text = format!(
+            "{have}: bring their chunkservers back, and do not empty or replace their disks"
+        );
+        condition.warn(Writes::GoOn, "last_replica", text);
+    }
+
+    let short: Vec<_> = survey
+        .copysets
+        .iter()
+        .filter(|health| health.state == "degraded" && health.living < health.wanted)
+        .map(|health| (health.living, health.wanted))
+        .collect();
+    if let Some((living, wanted)) = short.iter().min() {
+        let least = if short.iter().min() == short.iter().max() { "" } else { "as few as " };
+        let text = format!(
+            "{} of {total} copysets have {least}{living} of {wanted} replicas: {}",
+            short.len(),
+            outlook(scene, survey, speeds)
+        );
+        condition.warn(Writes::GoOn, "degraded", text);
+    }
+
+    let behind = survey
+        .count(|health| health.troubles.iter().any(|(_, trouble)| *trouble == Trouble::Behind));
+    if behind > 0 {
+        let text = format!(
+            "{} not caught up in {behind} of {total} copysets: stop no other chunkserver \
+             meanwhile; if it lasts, look for a slow disk with spline top",
+            have(&survey.with(Trouble::Behind))
+        );
+        condition.warn(Writes::GoOn, "lagging", text);
+    }
+}
+
+/// What happens about missing replicas.
+fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
+    let down = survey.with(Trouble::Down);
+    let Some(bytes) = survey.left.get(&Goal::Rebuild).copied() else {
+        let unplanned = down.iter().filter(|id| scene.maintained_for(**id).is_zero());
+        return match unplanned.map(|id| scene.silent_for(*id)).max() {
+            Some(silence) if silence < scene.config.down_after => {
+                "this metadata server has just started and has not heard from the others yet"
+                    .to_owned()
+            }
+            Some(silence) => format!(
+                "start what is down, or they are rebuilt in {}",
+                span(scene.config.rebuild_after.saturating_sub(silence))
+            ),
+            None if down.is_empty() => "see the other warnings".to_owned(),
+            None => format!("{} down for maintenance; start it when the work is done", are(&down)),
+        };
+    };
+    match speeds.time_for(Goal::Rebuild, bytes) {
+        Some(time) => format!("being rebuilt, {} left, about {}", ByteSize(bytes), span(time)),
+        None if survey.is_rebuilding => format!("being rebuilt, {} left", ByteSize(bytes)),
+        None => {
+            format!("{} wait to be rebuilt; if that lasts, see the other warnings", ByteSize(bytes))
+        }
+    }
+}
+
+/// Warns about replicas that are not where they should be.
+pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    for obstacle in scene.topology.obstacles().iter().take(LINES_MAX) {
+        condition.warn(Writes::GoOn, "no_place", obstacle.clone());
+    }
+    let (shared, total) = (survey.in_one_zone, survey.copysets.len());
+    if shared > 0 {
+        let text = format!(
+            "{shared} of {total} copysets have two replicas in one zone, which may fail together: \
+             configure the real zone of each chunkserver"
+        );
+        condition.warn(Writes::GoOn, "one_zone", text);
+    }
+    warn_of_shared_hosts(condition, scene, survey);
+}
+
+fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let (state, replicas) = (scene.state, scene.config.replicas as usize);
+    if survey.on_one_host == 0 {
+        return;
+    }
+    let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
+    let hosts: BTreeSet<&str> = lasting
+        .filter(|(server, _)| !server.gone && !server.draining)
+        .map(|(_, host)| host)
+        .collect();
+    // A trial on one machine, which no other host can join.
+    if hosts.len() == 1
+        && hosts.iter().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+    {
+        return;
+    }
+
+    let remedy =
+        match (has_enough(hosts.into_iter(), replicas), state.format_level() >= Level::MANAGED) {
+            (false, _) => format!("add chunkservers on other hosts, {replicas} hosts are needed"),
+            (true, false) => "run spline cluster upgrade, then they are moved".to_owned(),
+            (true, true) => "they are being moved, do not stop that host meanwhile".to_owned(),
+        };
+    let text = format!(
+        "{} of {} copysets have several replicas on one host ({}), which fail together: {remedy}",
+        survey.on_one_host,
+        survey.copysets.len(),
+        named(&Vec::from_iter(&survey.crowded))
+    );
+    condition.warn(Writes::GoOn, "one_host", text);
+}
+
+impl Condition {
+    /// Adds to the warning about last replicas which volumes they hold. That reads all segments, so
+    /// it is done only when a person asks.
+    pub(crate) fn name_volumes(&mut self, state: &MetaState, survey: &Survey) {
+        let Some(warning) = self.warnings.iter_mut().find(|warning| warning.kind == "last_replica")
+        else {
+            return;
+        };
+        let at_risk: Vec<_> = survey
+            .copysets
+            .iter()
+            .filter(|health| health.is_at_risk())
+            .map(|health| health.id)
+            .collect();
+        let is_hit = |copyset: &CopysetId| at_risk.binary_search(copyset).is_ok();
+        let mut volumes = state.volumes().filter(|volume| {
+            state.segments(volume.id).any(|(_, segment)| segment.stripe().iter().any(is_hit))
+        });
+        let named: Vec<_> =
+            volumes.by_ref().take(NAMED_MAX).map(|volume| volume.name.as_str()).collect();
+        warning.text += &match volumes.count() {
+            _ if named.is_empty() => "; no volume has data there".to_owned(),
+            0 => format!("; volumes: {}", named.join(", ")),
+            more => format!("; volumes: {} and {more} more", named.join(", ")),
+        };
+    }
+}

@@ -1,0 +1,241 @@
+//! Warnings about chunkservers, their disks and their builds, and about callers that do not belong
+//! here.
+//!
+//! Called by [`super::condition`]. A chunkserver without replicas does no harm, so most warnings
+//! leave it out.
+
+use super::copyset_survey::{Survey, Trouble};
+use super::phrases::{LINES_MAX, are, have, names, span};
+use super::{Scene, is_unspecified};
+use crate::condition::{Condition, Writes};
+use crate::scheduler::topology::Unsound;
+use crate::state::record::Chunkserver;
+use spline_types::{ChunkserverId, Level};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// How long builds may differ, or the cluster's level be older than the build, before a warning
+/// appears. Upgrades take time.
+const UPGRADE_TIME: Duration = Duration::from_hours(7 * 24);
+/// Above this, a disk has little room for the replicas of one that is lost.
+const NEARLY_FULL_PERCENT: u128 = 85;
+
+/// The chunkservers with replicas, except lost ones.
+fn members<'a>(scene: &Scene<'a>, survey: &Survey) -> impl Iterator<Item = &'a Chunkserver> {
+    scene
+        .state
+        .chunkservers()
+        .filter(|server| !server.gone && survey.shares.contains_key(&server.id))
+}
+
+/// Warns about chunkservers whose replicas take no part.
+pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let Scene { topology, now, .. } = *scene;
+    let mut warn = |kind, servers: &BTreeSet<_>, text: String| {
+        if !servers.is_empty() {
+            condition.warn_about(kind, names(servers), text);
+        }
+    };
+
+    let stopped = survey.with(Trouble::Stopped);
+    let text =
+        format!("replicas have failed on {}: see the log there, then restart it", names(&stopped));
+    warn("stopped", &stopped, text);
+
+    let is_down = |id| {
+        !topology.is_up(id, now)
+            && scene.silent_for(id) >= scene.config.down_after
+            && scene.maintained_for(id).is_zero()
+    };
+    let down: Vec<_> = members(scene, survey).filter(|server| is_down(server.id)).collect();
+    if down.len() > LINES_MAX {
+        let down = down.iter().map(|server| server.id).collect();
+        let remedy =
+            "check their hosts and the network; there: journalctl -u 'spline-chunkserver@*'";
+        warn("down", &down, format!("{} down: {remedy}", are(&down)));
+    } else {
+        down.iter().for_each(|server| warn("down", &[server.id].into(), silence(scene, server)));
+    }
+
+    let lost = members(scene, survey)
+        .filter(|server| {
+            server.address.as_deref().is_none_or(is_unspecified) || topology.is_misled(server.id)
+        })
+        .map(|server| server.id)
+        .collect();
+    let out_of_reach = survey.with(Trouble::OutOfReach);
+    let text = format!(
+        "{} no address that other hosts can reach: set advertise in its configuration, then \
+         restart it",
+        have(&lost)
+    );
+    warn("address", &lost, text);
+
+    let text = format!(
+        "{} up, but the others can not reach it: set advertise in its configuration to an address \
+         that they can reach, open the firewall between them, or check its MTU",
+        are(&out_of_reach)
+    );
+    warn("out_of_reach", &out_of_reach, text);
+}
+
+fn silence(scene: &Scene, server: &Chunkserver) -> String {
+    let Chunkserver { id, zone, .. } = server;
+    let host =
+        scene.state.register().host_name(*id).or(server.address_host()).unwrap_or("no address");
+    let unit = scene
+        .topology
+        .last_report(*id)
+        .map(|report| report.unit.as_str())
+        .filter(|unit| !unit.is_empty());
+    format!(
+        "chunkserver {id} ({host}, {zone}) is down, silent for {}: start it; there: journalctl -u \
+         {}",
+        span(scene.silent_for(*id)),
+        unit.unwrap_or("'spline-chunkserver@*'")
+    )
+}
+
+/// Warns about disks that fill up, and about what their checks have found and could not put right.
+pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let ids = || members(scene, survey).map(|server| server.id);
+    let fills = |id: &ChunkserverId| {
+        scene.topology.last_report(*id).is_some_and(|disk| {
+            !disk.full
+                && u128::from(disk.used) * 100 > u128::from(disk.capacity) * NEARLY_FULL_PERCENT
+        })
+    };
+    let filling: BTreeSet<_> = ids().filter(fills).collect();
+    if !filling.is_empty() {
+        let text = format!(
+            "{} more than {NEARLY_FULL_PERCENT} % full: add disks to the same zone, or delete \
+             volumes",
+            are(&filling)
+        );
+        condition.warn_about("nearly_full", names(&filling), text);
+    }
+
+    let finders = |count: fn(Unsound) -> u64| -> BTreeSet<_> {
+        ids().filter(|id| count(scene.topology.unsound(*id)) > 0).collect()
+    };
+    let damaged = finders(|found| found.blocks);
+    if !damaged.is_empty() {
+        let text = format!(
+            "{} damaged blocks that no other replica could repair: start chunkservers that are \
+             down, or restore the data that the log there names from a backup; then run spline \
+             cluster scrub",
+            have(&damaged)
+        );
+        condition.warn_about("damaged", names(&damaged), text);
+    }
+
+    let differing = finders(|found| found.chunks);
+    if !differing.is_empty() {
+        let text = format!(
+            "{} found replicas that differ, so a disk has lost writes: see the log there, and \
+             replace the disk that differs from all others; then run spline cluster scrub",
+            have(&differing)
+        );
+        condition.warn_about("differing", names(&differing), text);
+    }
+}
+
+/// Warns about processes that called the wrong process, and about unknown chunkservers and
+/// replicas.
+pub(super) fn warn_of_strangers(condition: &mut Condition, scene: &Scene) {
+    let Scene { state, topology, now, .. } = *scene;
+    if topology.has_strangers(now) {
+        let text = "gateways or chunkservers of another cluster call this metadata server and are \
+                    refused: see its log, and configure the address of their own metadata server";
+        condition.warn(Writes::GoOn, "other_cluster", text.to_owned());
+    }
+
+    for refusal in topology.waiting(now) {
+        condition.warn(
+            Writes::GoOn,
+            "waiting",
+            format!("a chunkserver can not join yet: {refusal}"),
+        );
+    }
+    for (id, address) in topology.unknown(now).take(LINES_MAX) {
+        let text = format!(
+            "a chunkserver at {address} reports as {id}, but was removed or never belonged here: \
+             stop it; to use its disk anew, empty its data_dir"
+        );
+        condition.warn_about("unknown_servers", address.to_owned(), text);
+    }
+
+    let up = || state.chunkservers().map(|server| server.id).filter(|id| topology.is_up(*id, now));
+    for (id, refusal) in
+        up().flat_map(|id| topology.refusals(id).iter().map(move |text| (id, text))).take(LINES_MAX)
+    {
+        let text = format!("chunkserver {id} refuses a connection: {refusal}");
+        condition.warn_about("refusals", text.clone(), text);
+    }
+
+    let has_strays = |id: &ChunkserverId| {
+        topology.held(*id).any(|(copyset, held)| {
+            state.copyset(copyset).is_none_or(|row| {
+                held.replica.number() > row.last_number && !row.replicas.contains(&held.replica)
+            })
+        })
+    };
+    let strays: BTreeSet<_> = up().filter(has_strays).collect();
+    if !strays.is_empty() {
+        let text = format!(
+            "{} replicas that this metadata server does not know; they are kept: if its data is \
+             an old copy, stop it and run spline-mds restore",
+            have(&strays)
+        );
+        condition.warn_about("unknown_replicas", names(&strays), text);
+    }
+}
+
+/// The builds of this server and of the chunkservers that are up, as version and newest level. Each
+/// comes with the age of its oldest process, which a new metadata leader could not know by itself,
+/// and with its chunkservers.
+pub(super) fn builds<'a>(
+    scene: &Scene<'a>,
+) -> BTreeMap<(&'a str, Level), (Duration, BTreeSet<ChunkserverId>)> {
+    let Scene { state, topology, now, .. } = *scene;
+    let mut builds = BTreeMap::from([(own_build(), (topology.running_for(now), BTreeSet::new()))]);
+    for id in state.chunkservers().map(|server| server.id).filter(|id| topology.is_up(*id, now)) {
+        if let Some(report) = topology.last_report(id) {
+            let (age, servers) = builds.entry((&report.version, report.newest_level)).or_default();
+            *age = report.running.max(topology.up_for(id, now)).max(*age);
+            servers.insert(id);
+        }
+    }
+    builds
+}
+
+fn own_build() -> (&'static str, Level) {
+    (spline_process::VERSION, Level::newest())
+}
+
+/// Warns about an upgrade that was begun and not finished.
+pub(super) fn warn_of_builds(
+    condition: &mut Condition,
+    scene: &Scene,
+    mixed_since: Option<Instant>,
+) {
+    let mut builds = builds(scene);
+    let is_long = builds.values().filter(|(age, _)| *age >= UPGRADE_TIME).count() > 1
+        || mixed_since
+            .is_some_and(|since| scene.now.saturating_duration_since(since) >= UPGRADE_TIME);
+    let (own_age, _) = builds.remove(&own_build()).unwrap_or_default();
+    let others: BTreeSet<_> = builds.into_values().flat_map(|(_, servers)| servers).collect();
+    if is_long && !others.is_empty() {
+        let text = format!(
+            "builds have differed for a week, {} another one than this metadata server: install \
+             the same build everywhere",
+            have(&others)
+        );
+        condition.warn(Writes::GoOn, "builds", text);
+    }
+    if scene.state.level() < Level::newest() && own_age >= UPGRADE_TIME {
+        let text = "the cluster's level is older than this build: when all servers and gateways \
+                    run this build, run spline cluster upgrade";
+        condition.warn(Writes::GoOn, "level", text.to_owned());
+    }
+}

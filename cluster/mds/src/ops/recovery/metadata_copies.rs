@@ -1,0 +1,98 @@
+//! Copies of the metadata: backups, and the catalogue, which is a backup without segments and audit
+//! log that three chunkservers keep.
+//!
+//! Called by [`crate::service`]. Must never know: generated types, the format of a copy.
+
+use crate::ops::context::Context;
+use crate::ops::soft_state::recovery_progress::Catalogue;
+use crate::state::MetaState;
+use crate::state::refusal::Refusal;
+use crate::state::row_key::Key;
+use crate::storage::meta_log::Revision;
+use spline_types::ChunkserverId;
+use std::time::{Duration, Instant};
+
+/// As many as data has replicas by default.
+const KEEPERS: usize = 3;
+/// A catalogue that has changed is made anew at this rate: that of 100,000 volumes each minute,
+/// smaller ones sooner.
+const BYTES_PER_SECOND: u64 = 400_000;
+/// Least and most seconds between two catalogues.
+const PAUSE: (u64, u64) = (5, 60);
+
+/// A backup, with every change that was acknowledged before the call.
+///
+/// # Errors
+/// `Unavailable`, also from an old copy. `Internal` if the tables can not be read.
+pub(crate) async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
+    // An old copy must not replace a good backup.
+    context.may_decide().await?;
+    if context.meta_log.peek(MetaState::copyset_count) == 0 {
+        return Err(Refusal::precondition(
+            "this cluster has no copysets, so it has nothing to back up; is the metadata server's \
+             data_dir mounted",
+        ));
+    }
+    dump(context, |_| true).await
+}
+
+/// The catalogue that chunkserver `id` should keep in place of `kept`, if any.
+///
+/// # Errors
+/// As [`backup`].
+pub(crate) async fn newer(
+    context: &Context,
+    id: ChunkserverId,
+    kept: Revision,
+) -> Result<Option<Catalogue>, Refusal> {
+    let (revision, now) = (context.meta_log.revision(), Instant::now());
+    // During a recovery, the one that it has may know more than this server.
+    let is_keeper = |state: &MetaState| {
+        let topology = context.topology();
+        !state.is_recovering() && keepers(state, |id| topology.can_store(id, now)).contains(&id)
+    };
+    if kept >= revision || !context.meta_log.peek(is_keeper) {
+        return Ok(None);
+    }
+    let mut cache = context.recovery.catalogue.0.lock().await;
+    if cache.as_ref().is_none_or(|(last, next)| last.revision < revision && *next <= now) {
+        let data = dump(context, |key| !matches!(key, Key::Segment(..) | Key::Audit(_))).await?;
+        let pause =
+            Duration::from_secs((data.len() as u64 / BYTES_PER_SECOND).clamp(PAUSE.0, PAUSE.1));
+        *cache = Some((Catalogue { revision, data }, now + pause));
+    }
+    Ok(cache.as_ref().map(|(last, _)| last).filter(|last| last.revision > kept).cloned())
+}
+
+/// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and
+/// in distinct zones as far as there are some.
+pub(super) fn keepers(
+    state: &MetaState,
+    is_up: impl Fn(ChunkserverId) -> bool,
+) -> Vec<ChunkserverId> {
+    let hosts = state.hosts_by_chunkserver();
+    let able =
+        state.chunkservers().filter(|server| !server.gone && !server.draining && is_up(server.id));
+    let (mut able, mut keepers): (Vec<_>, Vec<_>) = (able.collect(), Vec::new());
+    while keepers.len() < KEEPERS && !able.is_empty() {
+        let shares = |at: &usize| {
+            let host = keepers.iter().any(|(id, _)| hosts.get(id) == hosts.get(&able[*at].id));
+            (host, keepers.iter().any(|(_, zone)| *zone == &able[*at].zone))
+        };
+        let best = able.remove((0..able.len()).min_by_key(shares).unwrap_or(0));
+        keepers.push((best.id, &best.zone));
+    }
+    keepers.into_iter().map(|(id, _)| id).collect()
+}
+
+async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refusal> {
+    context.ensure_newest()?;
+    context.meta_log.read(|_| ()).await?;
+    let store = context.meta_log.store();
+    let dumped = tokio::task::spawn_blocking(move || store.dump(keep))
+        .await
+        .unwrap_or_else(|error| Err(error.into()));
+    dumped.map_err(|error| {
+        Refusal::internal(format!("the tables can not be read, check the disk: error={error}"))
+    })
+}

@@ -1,0 +1,117 @@
+//! Creates copysets when the cluster has grown, so that each chunkserver has as many replicas for
+//! its size as the first ones had.
+
+use super::Operator;
+use super::round::Round;
+use crate::config::COPYSETS_MAX;
+use crate::scheduler::copyset_members::{Shape, Site, has_enough, plan_more_copysets};
+use rand::Rng;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Copysets are created when no chunkserver has joined for this long, so that disks that are added
+/// together are planned together.
+const GATHER_FOR: Duration = Duration::from_secs(30);
+/// A chunkserver counts at most as so many of median size, and at least as that part of one:
+/// replicas cost memory and processor time.
+pub(super) const SIZE_RATIO_MAX: f64 = 4.0;
+/// A cluster that begins with fewer chunkservers has enough copysets for so many, because it will
+/// want three replicas.
+const CHUNKSERVERS_MIN: usize = 3;
+/// The weight of a chunkserver of median size. Coarse, so that disks of nearly the same size count
+/// as equal.
+const MEDIAN: usize = 16;
+
+/// Growth gives a chunkserver of median size at most so many replicas. A higher `copysets` was
+/// chosen for the whole cluster.
+const REPLICAS_MAX: usize = 100;
+
+/// Creates the missing copysets, if these are a fifth of all that are due.
+pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
+    let (view, limits) = (round.view, round.limits);
+    if view.copysets.is_empty() || !view.is_complete {
+        return;
+    }
+    for copyset in view.copysets.iter().filter(|copyset| copyset.is_new) {
+        if copyset
+            .members
+            .iter()
+            .position(|id| view.takes_part(copyset, *id))
+            .is_some_and(|at| at > 0)
+        {
+            round.operators.push(Operator::NextFounder(copyset.id));
+        }
+    }
+
+    let usable = || {
+        view.servers
+            .iter()
+            .filter(|(_, server)| server.takes_replicas() && !server.full && server.missed_by == 0)
+    };
+    let mut capacities: Vec<u64> = usable().map(|(_, server)| server.capacity).collect();
+    capacities.sort_unstable();
+    let Some(median) = capacities.get(capacities.len() / 2).map(|median| (*median).max(1) as f64)
+    else {
+        return;
+    };
+    if usable().any(|(_, server)| server.age < GATHER_FOR)
+        || capacities.len() <= limits.initial_chunkservers
+    {
+        return;
+    }
+
+    let weigh = |capacity: u64| {
+        ((capacity as f64 / median).clamp(1.0 / SIZE_RATIO_MAX, SIZE_RATIO_MAX) * MEDIAN as f64)
+            .round() as usize
+    };
+    let (sites, weights): (Vec<_>, Vec<_>) = usable()
+        .map(|(id, server)| {
+            (
+                Site { id: *id, zone: server.zone.clone(), host: server.host.clone() },
+                weigh(server.capacity),
+            )
+        })
+        .unzip();
+
+    let first = limits.initial_chunkservers.max(CHUNKSERVERS_MIN) * MEDIAN;
+    let mut weight =
+        usable_weight(sites.iter().map(|site| site.zone.as_str()), &weights, limits.replicas);
+    if round.domains.by_host {
+        let hosts = sites.iter().map(|site| site.host.as_str());
+        if !has_enough(hosts.clone(), limits.replicas) {
+            return;
+        }
+        weight = weight.min(usable_weight(hosts, &weights, limits.replicas));
+    }
+    let most = (REPLICAS_MAX * weight / MEDIAN / limits.replicas).min(COPYSETS_MAX as usize);
+    let due = (limits.copysets * weight / first).min(most);
+    let missing = due.saturating_sub(view.copysets.len());
+    if missing == 0 || 5 * missing < due {
+        return;
+    }
+
+    let shape =
+        Shape { copysets: missing, replicas: limits.replicas, scatter_width: limits.scatter_width };
+    let existing = view.copysets.iter().map(|copyset| copyset.members.as_slice());
+    round.operators.extend(
+        plan_more_copysets(&sites, &weights, existing, shape, random).map(Operator::Create),
+    );
+}
+
+/// The sum of the weights, without what a zone or host can not use because it holds only one
+/// replica of each copyset.
+fn usable_weight<'a>(
+    domains: impl Iterator<Item = &'a str>,
+    weights: &[usize],
+    replicas: usize,
+) -> usize {
+    let mut sums = BTreeMap::<&str, usize>::new();
+    for (domain, weight) in domains.zip(weights) {
+        *sums.entry(domain).or_default() += weight;
+    }
+    let mut sums: Vec<usize> = sums.into_values().collect();
+    sums.sort_unstable();
+    let without_largest =
+        |count: usize| sums.iter().rev().skip(count).sum::<usize>() * replicas / (replicas - count);
+    (0..replicas).map(without_largest).min().unwrap_or(0)
+}

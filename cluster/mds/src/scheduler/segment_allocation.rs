@@ -1,0 +1,336 @@
+//! Decides which copysets get a new segment.
+//!
+//! Called by [`crate::ops::session`]. Looking at 10,000 copysets takes milliseconds, so a large
+//! cluster keeps a list of the emptiest ones for several segments. It is soft state, and is made
+//! again at once when a chunkserver or a copyset changes. Must never know: volumes, the log.
+
+use crate::scheduler::segment_copysets::{Candidate, SEGMENT_COPYSETS, place_chunks};
+use crate::scheduler::topology::Topology;
+use crate::state::MetaState;
+use crate::state::record::{Chunkserver, Copyset, Segment};
+use crate::state::refusal::Refusal;
+use spline_types::limits::SEGMENT_CHUNKS;
+use spline_types::{ChunkserverId, CopysetId};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A list serves one segment for so many copysets, so a segment costs about the same in a cluster
+/// of any size.
+const COPYSETS_PER_USE: usize = 100;
+/// Copysets in a list beyond those that its uses take, to leave a choice of leaders.
+const SPARE: usize = 32;
+/// Draining servers are avoided only if one of so many copysets is without them. Segments never
+/// move to other copysets, so a few would stay too large and too busy for good.
+const UNDRAINED_ONE_OF: usize = 10;
+/// Oldest list that is used. Leaders and capacities change with heartbeats.
+const AGE_MAX: Duration = Duration::from_secs(1);
+
+/// Places segments.
+#[derive(Default)]
+pub(crate) struct Allocator(Mutex<Option<Shortlist>>);
+
+/// The emptiest copysets, and what they were chosen by.
+struct Shortlist {
+    candidates: Vec<Candidate>,
+    uses_left: usize,
+    made: Instant,
+    placement: u64,
+    disks: Disks,
+}
+
+type Disks = BTreeMap<ChunkserverId, Disk>;
+
+/// The condition of a chunkserver. Until it has reported to this leader, its row tells.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Disk {
+    is_full: bool,
+    is_draining: bool,
+    is_up: bool,
+    /// It has had no time to report, so it may lead copysets that seem to have no leader.
+    is_awaited: bool,
+}
+
+impl Allocator {
+    /// The copysets of a new segment, as its command contains them. The first copysets wait for
+    /// `needed` chunkservers.
+    ///
+    /// # Errors
+    /// `Unavailable` if there are no copysets yet, `NoSpace` if each has a full member.
+    pub(crate) fn place(
+        &self,
+        state: &MetaState,
+        topology: &Topology,
+        needed: usize,
+        now: Instant,
+    ) -> Result<Vec<CopysetId>, Refusal> {
+        let disks: Disks =
+            state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.take_if(|list| !list.holds(state, &disks, now));
+        let uses = state.copyset_count().div_ceil(COPYSETS_PER_USE);
+        kept.get_or_insert_with(|| Shortlist::new(state, topology, disks, uses, now))
+            .place(state, needed)
+    }
+}
+
+/// Places `count` segments for one command. They come from one list, because the state counts none
+/// of them meanwhile.
+///
+/// # Errors
+/// As [`Allocator::place`].
+pub(crate) fn place_many(
+    state: &MetaState,
+    topology: &Topology,
+    count: usize,
+    needed: usize,
+    now: Instant,
+) -> Result<Vec<Vec<CopysetId>>, Refusal> {
+    let disks = state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
+    let mut list = Shortlist::new(state, topology, disks, count, now);
+    (0..count).map(|_| list.place(state, needed)).collect()
+}
+
+impl Disk {
+    fn of(row: &Chunkserver, topology: &Topology, now: Instant) -> Self {
+        let report = topology.last_report(row.id);
+        let is_awaited =
+            report.is_none() && topology.is_starting(now) && !row.gone && row.silent_since_ms == 0;
+        Self {
+            is_full: report.map_or(row.full, |report| report.full) && !row.gone,
+            is_draining: row.draining,
+            is_up: topology.can_store(row.id, now),
+            is_awaited,
+        }
+    }
+}
+
+impl Shortlist {
+    fn new(
+        state: &MetaState,
+        topology: &Topology,
+        disks: Disks,
+        uses_left: usize,
+        now: Instant,
+    ) -> Self {
+        let mut candidates = candidates(state, topology, &disks, now);
+        // The emptiest first, and equal ones at random.
+        candidates.sort_by_cached_key(|candidate| {
+            (
+                (u128::from(candidate.chunks + 1) << 64) / u128::from(candidate.weight),
+                rand::random::<u32>(),
+            )
+        });
+        candidates.truncate(uses_left * SEGMENT_COPYSETS + SPARE);
+        Self { candidates, uses_left, made: now, placement: state.placement_version(), disks }
+    }
+
+    fn holds(&self, state: &MetaState, disks: &Disks, now: Instant) -> bool {
+        self.uses_left > 0
+            && now < self.made + AGE_MAX
+            && self.placement == state.placement_version()
+            && self.disks == *disks
+    }
+
+    fn place(&mut self, state: &MetaState, needed: usize) -> Result<Vec<CopysetId>, Refusal> {
+        match (self.take(), state.copyset_count()) {
+            (Some(segment), _) => Ok(segment.written(state.format_level())),
+            (None, 0) => Err(Refusal::unavailable(format!(
+                "the cluster has no copysets yet, start chunkservers in distinct zones: \
+                 needed={needed}"
+            ))),
+            (None, count) => Err(Refusal::no_space(format!(
+                "every copyset has a full member, add space: copysets={count}"
+            ))),
+        }
+    }
+
+    /// Places a segment, and counts its chunks at once: the next one may come before its command is
+    /// applied.
+    fn take(&mut self) -> Option<Segment> {
+        self.uses_left = self.uses_left.saturating_sub(1);
+        let segment = Segment::new(&place_chunks(
+            &self.candidates,
+            SEGMENT_CHUNKS as usize,
+            &mut rand::rng(),
+        )?)?;
+        for (copyset, chunks) in segment.counts() {
+            self.candidates.iter_mut().find(|candidate| candidate.copyset == copyset)?.chunks +=
+                u64::from(chunks);
+        }
+        Some(segment)
+    }
+}
+
+/// How sure it is that a copyset serves.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Serves {
+    /// Nothing says so.
+    Unlikely,
+    /// It did under the previous leader of the metadata. Its servers may have died with that one.
+    Presumed,
+    /// Its leader has reported, or a majority while the leader is still awaited.
+    Reported,
+}
+
+/// The copysets without a full member that serve most surely. Of these, those without a draining
+/// member if there are enough.
+fn candidates(
+    state: &MetaState,
+    topology: &Topology,
+    disks: &Disks,
+    now: Instant,
+) -> Vec<Candidate> {
+    let shares = shares(state, topology);
+    let judge = |(copyset, row): (CopysetId, &Copyset)| {
+        let servers = || row.replicas.iter().map(|replica| replica.chunkserver());
+        let members = || servers().filter_map(|id| disks.get(&id));
+        let leader = topology.leader(copyset, now).map(|leader| leader.chunkserver);
+        let is_awaited = row.led && members().any(|disk| disk.is_awaited);
+        let most = |are: fn(&&Disk) -> bool| 2 * members().filter(are).count() > row.replicas.len();
+        let serves = match leader {
+            Some(_) => Serves::Reported,
+            None if is_awaited && most(|disk| disk.is_up) => Serves::Reported,
+            None if is_awaited && most(|disk| disk.is_up || disk.is_awaited) => Serves::Presumed,
+            None => Serves::Unlikely,
+        };
+        let drains = members().any(|disk| disk.is_draining);
+        let weight = servers().filter_map(|id| shares.get(&id).copied()).min().unwrap_or(1);
+        members().all(|disk| !disk.is_full).then_some((
+            serves,
+            drains,
+            Candidate { copyset, leader, weight, chunks: row.chunks },
+        ))
+    };
+
+    let mut judged: Vec<_> = state.copysets().filter_map(judge).collect();
+    let best = judged.iter().map(|(serves, ..)| *serves).max();
+    judged.retain(|(serves, ..)| Some(*serves) == best);
+
+    let undrained = judged.iter().filter(|(_, drains, _)| !drains).count();
+    if undrained >= SEGMENT_COPYSETS.max(judged.len() / UNDRAINED_ONE_OF) {
+        judged.retain(|(_, drains, _)| !drains);
+    }
+    judged.into_iter().map(|(.., candidate)| candidate).collect()
+}
+
+/// The bytes that each chunkserver has for one replica; not 0. One that has not reported is taken
+/// to have the median.
+fn shares(state: &MetaState, topology: &Topology) -> BTreeMap<ChunkserverId, u64> {
+    let share = |id| (id, topology.capacity(id) / state.copysets_of(id).count().max(1) as u64);
+    let all: Vec<_> = state.chunkservers().map(|row| share(row.id)).collect();
+    let mut known: Vec<u64> =
+        all.iter().map(|(_, share)| *share).filter(|share| *share > 0).collect();
+    known.sort_unstable();
+    let median = known.get(known.len() / 2).copied().unwrap_or(1);
+    all.into_iter().map(|(id, share)| (id, if share > 0 { share } else { median })).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::topology::{Heartbeat, ReplicaReport};
+    use crate::state::refusal::RefusalKind;
+    use crate::state::row_key::Key;
+    use std::collections::BTreeSet;
+
+    /// Two chunkservers whose rows have these further fields. The first has the even ones of 1000
+    /// copysets.
+    struct Lab {
+        state: MetaState,
+        topology: Topology,
+        allocator: Allocator,
+        now: Instant,
+    }
+
+    impl Lab {
+        fn new(fields: [&str; 2]) -> Self {
+            Self::with(fields, 1..=1000)
+        }
+
+        fn with(fields: [&str; 2], copysets: impl Iterator<Item = u32>) -> Self {
+            let servers = (1..).zip(fields).map(|(id, more)| {
+                let row = format!(
+                    r#"{{"id":{id},"store_uuid":"u","zone":"z","gone":false,"registered_ms":1{more}}}"#
+                );
+                (Key::Chunkserver(ChunkserverId::new(id)), row.into())
+            });
+            let copysets = copysets.map(|id| {
+                let row =
+                    format!(r#"{{"members":[{}],"led":true,"term":1,"index":1}}"#, id % 2 + 1);
+                (Key::Copyset(CopysetId::new(id)), row.into())
+            });
+            let state = MetaState::from_rows(servers.chain(copysets)).expect("sound");
+            let now = Instant::now();
+            Self {
+                state,
+                topology: Topology::new(Duration::from_secs(5), now),
+                allocator: Allocator::default(),
+                now,
+            }
+        }
+
+        fn first_reports(&mut self, full: bool) {
+            let led = |half: u32| ReplicaReport {
+                copyset: CopysetId::new(2 * half),
+                leader: true,
+                ..Default::default()
+            };
+            let report = Heartbeat {
+                capacity: 1 << 40,
+                full,
+                replicas: (1..=500).map(led).collect(),
+                ..Default::default()
+            };
+            self.topology.report(ChunkserverId::new(1), report, self.now);
+        }
+
+        fn place(&self) -> Result<Vec<CopysetId>, RefusalKind> {
+            self.allocator
+                .place(&self.state, &self.topology, 1, self.now)
+                .map_err(|refusal| refusal.kind)
+        }
+
+        /// The chunkservers that get the next segments. The last list has uses left.
+        fn chosen(&self) -> Vec<u32> {
+            let copysets = (0..21).flat_map(|_| self.place().expect("room"));
+            copysets.map(|id| id.get() % 2 + 1).collect::<BTreeSet<_>>().into_iter().collect()
+        }
+    }
+
+    const FULL: &str = r#","full":true"#;
+    const DRAINING: &str = r#","draining":true"#;
+
+    #[test]
+    fn a_new_leader_avoids_full_draining_and_silent_servers_before_any_report() {
+        for field in [FULL, DRAINING, r#","silent_since_ms":5"#] {
+            assert_eq!(Lab::new([field, ""]).chosen(), [2], "{field}");
+        }
+        assert_eq!(Lab::new([DRAINING, FULL]).chosen(), [1]);
+        assert_eq!(Lab::new([FULL, FULL]).place(), Err(RefusalKind::NoSpace));
+    }
+
+    #[test]
+    fn a_few_copysets_do_not_get_everything_during_a_drain() {
+        let lab = Lab::with([DRAINING, ""], (1..=1000).filter(|id| id % 2 == 0 || *id < 10));
+        assert!(lab.chosen().contains(&1));
+    }
+
+    #[test]
+    fn a_report_counts_at_once_and_more_than_a_row() {
+        let mut lab = Lab::new([FULL, ""]);
+        assert_eq!(lab.chosen(), [2]);
+        lab.first_reports(false);
+        assert_eq!(lab.chosen(), [1], "the other one may be dead");
+        lab.first_reports(true);
+        assert_eq!(lab.chosen(), [2]);
+    }
+
+    #[test]
+    fn segments_spread_before_their_commands_are_applied() {
+        let lab = Lab::new(["", ""]);
+        let placed: Vec<_> = (0..10).flat_map(|_| lab.place().expect("room")).collect();
+        assert_eq!(placed.len(), 640, "this cluster may go back to a build that expects 64");
+        assert_eq!(BTreeSet::from_iter(placed).len(), 30);
+    }
+}

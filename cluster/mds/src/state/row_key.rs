@@ -1,0 +1,36 @@
+//! The keys of the rows, by which the state tells the tables what has changed.
+
+use crate::state::json_encoding::id;
+use crate::state::record::snapshots::SnapshotId;
+use serde::{Deserialize, Serialize};
+use spline_types::{ChunkserverId, CopysetId, SegmentIndex, VolumeId};
+
+/// Key of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Key {
+    /// The only row of counters.
+    Counters,
+    /// The only row of hosts and authorities.
+    Hosts,
+    /// A volume.
+    Volume(#[serde(with = "id")] VolumeId),
+    /// A segment of a volume.
+    Segment(#[serde(with = "id")] VolumeId, #[serde(with = "id")] SegmentIndex),
+    /// The rest of a deleted volume.
+    Deletion(#[serde(with = "id")] VolumeId),
+    /// A chunkserver.
+    Chunkserver(#[serde(with = "id")] ChunkserverId),
+    /// A copyset.
+    Copyset(#[serde(with = "id")] CopysetId),
+    /// A snapshot.
+    Snapshot(SnapshotId),
+    /// What copysets must do about a volume.
+    #[serde(rename = "errands")]
+    PendingOrders(#[serde(with = "id")] VolumeId),
+    /// A task, a backup store, or the like.
+    #[serde(rename = "agenda")]
+    TaskTable(super::record::tasks::RowId),
+    /// An entry of the audit log.
+    Audit(u64),
+}

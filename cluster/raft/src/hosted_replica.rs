@@ -1,0 +1,308 @@
+//! One replica as this host keeps it: the running openraft instance, its log, and its promise to
+//! the leader.
+//!
+//! Used by `host`, `ticker`, `network::receiver`, `group`. Votes pass through here, so that the
+//! [`Promise`] to the leader is kept. A leader that still hears from a majority withholds its own
+//! vote too.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, ServerState};
+use tokio::sync::mpsc;
+
+use crate::clock::Moment;
+use crate::follower_lease::{Lease, Promise};
+use crate::host::HostState;
+use crate::host_health::HostHealth;
+use crate::log_store::LogStore;
+use crate::metrics::Metrics;
+use crate::network::acks::Acks;
+use crate::openraft_instance::Replica;
+use crate::openraft_types::{
+    LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse,
+};
+use crate::proposal_rounds::{self, Proposal};
+use crate::snapshot::{Inbound, Receivers};
+use crate::vocabulary::{GroupId, NodeId};
+
+/// The timing of elections and leases, the same on all nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    pub(crate) heartbeat: Duration,
+    pub(crate) election_min: Duration,
+    /// The longest election timeout, and the whole of a [`Lease`].
+    pub(crate) lease: Duration,
+}
+
+impl Timing {
+    /// How long after the last acknowledged round a leader may read without asking. This is the
+    /// followers' promise, less a tenth because clocks run at different speeds, and a twentieth for
+    /// scheduling.
+    pub(crate) fn read_lease(&self) -> Duration {
+        let promised = Lease::Half.of(self.lease);
+        promised - promised / 10 - promised / 20
+    }
+}
+
+pub(crate) struct Member {
+    pub(crate) id: GroupId,
+    pub(crate) node: NodeId,
+    pub(crate) replica: Arc<dyn Replica>,
+    pub(crate) rounds: mpsc::Sender<Proposal>,
+    pub(crate) log: LogStore,
+    pub(crate) acks: Arc<Acks>,
+    pub(crate) raft: MetricsReceiver,
+    pub(crate) timing: Timing,
+    pub(crate) metrics: Arc<Metrics>,
+    health: Arc<HostHealth>,
+    pub(crate) inbound: Inbound,
+    pub(crate) receivers: Arc<Receivers>,
+    pub(crate) started: Moment,
+    pub(crate) promise: Arc<Promise>,
+    /// Requests of peers that were accepted and are not answered yet.
+    pub(crate) unanswered: AtomicU32,
+    /// Whether other voters were added in this run. The rule for a single voter, which needs no
+    /// lease, then never applies again.
+    pub(crate) has_grown: AtomicBool,
+    /// Held during a round to the followers, so that waiting callers can share its result. The
+    /// value is when a round last failed.
+    pub(crate) round: tokio::sync::Mutex<Option<Moment>>,
+    /// Rounds that were made because openraft's leader had not heard from a majority for a lease.
+    pub(crate) renewals: AtomicU64,
+    /// When this replica may stand for election again.
+    pub(crate) campaign_not_before: Mutex<Option<Moment>>,
+    pub(crate) checkpointing: tokio::sync::Mutex<()>,
+    pub(crate) stopped: AtomicBool,
+}
+
+impl Member {
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the parts that openraft shares are made before it starts"
+    )]
+    pub(crate) fn new(
+        host: &HostState,
+        id: GroupId,
+        node: NodeId,
+        replica: Arc<dyn Replica>,
+        log: LogStore,
+        acks: Arc<Acks>,
+        receivers: Arc<Receivers>,
+        promise: Arc<Promise>,
+    ) -> Member {
+        let HostState { timing, metrics, tracker, .. } = host;
+        let metrics = metrics.clone();
+        Member {
+            id,
+            node,
+            raft: replica.metrics(),
+            rounds: proposal_rounds::start(replica.clone(), tracker.clone(), metrics.clone()),
+            replica,
+            log,
+            acks,
+            timing: *timing,
+            metrics,
+            health: host.health.clone(),
+            inbound: Inbound::default(),
+            receivers,
+            started: Moment::now(),
+            promise,
+            unanswered: AtomicU32::new(0),
+            has_grown: AtomicBool::new(false),
+            round: tokio::sync::Mutex::new(None),
+            renewals: AtomicU64::new(0),
+            campaign_not_before: Mutex::default(),
+            checkpointing: tokio::sync::Mutex::new(()),
+            stopped: AtomicBool::new(false),
+        }
+    }
+
+    /// The moment at which a majority last accepted the present leadership, as `raft` shows it.
+    pub(crate) fn quorum_heard(&self, raft: &RaftMetrics<TypeConfig>) -> Option<Moment> {
+        let configs = raft.membership_config.membership().get_joint_config();
+        self.acks.quorum(raft.vote.leader_id, self.node, configs, Moment::now())
+    }
+
+    /// Whether this replica leads and was accepted by a majority within the last lease. openraft
+    /// has such a check before it votes, but does not know of heartbeats.
+    fn leads(&self) -> bool {
+        let raft = self.raft.borrow_watched();
+        raft.state == ServerState::Leader
+            && self.quorum_heard(&raft).is_some_and(|heard| heard.elapsed() < self.timing.lease)
+    }
+
+    /// Answers a heartbeat: whether this replica follows `leader` and has everything that is
+    /// committed. `committed` is the index after the last committed entry. An answer of true is a
+    /// promise.
+    pub(crate) fn hears(&self, leader: LeaderId, lease: Lease, committed: u64) -> bool {
+        if self.stopped.load(Ordering::Acquire) {
+            return false;
+        }
+        let is_level = {
+            let raft = self.raft.borrow_watched();
+            let known = raft.local_committed.as_ref().map_or(0, |id| id.index + 1);
+            raft.running_state.is_ok() && known >= committed
+        };
+        is_level && self.promise.heartbeat(leader, lease, || self.log.vote())
+    }
+
+    /// Whether leadership of `term` is being transferred. Its lease must then not be used any more.
+    pub(crate) fn is_transferring_leadership(&self, term: u64) -> bool {
+        self.acks.is_transferring_leadership(term)
+    }
+
+    /// Whether this replica must not be asked anything, because its host is sick and it does not
+    /// have to lead. Its core may hang.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.health.is_sick() && {
+            let raft = self.raft.borrow_watched();
+            raft.state != ServerState::Leader || self.is_transferring_leadership(raft.current_term)
+        }
+    }
+
+    /// Handles a leader's request that this or another replica leads. The leader has already
+    /// stopped reading under its lease.
+    pub(crate) async fn transfer(&self, request: TransferRequest) -> Result<(), String> {
+        let leader = request.from_leader().leader_id;
+        // Noted before the core hears of it, because the core's requests for votes then name this
+        // leader.
+        self.promise.release(leader);
+        self.replica.handle_transfer(request).await
+    }
+
+    fn withheld(&self) -> String {
+        self.metrics.votes_withheld.inc();
+        format!("vote withheld while a leader has its lease, group={}", self.id)
+    }
+
+    /// Whether `candidate` is the leader that this replica follows. The lease that would prevent
+    /// the vote is then the candidate's own.
+    fn is_own_lease(&self, candidate: NodeId) -> bool {
+        self.raft.borrow_watched().current_leader == Some(candidate.0) && candidate != self.node
+    }
+
+    /// Whether `leader` is this replica's own leadership, which it has transferred.
+    fn has_transferred_leadership(&self, leader: LeaderId) -> bool {
+        let vote = self.raft.borrow_watched().vote;
+        vote.leader_id == leader
+            && leader.node_id == self.node.0
+            && self.is_transferring_leadership(leader.term)
+    }
+
+    /// Passes a request for a vote to the core if no promise forbids it. `transfer_from` is the
+    /// leader in whose name the vote is asked for. A lease of any other leader still prevents the
+    /// vote.
+    pub(crate) async fn vote(
+        &self,
+        mut request: VoteRequest,
+        transfer_from: Option<LeaderId>,
+    ) -> Result<VoteResponse, String> {
+        let candidate = NodeId(request.vote.leader_id.node_id);
+        let from_here = transfer_from.is_some_and(|leader| self.has_transferred_leadership(leader));
+        // openraft keeps a lease of its own, for the leader that it follows.
+        let followed = self.raft.borrow_watched().vote;
+        let is_asked_for = followed.committed && transfer_from == Some(followed.leader_id);
+        let forced = is_asked_for || self.is_own_lease(candidate);
+        if (!from_here && self.leads())
+            || !self.promise.vote_begins(candidate, transfer_from, forced)
+        {
+            return Err(self.withheld());
+        }
+        request.leadership_transfer = forced;
+        let answer = self.replica.vote(request).await;
+        // Not reached if this task is dropped before the answer. That is right, because the core
+        // may still grant the vote.
+        self.promise.vote_ended(forced);
+        answer
+    }
+
+    pub(crate) async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
+        let candidate = NodeId(request.vote.leader_id.node_id);
+        if self.leads() || self.promise.withholds(candidate) {
+            return Err(self.withheld());
+        }
+        if self.is_own_lease(candidate) {
+            let (newer, last) = {
+                let raft = self.raft.borrow_watched();
+                (request.vote > raft.vote, raft.last_log_index)
+            };
+            // This is only a forecast; the real vote compares the whole log position.
+            if newer && request.last_log_id.map(|id| id.index) >= last {
+                return Ok(VoteResponse {
+                    vote: request.vote,
+                    vote_granted: true,
+                    last_log_id: None,
+                });
+            }
+        }
+        self.replica.pre_vote(request).await
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        !self.stopped.load(Ordering::Acquire) && self.raft.borrow_watched().running_state.is_ok()
+    }
+
+    /// Frees entries that are applied here and that all followers have. The next requests then get
+    /// memory that is still in the processor's cache.
+    pub(crate) fn free_entries(&self) {
+        let done = {
+            let raft = self.raft.borrow_watched();
+            raft.replication
+                .iter()
+                .flatten()
+                .map(|(_, has)| *has)
+                .fold(raft.last_applied, Option::min)
+        };
+        if let Some(done) = done {
+            self.log.uncache(done.index);
+        }
+    }
+
+    /// The last applied entry. openraft publishes that only after writes were answered and reads
+    /// have seen them, so the adapter notes it too.
+    pub(crate) fn applied(&self) -> Option<u64> {
+        let published = self.raft.borrow_watched().last_applied.map(|id| id.index);
+        published.max(self.log.applied().map(|entry| entry.index))
+    }
+
+    /// Whether anything was applied since the last checkpoint.
+    pub(crate) fn has_unsaved(&self) -> bool {
+        self.applied() > self.raft.borrow_watched().snapshot.map(|id| id.index)
+    }
+
+    pub(crate) fn state(&self) -> ServerState {
+        self.raft.borrow_watched().state
+    }
+
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.raft.borrow_watched().current_leader.map(NodeId)
+    }
+
+    /// The core or the state machine has ended. The last state that the core published may still
+    /// say that this replica leads. From now on the replica therefore sends no heartbeats, reads
+    /// under no lease, accepts no heartbeats, and is reported as stopped. Returns false if it was
+    /// stopped on purpose.
+    pub(crate) fn falls_silent(&self) -> bool {
+        !self.stopped.swap(true, Ordering::AcqRel)
+    }
+
+    /// Reports the end of a replica that has failed, and stops the rest of it.
+    pub(crate) async fn ended(&self) {
+        self.metrics.replicas_ended.inc();
+        // A core that failed has logged the reason; a core that panicked could not.
+        if self.raft.borrow_watched().running_state.is_ok() {
+            tracing::error!(
+                group = %self.id, "replica has panicked; restart the process to recover it"
+            );
+        }
+        self.replica.stop().await;
+    }
+
+    pub(crate) async fn stop(&self) {
+        self.stopped.store(true, Ordering::Release);
+        self.replica.stop().await;
+    }
+}

@@ -1,0 +1,248 @@
+//! Pipelined appends of one group to one peer: many messages in flight, answers in order.
+//!
+//! `network` starts one for each replication stream. openraft pulls the answers, and each pull also
+//! sends the messages that are ready.
+//!
+//! A message that only carries a new commit position is held back briefly, because the next entries
+//! can carry it at no cost. Followers then apply a little later, which delays no caller.
+//!
+//! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
+//! it gets a whole window of messages.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt, stream};
+use openraft::raft::{StreamAppendError, StreamAppendResult};
+use spline_wire::Frame;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Interval, interval_at};
+
+use super::acks::Acks;
+use super::peers::Link;
+use super::{broken, unexpected, unreachable};
+use crate::clock::Moment;
+use crate::codec::message::{Reply, Request, To};
+use crate::follower_lease::Lease;
+use crate::metrics::Metrics;
+use crate::openraft_types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command_bytes};
+
+/// Most unanswered messages of one stream. This fills a slow link even with small entries.
+pub(crate) const WINDOW_MESSAGES: usize = 64;
+/// Most unanswered bytes of one stream (a single larger message goes alone). A hundred groups must
+/// not pile up gigabytes.
+const WINDOW_BYTES: usize = 8 << 20;
+
+/// How long a message without entries waits for the next entries.
+const COMMIT_HOLD: Duration = Duration::from_millis(50);
+
+/// Pause of a stream after the peer has refused a message: its log accepts nothing now, or the
+/// group has not started there yet.
+const REFUSED_PAUSE: Duration = Duration::from_millis(300);
+
+/// If a peer has not accepted a message for this long, it is treated as away, so that the leader
+/// may purge the log that the stream needs. Otherwise a follower whose disk has no room for its log
+/// would fill the logs of all others.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
+
+/// A message in flight.
+struct InFlightAppend {
+    request: u64,
+    /// The leadership in which it was sent.
+    leader: LeaderId,
+    /// A moment at or before the sending.
+    begun: Moment,
+    sent_at: Instant,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+    bytes: usize,
+    reply: Option<Reply>,
+}
+
+struct Session<S> {
+    to: To,
+    acks: Arc<Acks>,
+    link: Arc<Link>,
+    metrics: Arc<Metrics>,
+    input: S,
+    input_ended: bool,
+    /// A message without entries, and when it is sent if no entries come before.
+    held: Option<(AppendRequest, Instant)>,
+    replies: mpsc::UnboundedReceiver<(u64, Option<Frame>)>,
+    reply_to: mpsc::UnboundedSender<(u64, Option<Frame>)>,
+    sent: VecDeque<InFlightAppend>,
+    bytes: usize,
+    /// Whether the peer has accepted a message of this stream.
+    is_open: bool,
+    /// When to check for a message that is overdue.
+    look: Interval,
+}
+
+impl<S> Drop for Session<S> {
+    fn drop(&mut self) {
+        self.link
+            .forget(self.sent.iter().filter(|sent| sent.reply.is_none()).map(|sent| sent.request));
+    }
+}
+
+/// Sends what `input` yields to a peer's replica and yields the answers in the same order. Ends
+/// after the first answer that is not a success. `acks` learns what the peer accepts.
+pub(crate) fn run<S>(
+    to: To,
+    acks: Arc<Acks>,
+    link: Arc<Link>,
+    metrics: Arc<Metrics>,
+    input: S,
+) -> impl Stream<Item = Answer>
+where
+    S: Stream<Item = AppendRequest> + Send + Unpin,
+{
+    let (reply_to, replies) = mpsc::unbounded_channel();
+    let sent = VecDeque::new();
+    let session = Session {
+        to,
+        acks,
+        link,
+        metrics,
+        input,
+        input_ended: false,
+        held: None,
+        replies,
+        reply_to,
+        sent,
+        bytes: 0,
+        is_open: false,
+        look: interval_at(Instant::now() + ANSWER_LIMIT / 2, ANSWER_LIMIT / 2),
+    };
+    stream::unfold(Some(session), |session| async move {
+        let mut session = session?;
+        let answer = session.next().await?;
+        let go_on = matches!(answer, Ok(Ok(_)));
+        Some((answer, go_on.then_some(session)))
+    })
+}
+
+impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
+    async fn next(&mut self) -> Option<Answer> {
+        loop {
+            if let Some(reply) = self.sent.front_mut().and_then(|first| first.reply.take()) {
+                let first = self.sent.pop_front()?;
+                self.bytes -= first.bytes;
+                self.is_open = true;
+                if matches!(reply, Reply::Refused(_)) {
+                    // openraft soon tries again and sends a message each time.
+                    tokio::time::sleep(REFUSED_PAUSE).await;
+                }
+                return Some(answer(first, reply));
+            }
+            let is_due =
+                self.input_ended || self.held.as_ref().is_some_and(|(_, at)| *at <= Instant::now());
+            if is_due && let Some((held, _)) = self.held.take() {
+                if let Err(error) = self.send(held).await {
+                    return Some(Err(broken(error)));
+                }
+                continue;
+            }
+            if self.input_ended && self.sent.is_empty() {
+                return None;
+            }
+            let fits =
+                self.is_open && self.sent.len() < WINDOW_MESSAGES && self.bytes < WINDOW_BYTES;
+            let room = fits || self.sent.is_empty();
+            let hold = self.held.as_ref().map(|(_, at)| *at);
+            tokio::select! {
+                biased;
+                reply = self.replies.recv(), if !self.sent.is_empty() => {
+                    if let Err(error) = self.take(reply?) {
+                        return Some(Err(error));
+                    }
+                }
+                request = self.input.next(), if !self.input_ended && room => {
+                    if let Err(error) = self.accept(request).await {
+                        return Some(Err(broken(error)));
+                    }
+                }
+                () = tokio::time::sleep_until(hold.unwrap_or_else(Instant::now)),
+                    if hold.is_some() => {}
+                _ = self.look.tick(), if !self.sent.is_empty() => {
+                    let oldest = self.sent.front();
+                    if oldest.is_some_and(|first| first.sent_at.elapsed() >= ANSWER_LIMIT) {
+                        let why = format!("peer has accepted nothing for {ANSWER_LIMIT:?}");
+                        return Some(Err(unreachable(why)));
+                    }
+                }
+            }
+        }
+    }
+
+    async fn accept(&mut self, request: Option<AppendRequest>) -> Result<(), String> {
+        match request {
+            None => self.input_ended = true,
+            Some(request) if request.entries.is_empty() => {
+                // A newer commit position replaces the held one, but keeps its deadline.
+                let at =
+                    self.held.as_ref().map_or_else(|| Instant::now() + COMMIT_HOLD, |(_, at)| *at);
+                self.held = Some((request, at));
+            }
+            Some(request) => {
+                // This message carries a commit position at least as new as the held one's, and its
+                // answer covers both.
+                self.held = None;
+                self.send(request).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, (request, frame): (u64, Option<Frame>)) -> Result<(), RpcError> {
+        let frame = frame.ok_or_else(|| broken("connection broke"))?;
+        let reply = Reply::from_frame(frame).map_err(broken)?;
+        if let Some(sent) = self.sent.iter_mut().find(|sent| sent.request == request) {
+            if matches!(reply, Reply::Appended) {
+                self.acks.note(self.to.node, sent.leader, sent.begun);
+            }
+            sent.reply = Some(reply);
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, append: AppendRequest) -> Result<(), String> {
+        let leader = append.vote.leader_id;
+        let begun = Moment::now();
+        let previous = append.prev_log_id;
+        let last = append.entries.last().map(|entry| entry.log_id).or(previous);
+        let bytes = append.entries.iter().map(command_bytes).sum();
+        self.metrics.appends_sent.inc();
+        self.metrics.entries_sent.inc_by(append.entries.len() as u64);
+        let request =
+            self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to).await?;
+        self.bytes += bytes;
+        let sent_at = Instant::now();
+        self.sent.push_back(InFlightAppend {
+            request,
+            leader,
+            begun,
+            sent_at,
+            previous,
+            last,
+            bytes,
+            reply: None,
+        });
+        Ok(())
+    }
+}
+
+fn answer(sent: InFlightAppend, reply: Reply) -> Answer {
+    match (reply, sent.previous) {
+        (Reply::Appended, _) => Ok(Ok(sent.last)),
+        (Reply::Conflict, Some(previous)) => Ok(Err(StreamAppendError::Conflict(previous))),
+        (Reply::HigherVote(vote), _) => Ok(Err(StreamAppendError::HigherVote(vote))),
+        (other, _) => Err(unexpected(other)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! The receiving side: a `RaftRequest` frame becomes a call of the group that it names, and a
+//! reply.
+//!
+//! `host` calls this from the task that reads the connection, which must not block. A request goes
+//! to the group at once, so that appends keep their order, and a task of its own waits for the
+//! outcome.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use openraft::raft::AppendEntriesResponse;
+use spline_wire::{Frame, FrameSender};
+
+use super::request_quota::RequestQuota;
+use crate::codec::message::{Reply, Request};
+use crate::hosted_replica::Member;
+
+/// Executes `request` on `member` and sends the reply; refuses it if `request_quota` has no room.
+pub(crate) fn dispatch(
+    member: Arc<Member>,
+    request: Request,
+    number: u64,
+    replies: FrameSender,
+    request_quota: &Arc<RequestQuota>,
+) {
+    let Some(mut taken) = request_quota.take(&member, &request) else {
+        member.metrics.requests_refused.inc();
+        return refuse(
+            number,
+            format!("replica can accept no more requests now, group={}", member.id),
+            &replies,
+        );
+    };
+    let is_append = matches!(request, Request::Append(..));
+    // Unconstrained, because the first poll must reach the group's queue however busy this task has
+    // been.
+    let mut work = Box::pin(tokio::task::unconstrained(async move {
+        let reply = execute(&member, request).await;
+        taken.entries_are_kept();
+        // A closed connection needs no reply. While the connection takes none, the request still
+        // counts as unanswered.
+        let _ = replies.send(reply.into_frame(number, replies.level())).await;
+        drop(taken);
+    }));
+    if is_append && poll_once(work.as_mut()) {
+        return;
+    }
+    tokio::spawn(work);
+}
+
+/// Refuses a request without asking a group.
+pub(crate) fn refuse(frame_number: u64, reason: String, replies: &FrameSender) {
+    let frame: Frame = Reply::Refused(reason).into_frame(frame_number, replies.level());
+    // A full queue means that the peer does not read. It gets no answer, and its request times out.
+    let _ = replies.try_send(frame);
+}
+
+/// Polls without a waker. If work is left, the task to which it is moved polls it again.
+fn poll_once<F: Future<Output = ()>>(work: Pin<&mut F>) -> bool {
+    matches!(work.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()))
+}
+
+async fn execute(member: &Arc<Member>, request: Request) -> Reply {
+    match request {
+        Request::Append(append, lease) => {
+            member.metrics.appends_received.inc();
+            member.free_entries();
+            let leader = append.vote.leader_id;
+            let begun = member.promise.append_begins(lease);
+            let answer = member.replica.append(append).await;
+            match answer {
+                Ok(AppendEntriesResponse::Success) => {
+                    if member.promise.accepted(leader, true, begun) {
+                        Reply::Appended
+                    } else {
+                        Reply::Refused("a vote for another leader is under way".to_owned())
+                    }
+                }
+                Ok(AppendEntriesResponse::PartialSuccess(_)) => {
+                    Reply::Refused("append was cut short".to_owned())
+                }
+                Ok(AppendEntriesResponse::Conflict) => {
+                    member.promise.accepted(leader, false, begun);
+                    Reply::Conflict
+                }
+                Ok(AppendEntriesResponse::HigherVote(vote)) => Reply::HigherVote(vote),
+                Err(reason) => Reply::Refused(reason),
+            }
+        }
+        Request::Vote { request, transfer_from } => {
+            member.vote(request, transfer_from).await.map_or_else(Reply::Refused, Reply::Voted)
+        }
+        Request::PreVote(vote) => {
+            member.pre_vote(vote).await.map_or_else(Reply::Refused, Reply::Voted)
+        }
+        Request::Transfer(transfer) => match member.transfer(transfer).await {
+            Ok(()) => Reply::TransferTaken,
+            Err(reason) => Reply::Refused(reason),
+        },
+        Request::SnapshotBegin { vote, session, meta, manifest } => {
+            member.inbound.begin(member, vote, session, meta, manifest).await
+        }
+        Request::SnapshotItem { session, item, data } => {
+            member.metrics.snapshot_items_received.inc();
+            member.inbound.item(session, item, data).await
+        }
+        Request::SnapshotFinish { session } => member.inbound.finish(member, session).await,
+        // `host` passes these to `heartbeats`, because they are for a whole host.
+        Request::Heartbeats(..) => {
+            Reply::Refused("heartbeats are for a host, not for a group".to_owned())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

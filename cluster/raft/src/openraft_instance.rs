@@ -1,0 +1,220 @@
+//! One running openraft instance behind a trait without type parameters. `host` creates the
+//! instance. All later calls enter openraft here.
+//!
+//! Called by `hosted_replica`, `group`, `proposal_rounds`, `network::receiver`, `ticker`. openraft calls
+//! back into this crate at four places: [`log_store`](crate::log_store) to write and read the log,
+//! [`network`](crate::network) to reach the peers,
+//! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
+//! [`Proposer`] with the outcome of a proposal.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{Fatal, InitializeError, RaftError as OpenraftError};
+use openraft::impls::EmptyNode;
+use openraft::raft::AppendEntriesResponse;
+use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
+
+use crate::error::RaftError;
+use crate::openraft_types::{
+    AppendRequest, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest, TypeConfig,
+    Vote, VoteRequest, VoteResponse,
+};
+use crate::proposal_quota::EntryCommand;
+use crate::state_machine::SnapshotSink;
+use crate::state_machine::adapter::{Adapter, SnapshotData};
+
+/// What the rest of the crate needs from a running replica. Errors given as strings are for the log
+/// of the peer that asked.
+pub(crate) trait Replica: Send + Sync {
+    fn metrics(&self) -> MetricsReceiver;
+    fn append(
+        &self,
+        request: AppendRequest,
+    ) -> BoxFuture<'_, Result<AppendEntriesResponse<TypeConfig>, String>>;
+    fn vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
+    fn pre_vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
+    fn handle_transfer(&self, request: TransferRequest) -> BoxFuture<'_, Result<(), String>>;
+    /// Hands a proposal to openraft and returns once it is queued there. The outcome goes to
+    /// `proposer` later. `Err`: the replica has stopped and nothing was queued.
+    fn propose(
+        &self,
+        command: EntryCommand,
+        proposer: Proposer<Proposed>,
+    ) -> BoxFuture<'_, Result<(), ()>>;
+    /// Makes one round to a quorum, then waits until everything committed before is applied. `Err`:
+    /// no linearizable read is possible.
+    fn read_round(&self, limit: Duration) -> BoxFuture<'_, Result<(), ()>>;
+    fn initialize(&self, members: BTreeMap<u64, EmptyNode>)
+    -> BoxFuture<'_, Result<(), RaftError>>;
+    /// Adds a learner and waits until it has nearly caught up.
+    fn add_learner(&self, node: u64) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn change(&self, change: ChangeMembers<u64, EmptyNode>)
+    -> BoxFuture<'_, Result<(), RaftError>>;
+    fn elect(&self, pre_vote: bool) -> BoxFuture<'_, ()>;
+    fn heartbeat(&self) -> BoxFuture<'_, ()>;
+    fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn build_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn purge(&self, index: u64) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn sink(&self) -> BoxFuture<'_, Result<io::Result<Box<dyn SnapshotSink>>, String>>;
+    fn install(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        sink: Box<dyn SnapshotSink>,
+    ) -> BoxFuture<'_, Result<Vote, String>>;
+    fn stop(&self) -> BoxFuture<'_, ()>;
+    /// Returns once openraft's core task has ended, whether it was stopped, has failed or has
+    /// panicked.
+    fn gone(&self) -> BoxFuture<'static, ()>;
+}
+
+fn stopped(fatal: Fatal<TypeConfig>) -> RaftError {
+    RaftError::Stopped(fatal.to_string())
+}
+
+impl Replica for Raft<TypeConfig, Adapter> {
+    fn metrics(&self) -> MetricsReceiver {
+        Raft::metrics(self)
+    }
+
+    fn append(
+        &self,
+        request: AppendRequest,
+    ) -> BoxFuture<'_, Result<AppendEntriesResponse<TypeConfig>, String>> {
+        Box::pin(async move { self.append_entries(request).await.map_err(|e| e.to_string()) })
+    }
+
+    fn vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>> {
+        Box::pin(async move { Raft::vote(self, request).await.map_err(|e| e.to_string()) })
+    }
+
+    fn pre_vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>> {
+        Box::pin(async move { Raft::pre_vote(self, request).await.map_err(|e| e.to_string()) })
+    }
+
+    fn handle_transfer(&self, request: TransferRequest) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let taken = self.handle_transfer_leader(request).await.map_err(|e| e.to_string())?;
+            taken.map_err(|e| e.to_string())
+        })
+    }
+
+    fn propose(
+        &self,
+        command: EntryCommand,
+        proposer: Proposer<Proposed>,
+    ) -> BoxFuture<'_, Result<(), ()>> {
+        Box::pin(async move { self.client_write_ff(command, Some(proposer)).await.map_err(drop) })
+    }
+
+    fn read_round(&self, limit: Duration) -> BoxFuture<'_, Result<(), ()>> {
+        Box::pin(async move {
+            let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
+            let ready = self.get_read_linearizer(fresh).await.map_err(drop)?;
+            let applied = ready.try_await_ready(self, Some(limit)).await.map_err(drop)?;
+            applied.map(drop).map_err(drop)
+        })
+    }
+
+    fn initialize(
+        &self,
+        members: BTreeMap<u64, EmptyNode>,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            match Raft::initialize(self, members).await {
+                // Another member was bootstrapped first and has already asked for a vote or sent
+                // its log.
+                Ok(()) | Err(OpenraftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+                Err(error) => Err(RaftError::Refused(error.to_string())),
+            }
+        })
+    }
+
+    fn add_learner(&self, node: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let added = Raft::add_learner(self, node, EmptyNode::new(), true).await;
+            let added = added.map_err(|e| RaftError::Refused(e.to_string()))?.log_id;
+            // openraft only counts entries. If the log is short, it is content with a learner that
+            // has not even its snapshot.
+            let is_filled = |raft: &openraft::RaftMetrics<TypeConfig>| {
+                let has = raft.replication.as_ref().and_then(|peers| peers.get(&node));
+                has.is_none_or(|has| *has >= Some(added))
+            };
+            let filled =
+                self.wait(None).metrics(is_filled, "the learner has the entry that added it").await;
+            filled.map(drop).map_err(|e| RaftError::Stopped(e.to_string()))
+        })
+    }
+
+    fn change(
+        &self,
+        change: ChangeMembers<u64, EmptyNode>,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let changed = self.change_membership(change, false).await;
+            changed.map(drop).map_err(|e| RaftError::Refused(e.to_string()))
+        })
+    }
+
+    fn elect(&self, pre_vote: bool) -> BoxFuture<'_, ()> {
+        // A stopped replica does not campaign, so the error does not matter.
+        Box::pin(async move { drop(self.trigger().elect(pre_vote).await) })
+    }
+
+    fn heartbeat(&self) -> BoxFuture<'_, ()> {
+        // A stopped replica sends no heartbeats, so the error does not matter.
+        Box::pin(async move { drop(self.trigger().heartbeat().await) })
+    }
+
+    fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move { self.trigger().transfer_leader(to).await.map_err(stopped) })
+    }
+
+    fn build_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move { self.trigger().snapshot().await.map_err(stopped) })
+    }
+
+    fn purge(&self, index: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move { self.trigger().purge_log(index).await.map_err(stopped) })
+    }
+
+    fn sink(&self) -> BoxFuture<'_, Result<io::Result<Box<dyn SnapshotSink>>, String>> {
+        Box::pin(async move {
+            let asked = self.with_state_machine(|machine| {
+                let sink = machine.sink();
+                Box::pin(async move { sink })
+            });
+            asked.await.map_err(|e| e.to_string())
+        })
+    }
+
+    fn install(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        sink: Box<dyn SnapshotSink>,
+    ) -> BoxFuture<'_, Result<Vote, String>> {
+        Box::pin(async move {
+            let snapshot = Snapshot { meta, snapshot: SnapshotData::Sink(sink) };
+            let installed =
+                self.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
+            Ok(installed.vote)
+        })
+    }
+
+    fn stop(&self) -> BoxFuture<'_, ()> {
+        // If the task panicked, the panic has been reported already.
+        Box::pin(async move { drop(self.shutdown().await) })
+    }
+
+    fn gone(&self) -> BoxFuture<'static, ()> {
+        // The core owns the sender, so the channel closes when the core ends. Unlike other channels
+        // this one does not change with every entry.
+        let mut changes = self.server_metrics();
+        Box::pin(async move { while changes.changed().await.is_ok() {} })
+    }
+}

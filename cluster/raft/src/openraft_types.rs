@@ -1,0 +1,119 @@
+//! openraft's type parameters and the aliases that the crate uses. No other file names openraft's
+//! defaults.
+
+use openraft::impls::{BoxedErrorSource, EmptyNode, InlineBatch, TokioRuntime, leader_id_adv};
+use openraft::raft::ClientWriteResult;
+use openraft::raft::responder::Responder;
+use openraft::{EntryPayload, OptionalSend, RaftTypeConfig, alias};
+use std::sync::{Arc, Mutex};
+use tokio::sync::oneshot;
+
+use crate::proposal_quota::EntryCommand;
+use crate::proposal_rounds::RoundTicket;
+use crate::vocabulary::{Answer, LogPosition};
+
+/// This crate's openraft. A term may have several leaders (the greater node id wins), which settles
+/// split votes without another round.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TypeConfig;
+
+impl RaftTypeConfig for TypeConfig {
+    type D = EntryCommand;
+    type R = Vec<Answer>;
+    type NodeId = u64;
+    type Node = EmptyNode;
+    type Term = u64;
+    type LeaderId = leader_id_adv::LeaderId<u64, u64>;
+    type Vote = openraft::Vote<Self::LeaderId>;
+    type Payload = openraft::EntryPayload<EntryCommand, u64, EmptyNode>;
+    type Entry = openraft::Entry<Self::LeaderId, Self::Payload>;
+    type AsyncRuntime = TokioRuntime;
+    type Responder<T>
+        = Proposer<T>
+    where
+        T: OptionalSend + 'static;
+    type Batch<T>
+        = InlineBatch<T>
+    where
+        T: OptionalSend + 'static;
+    type ErrorSource = BoxedErrorSource;
+}
+
+pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, u64>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
+pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+pub(crate) type Membership = openraft::Membership<u64, EmptyNode>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
+pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
+pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
+pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
+pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
+pub(crate) type MetricsReceiver =
+    alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
+
+/// Hands the outcome of an entry to the callers that proposed its commands. openraft calls it once
+/// the entry is applied or refused: a proposal leaves openraft here. A caller that is gone needs no
+/// answer.
+pub(crate) struct Proposer<T> {
+    /// One sender for each command of the entry.
+    waiting: Vec<oneshot::Sender<Outcome<T>>>,
+    /// The ticket of the round in which the entry was proposed.
+    pub(crate) ticket: Option<RoundTicket>,
+}
+
+/// The outcome of an entry, shared by all callers that wait for it, and the number of the caller's
+/// command in the entry. The lock is needed only because openraft's outcomes are not `Sync`.
+pub(crate) type Outcome<T> = (Arc<Mutex<T>>, usize);
+
+/// The outcome of a proposal as openraft reports it.
+pub(crate) type Proposed = ClientWriteResult<TypeConfig>;
+
+/// Makes a proposer and the receiver for its outcome.
+pub(crate) fn proposer() -> (Proposer<Proposed>, oneshot::Receiver<Outcome<Proposed>>) {
+    let (sender, receiver) = oneshot::channel();
+    (Proposer { waiting: vec![sender], ticket: None }, receiver)
+}
+
+impl<T> Proposer<T> {
+    /// Adds the callers of commands that follow in the same entry.
+    pub(crate) fn join(&mut self, other: Proposer<T>) {
+        self.waiting.extend(other.waiting);
+    }
+
+    /// How many callers wait.
+    #[cfg(test)]
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+}
+
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Proposer<T> {
+    fn on_complete(self, result: T) {
+        let result = Arc::new(Mutex::new(result));
+        for (number, waiting) in self.waiting.into_iter().enumerate() {
+            // A caller that is gone needs no answer.
+            let _ = waiting.send((Arc::clone(&result), number));
+        }
+    }
+}
+
+/// Bytes of the command in an entry.
+pub(crate) fn command_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(entry_command) => entry_command.bytes(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
+}
+
+/// Converts openraft's log id to a position.
+pub(crate) fn position(id: &LogId) -> LogPosition {
+    LogPosition { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
+}
+
+/// Converts a position to openraft's log id.
+pub(crate) fn log_id(position: &LogPosition) -> LogId {
+    LogId::new(LeaderId { term: position.term, node_id: position.node }, position.index)
+}

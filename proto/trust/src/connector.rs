@@ -1,0 +1,199 @@
+//! Connects to a server. Whether TLS is used is decided before the first byte, and nothing that the
+//! server does changes it.
+//!
+//! Called by `wire`, `rpc` and `spline join`, which bring their own time limits.
+
+use crate::certificate::VerifiedHost;
+use crate::policy_view::{Basis, PolicyView};
+use crate::refusal::explain;
+use crate::stream::{Carrier, Socket};
+use crate::tls::{Anchor, PeerCheck};
+use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, socket_owner};
+use rustls::pki_types::ServerName;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::SystemTime;
+use tokio::io::DuplexStream;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+/// How a server is spoken to.
+enum Security {
+    /// In plain text within this host, whatever the policy becomes.
+    PlainLocal,
+    /// In plain text, until this host has a certificate and the server is ready.
+    PlainForNow,
+    /// By TLS, with these credentials.
+    Tls(Arc<Credentials>),
+}
+
+impl Trust {
+    /// Connects to a server whose host must have `role`. Speaks plain text within this host,
+    /// without a certificate, and to a server that the policy calls not ready. If the server
+    /// refuses this host's certificate, the first read says so.
+    ///
+    /// # Errors
+    /// If there is no connection, or the handshake fails; `PermissionDenied` if a certificate is
+    /// the reason.
+    pub async fn connect(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
+        self.dial(address, role, self.view().is_not_ready(address, SystemTime::now())).await
+    }
+
+    /// Like [`connect`](Self::connect), but takes every server as ready. For fetching the policy,
+    /// since the one at hand may be old.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    pub async fn connect_securely(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
+        self.dial(address, role, false).await
+    }
+
+    /// Whether [`connect`](Self::connect) would speak plain text to this address.
+    pub fn is_plain_to(&self, address: SocketAddr) -> bool {
+        let view = self.view();
+        let is_not_ready = view.is_not_ready(address, SystemTime::now());
+        !matches!(
+            self.security(&view, socket_owner::is_own(address), is_not_ready),
+            Security::Tls(_)
+        )
+    }
+
+    /// What is known of a server that is spoken to in plain text.
+    pub fn plain_server(address: SocketAddr) -> Peer {
+        Peer { address, kind: plain_kind(address, socket_owner::is_own(address)) }
+    }
+
+    /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can
+    /// neither read nor change them.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect); also if this host has no certificate.
+    pub async fn connect_over(
+        &self,
+        pipe: DuplexStream,
+        address: SocketAddr,
+        role: Role,
+    ) -> io::Result<Stream> {
+        let own = self
+            .view()
+            .credentials
+            .clone()
+            .ok_or_else(|| io::Error::other("this host has not joined"))?;
+        self.secure(Carrier::Relayed(pipe), address, role, own).await
+    }
+
+    async fn dial(
+        &self,
+        address: SocketAddr,
+        role: Role,
+        is_not_ready: bool,
+    ) -> io::Result<Stream> {
+        let tcp = open(address).await?;
+        let (here, there) = (tcp.local_addr()?, tcp.peer_addr()?);
+        let is_local = socket_owner::is_loop(here, there) || socket_owner::is_own(there);
+
+        let security = self.security(&self.view(), is_local, is_not_ready);
+        if let Security::Tls(own) = security {
+            return self.secure(Carrier::Tcp(tcp), address, role, own).await;
+        }
+
+        let stream = Stream::plain(tcp, here, Peer { address, kind: plain_kind(there, is_local) });
+        if matches!(security, Security::PlainForNow) {
+            self.watch(&stream, Basis::PlainTo);
+        }
+        Ok(stream)
+    }
+
+    /// Decides whether a server is spoken to by TLS.
+    fn security(&self, view: &PolicyView, is_local: bool, is_not_ready: bool) -> Security {
+        if is_local && !self.has_local_tls() {
+            return Security::PlainLocal;
+        }
+        match &view.credentials {
+            Some(own) if !is_not_ready => Security::Tls(Arc::clone(own)),
+            _ => Security::PlainForNow,
+        }
+    }
+
+    async fn secure(
+        &self,
+        carrier: Carrier,
+        address: SocketAddr,
+        role: Role,
+        own: Arc<Credentials>,
+    ) -> io::Result<Stream> {
+        let check = PeerCheck::new(Anchor::View(self.view()), Some(role));
+        let made = handshake(carrier, address, role, &check, Some(&own)).await;
+        if let Some(refusal) = check.refusal.get() {
+            self.refuse_shown(*refusal, address, check.shown.get());
+        }
+        let (stream, peer) = made?;
+        self.watch(&stream, Basis::Tls { peer, own });
+        Ok(stream)
+    }
+}
+
+/// Connects by TLS, without a certificate, to a metadata server of the token's cluster. The token's
+/// secret may be sent on the result.
+///
+/// # Errors
+/// If there is no connection; `PermissionDenied` if the server is not a metadata server of that
+/// cluster.
+pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
+    let check = PeerCheck::new(Anchor::Token(token.authority), Some(Role::Mds));
+    let made =
+        handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
+    if check.refusal.get() == Some(&Refusal::Foreign) {
+        let text = format!(
+            "server at {address} is of another cluster or authority than the token, which was not \
+             sent: check the address, or get a new token by `spline host add`"
+        );
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+    }
+    made.map(|(stream, _)| stream)
+}
+
+/// Who listens at an address without TLS. The kernel knows that only on this host.
+fn plain_kind(address: SocketAddr, is_local: bool) -> PeerKind {
+    let user = is_local.then(|| socket_owner::listener_at(address)).flatten();
+    user.map_or(PeerKind::Plain, PeerKind::Local)
+}
+
+async fn open(address: SocketAddr) -> io::Result<TcpStream> {
+    let tcp = TcpStream::connect(address).await?;
+    tcp.set_nodelay(true)?;
+    Ok(tcp)
+}
+
+async fn handshake(
+    carrier: Carrier,
+    address: SocketAddr,
+    role: Role,
+    check: &Arc<PeerCheck>,
+    own: Option<&Credentials>,
+) -> io::Result<(Stream, VerifiedHost)> {
+    let here = match &carrier {
+        Carrier::Tcp(tcp) => tcp.local_addr()?,
+        Carrier::Relayed(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+    };
+    let config = check.client(own.map(|own| own.shown.clone())).map_err(io::Error::other)?;
+    let name = ServerName::try_from(role.dns_name()).map_err(io::Error::other)?;
+    // Boxed, because its kilobytes would be part of the future of every request that may have to
+    // connect.
+    let made =
+        Box::pin(TlsConnector::from(Arc::new(config)).connect(name, Socket::new(carrier))).await;
+    let tls = made.map_err(explain).map_err(|error| match check.refusal.get() {
+        Some(refusal) => io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("server at {address} is not accepted as {role}: {refusal}"),
+        ),
+        None => io::Error::new(error.kind(), format!("no TLS with {address}: {error}")),
+    })?;
+    let server = check.shown.get().cloned().ok_or_else(|| io::Error::other(Refusal::Handshake))?;
+    let mut host = server.host.clone();
+    // The role may come from the policy, not from the certificate.
+    host.roles.insert(role);
+    let peer = Peer { address, kind: PeerKind::Certified(host) };
+    Ok((Stream::tls(tls.into(), here, peer), server))
+}

@@ -1,0 +1,273 @@
+//! Encodes the meta of chunk requests and replies, and the payload of a status reply. Called by the
+//! cluster client and the chunkserver. Has no side effects. Must never know how frames are sent.
+//!
+//! Request, 64 bytes little-endian: version u8 | op u8 | flags u16 | copyset u32 | volume u64 |
+//! chunk index u32 | offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64.
+//! Flags: 1 snapshot, 2 layered. Version 1 has zeros for flags and era. From level 3 on, a read or
+//! a status with epoch 0 belongs to no session: it sees the present data and logs nothing. Reply, 8
+//! bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). Extent, 8 bytes:
+//! length u32 | flags u32 (1: hole, 2: zero).
+
+use crate::fault_codes;
+use bytes::{BufMut, Bytes, BytesMut};
+use spline_types::limits::CHUNK_BYTES;
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era,
+    Extent, Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
+};
+
+/// Versions of these encodings.
+const VERSIONS: Versions = Versions::new(&[
+    (2, Level::SNAPSHOTS), // eras and layers
+    (1, Level::FIRST),     // the first
+]);
+/// Bytes of a request's meta.
+pub const REQUEST_BYTES: usize = 64;
+/// Bytes of a reply's meta.
+pub const REPLY_BYTES: usize = 8;
+/// Bytes of an extent.
+pub const EXTENT_BYTES: usize = 8;
+/// Most extents in one answer: one for each 512-byte sector of a chunk.
+pub const EXTENTS_MAX: usize = CHUNK_BYTES as usize / 512;
+
+const SNAPSHOT: u16 = 1;
+const LAYERED: u16 = 2;
+const HOLE: u32 = 1;
+const ZERO: u32 = 2;
+
+/// Why bytes can not be decoded.
+#[derive(thiserror::Error, Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DecodeError {
+    /// The length is wrong for this encoding.
+    #[error("wrong length: bytes={0}")]
+    Length(usize),
+    /// The version is newer than this build.
+    #[error("unknown version, upgrade this side: version={0}")]
+    Version(u8),
+    /// A field has an invalid value.
+    #[error("bad {field}: value={value}")]
+    Field {
+        /// Name of the field.
+        field: &'static str,
+        /// Its value.
+        value: u64,
+    },
+}
+
+const fn op_number(op: ChunkOp) -> u8 {
+    match op {
+        ChunkOp::Read => 1,
+        ChunkOp::Write => 2,
+        ChunkOp::WriteZeroes => 3,
+        ChunkOp::Discard => 4,
+        ChunkOp::Status => 5,
+        ChunkOp::Peek => 6,
+        ChunkOp::CopyUp => 7,
+        ChunkOp::Bitmap => 8,
+        ChunkOp::Changes => 9,
+    }
+}
+
+const fn op_of(number: u8) -> Option<ChunkOp> {
+    Some(match number {
+        1 => ChunkOp::Read,
+        2 => ChunkOp::Write,
+        3 => ChunkOp::WriteZeroes,
+        4 => ChunkOp::Discard,
+        5 => ChunkOp::Status,
+        6 => ChunkOp::Peek,
+        7 => ChunkOp::CopyUp,
+        8 => ChunkOp::Bitmap,
+        9 => ChunkOp::Changes,
+        _ => return None,
+    })
+}
+
+/// The first level that has a command. The cluster has reached it, even if this process has not
+/// heard so yet.
+pub fn level_of(command: &ChunkCommand) -> Level {
+    let is_old = command.view == View::PLAIN
+        && !matches!(command.op, ChunkOp::CopyUp | ChunkOp::Bitmap | ChunkOp::Changes);
+    if is_old { Level::FIRST } else { Level::SNAPSHOTS }
+}
+
+/// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`, or of [`level_of`]
+/// if that is newer.
+pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
+    let mut meta = BytesMut::with_capacity(REQUEST_BYTES);
+    let (level, View { era, snapshot, layered }) = (level.max(level_of(command)), command.view);
+    meta.put_u8(VERSIONS.at(level) as u8);
+    meta.put_u8(op_number(command.op));
+    meta.put_u16_le((SNAPSHOT * u16::from(snapshot)) | (LAYERED * u16::from(layered)));
+    meta.put_u32_le(command.copyset.get());
+    meta.put_u64_le(command.chunk.volume.get());
+    meta.put_u32_le(command.chunk.index.get());
+    meta.put_u32_le(command.range.offset());
+    meta.put_u32_le(command.range.length());
+    meta.put_u32_le(0);
+    meta.put_u64_le(command.fence.epoch.get());
+    meta.put_u64_le(command.fence.seq.get());
+    meta.put_u64_le(command.fence.floor.get());
+    meta.put_u64_le(if level < Level::SNAPSHOTS { 0 } else { era.get() });
+    meta.freeze()
+}
+
+/// Decodes a request's meta.
+///
+/// # Errors
+/// `Length`, `Version`, or `Field`: unknown op, a range outside the chunk, a floor above the seq,
+/// or reserved bytes that are not zero.
+pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
+    check_version(meta)?;
+    let bytes: &[u8; REQUEST_BYTES] =
+        meta.try_into().map_err(|_| DecodeError::Length(meta.len()))?;
+
+    let (offset, length) = (u32_at(bytes, 20), u32_at(bytes, 24));
+    let bad = |field, value| DecodeError::Field { field, value };
+    let flags = u16::from_le_bytes([bytes[2], bytes[3]]);
+    let (era, unused) = match (bytes[0], u64_at(bytes, 56)) {
+        (1, zero) => (Era::FIRST, zero | u64::from(flags)),
+        (_, era @ (0 | u64::MAX)) => return Err(bad("era", era)),
+        (_, era) => (Era::new(era), u64::from(flags & !(SNAPSHOT | LAYERED))),
+    };
+
+    let reserved = unused | u64::from(u32_at(bytes, 28));
+    if reserved != 0 {
+        return Err(bad("reserved bytes", reserved));
+    }
+    let (seq, floor) = (u64_at(bytes, 40), u64_at(bytes, 48));
+    if floor > seq {
+        return Err(bad("floor above the seq", floor));
+    }
+
+    Ok(ChunkCommand {
+        copyset: CopysetId::new(u32_at(bytes, 4)),
+        chunk: ChunkId {
+            volume: VolumeId::new(u64_at(bytes, 8)),
+            index: ChunkIndex::new(u32_at(bytes, 16)),
+        },
+        op: op_of(bytes[1]).ok_or_else(|| bad("operation", bytes[1].into()))?,
+        range: ChunkRange::new(offset, length)
+            .ok_or_else(|| bad("range end", u64::from(offset) + u64::from(length)))?,
+        fence: FenceTag {
+            epoch: Epoch::new(u64_at(bytes, 32)),
+            seq: Seq::new(seq),
+            floor: Seq::new(floor),
+        },
+        view: View { era, snapshot: flags & SNAPSHOT != 0, layered: flags & LAYERED != 0 },
+    })
+}
+
+/// The answer of a chunkserver. The payload of the frame carries data and extents.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Reply {
+    /// Whether the request was executed, or why not.
+    pub result: Result<(), Fault>,
+    /// The leader of the copyset, as far as this replica knows. Never id 0, which the metadata
+    /// server does not assign.
+    pub leader_hint: Option<ChunkserverId>,
+}
+
+impl Reply {
+    /// Executed.
+    pub const DONE: Self = Self { result: Ok(()), leader_hint: None };
+
+    /// Not executed.
+    pub const fn failed(fault: Fault) -> Self {
+        Self { result: Err(fault), leader_hint: None }
+    }
+
+    /// Encodes the meta: [`REPLY_BYTES`] bytes, in the version of `level`.
+    pub fn encode(&self, level: Level) -> Bytes {
+        // The most frequent answer needs no allocation.
+        const DONE: &[u8; REPLY_BYTES] = &[2, 0, 0, 0, 0, 0, 0, 0];
+        let version = VERSIONS.at(level) as u8;
+        if *self == Self::DONE && version == DONE[0] {
+            return Bytes::from_static(DONE);
+        }
+        let [a, b] = self.result.map_or_else(fault_codes::number_of, |()| 0).to_le_bytes();
+        let [c, d, e, f] = self.leader_hint.map_or(0, ChunkserverId::get).to_le_bytes();
+        Bytes::copy_from_slice(&[version, 0, a, b, c, d, e, f])
+    }
+
+    /// Decodes the meta.
+    ///
+    /// # Errors
+    /// `Length`, `Version`, or `Field` (unknown fault, reserved byte not zero).
+    pub fn decode(meta: &[u8]) -> Result<Self, DecodeError> {
+        check_version(meta)?;
+        let &[_, zero, a, b, c, d, e, f] = meta else {
+            return Err(DecodeError::Length(meta.len()));
+        };
+        if zero != 0 {
+            return Err(DecodeError::Field { field: "reserved byte", value: zero.into() });
+        }
+        let number = u16::from_le_bytes([a, b]);
+        let result = match (number, fault_codes::fault_of(number)) {
+            (0, _) => Ok(()),
+            (_, Some(fault)) => Err(fault),
+            (_, None) => return Err(DecodeError::Field { field: "fault", value: number.into() }),
+        };
+        let hint = u32::from_le_bytes([c, d, e, f]);
+        Ok(Self { result, leader_hint: (hint != 0).then(|| ChunkserverId::new(hint)) })
+    }
+}
+
+/// Encodes the extents of a part of one chunk. Lengths above 4 GiB can not occur there and are
+/// truncated.
+pub fn encode_extents(extents: &[Extent]) -> Bytes {
+    let mut payload = BytesMut::with_capacity(extents.len() * EXTENT_BYTES);
+    for extent in extents {
+        payload.put_u32_le(u32::try_from(extent.length).unwrap_or(u32::MAX));
+        payload.put_u32_le((HOLE * u32::from(extent.hole)) | (ZERO * u32::from(extent.zero)));
+    }
+    payload.freeze()
+}
+
+/// Decodes the extents of a part of one chunk.
+///
+/// # Errors
+/// `Length`, or `Field`: an empty extent, unknown flags, more bytes than a chunk has, or more than
+/// [`EXTENTS_MAX`] extents.
+pub fn decode_extents(payload: &[u8]) -> Result<Vec<Extent>, DecodeError> {
+    let (entries, rest) = payload.as_chunks::<EXTENT_BYTES>();
+    if !rest.is_empty() || entries.len() > EXTENTS_MAX {
+        return Err(DecodeError::Length(payload.len()));
+    }
+    let mut total = 0;
+    let mut extents = Vec::with_capacity(entries.len());
+    for &[a, b, c, d, e, f, g, h] in entries {
+        let length = u64::from(u32::from_le_bytes([a, b, c, d]));
+        let flags = u32::from_le_bytes([e, f, g, h]);
+        total += length;
+        if length == 0 || total > u64::from(CHUNK_BYTES) {
+            return Err(DecodeError::Field { field: "extent length", value: length });
+        }
+        if flags & !(HOLE | ZERO) != 0 {
+            return Err(DecodeError::Field { field: "extent flags", value: flags.into() });
+        }
+        extents.push(Extent { length, hole: flags & HOLE != 0, zero: flags & ZERO != 0 });
+    }
+    Ok(extents)
+}
+
+fn check_version(meta: &[u8]) -> Result<(), DecodeError> {
+    match meta.first() {
+        None => Err(DecodeError::Length(0)),
+        Some(&version) if VERSIONS.read(version.into()).is_none() => {
+            Err(DecodeError::Version(version))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+fn u32_at(bytes: &[u8; REQUEST_BYTES], at: usize) -> u32 {
+    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+}
+
+fn u64_at(bytes: &[u8; REQUEST_BYTES], at: usize) -> u64 {
+    u64::from(u32_at(bytes, at)) | (u64::from(u32_at(bytes, at + 4)) << 32)
+}
+
+#[cfg(test)]
+mod tests;
