@@ -4,8 +4,8 @@
 //! never know where chunks lie.
 //!
 //! `save` reads a `snapshot_image` and writes to a `sink`. `load` reads a `source`. `piece` is what
-//! they pass on, `rbd_diff` is rbd's format. `container_formats` knows what is not a raw disk, `archive`
-//! looks into it, and `container_advice` says what to run instead.
+//! they pass on, `rbd_diff` is rbd's format. `container_formats` knows what is not a raw disk,
+//! `archive` looks into it, and `container_advice` says what to run instead.
 
 mod archive;
 mod container_advice;

@@ -53,8 +53,9 @@
 //! 4. `cluster/mds/src/ops/volume.rs`: no volume of the cluster may have such a name.
 //! 5. `upgrade/protocol.rs` and `upgrade/version.rs`: only if the next process needs more than an
 //!    open file (`HandoverState`, `InheritedVolume`).
-//! 6. `cli/src/flags/value.rs`: accept the new kind of name. `nebd/src/frontend/vhost/serial_number.rs`
-//!    and `cli/src/exports/nebd/files.rs` make serial numbers and socket names from it.
+//! 6. `cli/src/flags/value.rs`: accept the new kind of name.
+//!    `nebd/src/frontend/vhost/serial_number.rs` and `cli/src/exports/nebd/files.rs` make serial
+//!    numbers and socket names from it.
 
 use crate::config::Config;
 use buffer::BufferPool;

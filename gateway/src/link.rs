@@ -3,8 +3,8 @@
 //! Started by the listener. One task serves the whole link, so that a burst of requests costs one
 //! wakeup, not one for each request. `hello` negotiates with nebd. Afterwards requests travel in a
 //! ring of shared memory (`ring`, with frames over `control`), or over the socket if nebd is an
-//! earlier build without a ring (`socket_transport`). If the volume is a file, nebd borrows it and sends no
-//! requests (`lent_file`).
+//! earlier build without a ring (`socket_transport`). If the volume is a file, nebd borrows it and
+//! sends no requests (`lent_file`).
 //!
 //! Knows: frames and how a request ends. Must not know: how a session serves. Invariants:
 //! `complete_once` (a request's id is answered once, by the link that took it), `replay_before_new`

@@ -1,8 +1,8 @@
 //! The side of the gateway, which all front-ends share.
 //!
 //! Each thread that serves requests owns a [`Backend`]: its [`link`] to the gateway, and the way
-//! that requests take, which is the link's ring or a lent [`lent_file`](mod@file). The thread keeps its
-//! unanswered requests in an [`inflight`] table. Must not know: NBD, virtio.
+//! that requests take, which is the link's ring or a lent [`lent_file`](mod@file). The thread keeps
+//! its unanswered requests in an [`inflight`] table. Must not know: NBD, virtio.
 
 pub mod export_info;
 pub mod inflight;

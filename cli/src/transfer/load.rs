@@ -1,8 +1,8 @@
 //! `spline volume load`
 //!
 //! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot
-//! (`diff_precheck`). If the result exists already, it is only compared (`comparison`). `target` writes.
-//! Invariant: nothing is overwritten that neither a snapshot nor the input has.
+//! (`diff_precheck`). If the result exists already, it is only compared (`comparison`). `target`
+//! writes. Invariant: nothing is overwritten that neither a snapshot nor the input has.
 
 mod comparison;
 mod diff_precheck;

@@ -250,7 +250,7 @@ impl Service {
         match result {
             Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
             Ok(Outcome::Data(data)) => (Reply::DONE, data),
-            Ok(Outcome::Covered(cover, rest)) => (Reply::DONE, [vec![cover], rest].concat()),
+            Ok(Outcome::WithBitmap(bitmap, rest)) => (Reply::DONE, [vec![bitmap], rest].concat()),
             Ok(Outcome::Extents(extents)) => (Reply::DONE, vec![encode_extents(&extents)]),
             Err(fault @ Fault::Unavailable(Unavailable::NotLeader)) => {
                 let leader_hint = copyset.and_then(|copyset| copyset.leader());

@@ -3,9 +3,10 @@
 //! Called by the state machine and the copysets. Must never know: the log, the network, who asks.
 //!
 //! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) →
-//! [`chunk`] (its [`chunk_map`] says which slot has each part, its [`map_history`] for which snapshots) →
-//! [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) → [`slab`] (the
-//! format of a file). [`resource_waits`] logs when work waits because the machine lacks something.
+//! [`chunk`] (its [`chunk_map`] says which slot has each part, its [`map_history`] for which
+//! snapshots) → [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) →
+//! [`slab`] (the format of a file). [`resource_waits`] logs when work waits because the machine
+//! lacks something.
 //!
 //! Invariants: `replicas_identical`.
 

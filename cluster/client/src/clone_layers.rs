@@ -1,12 +1,12 @@
 //! Reads through the layers below a clone, and copies up blocks of which a write changes only a
 //! part.
 //!
-//! Called by `volume` for chunks that have a layer below them, and by `snapshot_reader` and `flatten`.
-//! [`bitmap_cache`] spares round trips, [`overlay`] joins answers. Must never know: where a layer
-//! comes from, routes, retries.
+//! Called by `volume` for chunks that have a layer below them, and by `snapshot_reader` and
+//! `flatten`. [`bitmap_cache`] spares round trips, [`overlay`] joins answers. Must never know:
+//! where a layer comes from, routes, retries.
 //!
 //! A session's layers never change. After a flatten they may vanish, so a layer that fails or does
-//! not answer is a reason to ask the clone again. A `Fill` carries nothing but what the layers
+//! not answer is a reason to ask the clone again. A `CopyUp` carries nothing but what the layers
 //! show, so it may arrive at any time.
 
 pub(crate) mod bitmap_cache;

@@ -1,9 +1,9 @@
 //! Copies what a clone reads from its layers into the clone, chunk by chunk. Needs no session, so
 //! the clone may be in use.
 //!
-//! Called by the worker. Must never know: tasks. Each `Fill` is true by itself, whatever the clone
-//! bitmap is when it arrives: zeros are sent only for ranges in which the layers have zeros. A
-//! chunk is copied up to its end, because the clone may grow.
+//! Called by the worker. Must never know: tasks. Each `CopyUp` is true by itself, whatever the
+//! clone bitmap is when it arrives: zeros are sent only for ranges in which the layers have zeros.
+//! A chunk is copied up to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
 use crate::clone_layers::{Layer, LayerRead, Segments, is_zero};

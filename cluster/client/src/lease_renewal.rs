@@ -1,5 +1,5 @@
-//! Runs the renewals of one lease in the background. Called by `snapshot_reader` and `volume_writer`. Must never
-//! know what is leased.
+//! Runs the renewals of one lease in the background. Called by `snapshot_reader` and
+//! `volume_writer`. Must never know what is leased.
 
 use crate::transport::Transport;
 use crate::volume::Session;

@@ -17,9 +17,10 @@
 //! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
 //! `waiting_requests` shows a caller which copysets hold it up.
 //!
-//! `eras` cuts a session, `clone_layers` reads through to what lies below a clone. `snapshot_reader`,
-//! `flatten` and `volume_writer` serve the worker and the command line too; `lease_renewal` keeps their
-//! leases. `takeover_waiter` reads a volume whose session another gateway has.
+//! `eras` cuts a session, `clone_layers` reads through to what lies below a clone.
+//! `snapshot_reader`, `flatten` and `volume_writer` serve the worker and the command line too;
+//! `lease_renewal` keeps their leases. `takeover_waiter` reads a volume whose session another
+//! gateway has.
 
 mod attempt;
 mod client;

@@ -3,10 +3,10 @@
 //!
 //! Knows: io_uring, direct IO, threads. Must never know: what the files contain.
 //!
-//! Modules in the order in which a request passes them: `queue` → `request` → `uring_engine`, or `thread_pool_engine`
-//! where io_uring is forbidden. `io_thread` runs them. `aligned_buffer` has the memory that direct IO needs,
-//! `direct_file` opens files for it. `service_time` measures the disk, and `hang_probe` gives it something to
-//! measure.
+//! Modules in the order in which a request passes them: `queue` → `request` → `uring_engine`, or
+//! `thread_pool_engine` where io_uring is forbidden. `io_thread` runs them. `aligned_buffer` has
+//! the memory that direct IO needs, `direct_file` opens files for it. `service_time` measures the
+//! disk, and `hang_probe` gives it something to measure.
 
 mod aligned_buffer;
 mod direct_file;

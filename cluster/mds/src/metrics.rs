@@ -1,7 +1,7 @@
 //! Metrics of the metadata server, all named `spline_mds_*`.
 //!
-//! Called by [`crate::storage::state_machine`] (applied commands), [`crate::service`] (requests) and
-//! [`crate::ops::chunkservers`] (gauges, on each tick).
+//! Called by [`crate::storage::state_machine`] (applied commands), [`crate::service`] (requests)
+//! and [`crate::ops::chunkservers`] (gauges, on each tick).
 
 pub(crate) mod heartbeats;
 pub(crate) mod hosts;
@@ -74,7 +74,7 @@ pub(crate) struct Metrics {
     /// Metrics of applied commands.
     pub apply: ApplyMetrics,
     /// Number of refused calls that were meant for another cluster.
-    pub strangers: Counter,
+    pub foreign_callers: Counter,
     /// Number of audited calls whose outcome is not in the audit log.
     pub unaudited: Counter,
     /// What heartbeats cost.
@@ -141,7 +141,7 @@ impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
-            strangers: Counter::default(),
+            foreign_callers: Counter::default(),
             unaudited: Counter::default(),
             heartbeats: HeartbeatMetrics::new(registry),
             snapshots: snapshots::SnapshotMetrics::new(registry),
@@ -195,7 +195,7 @@ impl Metrics {
         mds.register(
             "strangers",
             "Calls refused because they are meant for another cluster",
-            m.strangers,
+            m.foreign_callers,
         );
         mds.register("cluster_level", "The cluster's level", m.level);
         mds.register("leader", "1 while this server leads", m.leader);

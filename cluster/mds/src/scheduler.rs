@@ -6,11 +6,11 @@
 //!
 //! In this order: `cancellation` ends changes, `rebuild` replaces lost and drained replicas,
 //! `replica_count` corrects the number, hosts and zones of members, `copyset_growth` adds copysets,
-//! `replica_balance` evens out disks, [`leader_balance`] spreads leadership. They read the [`cluster_view`], and order
-//! through `round`, which has the throttles and the safety rules. `projected_load` counts what each
-//! chunkserver holds, `failure_domains` keeps replicas apart. [`obstacle`] tells why a change has no place,
-//! [`removal_safety`] whether chunkservers can be spared. [`change_progress`] adds to the view what a
-//! leader remembers of earlier rounds.
+//! `replica_balance` evens out disks, [`leader_balance`] spreads leadership. They read the
+//! [`cluster_view`], and order through `round`, which has the throttles and the safety rules.
+//! `projected_load` counts what each chunkserver holds, `failure_domains` keeps replicas apart.
+//! [`obstacle`] tells why a change has no place, [`removal_safety`] whether chunkservers can be
+//! spared. [`change_progress`] adds to the view what a leader remembers of earlier rounds.
 
 mod cancellation;
 pub(crate) mod change_progress;

@@ -73,12 +73,12 @@ impl Service {
 
     /// The services as a tonic router. `id` is the id of the cluster.
     pub(crate) fn router(self, id: &ClusterId, callers: Guard) -> Routes {
-        let strangers = self.leaderships.metrics.strangers.clone();
+        let foreign_callers = self.leaderships.metrics.foreign_callers.clone();
         let leaderships = Arc::clone(&self.leaderships);
         let refused: Refused = Arc::new(move |other| {
-            strangers.inc();
+            foreign_callers.inc();
             if let Some(leadership) = leaderships.last() {
-                leadership.context.topology().stranger_came(Instant::now());
+                leadership.context.topology().foreign_caller_came(Instant::now());
             }
             tracing::warn!(
                 cluster = %other.answered,

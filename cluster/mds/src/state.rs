@@ -1,7 +1,7 @@
 //! The metadata as a deterministic state machine: [`MetaState::apply`] applies one [`Command`].
 //!
-//! Called by [`crate::storage::state_machine`] (apply), and read by the operations. Commands contain all
-//! times and choices, so that every replica and every replay has the same result
+//! Called by [`crate::storage::state_machine`] (apply), and read by the operations. Commands
+//! contain all times and choices, so that every replica and every replay has the same result
 //! (`replicas_identical`). A refused command changes nothing. Must never know: disk, network,
 //! clocks, randomness, raft.
 //!

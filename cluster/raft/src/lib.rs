@@ -5,15 +5,15 @@
 //! command means, chunk files, volumes, the metadata server.
 //!
 //! Modules in the order in which a proposal passes them: `group` → `proposal_quota` →
-//! `proposal_rounds` (and `entry_bundle`) → `openraft_instance` → openraft → `log_store` → [`wal`] here, and
-//! `network` to the followers → openraft → `state_machine` → `group` again, with the answer.
-//! `openraft_instance` describes where openraft is entered and where it calls back.
+//! `proposal_rounds` (and `entry_bundle`) → `openraft_instance` → openraft → `log_store` → [`wal`]
+//! here, and `network` to the followers → openraft → `state_machine` → `group` again, with the
+//! answer. `openraft_instance` describes where openraft is entered and where it calls back.
 //!
 //! `host` owns them all. `ticker` is their clock, `follower_lease` what followers have promised
-//! their leader; both read `clock`. `leader_transfer` gives up leaderships if the host's `host_health`
-//! is bad. `checkpoints` keeps logs short. `snapshot` copies whole states. `blob_store` is where
-//! the log leaves large data to the user. `codec` has the encodings, `openraft_types` openraft's parameters.
-//! `vocabulary` and `error` are the vocabulary.
+//! their leader; both read `clock`. `leader_transfer` gives up leaderships if the host's
+//! `host_health` is bad. `checkpoints` keeps logs short. `snapshot` copies whole states.
+//! `blob_store` is where the log leaves large data to the user. `codec` has the encodings,
+//! `openraft_types` openraft's parameters. `vocabulary` and `error` are the vocabulary.
 
 mod blob_store;
 mod checkpoints;

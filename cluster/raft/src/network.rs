@@ -4,8 +4,9 @@
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
 //! connections, [`reachability`] knows which peers are lost, [`append_stream`] sends the pipelined
 //! appends, [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receiver`] handles the
-//! requests that arrive. `bounded`: a stream has at most [`append_stream::WINDOW_MESSAGES`] unanswered
-//! messages, [`request_quota`] limits what is accepted from peers, and a silent connection is cut.
+//! requests that arrive. `bounded`: a stream has at most [`append_stream::WINDOW_MESSAGES`]
+//! unanswered messages, [`request_quota`] limits what is accepted from peers, and a silent
+//! connection is cut.
 
 pub(crate) mod acks;
 pub(crate) mod append_stream;

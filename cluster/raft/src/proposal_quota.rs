@@ -101,7 +101,7 @@ pub(crate) struct EntryCommand {
     pub(crate) command: LogCommand,
     /// `None` if the entry came from a peer or was read from the log.
     pub(crate) permit: Option<Permit>,
-    /// The command is a [`bundle`](crate::entry_bundle) of several.
+    /// The command is a [`entry_bundle`](crate::entry_bundle) of several.
     pub(crate) is_bundle: bool,
 }
 

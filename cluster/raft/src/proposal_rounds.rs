@@ -1,10 +1,10 @@
 //! Gathers proposals into rounds: those that arrive while one round is under way form the next one.
 //!
-//! `group` sends every proposal through here, on its way to `openraft_instance`. A caller that writes one
-//! command at a time never waits here. A caller with many commands in flight saves work, because a
-//! whole round shares one log record, one message to each peer, one commit and one set of wake-ups
-//! per group, and one sync per host. For that reason all groups of a host start their rounds
-//! together. Must not know what a proposal means.
+//! `group` sends every proposal through here, on its way to `openraft_instance`. A caller that
+//! writes one command at a time never waits here. A caller with many commands in flight saves work,
+//! because a whole round shares one log record, one message to each peer, one commit and one set of
+//! wake-ups per group, and one sync per host. For that reason all groups of a host start their
+//! rounds together. Must not know what a proposal means.
 //!
 //! `bounded`: a group's queue holds [`QUEUE`] proposals. Large proposals neither wait nor make
 //! others wait. A round that takes longer than [`ROUND_WAIT`] is not waited for, so that a group

@@ -5,8 +5,8 @@
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
 //! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` →
-//! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `backup_layers` →
-//! `stores`.
+//! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `backup_layers`
+//! → `stores`.
 
 mod backup_layers;
 mod config;

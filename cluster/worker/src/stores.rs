@@ -52,11 +52,12 @@ impl Stores {
             Location::parse(&spec.url, spec.endpoint.as_deref(), spec.region.as_deref())?;
         let table = self.keys.clone();
         let name = spec.name.clone();
-        let keys = match location.needs_keys() {
+        let keys = if location.needs_keys() {
             // A slip in the file must not stop a store that was set up before.
-            true => present_keys(&table, &name)
-                .or_else(|error| keys_in(&table, &name).map_err(|_| error))?,
-            false => Keys::default(),
+            present_keys(&table, &name)
+                .or_else(|error| keys_in(&table, &name).map_err(|_| error))?
+        } else {
+            Keys::default()
         };
         let store =
             Store::open_with(&location, keys, move || present_keys(&table, &name), &self.metrics)?;

@@ -1,7 +1,7 @@
 //! The file engine: serves volumes that are local raw files or block devices.
 //!
 //! Called by sessions. It opens and locks the file, and lends it to nebd, which then reads and
-//! writes it itself ([`lend`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
+//! writes it itself ([`loan`](Engine::lend)). For a nebd of an earlier build, which can not borrow,
 //! the engine executes requests with blocking system calls. Must not know: links, the cluster.
 //!
 //! A write is durable once a later flush is answered, or at once if it asked for that (FUA). The
@@ -138,7 +138,7 @@ impl Engine for FileEngine {
             }
             // If the caller drops the request, it still runs, and keeps its range and its token
             // until the kernel has finished it.
-            let carried_out = tokio::task::spawn_blocking(move || {
+            let executed = tokio::task::spawn_blocking(move || {
                 let _held = (hold, token);
                 if waits {
                     file.execute_waiting(request)
@@ -146,7 +146,7 @@ impl Engine for FileEngine {
                     file.execute_blocking(request, &payload)
                 }
             });
-            carried_out.await.map_err(|_| Fault::Internal)?
+            executed.await.map_err(|_| Fault::Internal)?
         })
     }
 

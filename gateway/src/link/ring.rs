@@ -8,9 +8,10 @@
 //!
 //! `complete_once`: a request is answered when its ticket leaves the table.
 //! `guest_cannot_crash_us`: what nebd wrote is checked by the ring and by
-//! [`shared`](crate::link::memory_regions). `bounded`: each request needs a permit; without one it stays
-//! in the ring. nebd's memory is touched only while the link, or the process that resumes it, holds
-//! the request: before the next link is served, the requests of this one must have ended.
+//! [`memory_regions`](crate::link::memory_regions). `bounded`: each request needs a permit; without
+//! one it stays in the ring. nebd's memory is touched only while the link, or the process that
+//! resumes it, holds the request: before the next link is served, the requests of this one must
+//! have ended.
 
 mod handover;
 mod requests;

@@ -140,7 +140,7 @@ impl Disk {
         is_cached.then(|| self.buffered.as_fd())
     }
 
-    /// Must be held during a write that is not made by [`execute`](Self::carry_out). `None` if
+    /// Must be held during a write that is not made by [`execute`](Self::execute). `None` if
     /// the write cannot begin now; `execute` waits until it can.
     pub fn begin_write(&self, range: ByteRange, is_direct: bool) -> Option<PartWrite> {
         if covers_pages(range) {
@@ -266,7 +266,7 @@ impl Disk {
     }
 
     /// # Safety
-    /// Same as for [`execute`](Self::carry_out).
+    /// Same as for [`execute`](Self::execute).
     unsafe fn read(&self, range: ByteRange, pieces: &[RawPiece]) -> Result<u64, DiskError> {
         let step = |fd: BorrowedFd<'_>, at: u64, rest: &[RawPiece]| {
             // SAFETY: the caller keeps the pieces mapped, and a RawPiece is laid out as an iovec.
@@ -284,7 +284,7 @@ impl Disk {
     }
 
     /// # Safety
-    /// Same as for [`execute`](Self::carry_out).
+    /// Same as for [`execute`](Self::execute).
     unsafe fn write(
         &self,
         range: ByteRange,

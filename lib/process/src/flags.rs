@@ -74,8 +74,8 @@ impl CommonFlags {
         Ok(Some(loaded))
     }
 
-    /// Writes the pid file under a temporary name, if one is wanted. [`readiness::announce`] renames it
-    /// later, in a process that may no longer write files then.
+    /// Writes the pid file under a temporary name, if one is wanted. [`readiness::announce`]
+    /// renames it later, in a process that may no longer write files then.
     ///
     /// # Errors
     /// If it can not be written.

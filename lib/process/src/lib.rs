@@ -7,10 +7,10 @@
 //! Must never know: what the process does, the cluster, any wire format.
 //!
 //! Modules in the order in which a start uses them: [`environment`] → [`flags`] → [`config`] →
-//! [`logs`] → [`open_files`] → [`socket_activation`] → [`unix_listener`] → [`metrics`] → [`readiness`] →
-//! [`watchdog`] → [`signals`]. A process that replaces another one uses
-//! [`standard_streams`]. [`resource_shortage`] explains errors of the system, [`allocator`] configures the
-//! allocator, [`text_decoder`] decodes the files that people type.
+//! [`logs`] → [`open_files`] → [`socket_activation`] → [`unix_listener`] → [`metrics`] →
+//! [`readiness`] → [`watchdog`] → [`signals`]. A process that replaces another one uses
+//! [`standard_streams`]. [`resource_shortage`] explains errors of the system, [`allocator`]
+//! configures the allocator, [`text_decoder`] decodes the files that people type.
 
 #![deny(unsafe_code)]
 

@@ -348,7 +348,9 @@ impl<K> LentFile<K> {
         for (index, answer) in answers.drain(..) {
             let (Some(operation), Some(file)) = (self.operations.get(index), &self.file) else {
                 tracing::error!(
-                    volume = %self.volume, index, "io_uring completed an unknown operation"
+                    volume = %self.volume,
+                    slot = index,
+                    "io_uring completed an unknown operation"
                 );
                 continue;
             };

@@ -6,10 +6,11 @@
 //! queues of different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
-//! [`message`] → [`kernel_nbd`] with [`config_space`], [`serial_number`], [`memory`] and [`inflight_record`] →
-//! [`mailbox`] → [`worker`]. In the order in which a request meets them: [`worker`] → [`virtqueue`] →
-//! [`request`] → [`ring_transport`], which leads to the gateway, or a lent
-//! [`file`](crate::backend::lent_file), which leads to the disk → back through [`status_codes`].
+//! [`message`] → [`kernel_nbd`] with [`config_space`], [`serial_number`], [`memory`] and
+//! [`inflight_record`] → [`mailbox`] → [`worker`]. In the order in which a request meets them:
+//! [`worker`] → [`virtqueue`] → [`request`] → [`ring_transport`], which leads to the gateway, or a
+//! lent [`lent_file`](crate::backend::lent_file), which leads to the disk → back through
+//! [`status_codes`].
 //!
 //! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its
 //! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then

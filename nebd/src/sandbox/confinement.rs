@@ -7,8 +7,8 @@
 //! exports, links.
 //!
 //! There are three layers, each for what the others cannot do:
-//! - [`crate::sys::user_switch`]: becomes another user, for good. Whatever the kernel denies that user is
-//!   out of reach.
+//! - [`crate::sys::user_switch`]: becomes another user, for good. Whatever the kernel denies that
+//!   user is out of reach.
 //! - Landlock: puts files out of reach, whatever the user may do.
 //! - [`seccomp`]: refuses to open, remove and rename files, also where there is no Landlock. It
 //!   also refuses other programs and processes, connections of any kind, new executable memory, and

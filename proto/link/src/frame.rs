@@ -83,8 +83,8 @@ pub enum Message {
     /// Gateway: give the file back. nebd finishes its requests, closes the file, then the link.
     /// From V5 on.
     Recall,
-    /// nebd: the [`LoanCounters`](crate::Counts) of what was done with a lent file since the last
-    /// such frame follow. From V5 on.
+    /// nebd: the [`LoanCounters`](crate::LoanCounters) of what was done with a lent file since the
+    /// last such frame follow. From V5 on.
     Counts,
 }
 

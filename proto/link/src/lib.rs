@@ -42,8 +42,8 @@
 //! what runs at either end.
 //!
 //! Modules in the order in which a request meets them: [`version`] → [`hello`] → [`welcome`] →
-//! [`frame`] → [`ring`] → [`extents`], or [`loan`] → [`loan_counters`]; [`completion_code`] and [`error`] serve all
-//! of them.
+//! [`frame`] → [`ring`] → [`extents`], or [`loan`] → [`loan_counters`]; [`completion_code`] and
+//! [`error`] serve all of them.
 
 mod completion_code;
 mod error;

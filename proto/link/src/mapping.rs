@@ -1,8 +1,9 @@
 //! A range of a file that another process also writes, mapped into this one.
 //!
-//! Used by [`shared_memory`](crate::shared_memory), and by nebd for the memory of guests. `vm-memory` maps and
-//! checks each access; this module rounds to pages, which may be huge ones. Touching a page that
-//! has vanished from the file raises SIGBUS, so each caller must prevent or handle that.
+//! Used by [`shared_memory`](crate::shared_memory), and by nebd for the memory of guests.
+//! `vm-memory` maps and checks each access; this module rounds to pages, which may be huge ones.
+//! Touching a page that has vanished from the file raises SIGBUS, so each caller must prevent or
+//! handle that.
 
 use rustix::mm::Advice;
 use std::fs::File;

@@ -36,8 +36,8 @@ pub const FEATURE_SHARED: u64 = 2;
 /// that came with the welcome or those that it has already ([`Loan`](crate::Loan)).
 pub const FEATURE_LEND: u64 = 4;
 
-/// In a hello: this nebd has the volume's file from an earlier link. [`LoanProof`](crate::Shown)
-/// travels with the hello instead of a ring.
+/// In a hello: this nebd has the volume's file from an earlier link.
+/// [`LoanProof`](crate::LoanProof) travels with the hello instead of a ring.
 pub const FEATURE_HOLDS: u64 = 8;
 
 /// In a hello: this export is the destination of a migration, and has not had the volume yet. In a

@@ -89,14 +89,17 @@ where
         )
     };
 
-    let ((known, one), (strangers, other)) =
+    let ((known, one), (unknown_peers, other)) =
         (start(server, service.clone()), start(narrow, service));
 
     let sort = async move {
         let mut incoming = pin!(futures_util::StreamExt::take_until(incoming, stop));
         while let Some(connection) = incoming.next().await {
-            let to =
-                if matches!(connection.caller, Caller::Nobody(_)) { &strangers } else { &known };
+            let to = if matches!(connection.caller, Caller::Nobody(_)) {
+                &unknown_peers
+            } else {
+                &known
+            };
             if to.send(Ok(connection)).await.is_err() {
                 break;
             }

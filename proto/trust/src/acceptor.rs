@@ -37,7 +37,7 @@ pub struct Acceptor {
     listener: TcpListener,
     trust: Trust,
     arrivals: JoinSet<Option<Stream>>,
-    strangers: PendingPool,
+    unknown_peers: PendingPool,
     hosts: PendingPool,
     users: PendingPool,
     own: PendingPool,
@@ -65,7 +65,7 @@ impl Acceptor {
             listener,
             trust,
             arrivals: JoinSet::new(),
-            strangers: PendingPool::new(pending_pool::STRANGERS),
+            unknown_peers: PendingPool::new(pending_pool::UNKNOWN_PEERS),
             hosts: PendingPool::new(pending_pool::HOSTS),
             users: PendingPool::new(pending_pool::USERS),
             own: PendingPool::new(pending_pool::OWN),
@@ -100,7 +100,7 @@ impl Acceptor {
     /// If the system fails to accept. Pause before the next call.
     pub async fn try_accept(&mut self) -> io::Result<(Stream, Peer)> {
         loop {
-            let permits: usize = [&self.strangers, &self.hosts, &self.users, &self.own]
+            let permits: usize = [&self.unknown_peers, &self.hosts, &self.users, &self.own]
                 .map(PendingPool::holders)
                 .iter()
                 .sum();
@@ -131,7 +131,7 @@ impl Acceptor {
             Source::User(uid) if socket_owner::is_privileged(uid) => (&mut self.own, false),
             Source::User(_) | Source::Unnamed => (&mut self.users, true),
             Source::Remote(address) if self.trust.knows(address) => (&mut self.hosts, false),
-            Source::Remote(_) => (&mut self.strangers, true),
+            Source::Remote(_) => (&mut self.unknown_peers, true),
         };
         let Some(permit) = pool.enter(source) else {
             return self.trust.refuse(Refusal::Crowded, there);

@@ -1,8 +1,8 @@
 //! The settings of TLS, and the check of the other side's certificate in a handshake: TLS 1.3 only,
 //! no resumption, no early data.
 //!
-//! Called by `connector` and the acceptor. Each handshake has its own [`PeerCheck`], which keeps what
-//! it has found.
+//! Called by `connector` and the acceptor. Each handshake has its own [`PeerCheck`], which keeps
+//! what it has found.
 
 use crate::certificate::{VerifiedHost, verify};
 use crate::policy_view::PolicyView;

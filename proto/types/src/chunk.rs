@@ -34,11 +34,11 @@ pub enum ChunkOp {
     /// Read the bytes of this replica, even if they are old or it does not lead. For a peer that
     /// knows their checksum.
     Peek,
-    /// Write those blocks of a clone that have no cover. The range has whole blocks; an empty
-    /// payload stands for zeros. It changes nothing that anybody reads, so it has neither session
-    /// nor era.
+    /// Write those blocks of a clone that are not in its bitmap. The range has whole blocks; an
+    /// empty payload stands for zeros. It changes nothing that anybody reads, so it has neither
+    /// session nor era.
     CopyUp,
-    /// Report the cover of a clone's chunk as it is now. Needs no session.
+    /// Report the clone bitmap of a clone's chunk as it is now. Needs no session.
     Bitmap,
     /// Report [`ChunkChanges`] for all chunks that a snapshot has in this copyset. The payload
     /// names the era of the base.
@@ -122,6 +122,6 @@ pub struct ChunkChanges {
     pub index: ChunkIndex,
     /// Eighths that may read otherwise than in the base. The others do not (`unchanged_is_equal`).
     pub changed: u8,
-    /// Eighths with data, or with blocks without cover. The others read as zeros.
+    /// Eighths with data, or with blocks outside of the clone bitmap. The others read as zeros.
     pub filled: u8,
 }

@@ -1,5 +1,5 @@
-//! The cover of a clone's chunk: which of its blocks are the clone's own. The others are read from
-//! the layer below.
+//! The clone bitmap of a clone's chunk: which of its blocks are the clone's own. The others are
+//! read from the layer below.
 
 use crate::ChunkRange;
 use crate::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
@@ -41,7 +41,7 @@ impl CloneBitmap {
         }
     }
 
-    /// The parts of a range that have no cover, in order, each as long as possible.
+    /// The parts of a range that are not in the bitmap, in order, each as long as possible.
     pub fn gaps(&self, range: ChunkRange) -> impl Iterator<Item = ChunkRange> + '_ {
         let mut blocks = Self::blocks_of(range);
         std::iter::from_fn(move || {
@@ -62,14 +62,14 @@ mod tests {
     #[test]
     fn gaps_end_at_covered_blocks_and_at_the_range() {
         let range = |offset, length| ChunkRange::new(offset, length).unwrap();
-        let mut cover = CloneBitmap::NONE;
-        cover.add(range(8192, 1));
-        cover.add(range(100, 0));
+        let mut bitmap = CloneBitmap::NONE;
+        bitmap.add(range(8192, 1));
+        bitmap.add(range(100, 0));
         assert_eq!(
-            cover.gaps(range(512, 12_288)).collect::<Vec<_>>(),
+            bitmap.gaps(range(512, 12_288)).collect::<Vec<_>>(),
             [range(512, 7680), range(12_288, 512)]
         );
-        assert!(cover.has_any(range(8191, 2)) && !cover.has_any(range(0, 8192)));
+        assert!(bitmap.has_any(range(8191, 2)) && !bitmap.has_any(range(0, 8192)));
         assert_eq!(CloneBitmap::ALL.gaps(range(0, 1 << 24)).count(), 0);
     }
 }

@@ -5,8 +5,8 @@
 //! [`CallError`] tells the caller what it may conclude from a failed call. Only `NotSent` proves
 //! that the request was not executed; `no_late_duplicate` relies on this.
 //!
-//! `pending_calls` is one connection, and ends it if the peer falls silent. `peer_connector` makes connections:
-//! directly, or else by way of a relay.
+//! `pending_calls` is one connection, and ends it if the peer falls silent. `peer_connector` makes
+//! connections: directly, or else by way of a relay.
 //!
 //! `bounded`: at most [`CALLS_MAX`] calls are unanswered, and each ends by its deadline.
 

@@ -1,9 +1,9 @@
 //! Encodes the payloads that snapshots and clones add to chunk requests. They belong to version 2
 //! of [`crate::chunk_messages`]. Has no side effects.
 //!
-//! Cover: u8 0 (none), 1 (all), or 2 and 64 words u64. A successful answer to a layered read or
-//! status begins with the cover of the whole chunk. The usual payload follows, with zeros in the
-//! gaps, unless no block of the range is covered.
+//! Clone bitmap: u8 0 (none), 1 (all), or 2 and 64 words u64. A successful answer to a layered read
+//! or status begins with the clone bitmap of the whole chunk. The usual payload follows, with zeros
+//! in the gaps, unless no block of the range is covered.
 //!
 //! Changes: the request has the era u64 of the base. The answer has, for each chunk, index u32 |
 //! changed u8 | filled u8. Little-endian.
@@ -12,18 +12,18 @@ use crate::chunk_messages::DecodeError;
 use bytes::{Buf, Bytes};
 use spline_types::{ChunkChanges, ChunkIndex, CloneBitmap};
 
-/// Encodes a cover.
-pub fn encode_bitmap(cover: &CloneBitmap) -> Bytes {
-    if *cover == CloneBitmap::NONE {
+/// Encodes a clone bitmap.
+pub fn encode_bitmap(bitmap: &CloneBitmap) -> Bytes {
+    if *bitmap == CloneBitmap::NONE {
         Bytes::from_static(&[0])
-    } else if *cover == CloneBitmap::ALL {
+    } else if *bitmap == CloneBitmap::ALL {
         Bytes::from_static(&[1])
     } else {
-        [&[2], cover.0.map(u64::to_le_bytes).as_flattened()].concat().into()
+        [&[2], bitmap.0.map(u64::to_le_bytes).as_flattened()].concat().into()
     }
 }
 
-/// Takes a cover from the front of `body`.
+/// Takes a clone bitmap from the front of `body`.
 ///
 /// # Errors
 /// `Length`, or `Field` for an unknown form.
@@ -70,13 +70,13 @@ mod tests {
     fn golden_bytes() {
         let mut some = CloneBitmap::NONE;
         some.0[0] = 0x0501;
-        for (cover, bytes) in [
+        for (bitmap, bytes) in [
             (CloneBitmap::NONE, vec![0]),
             (CloneBitmap::ALL, vec![1]),
             (some, [&[2, 1, 5][..], &[0; 510]].concat()),
         ] {
-            assert_eq!(encode_bitmap(&cover), bytes);
-            assert_eq!(take_bitmap(&mut &bytes[..]), Ok(cover));
+            assert_eq!(encode_bitmap(&bitmap), bytes);
+            assert_eq!(take_bitmap(&mut &bytes[..]), Ok(bitmap));
             assert!(take_bitmap(&mut &bytes[..bytes.len() - 1]).is_err());
         }
         let (changes, bytes) = (

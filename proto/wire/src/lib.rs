@@ -8,9 +8,9 @@
 //! encoding of chunk requests and replies. Must never know: routes, retries, sessions, raft
 //! messages, how chunks are stored.
 //!
-//! Modules in the order in which a request meets them: [`chunk_messages`] (its meta) → `call` → [`frame`]
-//! → `outbox` → `connection` → [`fault_codes`] (on the way back). `greeting` identifies the two
-//! sides, [`version`] lists the changes between versions. [`access`] says who may connect.
+//! Modules in the order in which a request meets them: [`chunk_messages`] (its meta) → `call` →
+//! [`frame`] → `outbox` → `connection` → [`fault_codes`] (on the way back). `greeting` identifies
+//! the two sides, [`version`] lists the changes between versions. [`access`] says who may connect.
 //! [`relay`] is the way to a chunkserver that can not be reached directly.
 
 pub mod access;

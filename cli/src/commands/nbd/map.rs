@@ -1,8 +1,8 @@
 //! `spline nbd map` and `unmap`: volumes as block devices of this host.
 //!
-//! Called by `nbd`. Each device has a nebd of its own, which systemd runs if it can ([`systemd_unit`]), or
-//! else this command starts. [`nbdtab`] reads the list of volumes to map at boot. Must not know:
-//! how the kernel is told, nebd's flags.
+//! Called by `nbd`. Each device has a nebd of its own, which systemd runs if it can
+//! ([`systemd_unit`]), or else this command starts. [`nbdtab`] reads the list of volumes to map at
+//! boot. Must not know: how the kernel is told, nebd's flags.
 
 mod nbdtab;
 mod systemd_unit;

@@ -1,10 +1,10 @@
 //! The heartbeat: reports to the metadata server, and passes the orders that come back to the
 //! [`OrderExecutor`].
 //!
-//! [`Heartbeat::run`] loops from start to shutdown. [`transport`] sends the reports, [`usage_deltas`]
-//! keeps them short. Must not know: generated types, chunk files, how an order is executed.
-//! Replicas serve without it. While no metadata server answers, no replica is created, moved or
-//! deleted.
+//! [`Heartbeat::run`] loops from start to shutdown. [`transport`] sends the reports,
+//! [`usage_deltas`] keeps them short. Must not know: generated types, chunk files, how an order is
+//! executed. Replicas serve without it. While no metadata server answers, no replica is created,
+//! moved or deleted.
 
 mod systemd_unit;
 pub(crate) mod transport;

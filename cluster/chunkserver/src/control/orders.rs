@@ -1,5 +1,6 @@
 //! Executes the orders that come back with a heartbeat: creates and deletes replicas, changes
-//! members and leaders, removes deleted volumes, and logs orders about snapshots ([`snapshot_orders`]).
+//! members and leaders, removes deleted volumes, and logs orders about snapshots
+//! ([`snapshot_orders`]).
 //!
 //! Called by the heartbeat, which reports the [`OrderStatus`]. The metadata server repeats an order
 //! until it sees it done, so a failure is not retried here. Long work runs in tasks, one of each

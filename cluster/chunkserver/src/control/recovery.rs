@@ -72,25 +72,27 @@ struct VolumeInventory {
     /// By segment, a bit for each chunk that the volume or a snapshot has.
     chunks: HashMap<u32, u64>,
     eras: Option<Eras>,
-    /// The index after the last chunk with a cover; 0 if it never was a clone.
+    /// The index after the last chunk with a clone bitmap; 0 if it never was a clone.
     covers_end: u32,
-    /// By segment, a bit for each living chunk whose cover has no gap, as a flatten leaves it.
+    /// By segment, a bit for each living chunk whose clone bitmap has no gap, as a flatten leaves
+    /// it.
     whole: HashMap<u32, u64>,
 }
 
 impl VolumeInventory {
-    fn add(&mut self, index: u32, cover: Option<&CloneBitmap>, is_kept: bool) {
+    fn add(&mut self, index: u32, bitmap: Option<&CloneBitmap>, is_kept: bool) {
         if u64::from(index) >= VOLUME_BYTES_MAX / u64::from(CHUNK_BYTES) {
-            // Beyond the largest volume lies only the cover by which a gateway marks a clone.
-            self.covers_end = self.covers_end.max(cover.is_some().into());
+            // Beyond the largest volume lies only the clone bitmap by which a gateway marks a
+            // clone.
+            self.covers_end = self.covers_end.max(bitmap.is_some().into());
             return;
         }
 
         let (segment, bit) = (index / SEGMENT_CHUNKS, 1 << (index % SEGMENT_CHUNKS));
         *self.chunks.entry(segment).or_default() |= bit;
-        let Some(cover) = cover else { return };
+        let Some(bitmap) = bitmap else { return };
         self.covers_end = self.covers_end.max(index + 1);
-        if !is_kept && cover.gaps(ChunkRange::whole()).next().is_none() {
+        if !is_kept && bitmap.gaps(ChunkRange::whole()).next().is_none() {
             *self.whole.entry(segment).or_default() |= bit;
         }
     }
@@ -259,10 +261,10 @@ fn inventory(
     let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, VolumeInventory>::new());
     for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
         let map = store.get(key).map(|chunk| chunk.map());
-        let cover = map.as_ref().and_then(|map| map.history.cover.as_deref());
+        let bitmap = map.as_ref().and_then(|map| map.history.bitmap.as_deref());
         volumes.entry(key.chunk.volume).or_default().add(
             key.chunk.index.get(),
-            cover,
+            bitmap,
             key.is_kept(),
         );
     }

@@ -44,7 +44,7 @@ pub enum Outcome {
     Extents(Vec<Extent>),
     /// The encoded cover of a clone's chunk, and the data or encoded extents, if any block of the
     /// range is covered.
-    Covered(Bytes, Vec<Bytes>),
+    WithBitmap(Bytes, Vec<Bytes>),
 }
 
 /// One replica.
@@ -242,8 +242,8 @@ impl Copyset {
 
     async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
         self.ensure_valid_view(&command)?;
-        let only_covers = command.op == ChunkOp::CopyUp && payload.is_empty();
-        let _room = if only_covers { None } else { self.reserve(&command)? };
+        let only_bitmaps = command.op == ChunkOp::CopyUp && payload.is_empty();
+        let _room = if only_bitmaps { None } else { self.reserve(&command)? };
         // What it has to read is read before it is logged, so that no other write waits for that.
         let misses = self.shared.misses(&command);
         if !misses.is_empty() {

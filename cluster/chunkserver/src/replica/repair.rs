@@ -81,8 +81,8 @@ pub struct Progress {
 pub struct Peek {
     /// What was applied before the digest was taken, and begun after.
     pub progress: Progress,
-    /// As [`crate::store::Chunk::content_digest`], with the cover mixed in, and 0 if there is no
-    /// chunk.
+    /// As [`crate::store::Chunk::content_digest`], with the clone bitmap mixed in, and 0 if there
+    /// is no chunk.
     pub digest: u64,
 }
 
@@ -119,9 +119,9 @@ impl Peek {
 
 async fn digest_of(chunk: &Chunk) -> Option<u64> {
     let map = chunk.map();
-    let cover: Vec<_> =
-        map.history.cover.iter().flat_map(|cover| cover.0).flat_map(u64::to_le_bytes).collect();
-    Some(chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&cover)))
+    let bitmap: Vec<_> =
+        map.history.bitmap.iter().flat_map(|bitmap| bitmap.0).flat_map(u64::to_le_bytes).collect();
+    Some(chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&bitmap)))
 }
 
 /// The map that a peek means. The era of a snapshot's view is the one until which the map is kept.
@@ -129,8 +129,8 @@ pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
     if view.snapshot { MapId { chunk, until: view.era } } else { chunk.into() }
 }
 
-/// Reads for a peer, whatever the cover says. `None` if the map is not kept here, not yet or no
-/// longer.
+/// Reads for a peer, whatever the clone bitmap says. `None` if the map is not kept here, not yet or
+/// no longer.
 ///
 /// # Errors
 /// As [`Chunk::read`].

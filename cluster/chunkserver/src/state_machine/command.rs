@@ -4,15 +4,16 @@
 //! files.
 //!
 //! Meta: version u8 | kind u8 | body. Little-endian.
-//! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk_messages`. The data of a write is the entry's
-//!   payload.
+//! - Kind 1, chunk: the 64 bytes of `spline_wire::chunk_messages`. The data of a write is the
+//!   entry's payload.
 //! - Kind 2, fence: volume u64 | epoch u64.
 //! - Kind 3, delete volume: volume u64.
 //! - Kind 4, seal: volume u64 | era u64.
 //! - Kind 5, living snapshots: volume u64 | before u64. The payload has an era u64 for each.
 //! - Kind 6, roll back: volume u64 | snapshot u64 | epoch u64 | era u64.
 //!
-//! Answer: fault u16 as numbered by `spline_wire::fault_codes`; 0 means done. Answers are never stored.
+//! Answer: fault u16 as numbered by `spline_wire::fault_codes`; 0 means done. Answers are never
+//! stored.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_raft::{Answer, LogCommand};

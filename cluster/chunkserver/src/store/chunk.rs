@@ -223,7 +223,7 @@ impl Chunk {
         Arc::clone(&self.shared().map)
     }
 
-    /// Replaces eras and cover.
+    /// Replaces eras and clone bitmap.
     pub fn set_history(&self, history: History) {
         Arc::make_mut(&mut self.exclusive().map).history = history;
     }
@@ -239,12 +239,12 @@ impl Chunk {
     }
 
     /// Makes the blocks of a range the chunk's own.
-    pub(super) fn cover(&self, range: ChunkRange) {
+    pub(super) fn bitmap(&self, range: ChunkRange) {
         let map = &mut self.exclusive().map;
         if !map.history.covers(range)
-            && let Some(cover) = &mut Arc::make_mut(map).history.cover
+            && let Some(bitmap) = &mut Arc::make_mut(map).history.bitmap
         {
-            cover.add(range);
+            bitmap.add(range);
         }
     }
 

@@ -121,7 +121,7 @@ pub struct Map {
     blocks: [u16; PARTS],
     /// Number of parts that have data.
     taken: u32,
-    /// Its eras and its cover.
+    /// Its eras and its clone bitmap.
     pub history: History,
 }
 
@@ -184,10 +184,11 @@ impl Map {
         self.taken == 0
     }
 
-    /// One bit for each eighth that has data, or blocks without cover.
+    /// One bit for each eighth that has data, or blocks outside of the clone bitmap.
     pub fn filled(&self) -> u8 {
-        let cover = &self.history.covered().0;
-        let eighths = self.blocks.chunks_exact(PARTS / 8).zip(cover.chunks_exact(cover.len() / 8));
+        let bitmap = &self.history.covered().0;
+        let eighths =
+            self.blocks.chunks_exact(PARTS / 8).zip(bitmap.chunks_exact(bitmap.len() / 8));
         eighths.rev().fold(0, |bits, (parts, words)| {
             let is_filled =
                 parts.iter().any(|part| *part != 0) || words.iter().any(|word| *word != u64::MAX);

@@ -3,9 +3,9 @@
 //! Called by the state machine (writes, one at a time) and the copyset (reads, many at once). Must
 //! not know: the log.
 //!
-//! A chunk that does not exist reads as zeros. A chunk without blocks and cover does not exist. If
-//! a slab is missing at the start, the parts that were in it are lost: their blocks count as
-//! damaged until they are written or restored from a peer.
+//! A chunk that does not exist reads as zeros. A chunk without blocks and clone bitmap does not
+//! exist. If a slab is missing at the start, the parts that were in it are lost: their blocks count
+//! as damaged until they are written or restored from a peer.
 //!
 //! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
 //! begins in [`apply`], a read in [`snapshot_views`]. [`space`] counts slots.
@@ -303,7 +303,7 @@ impl ChunkStore {
     /// As [`Chunk::discard`].
     pub fn discard(&self, id: ChunkId, range: ChunkRange, merge: Merge) -> Result<(), StoreError> {
         let Some(chunk) = self.get(id) else { return Ok(()) };
-        if range == ChunkRange::whole() && chunk.map().history.cover.is_none() {
+        if range == ChunkRange::whole() && chunk.map().history.bitmap.is_none() {
             self.remove(id);
             return Ok(());
         }
@@ -415,7 +415,7 @@ impl ChunkStore {
     fn remove_if_empty(&self, chunk: &Chunk) {
         // It may have been removed before, and a newer one may have its id.
         let is_current = || self.get(chunk.id()).is_some_and(|found| std::ptr::eq(&*found, chunk));
-        if chunk.is_empty() && chunk.map().history.cover.is_none() && is_current() {
+        if chunk.is_empty() && chunk.map().history.bitmap.is_none() && is_current() {
             self.remove(chunk.id());
         }
     }

@@ -1,12 +1,12 @@
 //! What a map has beside its slots: since when it is valid, when its eighths were changed, and its
 //! cover. Also the names of maps.
 //!
-//! Called by [`super::chunk_map`] and [`super::chunk_store`]. Pure. Must not know slots: all of this is
-//! equal on all replicas.
+//! Called by [`super::chunk_map`] and [`super::chunk_store`]. Pure. Must not know slots: all of
+//! this is equal on all replicas.
 //!
 //! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth |
-//! with flag 2: the cover, u8 0 (none), 1 (all), or 2 and 64 words u64. Without flag 1 all eras
-//! are 1.
+//! with flag 2: the clone bitmap, u8 0 (none), 1 (all), or 2 and 64 words u64. Without flag 1 all
+//! eras are 1.
 
 use bytes::{Buf, BufMut};
 use spline_types::limits::EIGHTH_BYTES;
@@ -14,7 +14,7 @@ use spline_types::{ChunkId, ChunkRange, CloneBitmap, Era};
 use std::fmt;
 
 const ERAS: u8 = 1;
-const COVER: u8 = 2;
+const BITMAP: u8 = 2;
 
 /// Names a map: the living one of a chunk, or one that is kept for snapshots. Those of a chunk are
 /// ordered by age.
@@ -59,7 +59,7 @@ pub struct Moment {
     pub snapshot: Era,
 }
 
-/// The eras and the cover of a map.
+/// The eras and the clone bitmap of a map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History {
     /// The era of the map's last change. Older snapshots do not have this map.
@@ -67,19 +67,19 @@ pub struct History {
     /// For each eighth, the last era in which it came to read otherwise; 0 if it reads as the layer
     /// below.
     pub changed: [Era; 8],
-    /// `None` counts as covered everywhere. A map with a cover stays when it is empty.
-    pub cover: Option<Box<CloneBitmap>>,
+    /// `None` counts as covered everywhere. A map with a clone bitmap stays when it is empty.
+    pub bitmap: Option<Box<CloneBitmap>>,
 }
 
 impl History {
     /// That of a volume that was never cut and is no clone.
-    pub const PLAIN: Self = Self { since: Era::FIRST, changed: [Era::FIRST; 8], cover: None };
+    pub const PLAIN: Self = Self { since: Era::FIRST, changed: [Era::FIRST; 8], bitmap: None };
 
     /// That of a chunk which is made in `era`. Without a layer it may have existed before, so all
     /// of it counts as changed.
     pub fn new(era: Era, layered: bool) -> Self {
         let changed = [if layered { Era::default() } else { era }; 8];
-        Self { since: era, changed, cover: layered.then(|| Box::new(CloneBitmap::NONE)) }
+        Self { since: era, changed, bitmap: layered.then(|| Box::new(CloneBitmap::NONE)) }
     }
 
     /// Whether it is [`History::PLAIN`].
@@ -94,12 +94,12 @@ impl History {
 
     /// The blocks that are the chunk's own.
     pub fn covered(&self) -> &CloneBitmap {
-        self.cover.as_deref().unwrap_or(&CloneBitmap::ALL)
+        self.bitmap.as_deref().unwrap_or(&CloneBitmap::ALL)
     }
 
     /// Whether all blocks of a range are the chunk's own.
     pub fn covers(&self, range: ChunkRange) -> bool {
-        self.cover.as_ref().is_none_or(|cover| cover.gaps(range).next().is_none())
+        self.bitmap.as_ref().is_none_or(|bitmap| bitmap.gaps(range).next().is_none())
     }
 
     /// Returns [`History::changed`] after a range was changed in `era`.
@@ -119,13 +119,13 @@ impl History {
     /// Appends the history.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let has_eras = self.since != Era::FIRST || self.changed != [Era::FIRST; 8];
-        out.put_u8((ERAS * u8::from(has_eras)) | (COVER * u8::from(self.cover.is_some())));
+        out.put_u8((ERAS * u8::from(has_eras)) | (BITMAP * u8::from(self.bitmap.is_some())));
         if has_eras {
             out.put_u64_le(self.since.get());
             self.changed.iter().for_each(|era| out.put_u64_le(era.get()));
         }
-        if let Some(cover) = &self.cover {
-            match **cover {
+        if let Some(bitmap) = &self.bitmap {
+            match **bitmap {
                 CloneBitmap::NONE => out.put_u8(0),
                 CloneBitmap::ALL => out.put_u8(1),
                 CloneBitmap(words) => {
@@ -143,7 +143,7 @@ impl History {
     pub fn decode(body: &mut &[u8]) -> Result<Self, String> {
         let short = |_| "map is too short".to_owned();
         let flags = body.try_get_u8().map_err(short)?;
-        if flags & !(ERAS | COVER) != 0 {
+        if flags & !(ERAS | BITMAP) != 0 {
             return Err(format!(
                 "map has unknown content, upgrade this chunkserver: flags={flags}"
             ));
@@ -155,8 +155,8 @@ impl History {
                 *era = Era::new(body.try_get_u64_le().map_err(short)?);
             }
         }
-        if flags & COVER != 0 {
-            history.cover = Some(Box::new(match body.try_get_u8().map_err(short)? {
+        if flags & BITMAP != 0 {
+            history.bitmap = Some(Box::new(match body.try_get_u8().map_err(short)? {
                 0 => CloneBitmap::NONE,
                 1 => CloneBitmap::ALL,
                 2 if body.len() >= size_of::<CloneBitmap>() => {

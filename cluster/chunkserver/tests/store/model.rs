@@ -180,7 +180,7 @@ fn three_replicas_have_equal_digests() {
     assert!(installed > 0, "no raft snapshot was installed");
 }
 
-/// The receiver would lack the cover that the second write needs.
+/// The receiver would lack the clone bitmap that the second write needs.
 #[test]
 fn a_replica_transfer_does_not_begin_before_the_deletion_of_a_clone() {
     let (_alone, dir) = (alone(), Replica::directory());

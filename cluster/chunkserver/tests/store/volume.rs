@@ -29,16 +29,16 @@ static LAYER: LazyLock<Bytes> = LazyLock::new(|| {
     (0..4 * PART).map(|at| if at < 3 * PART { (at % 241) as u8 } else { 0 }).collect()
 });
 
-/// What a guest reads in the windows of both chunks, and the cover of the second.
+/// What a guest reads in the windows of both chunks, and the clone bitmap of the second.
 #[derive(Clone)]
 struct Content {
     data: [Bytes; 2],
-    cover: CloneBitmap,
+    bitmap: CloneBitmap,
 }
 
 impl Content {
     fn unwritten() -> Self {
-        Self { data: [zeros(), LAYER.clone()], cover: CloneBitmap::NONE }
+        Self { data: [zeros(), LAYER.clone()], bitmap: CloneBitmap::NONE }
     }
 }
 
@@ -137,11 +137,11 @@ impl Volume {
         if change.chunk == LAYERED {
             if [range.offset(), range.end()]
                 .iter()
-                .any(|edge| edge % BLOCK != 0 && !self.now.cover.has(edge / BLOCK))
+                .any(|edge| edge % BLOCK != 0 && !self.now.bitmap.has(edge / BLOCK))
             {
                 return Entry { answer: Err(Fault::Invalid(Invalid::Uncovered)), ..entry };
             }
-            self.now.cover.add(range);
+            self.now.bitmap.add(range);
         }
         self.now.data[change.chunk] = change.after(&self.now.data[change.chunk]);
         entry
@@ -151,7 +151,7 @@ impl Volume {
         let at = rng.random_range(0..4 * PART / BLOCK) * BLOCK;
         let length = (rng.random_range(1..40) * BLOCK).min(4 * PART - at);
         let range = ChunkRange::new(window().offset() + at, length).expect("inside");
-        self.now.cover.add(range);
+        self.now.bitmap.add(range);
         let mut command = self.command(LAYERED, ChunkOp::CopyUp, range, Era::FIRST);
         command.fence.epoch = Epoch::default();
         let payload = if at < 3 * PART { LAYER.slice(in_window(range)) } else { Bytes::new() };
@@ -212,15 +212,15 @@ impl Volume {
             command.view.snapshot = snapshot.is_some();
             crate::wait(reads::answer(&shared.store, &command))
         };
-        let Ok(Outcome::Covered(mut cover, data)) = read(LAYERED)? else {
+        let Ok(Outcome::WithBitmap(mut bitmap, data)) = read(LAYERED)? else {
             bail!("the answer has no cover")
         };
-        let cover = take_bitmap(&mut cover)?;
-        let mut data = if cover.has_any(window()) { data.concat() } else { zeros().to_vec() };
-        for gap in cover.gaps(window()).map(in_window) {
+        let bitmap = take_bitmap(&mut bitmap)?;
+        let mut data = if bitmap.has_any(window()) { data.concat() } else { zeros().to_vec() };
+        for gap in bitmap.gaps(window()).map(in_window) {
             data[gap.clone()].copy_from_slice(&LAYER[gap]);
         }
-        Ok(cover == content.cover
+        Ok(bitmap == content.bitmap
             && data == content.data[LAYERED]
             && matches!(read(0)?, Ok(Outcome::Data(data)) if data.concat() == content.data[0]))
     }

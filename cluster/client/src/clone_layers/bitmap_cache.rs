@@ -1,7 +1,7 @@
 //! Remembers which blocks are not in a clone bitmap, so that a read of them goes straight to the
 //! layer below. Called by `clone_layers`. Has no clock.
 //!
-//! A `Fill` changes nothing that is read, and a snapshot never changes. So only changes of the
+//! A `CopyUp` changes nothing that is read, and a snapshot never changes. So only changes of the
 //! clone can make an entry wrong:
 //!
 //! - Those of this session are noted before they are sent. An answer only adds to an entry, so an

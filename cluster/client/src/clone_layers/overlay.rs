@@ -1,4 +1,5 @@
-//! Lays what a chunk has of its own over what the layer below it shows. Pure; called by `clone_layers`.
+//! Lays what a chunk has of its own over what the layer below it shows. Pure; called by
+//! `clone_layers`.
 
 use crate::volume::SpanAnswer;
 use bytes::BytesMut;

@@ -1,8 +1,8 @@
 //! Writes the audit log, and the same to the journal.
 //!
-//! Work runs inside [`Call::run`]. The [`meta_log`](crate::storage::meta_log) then wraps each command that it
-//! proposes in the call's entry, so no operation has to think of it. [`end`] logs the
-//! outcome, unless the last command has said it. Must never know: generated types.
+//! Work runs inside [`Call::run`]. The [`meta_log`](crate::storage::meta_log) then wraps each
+//! command that it proposes in the call's entry, so no operation has to think of it. [`end`] logs
+//! the outcome, unless the last command has said it. Must never know: generated types.
 
 pub(crate) mod rate_limit;
 

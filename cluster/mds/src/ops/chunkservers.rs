@@ -6,9 +6,10 @@
 //! which groups have had a leader, which replicas are being replaced. Must never know: generated
 //! types.
 //!
-//! Parts: [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers heartbeats,
-//! [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all disks, [`status`] makes
-//! the status, [`crate::metrics::heartbeats`] has the metrics of heartbeats.
+//! Parts: [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers
+//! heartbeats, [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all
+//! disks, [`status`] makes the status, [`crate::metrics::heartbeats`] has the metrics of
+//! heartbeats.
 
 pub(crate) mod cluster_level;
 pub(crate) mod disks;

@@ -4,10 +4,11 @@
 //! gauges, which show the same, and before it creates copysets. Has no side effects: callers pass
 //! the time. Must never know: the log, the network, generated types.
 //!
-//! Parts: [`copyset_survey`] looks at all copysets; `copyset_warnings` and `server_warnings` make warnings of that, with
-//! the help of `phrases`; [`rebuild_estimate`] reckons the time that copies take; [`condition_log`] logs.
-//! `task_warnings` warns of workers, tasks, backups and schedules, `security_warnings` of security, `stall_warnings` of guests
-//! that wait and of sick disks and links.
+//! Parts: [`copyset_survey`] looks at all copysets; `copyset_warnings` and `server_warnings` make
+//! warnings of that, with the help of `phrases`; [`rebuild_estimate`] reckons the time that copies
+//! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
+//! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
+//! links.
 
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
@@ -117,7 +118,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     server_warnings::warn_of_absent(&mut condition, scene, survey);
     server_warnings::warn_of_disks(&mut condition, scene, survey);
     copyset_warnings::warn_of_places(&mut condition, scene, survey);
-    server_warnings::warn_of_strangers(&mut condition, scene);
+    server_warnings::warn_of_foreign_callers(&mut condition, scene);
     server_warnings::warn_of_builds(&mut condition, scene, past.mixed_since);
     condition
 }

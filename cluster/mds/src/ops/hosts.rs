@@ -2,9 +2,9 @@
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
 //! [register](crate::state::hosts), so the next leader carries them on; the reports of hosts belong
-//! to a leadership. `operator_commands` serves operators, `certificates` and `policy_sync` serve hosts.
-//! `background` is what a server does unasked, as [`super::trust_plan`] decides. [`keyring`] has
-//! the secrets, which `key_client` fetches from other servers, [`own_certificate`] this host's
+//! to a leadership. `operator_commands` serves operators, `certificates` and `policy_sync` serve
+//! hosts. `background` is what a server does unasked, as [`super::trust_plan`] decides. [`keyring`]
+//! has the secrets, which `key_client` fetches from other servers, [`own_certificate`] this host's
 //! certificate, [`worker_role`] the role of workers. Locks: the reports come last. Must never know:
 //! generated types, how TLS works.
 

@@ -4,8 +4,8 @@
 //! readers is judged here; `apply` checks the rest. Must never know: generated types.
 //!
 //! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the
-//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `reader_leases` has the leases of
-//! those who read one. `cleanup` removes what nobody needs and gives orders to copysets.
+//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `reader_leases` has the leases
+//! of those who read one. `cleanup` removes what nobody needs and gives orders to copysets.
 //! [`crate::metrics::snapshots`] has the metrics.
 
 mod cleanup;

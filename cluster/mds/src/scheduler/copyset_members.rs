@@ -1,7 +1,7 @@
 //! Chooses the chunkservers that form new copysets.
 //!
-//! Called by [`crate::ops::chunkservers`] and the schedulers. Pure: callers pass the source of random
-//! numbers. Must never know: the state, the log, the network.
+//! Called by [`crate::ops::chunkservers`] and the schedulers. Pure: callers pass the source of
+//! random numbers. Must never know: the state, the log, the network.
 
 use rand::{Rng, RngExt};
 use spline_types::ChunkserverId;

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 const MISSED_FOR: Duration = Duration::from_secs(3);
 /// How long the status mentions a process of another cluster. Such a process tries again each
 /// second.
-const STRANGER_FOR: Duration = Duration::from_secs(30);
+const FOREIGN_CALLER_FOR: Duration = Duration::from_secs(30);
 
 /// How long a chunkserver counts as waiting after it tried to register. It tries again twice a
 /// second.
@@ -93,7 +93,7 @@ pub(crate) struct Topology {
     /// The last reported replicas of each chunkserver, sorted by copyset.
     held: HashMap<ChunkserverId, Vec<(CopysetId, HeldReplica)>>,
     /// When a process of another cluster last called this server.
-    stranger: Option<Instant>,
+    foreign_caller: Option<Instant>,
     /// Chunkservers that tried to register and must try again, by address: when, and why.
     waiting: BTreeMap<String, (Instant, String)>,
     /// Chunkservers whose reports were refused because the metadata does not know them: when, and
@@ -120,7 +120,7 @@ impl Topology {
             obstacles: Vec::new(),
             missed: BTreeMap::new(),
             held: HashMap::new(),
-            stranger: None,
+            foreign_caller: None,
             waiting: BTreeMap::new(),
             unknown: BTreeMap::new(),
             outdated: false,
@@ -257,13 +257,14 @@ impl Topology {
     }
 
     /// Records that a process of another cluster called and was refused.
-    pub(crate) fn stranger_came(&mut self, now: Instant) {
-        self.stranger = Some(now);
+    pub(crate) fn foreign_caller_came(&mut self, now: Instant) {
+        self.foreign_caller = Some(now);
     }
 
     /// Whether that happened lately.
-    pub(crate) fn has_strangers(&self, now: Instant) -> bool {
-        self.stranger.is_some_and(|came| now.saturating_duration_since(came) < STRANGER_FOR)
+    pub(crate) fn has_foreign_callers(&self, now: Instant) -> bool {
+        self.foreign_caller
+            .is_some_and(|came| now.saturating_duration_since(came) < FOREIGN_CALLER_FOR)
     }
 
     /// Records that a chunkserver at `address` tried to register and must try again.

@@ -6,7 +6,7 @@ use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
 use crate::ops::recovery::{self, metadata_copies};
 use crate::ops::session::check_gateway;
-use crate::ops::soft_state::inventory::{Covered, Holdings, ReplicaInventory};
+use crate::ops::soft_state::inventory::{BitmapSummary, Holdings, ReplicaInventory};
 use crate::ops::volume::check_size;
 use crate::state::MetaState;
 use crate::state::command::recovery::{
@@ -196,8 +196,8 @@ fn past(stored: &pb::StoredVolume) -> Option<Past> {
     })
 }
 
-fn covers(stored: &pb::StoredVolume) -> Option<Covered> {
-    (stored.covers_end > 0).then(|| Covered {
+fn covers(stored: &pb::StoredVolume) -> Option<BitmapSummary> {
+    (stored.covers_end > 0).then(|| BitmapSummary {
         volume: VolumeId::new(stored.id),
         end: stored.covers_end,
         whole: stored.whole_chunks.clone().into_iter().collect(),

@@ -1,8 +1,8 @@
 //! Commands: every change of the metadata, as versioned JSON in the log, and the answers to them.
 //!
-//! Written by [`crate::storage::meta_log`], read by [`crate::storage::state_machine`]. Decisions that depend
-//! on time, load or chance are made before the command is logged, and are part of it, so that
-//! `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
+//! Written by [`crate::storage::meta_log`], read by [`crate::storage::state_machine`]. Decisions
+//! that depend on time, load or chance are made before the command is logged, and are part of it,
+//! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
 pub(crate) mod recovery;
 pub(crate) mod replicas;

@@ -1,9 +1,9 @@
 //! The tables on disk (redb): every row of the state as JSON, and the applied position of the log.
 //!
-//! Called by [`crate::storage::state_machine`]. Each batch of commands is one transaction, which writes
-//! the changed rows and the applied position. So rows and position always match, and a batch that
-//! is applied again after a restart is recognised. Must never know: the meaning of rows, raft's
-//! encodings.
+//! Called by [`crate::storage::state_machine`]. Each batch of commands is one transaction, which
+//! writes the changed rows and the applied position. So rows and position always match, and a batch
+//! that is applied again after a restart is recognised. Must never know: the meaning of rows,
+//! raft's encodings.
 
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::RowId;

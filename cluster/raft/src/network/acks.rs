@@ -1,10 +1,10 @@
 //! How recently a majority has accepted this replica as leader. Lease reads and read rounds rely on
 //! this.
 //!
-//! `append_stream` and `heartbeats` report every message that a peer has accepted, with a time before it
-//! was sent. `hosted_replica` and `group` read the result. openraft keeps such a record too, but may count
-//! a message as accepted when the peer has only answered an earlier one. A leader would then read
-//! under a lease that no follower has granted.
+//! `append_stream` and `heartbeats` report every message that a peer has accepted, with a time
+//! before it was sent. `hosted_replica` and `group` read the result. openraft keeps such a record
+//! too, but may count a message as accepted when the peer has only answered an earlier one. A
+//! leader would then read under a lease that no follower has granted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};

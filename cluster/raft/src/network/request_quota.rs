@@ -1,10 +1,10 @@
 //! Limits the requests that were accepted from peers and are not answered yet: their number per
 //! group, and the bytes of their entries per host.
 //!
-//! `receiver` asks here before it accepts a request. If the log can not keep up or the disk is full,
-//! entries stay in memory until they are synced. A log whose own limit is exceeded refuses entries,
-//! which ends the replica, so leaders must be refused earlier. They try again after a pause
-//! (`append_stream`). `bounded`.
+//! `receiver` asks here before it accepts a request. If the log can not keep up or the disk is
+//! full, entries stay in memory until they are synced. A log whose own limit is exceeded refuses
+//! entries, which ends the replica, so leaders must be refused earlier. They try again after a
+//! pause (`append_stream`). `bounded`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -12,8 +12,8 @@
 //! | 4 | | proves that nobody on its host has the file, and syncs | yielded |
 //! | 5 | locks the file, and empties its page cache | | held, in the next epoch |
 //!
-//! A gateway that is killed at any step goes on from the record. `record_rules` has the rules, `ownership_record`
-//! the bytes, `record_file` the file.
+//! A gateway that is killed at any step goes on from the record. `record_rules` has the rules,
+//! `ownership_record` the bytes, `record_file` the file.
 
 mod claim;
 mod ownership_record;

@@ -3,8 +3,8 @@
 //! Ceph's exclusive lock keeps other clients from writing. It must be taken explicitly: a lock that
 //! the library takes by itself goes to whoever asks next. Taking a dead client's lock makes Ceph
 //! refuse everything that is left of that client, so that nothing of it arrives late
-//! (`no_late_duplicate`). The image's [record](super::session_record) tells whether somebody else had the
-//! image meanwhile.
+//! (`no_late_duplicate`). The image's [record](super::session_record) tells whether somebody else
+//! had the image meanwhile.
 //!
 //! Everything here blocks.
 

@@ -49,10 +49,11 @@ impl RingLink {
         let stopped = Instant::now();
         let fenced = self.session.engine.fences();
         let drained = poll_fn(|cx| self.poll_drain(cx));
-        match fenced {
+        if fenced {
             // A request that still runs has no effect once the next session has begun.
-            true => drop(tokio::time::timeout(freeze.drain_limit, drained).await),
-            false => drained.await,
+            drop(tokio::time::timeout(freeze.drain_limit, drained).await);
+        } else {
+            drained.await;
         }
 
         // A dropped future no longer touches nebd's memory.

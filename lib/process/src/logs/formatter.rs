@@ -1,8 +1,8 @@
 //! The formatter of all logs. It writes new messages, and limits those that repeat.
 //!
-//! Called by tracing for each event that passes the filter, and by [`crate::readiness`] when a process
-//! is ready and when it ends. Nothing is formatted or written while the lock is held. Must not
-//! know: what is logged.
+//! Called by tracing for each event that passes the filter, and by [`crate::readiness`] when a
+//! process is ready and when it ends. Nothing is formatted or written while the lock is held. Must
+//! not know: what is logged.
 
 use super::message_kind;
 use super::repeats::{EndedRepeats, MINUTE, Repeats, Verdict};

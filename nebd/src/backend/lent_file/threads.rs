@@ -1,8 +1,8 @@
 //! Threads that execute requests to a lent file with blocking system calls: those that io_uring
 //! cannot do, or all of them where io_uring is not available.
 //!
-//! Used by [`lent_file`](super). Threads start when they are needed and end after [`REST`] without work.
-//! `bounded`: [`THREADS_MAX`] threads.
+//! Used by [`lent_file`](super). Threads start when they are needed and end after [`REST`] without
+//! work. `bounded`: [`THREADS_MAX`] threads.
 
 use super::File;
 use super::requests::Operation;

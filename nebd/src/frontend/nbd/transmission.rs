@@ -387,10 +387,11 @@ impl RawHeader {
         }
         let (flags, command) = (u16::from_be_bytes([f0, f1]), u16::from_be_bytes([c0, c1]));
         let length = length.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let (has_payload, limit) = match extended {
+        let (has_payload, limit) = if extended {
             // QEMU 10.0 sends its writes without the flag that the specification demands.
-            true => (command == CMD_WRITE || flags & CMD_FLAG_PAYLOAD_LEN != 0, REQUEST_BYTES_MAX),
-            false => (command == CMD_WRITE, DRAIN_MAX),
+            (command == CMD_WRITE || flags & CMD_FLAG_PAYLOAD_LEN != 0, REQUEST_BYTES_MAX)
+        } else {
+            (command == CMD_WRITE, DRAIN_MAX)
         };
         let payload = match has_payload {
             true if length > limit.into() => return Err(Violation::Payload(length)),

@@ -2,9 +2,9 @@
 //! (vhost-user specification, "Inflight I/O tracking", split virtqueues). The front-end keeps the
 //! memory while nebd is away, and gives it to the next nebd.
 //!
-//! Made by `kernel_nbd`, updated by `virtqueue`. [`tracker`] defines the order of the steps. Must not know:
-//! what the descriptors mean. `complete_once`: after a crash, exactly the heads that were fetched
-//! and not answered come back.
+//! Made by `kernel_nbd`, updated by `virtqueue`. [`tracker`] defines the order of the steps. Must
+//! not know: what the descriptors mean. `complete_once`: after a crash, exactly the heads that were
+//! fetched and not answered come back.
 //!
 //! Layout, in the machine's byte order; a queue's part starts at a multiple of 64 bytes: features
 //! u64 | version u16 | descriptors u16 | last_batch_head u16 | used_index u16, then for each

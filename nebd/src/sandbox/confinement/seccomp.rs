@@ -260,7 +260,7 @@ fn known(part: Part) -> anyhow::Result<BpfProgram> {
         (libc::SYS_tgkill, vec![only_if(0, SeccompCmpOp::Ne, std::process::id().into())?]),
         (libc::SYS_prlimit64, vec![only_if(0, SeccompCmpOp::Ne, 0)?]),
         (libc::SYS_fcntl, vec![command(libc::F_SETOWN as u64)?, command(F_SETOWN_EX)?]),
-        // The existing rings (`backend/file/uring.rs`) can be enabled and given other files.
+        // The existing rings (`backend/lent_file/uring.rs`) can be enabled and given other files.
         (libc::SYS_io_uring_register, vec![none_of(1, &REGISTER_LEFT)?]),
         // No new code.
         (libc::SYS_mmap, vec![executable()?]),

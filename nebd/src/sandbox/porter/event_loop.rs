@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 
 /// Most hellos that wait for their welcome: one for each thread that a nebd can have.
 const CALLS_MAX: usize = EXPORTS_MAX * (QUEUES_MAX as usize + 1);
-/// Bytes of one grant's record in the ledger. It lies within a page, so a porter that is killed has
-/// written all of it or nothing.
+/// Bytes of one grant's record in the grant table. It lies within a page, so a porter that is
+/// killed has written all of it or nothing.
 const RECORD_BYTES: usize = 256;
 
 /// What the porter is told before it is forked.
@@ -58,7 +58,7 @@ pub(super) struct SharedState {
     files: Files,
     pub(super) asks: OwnedFd,
     /// The use of each grant. A file in memory, so that the standby gives no right a second time.
-    ledger: File,
+    grant_table: File,
 }
 
 impl SharedState {
@@ -67,7 +67,7 @@ impl SharedState {
             orders,
             files,
             asks,
-            ledger: memfd_create("ledger", MemfdFlags::CLOEXEC)?.into(),
+            grant_table: memfd_create("ledger", MemfdFlags::CLOEXEC)?.into(),
         };
         (0..shared.orders.grants.len())
             .try_for_each(|grant| shared.record(grant, Used::default()))?;
@@ -212,13 +212,13 @@ impl SharedState {
 
     fn used(&self, grant: usize) -> io::Result<Used> {
         let mut record = [0; RECORD_BYTES];
-        self.ledger.read_exact_at(&mut record, (grant * RECORD_BYTES) as u64)?;
+        self.grant_table.read_exact_at(&mut record, (grant * RECORD_BYTES) as u64)?;
         Ok(serde_json::from_slice(&record)?)
     }
 
     fn record(&self, grant: usize, used: Used) -> io::Result<()> {
         let record = format!("{:RECORD_BYTES$}", serde_json::to_string(&used)?);
-        self.ledger.write_all_at(record.as_bytes(), (grant * RECORD_BYTES) as u64)
+        self.grant_table.write_all_at(record.as_bytes(), (grant * RECORD_BYTES) as u64)
     }
 }
 

@@ -29,7 +29,7 @@ struct Round {
     /// Each address, and what happened there.
     tried: BTreeMap<String, String>,
     /// The last answer of another cluster.
-    stranger: Option<Failure>,
+    other_cluster: Option<Failure>,
     has_followers: bool,
 }
 
@@ -58,9 +58,9 @@ impl<'a> Search<'a> {
                     }
                 }
 
-                let Round { tried, stranger, has_followers } = std::mem::take(&mut self.round);
+                let Round { tried, other_cluster, has_followers } = std::mem::take(&mut self.round);
                 if !has_followers || self.begun.elapsed() >= self.leader.election_limit {
-                    return Err(stranger
+                    return Err(other_cluster
                         .filter(|_| !has_followers)
                         .unwrap_or_else(|| unreachable(&tried)));
                 }
@@ -109,7 +109,7 @@ impl<'a> Search<'a> {
             self.call.cluster.map(|own| own.check(ClusterId::named_in(metadata).as_ref()))
         {
             self.round.tried.insert(address.to_owned(), other.to_string());
-            self.round.stranger =
+            self.round.other_cluster =
                 Some(Failure::OtherCluster { address: address.to_owned(), other });
             return false;
         }

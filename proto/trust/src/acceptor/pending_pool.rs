@@ -18,7 +18,7 @@ pub(super) struct Limits {
 }
 
 /// Unknown addresses. A handshake takes milliseconds, and a host that joins needs one connection.
-pub(super) const STRANGERS: Limits =
+pub(super) const UNKNOWN_PEERS: Limits =
     Limits { permits: 256, of_one_source: 8, time: Duration::from_secs(2) };
 /// Hosts of the cluster. After a restart all disks of all hosts connect at once, and the machine is
 /// busy.

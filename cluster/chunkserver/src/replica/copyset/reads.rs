@@ -1,4 +1,4 @@
-//! Answers a read, a status request, or a question for the cover from this replica's chunks.
+//! Answers a read, a status request, or a question for the clone bitmap from this replica's chunks.
 //!
 //! Called by the copyset. Must not know: leases, fences, repairing.
 
@@ -39,12 +39,12 @@ async fn answer_from(
     let ChunkCommand { op, range, view, .. } = *command;
     let (chunk, map) = viewed.found().unzip();
 
-    // The cover is taken before the data, because a change adds it after the data.
-    let cover = map.map_or(&CloneBitmap::NONE, |map| map.history.covered());
-    if op == ChunkOp::Bitmap || (view.layered && !cover.has_any(range)) {
-        return Ok(Ok(Outcome::Covered(encode_bitmap(cover), Vec::new())));
+    // The clone bitmap is taken before the data, because a change adds it after the data.
+    let bitmap = map.map_or(&CloneBitmap::NONE, |map| map.history.covered());
+    if op == ChunkOp::Bitmap || (view.layered && !bitmap.has_any(range)) {
+        return Ok(Ok(Outcome::WithBitmap(encode_bitmap(bitmap), Vec::new())));
     }
-    let cover = view.layered.then(|| encode_bitmap(cover));
+    let bitmap = view.layered.then(|| encode_bitmap(bitmap));
     let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
     if has_gaps {
         return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
@@ -53,14 +53,14 @@ async fn answer_from(
     if op == ChunkOp::Status {
         let hole = Extent { length: range.length().into(), hole: true, zero: true };
         let extents = chunk.map_or_else(|| vec![hole], |chunk| chunk.extents(range));
-        return Ok(Ok(match cover {
-            Some(cover) => Outcome::Covered(cover, vec![encode_extents(&extents)]),
+        return Ok(Ok(match bitmap {
+            Some(bitmap) => Outcome::WithBitmap(bitmap, vec![encode_extents(&extents)]),
             None => Outcome::Extents(extents),
         }));
     }
     let data = store.read_from(chunk, range, view.snapshot).await?;
-    Ok(Ok(match cover {
-        Some(cover) => Outcome::Covered(cover, data),
+    Ok(Ok(match bitmap {
+        Some(bitmap) => Outcome::WithBitmap(bitmap, data),
         None => Outcome::Data(data),
     }))
 }

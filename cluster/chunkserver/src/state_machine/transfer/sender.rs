@@ -3,11 +3,11 @@
 //! Made by the state machine between two batches, then read by raft. Must not know: what the
 //! receiver has.
 //!
-//! A *plain* chunk, without eras and cover, is read as it is when its turn comes, because the log
-//! is applied again on top. For the others that is wrong: an entry may keep a map, or skip what is
-//! covered. Their slots get a name until they are sent, so that writes go to copies meanwhile
-//! (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read it; the
-//! next one goes on.
+//! A *plain* chunk, without eras and clone bitmap, is read as it is when its turn comes, because
+//! the log is applied again on top. For the others that is wrong: an entry may keep a map, or skip
+//! what is covered. Their slots get a name until they are sent, so that writes go to copies
+//! meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
+//! it; the next one goes on.
 
 use super::invalid;
 use super::manifest::{Entry, Manifest, encode_item};

@@ -1,5 +1,5 @@
-//! Applies a logged change: judges it by the cover, keeps the map for snapshots, notes the era,
-//! writes, and covers.
+//! Applies a logged change: judges it by the clone bitmap, keeps the map for snapshots, notes the
+//! era, writes, and updates the bitmap.
 //!
 //! Called by the state machine, one change at a time. Must not know: the log, sessions. Every
 //! decision depends on histories alone, which a checkpoint has exactly as they were at its position
@@ -55,13 +55,13 @@ impl ChunkStore {
         }
         let map = found.as_ref().map(|chunk| chunk.map());
         let absent = if is_layered { &CloneBitmap::NONE } else { &CloneBitmap::ALL };
-        let cover = map.as_ref().map_or(absent, |map| map.history.covered());
-        if partial_blocks(range).any(|edge| !cover.has_any(edge)) {
+        let bitmap = map.as_ref().map_or(absent, |map| map.history.covered());
+        if partial_blocks(range).any(|edge| !bitmap.has_any(edge)) {
             return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
         }
         let gaps: Vec<_>;
         let ranges = if op == ChunkOp::CopyUp {
-            gaps = cover.gaps(range).collect();
+            gaps = bitmap.gaps(range).collect();
             &gaps[..]
         } else {
             &[range]
@@ -69,10 +69,10 @@ impl ChunkStore {
         if ranges.is_empty() {
             return Ok(Ok(()));
         }
-        let has_cover = map.as_ref().map_or(is_layered, |map| map.history.cover.is_some());
+        let has_bitmap = map.as_ref().map_or(is_layered, |map| map.history.bitmap.is_some());
         // A map that anybody holds would be copied for the change.
         drop(map);
-        if change.now.era == Era::FIRST && !has_cover {
+        if change.now.era == Era::FIRST && !has_bitmap {
             return self.change_range(change, range).map(Ok);
         }
 
@@ -89,10 +89,10 @@ impl ChunkStore {
         for range in ranges {
             self.change_range(change, *range)?;
         }
-        // After the data, because a reader that sees the cover takes the blocks for the clone's
-        // own.
-        if has_cover {
-            chunk.cover(range);
+        // After the data, because a reader that sees the clone bitmap takes the blocks for the
+        // clone's own.
+        if has_bitmap {
+            chunk.bitmap(range);
         }
         Ok(Ok(()))
     }

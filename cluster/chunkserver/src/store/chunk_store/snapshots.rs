@@ -53,17 +53,17 @@ impl ChunkStore {
         if let Some(living) = self.get(id) {
             self.keep(&living, now);
             let before = &living.map().history;
-            history = History::new(now.era, before.cover.is_some());
+            history = History::new(now.era, before.bitmap.is_some());
             history.changed = before.changed.map(|era| if era > snapshot { now.era } else { era });
         }
 
         let next = match wanted {
             Some(wanted) => {
-                history.cover.clone_from(&wanted.map().history.cover);
+                history.bitmap.clone_from(&wanted.map().history.bitmap);
                 self.fork(&wanted, id.into())
             }
             // The layer shows again. Only a map can tell the next backup so.
-            None if history.cover.is_some() && snapshot >= Era::FIRST => {
+            None if history.bitmap.is_some() && snapshot >= Era::FIRST => {
                 self.chunk(id, Arc::default())
             }
             None => {

@@ -1,6 +1,7 @@
 //! Tells gateways with the same id apart. A gateway's id contains the host name, and hosts that
 //! were cloned from one image have the same name. Each gateway therefore also sends a nonce
-//! (`place` on the wire), so that none takes over a volume that the gateway of another host serves.
+//! (`gateway_nonce` on the wire), so that none takes over a volume that the gateway of another host
+//! serves.
 //!
 //! Called by the metadata client. The nonce is a random text in a file beside the one with the
 //! cluster's id, which is beside the gateway's socket. The next gateway on this host finds it,

@@ -142,9 +142,9 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
 
 /// Warns about processes that called the wrong process, and about unknown chunkservers and
 /// replicas.
-pub(super) fn warn_of_strangers(condition: &mut Condition, scene: &Scene) {
+pub(super) fn warn_of_foreign_callers(condition: &mut Condition, scene: &Scene) {
     let Scene { state, topology, now, .. } = *scene;
-    if topology.has_strangers(now) {
+    if topology.has_foreign_callers(now) {
         let text = "gateways or chunkservers of another cluster call this metadata server and are \
                     refused: see its log, and configure the address of their own metadata server";
         condition.warn(Writes::GoOn, "other_cluster", text.to_owned());

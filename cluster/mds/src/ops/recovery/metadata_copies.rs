@@ -13,7 +13,7 @@ use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};
 
 /// As many as data has replicas by default.
-const KEEPERS: usize = 3;
+const HOLDERS: usize = 3;
 /// A catalogue that has changed is made anew at this rate: that of 100,000 volumes each minute,
 /// smaller ones sooner.
 const BYTES_PER_SECOND: u64 = 400_000;
@@ -47,11 +47,11 @@ pub(crate) async fn newer(
 ) -> Result<Option<Catalogue>, Refusal> {
     let (revision, now) = (context.meta_log.revision(), Instant::now());
     // During a recovery, the one that it has may know more than this server.
-    let is_keeper = |state: &MetaState| {
+    let is_holder = |state: &MetaState| {
         let topology = context.topology();
-        !state.is_recovering() && keepers(state, |id| topology.can_store(id, now)).contains(&id)
+        !state.is_recovering() && holders(state, |id| topology.can_store(id, now)).contains(&id)
     };
-    if kept >= revision || !context.meta_log.peek(is_keeper) {
+    if kept >= revision || !context.meta_log.peek(is_holder) {
         return Ok(None);
     }
     let mut cache = context.recovery.catalogue.0.lock().await;
@@ -66,23 +66,23 @@ pub(crate) async fn newer(
 
 /// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and
 /// in distinct zones as far as there are some.
-pub(super) fn keepers(
+pub(super) fn holders(
     state: &MetaState,
     is_up: impl Fn(ChunkserverId) -> bool,
 ) -> Vec<ChunkserverId> {
     let hosts = state.hosts_by_chunkserver();
     let able =
         state.chunkservers().filter(|server| !server.gone && !server.draining && is_up(server.id));
-    let (mut able, mut keepers): (Vec<_>, Vec<_>) = (able.collect(), Vec::new());
-    while keepers.len() < KEEPERS && !able.is_empty() {
+    let (mut able, mut holders): (Vec<_>, Vec<_>) = (able.collect(), Vec::new());
+    while holders.len() < HOLDERS && !able.is_empty() {
         let shares = |at: &usize| {
-            let host = keepers.iter().any(|(id, _)| hosts.get(id) == hosts.get(&able[*at].id));
-            (host, keepers.iter().any(|(_, zone)| *zone == &able[*at].zone))
+            let host = holders.iter().any(|(id, _)| hosts.get(id) == hosts.get(&able[*at].id));
+            (host, holders.iter().any(|(_, zone)| *zone == &able[*at].zone))
         };
         let best = able.remove((0..able.len()).min_by_key(shares).unwrap_or(0));
-        keepers.push((best.id, &best.zone));
+        holders.push((best.id, &best.zone));
     }
-    keepers.into_iter().map(|(id, _)| id).collect()
+    holders.into_iter().map(|(id, _)| id).collect()
 }
 
 async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refusal> {

@@ -422,11 +422,11 @@ fn keepers_are_up_and_in_distinct_zones() {
     let mut rig = Rig::new();
     rig.hear(Holdings { zone: "z2".to_owned(), ..leader(1, &[]) });
     assert_eq!(
-        super::metadata_copies::keepers(&rig.state, |_| true),
+        super::metadata_copies::holders(&rig.state, |_| true),
         [1, 2, 4].map(ChunkserverId::new)
     );
     assert_eq!(
-        super::metadata_copies::keepers(&rig.state, |id| id.get() > 1),
+        super::metadata_copies::holders(&rig.state, |id| id.get() > 1),
         [2, 4, 3].map(ChunkserverId::new)
     );
 }

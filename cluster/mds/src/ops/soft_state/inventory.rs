@@ -1,8 +1,8 @@
 //! An inventory: what chunkservers have told about their replicas, who is missing, and which steps
 //! bring the state up to date.
 //!
-//! Called by [`crate::ops::recovery_progress`]. Pure, and soft state: a new leader counts again. Must never
-//! know: the log, clocks, generated types.
+//! Called by [`crate::ops::recovery_progress`]. Pure, and soft state: a new leader counts again.
+//! Must never know: the log, clocks, generated types.
 
 use crate::config::REPLICAS_MAX;
 use crate::ops::address_book::PeerAddress;
@@ -52,15 +52,15 @@ pub(crate) struct ReplicaInventory {
     /// Those of the volumes that have had eras.
     pub pasts: Vec<Past>,
     /// Those that have covers.
-    pub covers: Vec<Covered>,
+    pub covers: Vec<BitmapSummary>,
 }
 
-/// The covers of a volume.
+/// The clone bitmaps of a volume.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Covered {
+pub(crate) struct BitmapSummary {
     /// The volume.
     pub volume: VolumeId,
-    /// The index after the last chunk with a cover.
+    /// The index after the last chunk with a clone bitmap.
     pub end: u32,
     /// By segment, a bit for each living chunk that is covered to its end.
     pub whole: BTreeMap<u32, u64>,
@@ -118,7 +118,7 @@ pub(crate) struct Inventory {
     volumes: BTreeMap<VolumeId, Stored>,
     deleted: BTreeSet<VolumeId>,
     pasts: BTreeMap<VolumeId, Past>,
-    covers: BTreeMap<VolumeId, BTreeMap<CopysetId, Covered>>,
+    covers: BTreeMap<VolumeId, BTreeMap<CopysetId, BitmapSummary>>,
 }
 
 impl Holdings {
@@ -355,7 +355,11 @@ impl Inventory {
 
 /// Joins what the copysets have told of a volume's covers. Chunks outside its layer do not count:
 /// they were written while that was lost.
-fn covers(state: &MetaState, volume: VolumeId, told: &BTreeMap<CopysetId, Covered>) -> Covers {
+fn covers(
+    state: &MetaState,
+    volume: VolumeId,
+    told: &BTreeMap<CopysetId, BitmapSummary>,
+) -> Covers {
     let mut whole = BTreeMap::<u32, u64>::new();
     for (index, chunks) in told.values().flat_map(|covered| &covered.whole) {
         *whole.entry(*index).or_default() |= chunks;

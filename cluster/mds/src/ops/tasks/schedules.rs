@@ -1,6 +1,6 @@
 //! Sets and runs schedules, and deletes expired backups. Expired snapshots are the matter of
-//! `state::task_table::snapshot_retention`. Both go only after a new one is complete, and only those
-//! that a schedule has made.
+//! `state::task_table::snapshot_retention`. Both go only after a new one is complete, and only
+//! those that a schedule has made.
 
 use super::Tasks;
 use crate::clock::unix_ms;

@@ -159,13 +159,13 @@ pub struct Rollback {
     pub snapshot: Era,
 }
 
-/// A volume with covers: it is a clone, or was one.
+/// A volume with clone bitmaps: it is a clone, or was one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Covers {
     /// The volume.
     #[serde(with = "id")]
     pub volume: VolumeId,
-    /// The index after the last chunk with a cover.
+    /// The index after the last chunk with a clone bitmap.
     pub end: u32,
     /// How many chunks its layer has, if all of them are covered as a flatten leaves them;
     /// otherwise fewer.

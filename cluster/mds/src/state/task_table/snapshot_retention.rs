@@ -1,5 +1,5 @@
-//! The end of a run of a schedule: finds the snapshots that its rule no longer keeps, and marks them
-//! deleted. Backups expire in `ops::tasks::schedules`, because that needs their store.
+//! The end of a run of a schedule: finds the snapshots that its rule no longer keeps, and marks
+//! them deleted. Backups expire in `ops::tasks::schedules`, because that needs their store.
 //!
 //! A row from before a restore of the metadata is **stale**: its rule may have been changed or
 //! turned off after the copy was made. So it deletes nothing from before the restore, until it is

@@ -1,7 +1,7 @@
 //! Snapshots, rollbacks and clones of which the backup knows nothing, or too much.
 
 use super::*;
-use crate::ops::soft_state::inventory::Covered;
+use crate::ops::soft_state::inventory::BitmapSummary;
 use crate::state::command::recovery::{Past, ReportedLayer, Rollback};
 use crate::state::command::snapshots::{Cut, Done, Part, SnapshotCommand};
 use crate::state::command::tasks::TaskCommand;
@@ -43,7 +43,7 @@ fn tells(copyset: u32, epoch: u64, past: Past, whole: Option<u32>) -> Holdings {
     let mut holdings = leader(copyset, &data[..=usize::from(whole.is_some())]);
     holdings.inventories[0].pasts.push(past);
     let bits = |count: u32| ((1u128 << count.min(64)) - 1) as u64;
-    holdings.inventories[0].covers.extend(whole.map(|whole| Covered {
+    holdings.inventories[0].covers.extend(whole.map(|whole| BitmapSummary {
         volume: B,
         end: 65,
         whole: [(0, bits(whole.saturating_sub(64))), (1, bits(whole))].into(),
