@@ -8,7 +8,7 @@
 pub(crate) mod fanout;
 mod fencing;
 mod handover;
-mod lease;
+mod lease_renewal;
 mod snapshot;
 pub(crate) mod split;
 mod takeover_waiter;
@@ -22,7 +22,7 @@ use bytes::Bytes;
 use fanout::Chunks;
 use futures_util::future::BoxFuture;
 use handover::Handover;
-use lease::Leases;
+use lease_renewal::Leases;
 use spline_client::{
     ClientConfig, ClusterClient, MetaError, OpenedSession, SessionOptions, SpanAnswer, VolumeClient,
 };

@@ -1,9 +1,10 @@
 //! Refuses calls that the caller may not make, before their bodies are read. No other code checks
 //! the roles of calls.
 //!
-//! Called by the servers, which wrap their services in [`Guarded`]. [`rights`](crate::rights) has
-//! the role that a call requires, [`caller`](crate::caller) identifies who makes it, and
-//! `authorize` decides. Refusals are counted and logged.
+//! Called by the servers, which wrap their services in [`Guarded`].
+//! [`required_roles`](crate::required_roles) has the role that a call requires,
+//! [`caller`](crate::caller) identifies who makes it, and `authorize` decides. Refusals are counted
+//! and logged.
 
 mod authorization;
 mod log_limit;
@@ -11,7 +12,7 @@ mod log_limit;
 use crate::caller::{Caller, Origin, user_in};
 use crate::mds_relay::Relay;
 use crate::raw_message;
-use crate::rights::{self, Right, Role};
+use crate::required_roles::{self, Right, Role};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -128,7 +129,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(right) = rights::of(request.uri().path()) else {
+        let Some(right) = required_roles::of(request.uri().path()) else {
             // The answer of a server that does not know the call.
             return Box::pin(ready(Ok(Status::unimplemented("").into_http())));
         };

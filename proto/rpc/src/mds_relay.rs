@@ -9,7 +9,7 @@ use crate::cluster_id::ClusterId;
 use crate::fault::cause_of;
 use crate::mds_leader::{self, Call, Failure, Leader, Repeat};
 use crate::raw_message::{self, Raw};
-use crate::rights::{Right, Role};
+use crate::required_roles::{Right, Role};
 use prost::bytes::Bytes;
 use std::error::Error;
 use std::sync::Arc;

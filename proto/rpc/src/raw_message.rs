@@ -16,7 +16,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Leaves messages as they are.
 pub(crate) struct Raw;
 
-/// Makes the call `call`, as the table of [`rights`](crate::rights) names it.
+/// Makes the call `call`, as the table of [`rights`](crate::required_roles) names it.
 ///
 /// # Errors
 /// The server's refusal, or why it was not reached.

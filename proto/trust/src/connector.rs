@@ -4,7 +4,7 @@
 //! Called by `wire`, `rpc` and `spline join`, which bring their own time limits.
 
 use crate::certificate::VerifiedHost;
-use crate::policy_view::{Basis, PolicyView};
+use crate::connection_rules::{Basis, PolicyView};
 use crate::refusal::explain;
 use crate::stream::{Carrier, Socket};
 use crate::tls::{Anchor, PeerCheck};

@@ -5,7 +5,7 @@
 //! what it has found.
 
 use crate::certificate::{VerifiedHost, verify};
-use crate::policy_view::PolicyView;
+use crate::connection_rules::PolicyView;
 use crate::{Certificate, Credentials, Fingerprint, Refusal, Role};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;

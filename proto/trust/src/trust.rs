@@ -8,7 +8,7 @@ mod peer_record;
 
 pub use peer_record::OldKey;
 
-use crate::policy_view::PolicyView;
+use crate::connection_rules::PolicyView;
 use crate::{
     Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, lock, private_files,
 };

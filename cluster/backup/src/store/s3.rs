@@ -4,13 +4,13 @@
 //! Proxies and load balancers answer too, with any status. So an answer counts only if it has the
 //! form that S3 gives it.
 
-mod client;
 mod failure;
 mod listing;
 #[cfg(test)]
 mod mock;
+mod operation;
 mod reply;
-mod request;
+mod signing_client;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -19,11 +19,11 @@ use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside};
 use crate::store_location::Bucket;
 use crate::{Error, Keys, Result};
 use bytes::Bytes;
-use client::Client;
 use listing::Page;
+use operation::Request;
 use reply::Reply;
-use request::Request;
 use reqwest::StatusCode;
+use signing_client::Client;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -5,7 +5,7 @@
 
 use crate::ops::TICK;
 use crate::ops::leadership::{Leadership, Leaderships};
-use crate::ops::tasks::background::Job;
+use crate::ops::tasks::tick_and_store_cleanup::Job;
 use crate::state::MetaState;
 use crate::state::snapshots::Tally;
 use std::collections::BTreeMap;

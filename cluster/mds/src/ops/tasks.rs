@@ -4,18 +4,18 @@
 //! Called by [`crate::service`]. The rows are in [`crate::state::task_table`]. Must never know:
 //! generated types, the keys or the layout of a backup store.
 //!
-//! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks
-//! stores through them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators;
-//! `pins` keeps what restored volumes read. [`background`] is what the leader does unasked.
+//! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks stores through
+//! them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what
+//! restored volumes read. [`tick_and_store_cleanup`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
-pub(crate) mod background;
 pub(crate) mod backups;
 mod pins;
 pub(crate) mod restores;
 pub(crate) mod schedules;
 pub(crate) mod store_queries;
 pub(crate) mod stores;
+pub(crate) mod tick_and_store_cleanup;
 pub(crate) mod worker_poll;
 
 use crate::clock::unix_ms;

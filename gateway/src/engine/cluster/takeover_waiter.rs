@@ -4,7 +4,7 @@
 //! Called by the cluster engine for [`OpenMode::Wait`](crate::engine::OpenMode). Must not know: the
 //! source, the takeover.
 
-use super::{CLOSE_LIMIT, identity_of, lease, refused, traits_of};
+use super::{CLOSE_LIMIT, identity_of, lease_renewal, refused, traits_of};
 use crate::engine::cluster::fanout::{self, Chunks, STATUS_BYTES_MAX, shortened};
 use crate::engine::cluster::split::Span;
 use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, OpenError};
@@ -60,7 +60,7 @@ impl Waiting {
 
     async fn keep_renewing(&self) {
         loop {
-            let period = lease::period(self.waiter.known().lease);
+            let period = lease_renewal::period(self.waiter.known().lease);
             tokio::time::sleep(period).await;
             if let Err(error) = self.waiter.renew().await {
                 tracing::debug!(%error, "lease of a waiting export can not be renewed");

@@ -5,7 +5,7 @@
 //! error ([`fault`](crate::fault)).
 
 use crate::caller::{ADMINS, Caller, name_of};
-use crate::rights::{Right, Role};
+use crate::required_roles::{Right, Role};
 use nix::unistd::Group;
 use spline_trust::{Policy, Role as HostRole};
 use tonic::{Code, Status};
@@ -81,11 +81,11 @@ fn or_join(uid: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rights;
+    use crate::required_roles;
 
     fn judged(uid: u32, call: &str) -> Status {
         let caller = Caller::User { uid, groups: Vec::new() };
-        authorize(&caller, rights::of(call).expect("a call"), None).expect_err("refused")
+        authorize(&caller, required_roles::of(call).expect("a call"), None).expect_err("refused")
     }
 
     #[test]
@@ -110,7 +110,8 @@ mod tests {
     fn a_host_of_gateways_acts_as_a_worker_until_the_policy_names_the_workers() {
         let name = |text: &str| text.parse().expect("a name");
         let lists = |host| Policy { workers: Some([name(host)].into()), ..Policy::default() };
-        let of_workers = rights::RIGHTS.iter().filter(|right| right.call.contains(".Workers/"));
+        let of_workers =
+            required_roles::RIGHTS.iter().filter(|right| right.call.contains(".Workers/"));
         for right in of_workers {
             let may = |role| {
                 let host = spline_trust::Host {
@@ -131,7 +132,9 @@ mod tests {
     #[test]
     fn no_refusal_of_a_process_becomes_an_error_of_a_guest() {
         let of_processes = [Role::Gateway, Role::Chunkserver, Role::Worker, Role::GatewayOrWorker];
-        for right in rights::RIGHTS.iter().filter(|right| of_processes.contains(&right.role)) {
+        for right in
+            required_roles::RIGHTS.iter().filter(|right| of_processes.contains(&right.role))
+        {
             for caller in [Caller::User { uid: 54_321, groups: Vec::new() }, Caller::Unknown] {
                 let refused = authorize(&caller, right, None).expect_err("refused");
                 assert_eq!(refused.code(), Code::Unavailable, "{right:?}");

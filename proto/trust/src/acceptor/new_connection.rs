@@ -2,7 +2,7 @@
 //! handshake. Counts each refusal once.
 
 use super::pending_pool::{Permit, Source};
-use crate::policy_view::Basis;
+use crate::connection_rules::Basis;
 use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
 use crate::stream::{Carrier, Socket, first_byte};
 use crate::stream_canceller::End;

@@ -1,6 +1,6 @@
 //! Judges open connections again, and ends those that policy or credentials no longer allow.
 
-use crate::policy_view::{Basis, PolicyView, Verdict};
+use crate::connection_rules::{Basis, PolicyView, Verdict};
 use crate::stream_canceller::{End, KillSwitch};
 use crate::{Stream, Trust, lock};
 use std::hash::{BuildHasher, RandomState};

@@ -4,7 +4,7 @@
 //! `bounded`: the lists, and the lines that reach the log.
 
 use crate::certificate::VerifiedHost;
-use crate::policy_view::Basis;
+use crate::connection_rules::Basis;
 use crate::recent_set::RecentSet;
 use crate::{Generation, HostName, RateLimit, Refusal, Trust, lock};
 use prometheus_client::metrics::counter::Counter;

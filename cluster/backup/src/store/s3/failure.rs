@@ -1,7 +1,7 @@
 //! Says why a request has failed, what helps, and whether a repetition may.
 
+use super::operation::Request;
 use super::reply::{ErrorBody, Reply};
-use super::request::Request;
 use crate::Error;
 
 /// Most characters that are shown of a text from the server. A proxy may answer with a whole page.

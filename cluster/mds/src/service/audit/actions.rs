@@ -127,7 +127,7 @@ impl Field for HashMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_rpc::rights::{self, RIGHTS, Role};
+    use spline_rpc::required_roles::{self, RIGHTS, Role};
 
     #[test]
     fn every_call_of_admins_is_audited_unless_it_only_lists() {
@@ -143,7 +143,7 @@ mod tests {
             );
         }
         for Action { call, .. } in ACTIONS {
-            assert!(rights::of(&format!("/spline.mds.v1.{call}")).is_some(), "{call}");
+            assert!(required_roles::of(&format!("/spline.mds.v1.{call}")).is_some(), "{call}");
         }
     }
 }

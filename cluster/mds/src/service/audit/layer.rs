@@ -8,7 +8,7 @@ use crate::ops::audit::rate_limit::RateLimit;
 use crate::ops::leadership::Leaderships;
 use crate::storage::audited_call::Call;
 use spline_rpc::caller::Origin;
-use spline_rpc::rights::{self, Role};
+use spline_rpc::required_roles::{self, Role};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -76,7 +76,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
         let Some(action) = actions::of(path) else { return Box::pin(self.inner.call(request)) };
-        let by_admin = rights::of(path).is_some_and(|right| right.role == Role::Admin);
+        let by_admin = required_roles::of(path).is_some_and(|right| right.role == Role::Admin);
         // Call the instance for which `poll_ready` has succeeded, not its clone.
         let next = self.clone();
         let Self { mut inner, recorder } = std::mem::replace(self, next);

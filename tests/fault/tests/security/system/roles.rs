@@ -9,7 +9,7 @@ mod testbed;
 use anyhow::{Context, ensure};
 use spline_harness::{metrics, wait_until};
 use spline_rpc::mds::{self as pb, cluster_client::ClusterClient, volumes_client::VolumesClient};
-use spline_rpc::rights::{RIGHTS, Right, Role as Needs};
+use spline_rpc::required_roles::{RIGHTS, Right, Role as Needs};
 use spline_rpc::{channel, raw_message};
 use spline_trust::{Role, Trust};
 use std::error::Error;

@@ -1,8 +1,8 @@
 //! Endpoints, prefixes, tokens, proxies and certificates.
 
-use super::super::client::choose_proxy;
 use super::super::mock::open;
 use super::*;
+use crate::store::s3::signing_client::choose_proxy;
 use hyper_util::client::proxy::matcher::Matcher;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::PrivateKeyDer;

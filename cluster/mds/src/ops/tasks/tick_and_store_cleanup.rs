@@ -1,8 +1,8 @@
 //! What the leader does unasked: takes tasks from silent workers, runs schedules, and has stores
 //! tidied.
 //!
-//! Called by [`crate::ops::background`]. All of it follows from rows, so the next leader goes on
-//! where this one stops.
+//! Called by [`crate::ops::tick_and_store_cleanup`]. All of it follows from rows, so the next
+//! leader goes on where this one stops.
 
 use super::Tasks;
 use crate::clock::unix_ms;

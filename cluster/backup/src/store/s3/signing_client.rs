@@ -4,8 +4,8 @@
 //! Of `object_store` only the signer is used: its client hides status, body and storage class, and
 //! limits the total time.
 
+use super::operation::Request;
 use super::reply::Reply;
-use super::request::Request;
 use super::{failure, tls};
 use crate::format::sha256;
 use crate::store::{Activity, OBJECT_BYTES_MAX};
