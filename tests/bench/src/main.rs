@@ -14,18 +14,17 @@ use spline_bench::{
 };
 use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon, VhostExport};
+use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon};
 use std::fmt::Write;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 22] = [
+const PARTS: [&str; 21] = [
     "replicated",
     "sustained",
     "cluster",
-    "vhost-cluster",
     "tls",
     "vhost",
     "file",
@@ -59,7 +58,7 @@ struct Args {
     /// Size of the used part of each volume. It is filled with data before the first round
     #[arg(long, default_value_t = 1 << 30)]
     span: u64,
-    /// Measure only this part: file, cluster, vhost (a guest's disk on a file), vhost-cluster, ceph
+    /// Measure only this part: file, cluster, vhost (a guest's disk on a file), ceph
     /// (images of Ceph RBD), replicated (our cluster beside Ceph and each --peer), sustained
     /// (minutes of random writes), failover (pauses when a leader is killed), grey (one sick disk,
     /// link or host, beside Ceph; needs root), upgrade (pauses of guests when the gateway is
@@ -197,7 +196,6 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
             replicated::sustained::section(&replicated::Run { rounds: 1, seconds, span })
         }
         "cluster" => cluster(args),
-        "vhost-cluster" => vhost_on_a_cluster(args),
         "tls" => tls::section(workload, &run),
         "vhost" => vhost_on_a_file(args),
         "file" => file_engine(args),
@@ -336,30 +334,6 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
          qemu-storage-daemon with cache.direct=on, aio=io_uring and an iothread.\n\
          {text}{}",
         idle_server::table(&resting)?
-    ))
-}
-
-/// A volume of one cluster, over NBD and as a guest's disk.
-fn vhost_on_a_cluster(args: &Args) -> anyhow::Result<String> {
-    let cluster = Cluster::start()?;
-    cluster.create_volume("bench", &args.span.to_string())?;
-    let nbd = cluster.export("bench", false)?;
-    let shown = DeviceOptions { read_only: false, queues: 1 };
-    let vhost = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "bench", shown)?;
-    let processes = cluster.chunkservers.iter().chain([&cluster.mds, &cluster.gateway]);
-    let servers: Vec<u32> = processes.filter_map(|process| process.id()).collect();
-    let with = |nebd: Option<u32>| nebd.into_iter().chain(servers.iter().copied()).collect();
-    let targets = [
-        Target::ours("NBD", &nbd, with(nbd.nebd.id())),
-        Target::vhost("vhost-user-blk", &vhost.socket, with(vhost.nebd.id())),
-    ];
-    fill(args, &targets)?;
-    let text = measure(args, &[Client::Own], &targets, cluster.dir())?;
-    Ok(format!(
-        "\n\
-         ## A guest's disk (vhost-user-blk), cluster\n\n\
-         One volume of one cluster, over NBD and to a guest's driver.\n\
-         {text}"
     ))
 }
 
