@@ -23,7 +23,7 @@ use crate::upgrade::{
 use spline_process::unix_listener;
 use spline_process::watchdog::Watchdog;
 use spline_rpc::guard::Guard;
-use spline_rpc::mds_relay::Relay;
+use spline_rpc::metadata_relay::Relay;
 use spline_rpc::policy_follower;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;

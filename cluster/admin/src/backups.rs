@@ -9,7 +9,7 @@ use crate::tasks::Task;
 use crate::volumes::{Volume, volume};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
-use spline_rpc::mds_leader::{Call, Leader, Repeat};
+use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
 use tonic::{Request, Response, Status};

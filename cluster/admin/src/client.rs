@@ -8,7 +8,7 @@ use crate::connection::Service;
 use crate::error::{Error, Result};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
-use spline_rpc::mds_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
+use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;

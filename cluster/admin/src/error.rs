@@ -2,7 +2,7 @@
 
 use spline_rpc::cluster_id::OtherCluster;
 use spline_rpc::fault::IN_USE;
-use spline_rpc::mds_leader::Failure;
+use spline_rpc::metadata_leader::Failure;
 use spline_trust::TrustError;
 use tonic::{Code, Status};
 

@@ -7,7 +7,7 @@ use anyhow::bail;
 use spline_rpc::fault::cause_of;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::hosts_client::HostsClient;
-use spline_rpc::mds_leader::{is_passing, servers_in};
+use spline_rpc::metadata_leader::{is_passing, servers_in};
 use spline_trust::{Certificate, Credentials, HostKey, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;

@@ -7,7 +7,7 @@ use crate::volume_limits::Limits;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::volumes_client::VolumesClient;
-use spline_rpc::mds_leader::Failure;
+use spline_rpc::metadata_leader::Failure;
 use spline_types::{BlockSize, ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
 use tonic::Code;
 

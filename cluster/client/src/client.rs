@@ -14,7 +14,7 @@ use crate::waiting_requests::Waits;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
-use spline_rpc::mds_leader::Leader;
+use spline_rpc::metadata_leader::Leader;
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, Fault, OnUnavailable, SegmentIndex, VolumeId, VolumeName,
 };

@@ -41,7 +41,7 @@ use prometheus_client::registry::Registry;
 use service::Service;
 use spline_process::unix_listener;
 use spline_raft::{Group, RaftHost};
-use spline_rpc::mds_leader::Failure;
+use spline_rpc::metadata_leader::Failure;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -30,7 +30,7 @@ use crate::ops::leadership::{Leadership, Leaderships};
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, ClusterService, Refused};
 use spline_rpc::guard::{Guard, Guarded};
-use spline_rpc::{mds as pb, mds_leader};
+use spline_rpc::{mds as pb, metadata_leader};
 use spline_types::VolumeName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -64,9 +64,10 @@ impl Service {
     /// the caller of the others.
     async fn leadership(&self) -> Result<Arc<Leadership>, Status> {
         self.leaderships.current().await.map_err(|refusal| match refusal.kind {
-            RefusalKind::Unavailable => {
-                mds_leader::not_leader(self.members.why_not_leading(), &self.members.addresses())
-            }
+            RefusalKind::Unavailable => metadata_leader::not_leader(
+                self.members.why_not_leading(),
+                &self.members.addresses(),
+            ),
             _ => refusal.into(),
         })
     }
@@ -139,7 +140,7 @@ impl Service {
         self.leaderships.metrics.request(method, code, start.elapsed());
         let respond = |message| {
             let mut response = Response::new(message);
-            mds_leader::name_servers(response.metadata_mut(), &self.members.addresses());
+            metadata_leader::name_servers(response.metadata_mut(), &self.members.addresses());
             response
         };
         result.map(respond).map_err(|refusal| {

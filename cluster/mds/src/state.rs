@@ -22,7 +22,7 @@ pub(crate) mod replicas;
 pub(crate) mod row_key;
 pub(crate) mod rows;
 pub(crate) mod schedule_rule;
-mod segment;
+pub(crate) mod segment;
 pub(crate) mod snapshots;
 pub(crate) mod task_table;
 mod volumes;

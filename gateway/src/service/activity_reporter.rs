@@ -9,7 +9,7 @@ use crate::session::registry::Registry;
 use spline_link::loan_counters::{LATENCIES, LATENCY_BOUNDS};
 use spline_rpc::activity_reporter::{OFTEN, report_volumes};
 use spline_rpc::mds as pb;
-use spline_rpc::mds_leader::Leader;
+use spline_rpc::metadata_leader::Leader;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

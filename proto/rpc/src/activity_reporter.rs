@@ -7,7 +7,7 @@
 use crate::cluster_id::ClusterId;
 use crate::mds::activity_client::ActivityClient;
 use crate::mds::{ActivityReceipt, DiskActivity, GatewayWaits, VolumesActivity};
-use crate::mds_leader::{Answer, Call, Failure, Leader, Repeat};
+use crate::metadata_leader::{Answer, Call, Failure, Leader, Repeat};
 use std::time::Duration;
 
 /// Pause between reports while somebody watches: as often as a person can read them.

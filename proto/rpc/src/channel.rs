@@ -1,8 +1,8 @@
 //! The caller's end of a gRPC connection. The [`Trust`] decides whether it is encrypted, each time
 //! that it is made.
 //!
-//! Called by the [`Leader`](crate::mds_leader::Leader) and the command line, which bring their own
-//! time limits.
+//! Called by the [`Leader`](crate::metadata_leader::Leader) and the command line, which bring their
+//! own time limits.
 
 use crate::fault::cause_of;
 use hyper_util::rt::TokioIo;

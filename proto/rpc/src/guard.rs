@@ -10,7 +10,7 @@ mod authorization;
 mod log_limit;
 
 use crate::caller::{Caller, Origin, user_in};
-use crate::mds_relay::Relay;
+use crate::metadata_relay::Relay;
 use crate::raw_message;
 use crate::required_roles::{self, Right, Role};
 use prometheus_client::metrics::counter::Counter;

@@ -4,10 +4,11 @@
 //! Called by the `service` modules of the processes and by the cluster client. Knows: the `.proto`
 //! files, the [`spline_types::Fault`] that a gRPC status stands for ([`fault`]), for which cluster
 //! a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`required_roles`],
-//! [`caller`]). [`mds_leader`] finds the metadata server that leads, and [`mds_relay`] does so for
-//! users without a key. [`channel`] and [`server`] are the two ends of a connection, and `stub`
-//! gives calls their types. [`policy_follower`] keeps policy and certificate up to date. `resolver`
-//! looks up host names. Must never know: the data plane, raft, which process serves a call.
+//! [`caller`]). [`metadata_leader`] finds the metadata server that leads, and [`metadata_relay`]
+//! does so for users without a key. [`channel`] and [`server`] are the two ends of a connection,
+//! and `stub` gives calls their types. [`policy_follower`] keeps policy and certificate up to date.
+//! `resolver` looks up host names. Must never know: the data plane, raft, which process serves a
+//! call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the
 //! chunkserver's heartbeat and the command line.
@@ -18,8 +19,8 @@ pub mod channel;
 pub mod cluster_id;
 pub mod fault;
 pub mod guard;
-pub mod mds_leader;
-pub mod mds_relay;
+pub mod metadata_leader;
+pub mod metadata_relay;
 pub mod policy_follower;
 pub mod raw_message;
 pub mod required_roles;

@@ -10,7 +10,7 @@ use crate::channel::ServerProof;
 use crate::cluster_id::ClusterId;
 use crate::mds as pb;
 use crate::mds::hosts_client::HostsClient;
-use crate::mds_leader::{Call, Failure, Leader, Repeat};
+use crate::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_trust::{Credentials, Policy, Role, Trust, TrustError};
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Messages as bytes, for code that handles calls without knowing them.
 //!
-//! Called by the [`mds_relay`](crate::mds_relay), the [`guard`](crate::guard) and the
+//! Called by the [`metadata_relay`](crate::metadata_relay), the [`guard`](crate::guard) and the
 //! `stub`s. On the wire, a single answer is a stream of one message.
 
 use prost::bytes::{Buf, BufMut, Bytes};

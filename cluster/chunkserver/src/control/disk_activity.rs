@@ -15,7 +15,7 @@ use spline_raft::wal::sync_latency::Syncs;
 use spline_rpc::activity_reporter::{OFTEN, report_disk};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds_leader::Leader;
+use spline_rpc::metadata_leader::Leader;
 use spline_types::ChunkserverId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

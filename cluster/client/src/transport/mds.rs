@@ -23,7 +23,7 @@ use spline_rpc::fault::{cause_of, fault_of};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
-use spline_rpc::mds_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
+use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, OnUnavailable,

@@ -17,7 +17,7 @@ use crate::storage::voters::node_of;
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
-use spline_rpc::mds_leader::Failure;
+use spline_rpc::metadata_leader::Failure;
 use spline_trust::{Credentials, HostDir, Role};
 use spline_types::Level;
 use std::fs::File;

@@ -23,7 +23,7 @@ use crate::storage::voters::{member_of, node_of};
 use futures_util::future::{BoxFuture, join_all};
 use spline_raft::{Address, Group, RaftHost, Role};
 use spline_rpc::cluster_id::ClusterId;
-use spline_rpc::mds_leader::Failure;
+use spline_rpc::metadata_leader::Failure;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -8,7 +8,7 @@ use crate::storage::meta_log::Revision;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::members_client::MembersClient;
-use spline_rpc::mds_leader::{Call, Failure, Leader, Repeat};
+use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_types::Level;
 use std::net::SocketAddr;
 use std::time::Duration;

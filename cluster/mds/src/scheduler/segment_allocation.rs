@@ -4,11 +4,12 @@
 //! cluster keeps a list of the emptiest ones for several segments. It is soft state, and is made
 //! again at once when a chunkserver or a copyset changes. Must never know: volumes, the log.
 
-use crate::scheduler::segment_copysets::{Candidate, SEGMENT_COPYSETS, place_chunks};
+use crate::scheduler::segment_copysets::{Candidate, place_chunks};
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
 use crate::state::record::{Chunkserver, Copyset, Segment};
 use crate::state::refusal::Refusal;
+use crate::state::segment::SEGMENT_COPYSETS;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::BTreeMap;

@@ -2,13 +2,10 @@
 //!
 //! Called by `segment_allocation`. Pure: the caller passes the source of random numbers.
 
+use crate::state::segment::SEGMENT_COPYSETS;
 use rand::{Rng, RngExt};
 use spline_types::{ChunkserverId, CopysetId};
 use std::cmp::Ordering;
-
-/// Number of copysets that hold a segment. Few, because raft works per group and round, and writes
-/// to one busy region then share rounds. More than one, so that a busy region has several leaders.
-pub(crate) const SEGMENT_COPYSETS: usize = 3;
 
 /// A copyset that may get new chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

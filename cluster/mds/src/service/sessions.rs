@@ -9,7 +9,7 @@ use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
 use spline_rpc::mds as pb;
-use spline_rpc::mds_leader::unreached_in;
+use spline_rpc::metadata_leader::unreached_in;
 use spline_types::{Epoch, Level, SegmentIndex, VolumeId, VolumeName};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};

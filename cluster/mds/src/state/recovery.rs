@@ -12,11 +12,11 @@ use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::row_key::Key;
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
-use crate::scheduler::segment_copysets::SEGMENT_COPYSETS;
 use crate::state::command::recovery::{Claim, Group, RecoveryReport, Step, VolumeData};
 use crate::state::command::{Answer, Command, Outcome};
 use crate::state::record::{Restored, Writer};
 use crate::state::refusal::Refusal;
+use crate::state::segment::SEGMENT_COPYSETS;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId,

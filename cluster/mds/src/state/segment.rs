@@ -71,6 +71,10 @@ impl Segment {
     }
 }
 
+/// Number of copysets that hold a segment. Few, because raft works per group and round, and writes
+/// to one busy region then share rounds. More than one, so that a busy region has several leaders.
+pub(crate) const SEGMENT_COPYSETS: usize = 3;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@ use crate::stores::BackupLocation;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::workers_client::WorkersClient;
-use spline_rpc::mds_leader::{Call, Failure, Leader, Repeat};
+use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_types::{Level, VolumeId};
 use std::net::SocketAddr;
 use std::sync::OnceLock;

@@ -6,7 +6,7 @@
 //!
 //! | | destination | source | state of the record |
 //! |---|---|---|---|
-//! | 1 | knocks, and reads past the page cache (`takeover_waiter`) | looks more often (`ownership_watch`) | held |
+//! | 1 | knocks, reads uncached (`takeover_waiter`) | polls faster (`ownership_watch`) | held |
 //! | 2 | asks (`claim`) | | held |
 //! | 3 | | loses its session, which recalls the file | yielding |
 //! | 4 | | proves that nobody on its host has the file, and syncs | yielded |

@@ -8,7 +8,7 @@
 use super::blocking;
 use crate::mds as pb;
 use crate::mds::hosts_client::HostsClient;
-use crate::mds_leader::{Call, Failure, Leader};
+use crate::metadata_leader::{Call, Failure, Leader};
 use spline_trust::{Certificate, Credentials, HostDir, HostKey, HostLock, Trust, TrustError};
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use prost::Message;
 use spline_mds::state::MetaState;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
-use spline_rpc::mds_leader::Leader;
+use spline_rpc::metadata_leader::Leader;
 use spline_types::Level;
 use spline_types::limits::CHUNK_BYTES;
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
-use spline_rpc::mds_leader::{Call, Failure, Leader, Repeat};
+use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::path::Path;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use crate::control::address_book::{PeerAddress, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::recovery_client::RecoveryClient;
-use spline_rpc::mds_leader::{Call, Leader, Repeat};
+use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_types::{CopysetId, VolumeId};
 use spline_wire::Identity;
 use std::net::SocketAddr;

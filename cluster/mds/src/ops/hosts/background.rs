@@ -12,7 +12,7 @@ use crate::state::hosts::{HostCommand, Plain, Register};
 use crate::state::record::members::MemberId;
 use crate::state::refusal::Refusal;
 use futures_util::future::join_all;
-use spline_rpc::mds_leader::Leader;
+use spline_rpc::metadata_leader::Leader;
 use spline_rpc::policy_follower::{Process, follow};
 use spline_trust::{Authority, Certificate};
 use spline_types::Level;

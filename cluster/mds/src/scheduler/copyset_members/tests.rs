@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::scheduler::segment_copysets::*;
+use crate::state::segment::SEGMENT_COPYSETS;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

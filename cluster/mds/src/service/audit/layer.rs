@@ -127,7 +127,7 @@ impl Recorder {
     async fn end(&self, call: &Call, error: Option<Status>, by_admin: bool) {
         let is_too_fast = |status: &Status| !by_admin && status.code() == Code::ResourceExhausted;
         if error.as_ref().is_some_and(|status| {
-            spline_rpc::mds_leader::is_not_leader(status) || is_too_fast(status)
+            spline_rpc::metadata_leader::is_not_leader(status) || is_too_fast(status)
         }) {
             // It was not looked at, and the caller repeats it.
             return call.forget();

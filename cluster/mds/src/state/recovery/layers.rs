@@ -4,12 +4,12 @@
 //! what. If nobody tells, its layer is *lost*: it names a dead snapshot of the clone itself. So the
 //! clone's own blocks can be read, and the others give errors, not zeros.
 
-use crate::scheduler::segment_copysets::SEGMENT_COPYSETS;
 use crate::state::MetaState;
 use crate::state::command::recovery::{Covers, RecoveryReport, ReportedLayer};
 use crate::state::record::snapshots::{Layer, Snapshot, SnapshotId, Source};
 use crate::state::record::{Segment, Volume, Writer};
 use crate::state::refusal::Refusal;
+use crate::state::segment::SEGMENT_COPYSETS;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 

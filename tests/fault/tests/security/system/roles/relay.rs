@@ -69,7 +69,7 @@ fn look(testbed: &Testbed, by: &str) -> anyhow::Result<()> {
     })?;
     assert!(ClusterId::named_in(answer.metadata()).is_some());
     assert_eq!(
-        spline_rpc::mds_leader::servers_in(answer.metadata()),
+        spline_rpc::metadata_leader::servers_in(answer.metadata()),
         [""; 0],
         "the user can not call them"
     );

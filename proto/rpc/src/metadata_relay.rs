@@ -7,7 +7,7 @@
 use crate::caller::{Caller, name_user};
 use crate::cluster_id::ClusterId;
 use crate::fault::cause_of;
-use crate::mds_leader::{self, Call, Failure, Leader, Repeat};
+use crate::metadata_leader::{self, Call, Failure, Leader, Repeat};
 use crate::raw_message::{self, Raw};
 use crate::required_roles::{Right, Role};
 use prost::bytes::Bytes;
@@ -127,7 +127,7 @@ fn status_of(failure: Failure) -> Status {
             Status::unavailable(format!("{address}: {}", cause_of(&status)))
         }
         Failure::Refused { mut status, .. } => {
-            status.metadata_mut().remove(mds_leader::SERVERS);
+            status.metadata_mut().remove(metadata_leader::SERVERS);
             status
         }
         Failure::OtherCluster { other, .. } => {
