@@ -37,14 +37,19 @@ fn export(runtime_dir: &Path, entry: &DirEntry) -> Option<(String, PathBuf)> {
 
     let file = BufReader::new(File::open(&path).ok()?.take(STATUS_BYTES_MAX));
     let Status { volume, export, sockets, .. } = serde_json::from_reader(file).ok()?;
-    let socket = sockets.iter().find_map(|uri| match NbdAddress::of_uri(uri)? {
-        NbdAddress::Unix(socket) => Some(socket),
-        NbdAddress::Tcp(_) => None,
-    })?;
+    let uri = sockets.iter().find(|uri| uri.starts_with("nbd+unix:///?socket="));
+    let uri = uri.filter(|uri| has_sound_escapes(uri))?;
+    let NbdAddress::Unix(socket) = NbdAddress::of_uri(uri)? else { return None };
 
     let is_its_own = path == status::path(runtime_dir, Kind::Nbd, &volume);
     // Every nebd answers to the empty name.
     (!volume.is_empty() && export == volume && is_its_own).then_some((volume, socket))
+}
+
+/// Whether two hexadecimal digits follow each `%`. [`NbdAddress::of_uri`] would keep any other `%`.
+fn has_sound_escapes(uri: &str) -> bool {
+    let is_hex = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    uri.split('%').skip(1).all(|rest| rest.get(..2).is_some_and(is_hex))
 }
 
 #[cfg(test)]
@@ -62,6 +67,7 @@ mod tests {
             ("d.vhost", "d.vhost", "d.vhost", "/d"),
             ("e", "other", "other", "/e"),
             ("f", "f", "other", "/f"),
+            ("g", "g", "g", "/g%2"),
             ("", "", "", "/h"),
         ] {
             let sockets = ["nbd://127.0.0.1:1".into(), format!("nbd+unix:///?socket={socket}")];

@@ -11,6 +11,7 @@ use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use thiserror::Error;
+use vm_memory::AtomicInteger;
 
 /// Why a file cannot be mapped.
 #[derive(Debug, Error)]
@@ -129,9 +130,18 @@ impl Mapping {
         debug_assert!(written.is_some(), "write beyond the end: at={at} length={}", bytes.len());
     }
 
+    fn atomic<T: AtomicInteger>(&self, at: u64) -> Option<&T> {
+        let is_aligned = |address: *mut u8| address.cast::<T>().is_aligned();
+        debug_assert!(
+            self.pointer(at, size_of::<T>()).is_none_or(is_aligned),
+            "unaligned: at={at}"
+        );
+        self.bytes.atomic(at)
+    }
+
     /// Sets bits of one byte.
     pub(super) fn set_bits(&self, at: u64, bits: u8) {
-        if let Some(byte) = self.bytes.atomic::<AtomicU8>(at) {
+        if let Some(byte) = self.atomic::<AtomicU8>(at) {
             byte.fetch_or(bits, Ordering::AcqRel);
         }
     }
@@ -143,12 +153,12 @@ macro_rules! atomic_access {
         impl Mapping {
             /// Loads an aligned integer at `at`. Returns 0 if it is not in the mapping.
             pub fn $load(&self, at: u64, order: Ordering) -> $int {
-                self.bytes.atomic::<$atomic>(at).map_or(0, |integer| integer.load(order))
+                self.atomic::<$atomic>(at).map_or(0, |integer| integer.load(order))
             }
 
             /// Stores an aligned integer at `at`. Does nothing if it is not in the mapping.
             pub fn $store(&self, at: u64, value: $int, order: Ordering) {
-                if let Some(integer) = self.bytes.atomic::<$atomic>(at) {
+                if let Some(integer) = self.atomic::<$atomic>(at) {
                     integer.store(value, order);
                 }
             }
