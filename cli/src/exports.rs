@@ -66,7 +66,7 @@ pub(crate) fn as_served(args: flags::Export) -> flags::Export {
 
 /// The directory of the sockets, logs and status files.
 fn dir(args: &flags::Export) -> anyhow::Result<PathBuf> {
-    Ok(std::path::absolute(&args.runtime_dir)?.join("nebd"))
+    Ok(spline_export::status::dir(&std::path::absolute(&args.runtime_dir)?))
 }
 
 /// The volume's export, which may have died with its nebd. A new one must then use the same
@@ -177,7 +177,7 @@ fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> 
         spec.volume.len()
     );
 
-    let dir = spec.runtime_dir.join("nebd");
+    let dir = spline_export::status::dir(&spec.runtime_dir);
     std::fs::create_dir_all(&dir).with_context(|| {
         format!(
             "can not create the directory, choose another with --runtime-dir: path={}",

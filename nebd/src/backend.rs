@@ -1,7 +1,7 @@
 //! The side of the gateway, which all front-ends share.
 //!
 //! Each thread that serves requests owns a [`Backend`]: its [`link`] to the gateway, and the way
-//! that requests take, which is the link's ring or a lent [`lent_file`](mod@file). The thread keeps
+//! that requests take, which is the link's ring or a [`lent_file`]. The thread keeps
 //! its unanswered requests in an [`inflight`] table. Must not know: NBD, virtio.
 
 pub mod export_info;

@@ -124,7 +124,7 @@ fn toml(spec: &NebdSpec) -> anyhow::Result<String> {
         }
         other => bail!("a service needs a unix socket: at={other}"),
     };
-    let dir = spec.runtime_dir.join("nebd");
+    let dir = spline_export::status::dir(&spec.runtime_dir);
     ensure!(
         socket.starts_with(&dir),
         "the service can only listen in {}, choose another path with --socket: socket={}",

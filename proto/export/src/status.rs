@@ -128,7 +128,7 @@ fn serving() -> String {
     State::Serving.name().into()
 }
 
-/// The directory of all status files.
+/// The directory of the status files, and of the other files of exports.
 pub fn dir(runtime_dir: &Path) -> PathBuf {
     runtime_dir.join("nebd")
 }

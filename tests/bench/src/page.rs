@@ -1,4 +1,5 @@
-//! The page of tables. Each part is replaced by itself, because all together take hours. Pure.
+//! The page of tables. A run replaces only the parts that it measured, because all together take
+//! over an hour. Pure.
 
 const HEAD: &str = "# Benchmarks\n\n\
     `make bench` writes this page, one section for each part. [Performance](performance.md) has\n\

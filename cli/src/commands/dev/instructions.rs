@@ -68,8 +68,12 @@ pub(crate) fn human(facts: &ConnectionInfo) -> String {
         [&facts.gateway, &facts.runtime_dir].map(|path| quoted(&path.to_string_lossy()));
     let (path, spline) =
         found(std::env::current_exe().ok(), &std::env::var_os("PATH").unwrap_or_default());
-    let address = match files::socket(&facts.runtime_dir.join("nebd"), Kind::Nbd, next_volume, &[])
-    {
+    let address = match files::socket(
+        &spline_export::status::dir(&facts.runtime_dir),
+        Kind::Nbd,
+        next_volume,
+        &[],
+    ) {
         Ok(_) => "",
         // The directory's path leaves no room for a socket.
         Err(_) => " --tcp 127.0.0.1:0",

@@ -50,7 +50,7 @@ impl Disk {
 /// The socket at which the hook exports a volume.
 pub(super) fn socket(volume: &str, runtime_dir: &Path) -> anyhow::Result<PathBuf> {
     let name = volume.replace('+', "%2B").replace('/', "+");
-    let path = runtime_dir.join("nebd").join(format!("{PREFIX}{name}{SUFFIX}"));
+    let path = spline_export::status::dir(runtime_dir).join(format!("{PREFIX}{name}{SUFFIX}"));
     ensure!(
         path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX,
         "name is too long for the socket of the hook, give the volume a shorter one: \
@@ -62,7 +62,7 @@ pub(super) fn socket(volume: &str, runtime_dir: &Path) -> anyhow::Result<PathBuf
 
 fn volume(socket: &Path, runtime_dir: &Path) -> Option<String> {
     let name = socket
-        .strip_prefix(runtime_dir.join("nebd"))
+        .strip_prefix(spline_export::status::dir(runtime_dir))
         .ok()?
         .to_str()
         .filter(|name| !name.contains('/'))?;

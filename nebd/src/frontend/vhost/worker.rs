@@ -30,7 +30,7 @@ use crate::backend::inflight::{Entry, Inflight, Limits};
 use crate::backend::lent_file::uring::Ring;
 use crate::backend::link::Link;
 use crate::backend::takeover::Takeover;
-use crate::backend::{Backend, DOORBELL, LINK, Transport};
+use crate::backend::{Backend, DOORBELL, LINK};
 use crate::frontend::vhost::mailbox::{Done, Doorbell, Mailbox, Order, Report};
 use crate::frontend::vhost::memory::{GuestMemory, Segment};
 use crate::frontend::vhost::pending_request::PendingRequest;
@@ -318,9 +318,7 @@ impl Worker {
     /// requests.
     fn finish(&mut self) {
         self.setup.metrics.inflight.set(self.table.len() as i64);
-        if let Some((ring, _)) = self.backend.ring() {
-            self.setup.metrics.link_wakeups.inc_by(ring.link().new_doorbells());
-        }
+        self.setup.metrics.link_wakeups.inc_by(self.backend.new_doorbells());
 
         let flushed = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);
         let flushed: Vec<u16> = flushed.map(|(queue, _)| *queue).collect();
