@@ -144,12 +144,16 @@ fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> R
         Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
     load.wait_for_progress(SOME).with_context(|| gateway.log_tail())?;
 
-    // The gateway may have called the chunkserver before that had loaded its certificate.
+    // A gateway that is restarted in the middle of a handshake hangs up by itself, which the server
+    // counts too. No connection of the flood ends that way, because all are held open.
     let refusals = |port| {
+        let (page, name) = (([127, 0, 0, 1], port).into(), "spline_connections_refused_total");
         storage.within(|| {
-            metrics::sum(([127, 0, 0, 1], port).into(), "spline_connections_refused_total")
+            let hung_up = metrics::sum(page, &format!("{name}{{reason=\"handshake\""))?;
+            Ok(metrics::sum(page, name)? - hung_up)
         })
     };
+    // The gateway may have called the chunkserver before that had loaded its certificate.
     let at_start = [(&mds, 9000, refusals(9000)?), (&chunkserver, 9001, refusals(9001)?)];
 
     let mut held = Vec::new();
