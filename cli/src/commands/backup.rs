@@ -1,5 +1,5 @@
 //! `spline backup …`: backups of volumes. For those of the metadata see
-//! [`crate::commands::mds::backup`].
+//! [`crate::commands::mds::backup_and_loss`].
 //!
 //! Called by `main`. Must not know how a store is laid out, or its keys: a worker does all that
 //! needs the store.

@@ -3,15 +3,15 @@
 //!
 //! Called by `main`. Modules in the order of a start: [`directory`] (the directory and what is
 //! remembered) → [`servers`] (what runs in this process) → [`exports`] (nebd processes, kept alive)
-//! → [`check`] or [`instructions`].
+//! → [`read_back_check`] or [`instructions`].
 //!
 //! If this process crashes, its nebd processes keep running. The next start finds and keeps them,
 //! and their guests notice only a delay. A clean stop ends them.
 
-mod check;
 mod directory;
 mod exports;
 mod instructions;
+mod read_back_check;
 mod servers;
 
 use crate::exports::nbd_client::NbdAddress;
@@ -92,7 +92,7 @@ fn serve(
 
     let exports = Exports::start(vec![spec.clone()], START_LIMIT)?;
     let outcome = if args.check {
-        check::run(dir, &spec, &address, left, output)
+        read_back_check::run(dir, &spec, &address, left, output)
     } else {
         output.print(
             &instructions::facts(dir, servers, &spec, next_volume, began.elapsed()),
@@ -137,7 +137,7 @@ async fn ready_volume(
     let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;
     let is_for_check = name.as_str() == CHECK_VOLUME.0;
     let left = match mds.find(&name).await? {
-        Some(volume) if is_for_check => check::left_on(&volume, dir.state().checked)?,
+        Some(volume) if is_for_check => read_back_check::left_on(&volume, dir.state().checked)?,
         Some(_) => None,
         None => {
             let volume = mds

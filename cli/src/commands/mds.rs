@@ -2,7 +2,7 @@
 //!
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
-mod backup;
+mod backup_and_loss;
 
 use crate::commands::cluster::NotServing;
 use crate::mds_connection;
@@ -28,7 +28,7 @@ pub(crate) async fn run(command: MdsCommand, mds: &[String], output: Output) -> 
     match command {
         MdsCommand::Status => status(&client, output).await,
         MdsCommand::Backup(command) => {
-            crate::commands::mds::backup::run(command, &client, output).await
+            crate::commands::mds::backup_and_loss::run(command, &client, output).await
         }
         MdsCommand::Rm { id } => remove(&client, id, output).await,
     }
@@ -106,5 +106,5 @@ pub(crate) enum MdsCommand {
     },
     /// Backups, and what follows a restore.
     #[command(flatten)]
-    Backup(crate::commands::mds::backup::BackupCommand),
+    Backup(crate::commands::mds::backup_and_loss::BackupCommand),
 }

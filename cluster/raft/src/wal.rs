@@ -8,8 +8,8 @@
 //! proposed, which matters on a full disk) → the handle below → `state` (readable from here on) →
 //! `pending_blobs` (a [`BlobStore`] stores its large data) → `queue` → `committer` → [`format`] →
 //! [`disk`]. `segment_preparer` keeps segments ready. `reader` reads entries that are no longer in
-//! the cache. `recovery` rebuilds the state from the files. `space_needs` tells other users of the
-//! disk what the log needs.
+//! the cache. `recovery` rebuilds the state from the files. `disk_headroom` tells other users of
+//! the disk what the log needs.
 //!
 //! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of
 //! [`WalConfig`]).
@@ -18,6 +18,7 @@ mod admission;
 mod cache;
 mod committer;
 pub mod disk;
+mod disk_headroom;
 pub mod format;
 mod group_log;
 mod interface;
@@ -28,7 +29,6 @@ mod reader;
 mod recovery;
 mod segment_preparer;
 mod segments;
-mod space_needs;
 mod state;
 pub mod sync_latency;
 
@@ -50,8 +50,8 @@ use tokio::runtime::Handle;
 use crate::blob_store::{BlobRef, BlobStore};
 use crate::vocabulary::GroupId;
 pub use admission::AdmissionPermit;
+pub use disk_headroom::LogSpaceNeeds;
 pub use interface::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
-pub use space_needs::LogSpaceNeeds;
 
 use committer::{Committer, Cursor};
 use disk::{Directory, Disk};

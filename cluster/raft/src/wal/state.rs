@@ -460,8 +460,8 @@ mod tests {
 
     use super::*;
     use crate::wal::disk::DiskFile;
+    use crate::wal::disk_headroom::LogSpaceNeeds;
     use crate::wal::segments::SegmentWork;
-    use crate::wal::space_needs::LogSpaceNeeds;
 
     /// A segment file of this length.
     struct Length(u64);

@@ -13,7 +13,7 @@ pub struct LogSpaceNeeds(pub(super) Arc<Shared>);
 
 impl fmt::Debug for LogSpaceNeeds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogRoom")
+        f.debug_struct("LogSpaceNeeds")
             .field("growth", &self.growth())
             .field("missing", &self.missing())
             .finish()
