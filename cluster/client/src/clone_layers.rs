@@ -122,8 +122,8 @@ impl<N: Network> Session<N> {
         &self,
         span: Span,
         payload: Vec<Bytes>,
+        give_up_at: Option<Instant>,
     ) -> Result<SpanAnswer, Fault> {
-        let give_up_at = self.give_up_at(Instant::now());
         let look =
             LayerRead { chunk: span.chunk.index, op: span.op, range: span.range, give_up_at };
         if span.op.modifies() {
@@ -138,8 +138,8 @@ impl<N: Network> Session<N> {
         &self,
         span: Span,
         payload: Vec<Bytes>,
+        give_up_at: Option<Instant>,
     ) -> Result<SpanAnswer, Fault> {
-        let give_up_at = self.give_up_at(Instant::now());
         if matches!(span.op, ChunkOp::Write | ChunkOp::WriteZeroes) {
             self.mark_clone(span, give_up_at).await;
         }

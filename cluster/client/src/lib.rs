@@ -5,14 +5,14 @@
 //! failed attempt proves, when and where to retry, how to talk to the metadata server. Must never
 //! know: guests, links, how a request was split, how chunks are stored, raft.
 //!
-//! Invariants to which it contributes: `no_late_duplicate` (`attempt`), `one_writer` (every command
-//! carries the session's epoch; a lost session returns nothing but `Fenced`), `complete_once` (one
-//! call, one return value), `bounded` (attempts and pauses have limits; the gateway limits the
-//! number of requests).
+//! Invariants to which it contributes: `no_late_duplicate` (`attempt`), `takes_effect_once`
+//! (`range_lock`), `one_writer` (every command carries the session's epoch; a lost session returns
+//! nothing but `Fenced`), `complete_once` (one call, one return value), `bounded` (attempts and
+//! pauses have limits; the gateway limits the number of requests).
 //!
 //! Modules in the order of a request: `client` (opens sessions) → `volume` (one session; sends
-//! each span until it is answered) → `route` (which chunkserver) → `attempt` (fence tag) →
-//! `transport` → `retry` (judges the outcome). `fencing` fences older sessions, before the
+//! each span until it is answered) → `range_lock` → `route` (which chunkserver) → `attempt` (fence
+//! tag) → `transport` → `retry` (judges the outcome). `fencing` fences older sessions, before the
 //! first span or in the background. `mds_types` has the types for calls to the metadata server,
 //! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
 //! `waiting_requests` shows a caller which copysets hold it up.
@@ -31,6 +31,7 @@ mod flatten;
 mod lease_renewal;
 mod mds_types;
 mod metrics;
+mod range_lock;
 mod recovery_report;
 mod retry;
 mod route;

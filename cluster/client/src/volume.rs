@@ -12,6 +12,7 @@ use crate::eras::Eras;
 use crate::fencing::FenceTargets;
 use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
+use crate::range_lock::RangeLocks;
 use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
@@ -244,6 +245,7 @@ pub(crate) struct Session<N> {
     pub(crate) routes: Arc<Routes>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) attempts: Attempts,
+    pub(crate) changes: RangeLocks,
     pub(crate) policy: OnUnavailable,
     pub(crate) fence: Fence,
     pub(crate) eras: Arc<Eras>,
@@ -291,6 +293,7 @@ impl<N: Network> Session<N> {
             routes,
             metrics,
             attempts,
+            changes: RangeLocks::default(),
             policy,
             fence,
             eras,
@@ -316,21 +319,20 @@ impl<N: Network> Session<N> {
         span: Span,
         payload: Vec<Bytes>,
     ) -> Result<SpanAnswer, Fault> {
+        // The wait for the lock counts too. Those before it in the queue give up earlier.
+        let give_up_at = self.give_up_at(Instant::now());
+        let range = span.range.in_volume(span.chunk.index);
+        let _lock = if span.op.modifies() { Some(self.changes.lock(range).await) } else { None };
+
         if is_layered(&self.layers, span.chunk.index) {
             // Boxed: its state is large, and would be moved with the requests of all other volumes.
-            return Box::pin(self.execute_layered(span, payload)).await;
+            return Box::pin(self.execute_layered(span, payload, give_up_at)).await;
         }
         if !self.layers.is_empty() {
-            return Box::pin(self.execute_beside_layers(span, payload)).await;
+            return Box::pin(self.execute_beside_layers(span, payload, give_up_at)).await;
         }
-        let body = self
-            .call(
-                span,
-                ChunkView::Session { layered: false },
-                payload,
-                self.give_up_at(Instant::now()),
-            )
-            .await?;
+        let body =
+            self.call(span, ChunkView::Session { layered: false }, payload, give_up_at).await?;
         answer_of(&span, body).inspect_err(|fault| self.metrics.failed(*fault))
     }
 
