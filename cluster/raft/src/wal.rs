@@ -186,6 +186,7 @@ impl Wal {
 
     /// Removes every entry after `index`, or all entries for `None`. Reads see this at once.
     pub fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WalDone) {
+        self.open.shared.metrics.truncations.inc();
         self.control(group, Record::Truncate(index.map_or(0, |index| index + 1)), done);
     }
 

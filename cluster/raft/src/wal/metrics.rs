@@ -24,6 +24,8 @@ pub(super) struct Metrics {
     pub(super) written_bytes: Counter,
     /// Entries read from the disk because they were no longer in memory.
     pub(super) disk_reads: Counter,
+    /// Times that entries were removed from the end of a group's log.
+    pub(super) truncations: Counter,
     live: Gauge,
     ready: Gauge,
     free: Gauge,
@@ -38,6 +40,7 @@ impl Metrics {
             batch_bytes: Histogram::new(exponential_buckets(512.0, 4.0, 9)),
             written_bytes: Counter::default(),
             disk_reads: Counter::default(),
+            truncations: Counter::default(),
             live: Gauge::default(),
             ready: Gauge::default(),
             free: Gauge::default(),
@@ -69,6 +72,11 @@ impl Metrics {
             "spline_wal_disk_reads",
             "Entries read from the disk",
             m.disk_reads.clone(),
+        );
+        registry.register(
+            "spline_wal_truncations",
+            "Ends of logs that were cut off",
+            m.truncations.clone(),
         );
         registry.register(
             "spline_wal_segments_live",
