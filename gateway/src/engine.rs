@@ -74,48 +74,48 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 pub(crate) mod buffer;
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod doorbell;
 mod file;
 mod rbd;
 
 /// Properties of an open engine, which do not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct EngineTraits {
+pub struct EngineTraits {
     /// A power cut may lose answered writes, until a flush is answered.
-    pub(crate) volatile_cache: bool,
+    pub volatile_cache: bool,
     /// Writes are refused.
-    pub(crate) read_only: bool,
+    pub read_only: bool,
     /// Write-zeroes is faster than writing zeros.
-    pub(crate) fast_zero: bool,
+    pub fast_zero: bool,
     /// Seeks are slow, as on a hard disk.
-    pub(crate) rotational: bool,
+    pub rotational: bool,
     /// The smallest aligned range, in bytes, whose discard gives space back: a power of two. 0:
     /// nothing that guests should know.
-    pub(crate) discard_bytes: u32,
+    pub discard_bytes: u32,
     /// Identifies the volume even after a rename.
-    pub(crate) identity: Identity,
+    pub identity: Identity,
     /// Number of the session; 0 for engines without sessions.
-    pub(crate) epoch: Epoch,
+    pub epoch: Epoch,
     /// The first session since which no other gateway has held the volume; 0 for engines without
     /// sessions.
-    pub(crate) run_since: Epoch,
+    pub run_since: Epoch,
     /// What happens to requests while the volume is unavailable.
-    pub(crate) on_unavailable: OnUnavailable,
+    pub on_unavailable: OnUnavailable,
 }
 
 /// Properties that may change while an engine is open; links watch them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct EngineStatus {
+pub struct EngineStatus {
     /// Bytes of the volume; only grows.
-    pub(crate) size: u64,
+    pub size: u64,
     /// A newer session exists (`one_writer`): every later request is refused with `Fenced`.
-    pub(crate) lost: bool,
+    pub lost: bool,
 }
 
 /// The result of a request that succeeded.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum EngineAnswer {
+pub enum EngineAnswer {
     /// Done, without data.
     Done,
     /// The bytes of a read, in order; together exactly as long as the range.
@@ -127,7 +127,7 @@ pub(crate) enum EngineAnswer {
 
 /// Why a volume could not be opened. The text is one line for people.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum OpenError {
+pub enum OpenError {
     /// The volume does not exist, or must not be served here.
     #[error("{0}")]
     NotFound(String),
@@ -145,8 +145,8 @@ pub(crate) enum OpenError {
     Internal(String),
 }
 
-/// Serves the requests of one volume. See the [module](self) for the order of calls.
-pub(crate) trait Engine: Send + Sync + 'static {
+/// Serves the requests of one volume. `engine.rs` shows the order of calls.
+pub trait Engine: Send + Sync + 'static {
     /// The engine's name in logs and in `spline gateway status`: `cluster`, `file`, `rbd`.
     fn name(&self) -> &'static str;
 
@@ -190,7 +190,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     fn status(&self) -> watch::Receiver<EngineStatus>;
 
     /// Watches the limits that people have set for the volume. The engine only knows them; the
-    /// [throttle](crate::session::throttle) keeps them.
+    /// throttle keeps them.
     fn limits(&self) -> watch::Receiver<VolumeLimits> {
         watch::Sender::new(VolumeLimits::NONE).subscribe()
     }
@@ -238,7 +238,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
 
     /// Whether the next process may have taken the volume from this one as soon as it has
-    /// [adopted](Opener::adopt) it. If the upgrade then fails, the volume must be opened again.
+    /// adopted it. If the upgrade then fails, the volume must be opened again.
     fn is_taken_by_adoption(&self) -> bool {
         self.fences()
     }
@@ -269,10 +269,10 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
 /// What the next process needs to serve a volume, apart from its traits.
 #[derive(Debug, Default)]
-pub(crate) struct HandoverState {
+pub struct HandoverState {
     /// The open file, for engines that have one. The lock belongs to it, so it must not be released
     /// any more.
-    pub(crate) file: Option<OwnedFd>,
+    pub file: Option<OwnedFd>,
 }
 
 /// A session that another process of this gateway still serves, and hands over to this one.
@@ -290,7 +290,7 @@ pub(crate) struct InheritedVolume {
 /// to wait. Both are `Held` if the volume has gone to a third gateway since, whose writes may be
 /// newer than those of this guest (`no_late_duplicate`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum OpenMode {
+pub enum OpenMode {
     /// No other gateway may have the volume.
     #[default]
     Alone,
@@ -303,23 +303,24 @@ pub(crate) enum OpenMode {
 
 /// Conditions for opening a volume.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OpenOptions {
+pub struct OpenOptions {
     /// Nobody wants to write, so a volume that can not be written is accepted.
-    pub(crate) read_only: bool,
+    pub read_only: bool,
     /// Take the volume from another gateway even if its lease has not run out. Has no effect on a
     /// file that is not shared.
-    pub(crate) force: bool,
+    pub force: bool,
     /// The session that nebd resumes. nebd will send its unanswered requests again.
-    pub(crate) resumes: Option<Epoch>,
+    pub resumes: Option<Epoch>,
     /// The volume that nebd knows by this name. No other may be opened for it.
-    pub(crate) known: Option<Identity>,
+    pub known: Option<Identity>,
     /// The volume's file, if another process of this gateway lent it to this nebd, which has kept
     /// it open and locked.
-    pub(crate) kept: Option<Arc<OwnedFd>>,
+    pub kept: Option<Arc<OwnedFd>>,
     /// Do not wait for the lock of the volume's file. A nebd that still has the file will reconnect
     /// soon, and needs the cell in the registry.
-    pub(crate) gives_way: bool,
-    pub(crate) mode: OpenMode,
+    pub gives_way: bool,
+    /// What happens if another gateway has the volume.
+    pub mode: OpenMode,
 }
 
 /// The refusal if a name belongs to another volume than the one that nebd knows.

@@ -22,5 +22,8 @@ mod session;
 mod upgrade;
 
 pub use config::{Config, FileIo};
+// The cluster engine without links, for the simulation.
+pub use engine::cluster::Cluster;
+pub use engine::{Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
 pub use gateway::Gateway;
 pub use upgrade::{Launch, Predecessor};

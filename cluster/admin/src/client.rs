@@ -173,6 +173,6 @@ impl MdsClient {
 }
 
 fn leader_at(addresses: &[String]) -> Leader {
-    let user = spline_rpc::caller::name_or_number(rustix::process::geteuid().as_raw());
+    let user = spline_rpc::caller::name_or_number(nix::unistd::geteuid().as_raw());
     Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(user)
 }

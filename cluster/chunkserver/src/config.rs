@@ -94,6 +94,10 @@ pub struct Config {
     /// at a start.
     #[serde(deserialize_with = "size::text")]
     pub log_segment: String,
+    /// No key of the file: the lowest `log_segment`. The simulation makes no large entries, and
+    /// lowers it to fill many files.
+    #[serde(skip)]
+    pub log_segment_min: u64,
     /// Limit for copying replicas, bytes per second, such as `100M`.
     #[serde(deserialize_with = "size::text")]
     pub snapshot_rate: String,
@@ -124,6 +128,7 @@ impl Default for Config {
             election_max_ms: 1000,
             checkpoint_log: "64M".into(),
             log_segment: "64M".into(),
+            log_segment_min: LOG_SEGMENT_MIN,
             snapshot_rate: "400M".into(),
             scrub_rate: "8M".into(),
         }
@@ -242,7 +247,7 @@ impl Config {
     pub fn log_segment(&self) -> anyhow::Result<u64> {
         let bytes = size("log_segment", &self.log_segment)?;
         let fits =
-            (LOG_SEGMENT_MIN..=LOG_SEGMENT_MAX).contains(&bytes) && bytes.is_multiple_of(4096);
+            (self.log_segment_min..=LOG_SEGMENT_MAX).contains(&bytes) && bytes.is_multiple_of(4096);
         ensure!(
             fits,
             "value is out of range or no multiple of 4096: key=log_segment value={bytes} \

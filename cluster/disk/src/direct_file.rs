@@ -1,8 +1,7 @@
 //! Opens files for direct IO.
 
 use crate::ALIGNMENT;
-use rustix::fs::{FallocateFlags, OFlags, fallocate};
-use rustix::io::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,8 +15,8 @@ use std::path::Path;
 pub fn open_direct(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true);
-    match options.clone().custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path) {
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => options.open(path),
+    match options.clone().custom_flags(libc::O_DIRECT).open(path) {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => options.open(path),
         file => file,
     }
 }
@@ -27,5 +26,5 @@ pub fn open_direct(path: &Path) -> io::Result<File> {
 pub fn wait_for_writes(file: &File) {
     // ext4 and XFS wait for direct IO before they allocate, even if there is nothing to allocate
     // and even if that then fails.
-    let _ = fallocate(file, FallocateFlags::KEEP_SIZE, 0, ALIGNMENT as u64);
+    let _ = fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, ALIGNMENT as i64);
 }

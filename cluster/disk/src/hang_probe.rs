@@ -1,9 +1,9 @@
 //! Writes to a disk that nobody else writes to, so that it shows if it hangs.
 
 use crate::{ALIGNMENT, AlignedBuffer, DiskQueue};
-use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,11 @@ impl Probe {
     /// # Errors
     /// If the file system has no room, or no files without names.
     pub fn new(dir: &Path) -> io::Result<Self> {
-        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        let open = |flags| rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR);
-        Ok(Self(Arc::new(open(flags | OFlags::DIRECT).or_else(|_| open(flags))?.into())))
+        let open = |flags| {
+            File::options().read(true).write(true).mode(0o600).custom_flags(flags).open(dir)
+        };
+        let file = open(libc::O_TMPFILE | libc::O_DIRECT).or_else(|_| open(libc::O_TMPFILE))?;
+        Ok(Self(Arc::new(file)))
     }
 
     /// Never returns. On another thread than that of `queue`, it also shows when that thread stands

@@ -1,8 +1,9 @@
 //! The engine for hosts that forbid io_uring: a few threads that make blocking system calls.
 
 use crate::request::{Operation, PendingRequests, Request};
-use rustix::io::{ReadWriteFlags, pread, pwritev2, retry_on_intr};
-use std::io::{self, IoSlice};
+use nix::errno::Errno;
+use std::io;
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -66,18 +67,34 @@ impl Drop for Lane {
 }
 
 fn execute(mut request: Request) {
-    let Request { file, at, operation, .. } = &mut request;
-    let result = retry_on_intr(|| match operation {
-        Operation::Read { into, bytes } => {
-            pread(&**file, into.spare(*bytes), *at).map(|(read, _)| read.len())
+    let result = loop {
+        match Errno::result(call(&mut request)) {
+            Err(Errno::EINTR) => {}
+            result => break result.map(isize::cast_unsigned),
         }
-        Operation::Write { data, is_durable } => {
-            let flags = if *is_durable { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
-            pwritev2(&**file, &[IoSlice::new(data)], *at, flags)
-        }
-        Operation::Sync => rustix::fs::fdatasync(&**file).map(|()| 0),
-    });
+    };
 
     // SAFETY: this is what the kernel has read into the spare memory.
     unsafe { request.complete(result.map_err(Into::into)) };
+}
+
+/// Makes the system call of a request, and returns its result.
+fn call(Request { file, at, operation, .. }: &mut Request) -> isize {
+    let (file, at) = (file.as_raw_fd(), at.cast_signed());
+    match operation {
+        Operation::Read { into, bytes } => {
+            let spare = into.spare(*bytes);
+            // SAFETY: the kernel writes only to the spare memory.
+            unsafe { libc::pread(file, spare.as_mut_ptr().cast(), spare.len(), at) }
+        }
+        Operation::Write { data, is_durable } => {
+            let flags = if *is_durable { libc::RWF_DSYNC } else { 0 };
+            let part =
+                libc::iovec { iov_base: data.as_ptr().cast_mut().cast(), iov_len: data.len() };
+            // SAFETY: the kernel only reads the data.
+            unsafe { libc::pwritev2(file, &part, 1, at, flags) }
+        }
+        // SAFETY: it uses no memory.
+        Operation::Sync => unsafe { libc::fdatasync(file) as isize },
+    }
 }

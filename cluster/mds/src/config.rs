@@ -98,6 +98,10 @@ pub struct Config {
     /// Address on which metrics are served over HTTP. Absent or empty: no metrics.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
+    /// No key of the file. Without it the cluster never gets an authority, and stays open. That is
+    /// for the simulation, because no seed repeats a key.
+    #[serde(skip)]
+    pub makes_authority: bool,
 }
 
 impl Default for Config {
@@ -128,6 +132,7 @@ impl Default for Config {
             loss_percent,
             demote_for: Duration::from_secs(30),
             metrics_listen: None,
+            makes_authority: true,
         }
     }
 }

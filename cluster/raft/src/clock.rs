@@ -7,7 +7,7 @@
 use std::ops::Add;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use nix::time::{ClockId, clock_gettime};
 
 /// A moment of CLOCK_BOOTTIME (clock_getres(2)): the time since the machine started, including
 /// suspensions.
@@ -16,9 +16,7 @@ pub(crate) struct Moment(Duration);
 
 impl Moment {
     pub(crate) fn now() -> Moment {
-        let now = clock_gettime(ClockId::Boottime);
-        // Neither number is negative, because the clock counts up from zero.
-        Moment(Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32))
+        Moment(clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock").into())
     }
 
     /// The time since this moment; zero if it is in the future.

@@ -53,7 +53,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(1);
 const SETTLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Opens volumes of the cluster.
-pub(crate) struct Cluster {
+pub struct Cluster {
     client: ClusterClient,
     /// The gateway's stable name.
     gateway: String,
@@ -61,7 +61,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(
+    /// Makes the opener of the gateway with this id. It connects when it is first used.
+    pub fn new(
         config: &Config,
         gateway: &str,
         registry: &mut prometheus_client::registry::Registry,
@@ -74,7 +75,11 @@ impl Cluster {
         Self { client, gateway: gateway.to_owned(), leases }
     }
 
-    pub(crate) async fn open(
+    /// Opens a volume or a snapshot.
+    ///
+    /// # Errors
+    /// Why it can not be served now.
+    pub async fn open(
         &self,
         name: &VolumeName,
         options: OpenOptions,

@@ -58,7 +58,7 @@ impl Caller {
     /// Whether the caller is a user of this host, other than root and this process's own.
     pub fn is_ordinary(&self) -> bool {
         let Self::User { uid, .. } = self else { return false };
-        *uid != 0 && *uid != rustix::process::geteuid().as_raw()
+        *uid != 0 && *uid != nix::unistd::geteuid().as_raw()
     }
 
     /// Its label in metrics.

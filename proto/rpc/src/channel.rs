@@ -108,7 +108,7 @@ async fn dial(
     };
     // Any user may take the port of a server that is down. People, also root, may call a cluster
     // that another user runs.
-    let is_server = !rustix::process::geteuid().is_root()
+    let is_server = !nix::unistd::geteuid().is_root()
         && (trust.credentials().is_some() || trust.policy().is_some());
     let must_prove = proof == ServerProof::Proven
         || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));

@@ -184,7 +184,7 @@ impl<'a> PolicyFollower<'a> {
         pb::FollowPolicyRequest {
             process: self.process.name.to_owned(),
             listen: self.process.listen.map(|address| address.to_string()).unwrap_or_default(),
-            hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            hostname: nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned(),
             host: own.map(|own| own.host().name.to_string()).unwrap_or_default(),
             generation: own.map_or(0, |own| own.host().generation.get()),
             issuer: own.map(|own| own.issuer().to_string()).unwrap_or_default(),

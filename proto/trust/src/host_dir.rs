@@ -155,7 +155,7 @@ impl HostDir {
     /// Creates the directory if there is none. For root, returns its owner, who is to get the
     /// files.
     fn prepare(&self) -> Result<Option<Owner>, TrustError> {
-        let is_root = rustix::process::geteuid().is_root();
+        let is_root = nix::unistd::geteuid().is_root();
         let parent = private_files::parent(&self.0);
         let prepare = || {
             fs::create_dir_all(parent)?;

@@ -75,7 +75,7 @@ pub(crate) fn listener_at(address: SocketAddr) -> Option<u32> {
 }
 
 pub(crate) fn own_user() -> u32 {
-    rustix::process::geteuid().as_raw()
+    nix::unistd::geteuid().as_raw()
 }
 
 /// Whether the user could read this process's keys anyway.

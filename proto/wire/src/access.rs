@@ -103,7 +103,7 @@ pub(crate) fn check_server(
 ) -> Result<(), String> {
     // Any user can take the port of a server that is down. Root can not tell, because it may call
     // the servers of all users.
-    if !server.may_act_as(role) && !rustix::process::geteuid().is_root() {
+    if !server.may_act_as(role) && !nix::unistd::geteuid().is_root() {
         trust.refuse(Refusal::LocalUser, server.address);
         return Err(format!(
             "it belongs to {server}: run the servers and gateways of a host as one user"

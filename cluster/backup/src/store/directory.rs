@@ -7,13 +7,14 @@ use super::{Activity, Answer, Backend, Item, OBJECT_BYTES_MAX, aside};
 use crate::object_keys::{ROOT, is_plain};
 use crate::{Error, Result};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use tokio::runtime;
 use tokio::sync::Semaphore;
 
 /// Most threads that work in one directory. One that hangs in the kernel can not be ended, so it
@@ -33,24 +34,26 @@ enum Access {
     Write,
 }
 
+/// The permits for this runtime's threads in one directory, or in all. They are kept by path,
+/// because threads outlive a store that is opened anew.
+fn threads(directory: Option<PathBuf>, most: usize) -> Arc<Semaphore> {
+    type Limits = HashMap<(runtime::Id, Option<PathBuf>), Arc<Semaphore>>;
+    static LIMITS: LazyLock<Mutex<Limits>> = LazyLock::new(Mutex::default);
+
+    let mut limits = LIMITS.lock().unwrap_or_else(PoisonError::into_inner);
+    limits.retain(|_, threads| Arc::strong_count(threads) > 1);
+    let key = (runtime::Handle::current().id(), directory);
+    limits.entry(key).or_insert_with(|| Arc::new(Semaphore::new(most))).clone()
+}
+
 impl Directory {
     /// Runs `work` on a thread, when the directory may have one more.
     async fn on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        static ALL: Semaphore = Semaphore::const_new(ALL_THREADS_MAX);
-        /// By path, because threads outlive a store that is opened anew.
-        static EACH: Mutex<BTreeMap<PathBuf, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
-        let threads = {
-            let mut each = EACH.lock().unwrap_or_else(PoisonError::into_inner);
-            each.retain(|_, threads| Arc::strong_count(threads) > 1);
-            each.entry(self.0.clone())
-                .or_insert_with(|| Arc::new(Semaphore::new(THREADS_MAX)))
-                .clone()
-        };
-
-        let permits = (threads.acquire_owned().await, ALL.acquire().await);
+        let own = threads(Some(self.0.clone()), THREADS_MAX).acquire_owned().await;
+        let permits = (own, threads(None, ALL_THREADS_MAX).acquire_owned().await);
         let work = move || {
             let _permits = permits;
             work()

@@ -15,10 +15,9 @@ pub struct Memory {
 impl Memory {
     /// Asks the kernel.
     pub fn of_this_process() -> Self {
-        let info = rustix::system::sysinfo();
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self {
-            machine: info.totalram.saturating_mul(info.mem_unit.into()),
+            machine: nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total()),
             limit: limit(Path::new("/sys/fs/cgroup"), &groups),
         }
     }

@@ -39,7 +39,7 @@ use spline_types::{ChunkId, ChunkIndex, CopysetId, Epoch, Era, Level, Seq, Versi
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// Versions of the file.
 const VERSIONS: Versions = Versions::new(&[
@@ -109,11 +109,8 @@ pub fn boot_id() -> Bytes {
 
 /// Returns the machine's boot id, as those builds name it.
 pub fn plain_boot_id() -> Bytes {
-    static ID: LazyLock<Bytes> = LazyLock::new(|| {
-        let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Bytes::copy_from_slice(text.trim().as_bytes())
-    });
-    ID.clone()
+    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    Bytes::copy_from_slice(text.trim().as_bytes())
 }
 
 impl Meta {

@@ -20,6 +20,7 @@ use super::block_address::Address;
 use super::checksum::crc32c;
 use super::chunk_map::{PART_BLOCKS, SLOTS_MAX, Slot};
 use arc_swap::ArcSwapOption;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{Level, Versions};
 use std::fs::File;
@@ -123,7 +124,7 @@ impl Slab {
         let file = File::options().read(true).write(true).open(path)?;
         spline_disk::wait_for_writes(&file);
         // Without this, reading the header would fill the page cache with what follows it.
-        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
 
         let slots = match kind {
             Kind::Chunk => STEP,

@@ -29,9 +29,9 @@ use super::chunk_map::{Map, Slot};
 use super::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use arc_swap::ArcSwap;
 use free_slots::FreeSlots;
+use nix::sys::statvfs::statvfs;
 use preallocator::SLAB_SLOTS;
 use prometheus_client::metrics::counter::Counter;
-use rustix::fs::statvfs;
 use spline_process::resource_shortage::Shortage;
 use spline_types::{ClusterLevel, Level};
 use std::collections::VecDeque;
@@ -490,12 +490,12 @@ fn after(slab: &Slab) -> u32 {
 /// Those of the system.
 pub fn disk_bytes(dir: &Path) -> io::Result<u64> {
     let stat = statvfs(dir)?;
-    Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+    Ok(stat.blocks().saturating_mul(stat.fragment_size()))
 }
 
 fn available(dir: &Path) -> io::Result<u64> {
     let stat = statvfs(dir)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }
 
 #[cfg(test)]

@@ -36,8 +36,8 @@ use checksum_log::ChecksumLog;
 use flush_holds::Holds;
 use flusher::{Barrier, Flusher, ROUND_BLOCKS, ROUND_CHECKSUMS, ROUND_PAGES};
 use futures_util::future::{join, try_join_all};
-use rustix::fs::{OFlags, fcntl_getfl};
-use rustix::io::Errno;
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::collections::BTreeSet;
@@ -422,7 +422,9 @@ impl SlotIo {
         self.forget(first, count);
 
         // Through the page cache, a lack of space may have cost an earlier write.
-        let is_direct = || fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::DIRECT));
+        let is_direct = || {
+            fcntl(&file, FcntlArg::F_GETFL).is_ok_and(|flags| flags & OFlag::O_DIRECT.bits() != 0)
+        };
         match written.map_err(StoreError::from) {
             Err(StoreError::Short(shortage)) if is_direct() => Err(StoreError::Short(shortage)),
             Err(error) => Err(self.fail(&slab, &error.into())),
@@ -560,8 +562,8 @@ impl SlotIo {
             // Direct IO passes on the disk's own word for a medium error.
             Err(error)
                 if matches!(
-                    Errno::from_io_error(&error),
-                    Some(Errno::IO | Errno::NODATA | Errno::ILSEQ)
+                    error.raw_os_error().map(Errno::from_raw),
+                    Some(Errno::EIO | Errno::ENODATA | Errno::EILSEQ)
                 ) =>
             {
                 Ok(None)

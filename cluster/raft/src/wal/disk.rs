@@ -3,14 +3,16 @@
 //! Called by recovery, the committer, the preparer and the reader. Tests implement the same traits
 //! with a simulated disk. Knows no format.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use rustix::fs::{FallocateFlags, FlockOperation, OFlags};
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, OFlag, fallocate};
+use nix::sys::statvfs::statvfs;
 use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_process::resource_shortage::Shortage;
 
@@ -88,10 +90,10 @@ impl Directory {
             .write(true)
             .open(path.join(LOCK_FILE))
             .map_err(failed("open lock file"))?;
-        match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        match lock.try_lock() {
             Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => return Err(WalError::InUse(path.to_owned())),
-            Err(error) => return Err(failed("lock directory")(error.into())),
+            Err(TryLockError::WouldBlock) => return Err(WalError::InUse(path.to_owned())),
+            Err(TryLockError::Error(error)) => return Err(failed("lock directory")(error)),
         }
         let mode = match mode {
             Some(mode) => mode,
@@ -105,7 +107,7 @@ impl Directory {
         let mut options = OpenOptions::new();
         options.read(true).write(true);
         if self.mode != WriteMode::Buffered {
-            options.custom_flags(OFlags::DIRECT.bits() as i32);
+            options.custom_flags(OFlag::O_DIRECT.bits());
         }
         options
     }
@@ -120,7 +122,7 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 fn probe(path: &Path) -> io::Result<WriteMode> {
     let _ = std::fs::remove_file(path);
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create_new(true).custom_flags(OFlags::DIRECT.bits() as i32);
+    options.read(true).write(true).create_new(true).custom_flags(OFlag::O_DIRECT.bits());
     let buffer = AlignedBuffer::zeroed(SECTOR);
     let tried =
         options.open(path).and_then(|file| file.write_all_at(buffer.as_ref(), SECTOR as u64));
@@ -129,7 +131,7 @@ fn probe(path: &Path) -> io::Result<WriteMode> {
             std::fs::remove_file(path)?;
             Ok(WriteMode::Direct)
         }
-        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::INVAL.raw_os_error()) => {
+        Err(error) if error.raw_os_error() == Some(Errno::EINVAL as i32) => {
             tracing::warn!(path = %path.display(), "direct io refused, using the page cache");
             let _ = std::fs::remove_file(path);
             Ok(WriteMode::Buffered)
@@ -161,9 +163,9 @@ impl Disk for Directory {
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         // Refused early, because otherwise the new file would take the last free space from others
         // for a moment, only to fail.
-        let disk = rustix::fs::statvfs(&self.path)?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
-            return Err(rustix::io::Errno::NOSPC.into());
+        let disk = statvfs(&self.path)?;
+        if disk.blocks_available().saturating_mul(disk.fragment_size()) < bytes {
+            return Err(Errno::ENOSPC.into());
         }
         let path = self.path.join(name);
         let file = self.options().create_new(true).open(&path)?;
@@ -183,8 +185,8 @@ impl Disk for Directory {
 /// Allocates the file and writes zeros. Later writes then change no filesystem metadata, so that a
 /// sync need not wait for the filesystem's journal.
 fn fill(file: &File, bytes: u64) -> io::Result<()> {
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
-        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
+    match fallocate(file, FallocateFlags::empty(), 0, bytes.cast_signed()) {
+        Ok(()) | Err(Errno::EOPNOTSUPP) => {}
         Err(error) => return Err(error.into()),
     }
     let zeros = AlignedBuffer::zeroed(ZERO_CHUNK);

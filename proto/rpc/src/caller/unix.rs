@@ -82,9 +82,9 @@ mod tests {
     async fn a_connection_says_whose_it_is() {
         let (one, _other) = UnixStream::pair().expect("opens");
         let Caller::User { uid, groups: told } = caller_of(&one) else { panic!("no user") };
-        assert_eq!(uid, rustix::process::geteuid().as_raw());
+        assert_eq!(uid, nix::unistd::geteuid().as_raw());
         let groups = nix::unistd::getgroups().expect("groups");
         assert!(groups.iter().all(|group| told.contains(&group.as_raw())), "{groups:?} {told:?}");
-        assert!(told.contains(&rustix::process::getegid().as_raw()));
+        assert!(told.contains(&nix::unistd::getegid().as_raw()));
     }
 }

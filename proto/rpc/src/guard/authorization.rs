@@ -49,7 +49,7 @@ pub(super) fn authorize(
         }
         (Caller::User { uid, .. }, _) => refuse(
             user(*uid),
-            format!("start it as {} or as root", user(rustix::process::geteuid().as_raw())),
+            format!("start it as {} or as root", user(nix::unistd::geteuid().as_raw())),
         ),
     }
 }

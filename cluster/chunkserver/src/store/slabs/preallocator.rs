@@ -5,8 +5,8 @@
 use super::{Slabs, State, available};
 use crate::store::chunk_map::SLOTS_MAX;
 use crate::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
 use spline_process::resource_shortage::remedy;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -120,13 +120,13 @@ impl Slabs {
             || available(&self.dir)? < Slab::bytes(slots) + self.kept()
             || slots > SLOTS_MAX - first
         {
-            return Err(Errno::NOSPC.into());
+            return Err(Errno::ENOSPC.into());
         }
 
         let (new, path) = (self.dir.join("new-slab"), self.dir.join(Kind::Made.name(first)));
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
-        let allocate = |how| fallocate(&file, how, 0, Slab::bytes(slots));
+        let allocate = |how| fallocate(&file, how, 0, Slab::bytes(slots).cast_signed());
         let ready = allocate(WRITE_ZEROES)
             .or_else(|_| allocate(FallocateFlags::empty()))
             .map_err(io::Error::from);

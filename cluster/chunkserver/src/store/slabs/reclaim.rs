@@ -7,12 +7,15 @@
 use super::{CHECKPOINT_ROOM, Slabs, available};
 use crate::store::chunk_map::Slot;
 use crate::store::slab::{SLOT_BYTES, Slab};
-use rustix::fs::{FallocateFlags, fallocate};
+use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs;
 use std::io;
 
 /// Slots that get their space back at once.
 const BACK_AT_ONCE: usize = 64;
+/// Gives the space of a range back to the filesystem.
+const HOLE: FallocateFlags =
+    FallocateFlags::FALLOC_FL_PUNCH_HOLE.union(FallocateFlags::FALLOC_FL_KEEP_SIZE);
 
 impl Slabs {
     /// Makes room for a checkpoint if the disk is so full that it found none. May be called again,
@@ -48,9 +51,7 @@ impl Slabs {
         state.lent.extend(&slots);
         drop(state);
         for slot in &slots {
-            if let Err(error) =
-                self.set_space(*slot, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)
-            {
+            if let Err(error) = self.set_space(*slot, HOLE) {
                 tracing::warn!(%error, "could not give free space back to the filesystem");
             }
         }
@@ -85,7 +86,7 @@ impl Slabs {
     fn set_space(&self, slot: Slot, how: FallocateFlags) -> io::Result<()> {
         let Some(slab) = self.find(slot) else { return Ok(()) };
         let file = slab.file().map_or_else(|| slab.reopen(), Ok)?;
-        Ok(fallocate(&*file, how, slab.data_at(slot), SLOT_BYTES)?)
+        Ok(fallocate(&*file, how, slab.data_at(slot).cast_signed(), SLOT_BYTES.cast_signed())?)
     }
 }
 
@@ -98,7 +99,7 @@ pub(super) fn complete(slab: &Slab) -> io::Result<bool> {
         return Ok(true);
     }
     let file = slab.file().map_or_else(|| slab.reopen(), Ok)?;
-    let filled = fallocate(&*file, FallocateFlags::empty(), 0, held.len());
+    let filled = fallocate(&*file, FallocateFlags::empty(), 0, held.len().cast_signed());
     if let Err(error) = &filled {
         tracing::warn!(
             %error,

@@ -16,7 +16,7 @@ pub(super) use format::RECORD_ENTRIES;
 use super::{Address, Page};
 use bytes::Bytes;
 use format::{FIRST_LEVEL, RECORD_BYTES, Record};
-use rustix::fs::FallocateFlags;
+use nix::fcntl::{FallocateFlags, fallocate};
 use spline_disk::AlignedBuffer;
 use spline_types::Level;
 use std::collections::BTreeSet;
@@ -70,12 +70,8 @@ impl ChecksumLog {
         let make = || {
             let file = File::create(&new)?;
             // All its space is taken now, because checkpoints must work on a full disk.
-            rustix::fs::fallocate(
-                &file,
-                FallocateFlags::empty(),
-                0,
-                records * RECORD_BYTES as u64,
-            )?;
+            let bytes = records * RECORD_BYTES as u64;
+            fallocate(&file, FallocateFlags::empty(), 0, bytes.cast_signed())?;
             file.sync_all()?;
             fs::rename(&new, &path)
         };

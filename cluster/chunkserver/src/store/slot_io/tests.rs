@@ -198,7 +198,7 @@ fn a_disk_without_space_delays_the_flusher_and_loses_nothing() {
     let asked = Arc::clone(&is_full);
     let bench = Bench::new(move |access| {
         let is_refused = access.kind == AccessKind::Write && asked.load(Ordering::Relaxed);
-        ready(if is_refused { Err(Errno::NOSPC.into()) } else { Ok(BLOCK) })
+        ready(if is_refused { Err(Errno::ENOSPC.into()) } else { Ok(BLOCK) })
     });
     (0..3).for_each(|block| bench.put(block, 1));
     assert!(matches!(bench.persist(), Err(StoreError::Short(Shortage::Space))));
@@ -215,7 +215,7 @@ fn a_failed_write_or_sync_stops_the_server_and_all_checkpoints() {
         let has_failed = AtomicBool::new(false);
         let bench = Bench::new(move |access| {
             let fails = access.kind == failing && !has_failed.swap(true, Ordering::Relaxed);
-            ready(if fails { Err(Errno::IO.into()) } else { Ok(access.bytes) })
+            ready(if fails { Err(Errno::EIO.into()) } else { Ok(access.bytes) })
         });
         bench.put(0, 1);
 
@@ -229,16 +229,16 @@ fn a_failed_write_or_sync_stops_the_server_and_all_checkpoints() {
 
 #[test]
 fn a_large_write_that_fails_stops_the_server_unless_it_lacks_space() {
-    for errno in [Errno::NOSPC, Errno::IO] {
+    for errno in [Errno::ENOSPC, Errno::EIO] {
         let bench = Bench::new(move |_| ready(Err(errno.into())));
         let io = &bench.running.io;
         assert!(wait(io.write_slots(bench.at.slot(), vec![3; 16 * BLOCK].into())).is_err());
 
-        let flags =
-            fcntl_getfl(io.slabs.open_file(&bench.slab).expect("opens")).expect("has flags");
+        let flags = fcntl(io.slabs.open_file(&bench.slab).expect("opens"), FcntlArg::F_GETFL)
+            .expect("has flags");
         assert_eq!(
             io.slabs.ensure_sound().is_ok(),
-            errno == Errno::NOSPC && flags.contains(OFlags::DIRECT)
+            errno == Errno::ENOSPC && flags & OFlag::O_DIRECT.bits() != 0
         );
     }
 }
@@ -253,7 +253,7 @@ fn a_page_that_can_not_be_read_for_a_moment_loses_no_checksum() {
                 .is_ok()
         };
         ready(if access.kind == AccessKind::Read && count_down() {
-            Err(Errno::IO.into())
+            Err(Errno::EIO.into())
         } else {
             Ok(access.bytes)
         })

@@ -45,6 +45,11 @@ struct KeyFetchState {
     handed_over: Option<Instant>,
 }
 
+fn may_have_authority(context: &Context) -> bool {
+    context.config.makes_authority
+        && context.meta_log.peek(|state| state.format_level() >= Level::SNAPSHOTS)
+}
+
 impl Hosts {
     /// Brings the policy into force before the first connection. A server that leads already also
     /// makes authority and certificate.
@@ -53,7 +58,8 @@ impl Hosts {
     /// If a new cluster can not be closed.
     pub(crate) async fn start(&self) -> Result<(), Refusal> {
         self.apply_policy();
-        if self.members.is_alone()
+        if self.leaderships.config.makes_authority
+            && self.members.is_alone()
             && self.leaderships.meta_log.peek(|state| state.members().is_empty())
         {
             let leaderships = &self.leaderships;
@@ -145,7 +151,7 @@ impl Hosts {
         let Some(context) = leadership.as_ref().map(|leadership| &leadership.context) else {
             return Ok(());
         };
-        if context.meta_log.peek(|state| state.format_level() < Level::SNAPSHOTS) {
+        if !may_have_authority(context) {
             return Ok(());
         }
         self.prepare(context).await?;
@@ -179,9 +185,7 @@ impl Hosts {
     pub(crate) async fn prepare(&self, context: &Context) -> Result<(), Refusal> {
         let _one = self.making.lock().await;
         context.reports().own.address = Some(self.address);
-        if context
-            .meta_log
-            .peek(|state| !state.register().exists() && state.format_level() >= Level::SNAPSHOTS)
+        if may_have_authority(context) && !context.meta_log.peek(|state| state.register().exists())
         {
             let certificate = self.make_authority(context).await?;
             let (is_new, not_ready) = context.view(|view| (view.state.is_new(), view.not_ready()));

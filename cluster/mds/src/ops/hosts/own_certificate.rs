@@ -38,7 +38,7 @@ pub fn trust_for(config: &Config) -> Result<Trust, TrustError> {
 
 /// The kernel's name of this host.
 pub(super) fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// `hostname`, with a number if a host at another address has that name: it would be locked out.
