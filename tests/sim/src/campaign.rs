@@ -1,0 +1,132 @@
+//! Runs many seeds, and sums up what they have reached. Each has a process of its own, so that no
+//! static variable carries anything from one to the next.
+
+use crate::coverage;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::process::{Command, ExitCode};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+const PROGRESS_EVERY: Duration = Duration::from_secs(30);
+/// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
+const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
+                               glibc.malloc.mmap_threshold=0x40000000:\
+                               glibc.malloc.trim_threshold=0x40000000:glibc.malloc.tcache_count=100";
+
+pub(crate) struct Campaign {
+    pub(crate) seeds: Range<u64>,
+    /// No seed begins after this time.
+    pub(crate) limit: Duration,
+    pub(crate) jobs: usize,
+    pub(crate) keeps_going: bool,
+}
+
+#[derive(Default)]
+struct Tally {
+    passed: u64,
+    failed: Vec<u64>,
+    /// What the seeds that passed have taken together.
+    real_time: Duration,
+    counts: BTreeMap<String, u64>,
+    reports: u32,
+}
+
+impl Campaign {
+    pub(crate) fn run(self) -> ExitCode {
+        println!("seeds from {} on, {} at once", self.seeds.start, self.jobs);
+        let (started, seeds) = (Instant::now(), Mutex::new(self.seeds.clone()));
+        let shared = Mutex::new(Tally::default());
+        let tally = || shared.lock().expect("no panic under the lock");
+        let next = || {
+            let goes_on = self.keeps_going || tally().failed.is_empty();
+            seeds.lock().ok()?.next().filter(|_| goes_on && started.elapsed() < self.limit)
+        };
+
+        std::thread::scope(|scope| {
+            for _ in 0..self.jobs {
+                scope.spawn(|| {
+                    while let Some(seed) = next() {
+                        let began = Instant::now();
+                        let outcome = replay(seed);
+                        tally().add(seed, outcome, began.elapsed(), started.elapsed());
+                    }
+                });
+            }
+        });
+        tally().conclude()
+    }
+}
+
+/// Returns what a seed has printed, as an error if it failed.
+fn replay(seed: u64) -> Result<String, String> {
+    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let mut command = Command::new(program);
+    command.args(["--quiet", "--seed", &seed.to_string()]).env("GLIBC_TUNABLES", MALLOC_TUNABLES);
+    let ran = command.output();
+    let ran = ran.map_err(|error| format!("could not start: {error}"))?;
+
+    let text = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+    if ran.status.success() { Ok(text) } else { Err(format!("{text}{}", ran.status)) }
+}
+
+impl Tally {
+    fn add(&mut self, seed: u64, outcome: Result<String, String>, took: Duration, now: Duration) {
+        match outcome {
+            Ok(text) => {
+                self.passed += 1;
+                self.real_time += took;
+                for (name, count) in text.split_whitespace().filter_map(|it| it.split_once('=')) {
+                    if let Ok(count) = count.parse::<u64>() {
+                        let sum = self.counts.entry(name.to_owned()).or_default();
+                        *sum = sum.wrapping_add(count);
+                    }
+                }
+            }
+            Err(text) => {
+                println!("{text}\nreplay it: SPLINE_SEED={seed} make sim\n");
+                self.failed.push(seed);
+            }
+        }
+
+        if now > PROGRESS_EVERY * (self.reports + 1) {
+            self.reports += 1;
+            println!("{} s: {}", now.as_secs(), self.summary());
+        }
+    }
+
+    fn count(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
+    }
+
+    fn summary(&self) -> String {
+        let simulated = Duration::from_millis(self.count(coverage::SIMULATED_MILLIS));
+        format!(
+            "{} seeds passed, {} failed; {:.1} simulated hours, {:.0} simulated seconds for each real one",
+            self.passed,
+            self.failed.len(),
+            simulated.as_secs_f64() / 3600.0,
+            simulated.div_duration_f64(self.real_time.max(Duration::from_millis(1))),
+        )
+    }
+
+    fn conclude(&self) -> ExitCode {
+        if !self.failed.is_empty() {
+            println!("{}\nfailed seeds: {:?}", self.summary(), self.failed);
+            return ExitCode::FAILURE;
+        }
+
+        let required = coverage::required();
+        for name in &required {
+            println!("{:>12} {name}", self.count(name));
+        }
+        println!("{}", self.summary());
+
+        let missed: Vec<_> = required.into_iter().filter(|name| self.count(name) == 0).collect();
+        if missed.is_empty() {
+            return ExitCode::SUCCESS;
+        }
+        println!("never reached, run more seeds: {}", missed.join(" "));
+        ExitCode::FAILURE
+    }
+}

@@ -1,0 +1,318 @@
+//! The simulated cluster: its hosts, and the servers on them, which are started again when they end,
+//! as systemd would.
+
+use crate::coverage::{self, Metrics};
+use crate::kernel::clock::Clock;
+use crate::kernel::scheduler::Event;
+use crate::kernel::{self, HostId, ProcessId};
+use crate::plan::{Plan, any, draw, one_of, up_to};
+use crate::trace;
+use anyhow::anyhow;
+use prometheus_client::registry::Registry;
+use spline_chunkserver::Chunkserver;
+use spline_mds::{Mds, Source};
+use spline_types::Level;
+use spline_worker::Worker;
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The data directory on every host. It does not exist on a real one.
+pub(crate) const DATA_DIR: &str = "/simulated/data";
+const MDS_PORT: u16 = 6700;
+const CHUNKSERVER_PORT: u16 = 6800;
+const WORKER_PORT: u16 = 6720;
+const GATEWAY_HOSTS: usize = 3;
+/// How long a gateway keeps its session without the metadata server.
+pub(crate) const LEASE: Duration = Duration::from_secs(4);
+const RESTART_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Announced when a host may run its programs again.
+const RELEASED: Event = Event::Named("released");
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Role {
+    Mds,
+    Chunkserver,
+    Worker,
+    Gateway,
+}
+
+/// A host with one role.
+pub(crate) struct Node {
+    pub(crate) name: String,
+    pub(crate) role: Role,
+    pub(crate) host: HostId,
+    /// How many reasons there are to start no program here.
+    holds: Cell<u32>,
+    /// Its disk has returned errors or wrong data. So it may find damage, and its server may end.
+    pub(crate) has_bad_disk: Cell<bool>,
+    /// How often it has lost its power.
+    pub(crate) power_cuts: Cell<u32>,
+    /// Its disk has been full.
+    pub(crate) has_been_full: Cell<bool>,
+    /// The metadata is restored here before the next start.
+    pub(crate) restores_from: Cell<Option<Source<'static>>>,
+    /// Stands for SIGTERM.
+    pub(crate) stop: Notify,
+    /// The metrics of each process that has started here.
+    registries: RefCell<Vec<Registry>>,
+}
+
+pub(crate) struct Cluster {
+    pub(crate) plan: Plan,
+    nodes: Vec<Rc<Node>>,
+    /// One chunkserver and one metadata server. Only their disks fail or damage data, because no
+    /// store survives the loss of all copies.
+    victims: Vec<HostId>,
+    /// The level that the operator has last seen.
+    pub(crate) level: Cell<u32>,
+    /// Since when there are no more faults.
+    pub(crate) calm_since: Cell<Option<Duration>>,
+}
+
+/// Runs a future as the main task of the calling process.
+pub(crate) fn block_on<T>(main: impl Future<Output = T>) -> T {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(2).build();
+    // The process ends without waiting for its other tasks.
+    Box::leak(Box::new(runtime.expect("a runtime"))).block_on(main)
+}
+
+/// Starts a thread of the simulation's own.
+pub(crate) fn direct(main: impl FnOnce() + 'static) {
+    kernel::with(|kernel| kernel.spawn_process(HostId::DIRECTOR, main));
+}
+
+impl Node {
+    fn new(role: Role, name: String, drift: u32) -> Self {
+        let permille = one_of(&[1000 - drift, 1000, 1000 + drift]);
+        let clock = Clock { permille, ahead: up_to(Duration::from_secs(2)), ..Clock::EXACT };
+        let latency_max = Duration::from_micros(one_of(&[100, 100, 1000, 5000]));
+        coverage::add("fault.drift", u64::from(permille != 1000));
+
+        let host = kernel::with(|kernel| kernel.add_host(&name, clock));
+        kernel::with(|kernel| kernel.disk(host).latency_max = latency_max);
+        for path in ["/simulated/mounted", "/dev/null"] {
+            kernel::with(|kernel| kernel.disk(host).install(path, b""));
+        }
+        Self {
+            name,
+            role,
+            host,
+            holds: Cell::new(0),
+            has_bad_disk: Cell::new(false),
+            power_cuts: Cell::new(0),
+            has_been_full: Cell::new(false),
+            restores_from: Cell::new(None),
+            stop: Notify::new(),
+            registries: RefCell::default(),
+        }
+    }
+
+    pub(crate) fn processes(&self) -> Vec<ProcessId> {
+        kernel::with(|kernel| kernel.processes_of(self.host))
+    }
+
+    pub(crate) fn kill(&self) {
+        self.processes().into_iter().for_each(|it| kernel::with(|kernel| kernel.kill(it)));
+    }
+
+    /// Starts no program until [`Node::release`].
+    pub(crate) fn hold(&self) {
+        self.holds.update(|holds| holds + 1);
+    }
+
+    pub(crate) fn release(&self) {
+        self.holds.update(|holds| holds - 1);
+        kernel::with(|kernel| kernel.scheduler.announce(RELEASED, usize::MAX));
+    }
+
+    /// Runs a program as soon as the host may, and returns a moment after it has ended.
+    pub(crate) fn run(&self, program: impl FnOnce() + 'static) {
+        while self.holds.get() > 0 {
+            kernel::wait(RELEASED, None);
+        }
+        let process = kernel::with(|kernel| kernel.spawn_process(self.host, program));
+        kernel::wait(Event::ProcessEnd(process), None);
+    }
+
+    /// Waits as systemd does before a restart.
+    pub(crate) fn pause_before_restart() {
+        kernel::sleep(draw(RESTART_PAUSE_MAX / 10..RESTART_PAUSE_MAX));
+    }
+
+    /// Keeps the metrics of a process beyond its death.
+    pub(crate) fn keep(&self, registry: Registry) {
+        self.registries.borrow_mut().push(registry);
+    }
+
+    /// The metrics of all its processes so far.
+    pub(crate) fn collect_metrics(&self) -> Vec<Metrics> {
+        self.registries.take().iter().map(Metrics::collect).collect()
+    }
+
+    pub(crate) fn address(&self) -> std::net::SocketAddr {
+        let port = match self.role {
+            Role::Mds => MDS_PORT,
+            Role::Chunkserver => CHUNKSERVER_PORT,
+            Role::Worker | Role::Gateway => WORKER_PORT,
+        };
+        (self.host.address(), port).into()
+    }
+}
+
+impl Cluster {
+    /// Makes the hosts, and starts their servers.
+    pub(crate) fn start(plan: Plan) -> Rc<Self> {
+        let shape = [
+            (Role::Mds, "mds", plan.metadata_servers),
+            (Role::Chunkserver, "cs", plan.chunkservers),
+            (Role::Worker, "worker", 1),
+            (Role::Gateway, "gateway", GATEWAY_HOSTS),
+        ];
+        let nodes = shape.into_iter().flat_map(|(role, name, count)| {
+            (1..=count).map(move |at| Rc::new(Node::new(role, format!("{name}{at}"), plan.drift)))
+        });
+        let nodes: Vec<_> = nodes.collect();
+        let victim =
+            |role| any(nodes.iter().filter(|node| node.role == role)).map(|node| node.host);
+        let victims = [Role::Chunkserver, Role::Mds].into_iter().filter_map(victim).collect();
+        let level = Cell::new(plan.level);
+        let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since: Cell::new(None) });
+
+        for node in cluster.nodes.iter().filter(|node| node.role != Role::Gateway) {
+            let (cluster, node) = (Rc::clone(&cluster), Rc::clone(node));
+            direct(move || cluster.supervise(&node));
+        }
+        cluster
+    }
+
+    pub(crate) fn nodes(&self) -> &[Rc<Node>] {
+        &self.nodes
+    }
+
+    pub(crate) fn with_role(&self, role: Role) -> impl Iterator<Item = &Rc<Node>> {
+        self.nodes.iter().filter(move |node| node.role == role)
+    }
+
+    pub(crate) fn is_victim(&self, node: &Node) -> bool {
+        self.victims.contains(&node.host)
+    }
+
+    pub(crate) fn mds_addresses(&self) -> Vec<String> {
+        self.with_role(Role::Mds).map(|node| node.address().to_string()).collect()
+    }
+
+    /// The metadata server that founds the cluster.
+    pub(crate) fn founder(&self) -> &Rc<Node> {
+        &self.nodes[0]
+    }
+
+    fn supervise(self: Rc<Self>, node: &Rc<Node>) {
+        let joins = node.role == Role::Mds && node.host != self.founder().host;
+        while joins && self.level.get() < Level::MANAGED.get() {
+            kernel::sleep(RESTART_PAUSE_MAX);
+        }
+
+        loop {
+            let (cluster, own) = (Rc::clone(&self), Rc::clone(node));
+            node.run(move || {
+                let Err(error) = block_on(cluster.serve(&own)) else { return };
+                let waits_for_founder = joins && error.to_string().starts_with("can not join");
+                if !own.has_bad_disk.get() && !own.has_been_full.get() && !waits_for_founder {
+                    trace::violation(
+                        "crash",
+                        format!("{} has ended without cause: {error:#}", own.name),
+                    );
+                }
+                coverage::add("fault.disk_error_ends_server", (!waits_for_founder).into());
+                trace::event(format_args!("server ends: {error:#}"));
+            });
+            Node::pause_before_restart();
+        }
+    }
+
+    /// Does what the `main` of a node's server does.
+    async fn serve(&self, node: &Node) -> anyhow::Result<()> {
+        let mut registry = Registry::default();
+        match node.role {
+            Role::Mds => {
+                let config = self.mds_config(node);
+                if let Some(source) = node.restores_from.get() {
+                    kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
+                    if let Err(error) = spline_mds::restore_with_key(source, None, &config).await {
+                        trace::event(format_args!("restore has failed: {error:#}"));
+                        return Ok(());
+                    }
+                    node.restores_from.set(None);
+                }
+
+                let server = Mds::start(config, &mut registry).await?;
+                node.keep(registry);
+                tokio::select! {
+                    () = node.stop.notified() => server.shutdown().await,
+                    why = server.failed() => return Err(anyhow!(why)),
+                    why = server.retired() => return Err(why.into()),
+                }
+            }
+            Role::Chunkserver => {
+                let server =
+                    Chunkserver::start(self.chunkserver_config(node), &mut registry).await?;
+                node.keep(registry);
+                tokio::select! {
+                    () = node.stop.notified() => server.shutdown().await,
+                    why = server.failed() => return Err(anyhow!(why)),
+                }
+            }
+            Role::Worker | Role::Gateway => {
+                let (mds, listen) = (self.mds_addresses(), Some(node.address()));
+                let config = spline_worker::Config { mds, listen, ..Default::default() };
+                let server = Worker::start(config, &mut registry).await?;
+                node.keep(registry);
+                node.stop.notified().await;
+                server.shutdown().await;
+            }
+        }
+        Ok(())
+    }
+
+    fn mds_config(&self, node: &Node) -> spline_mds::Config {
+        let mut join = self.mds_addresses();
+        join.retain(|other| {
+            node.host != self.founder().host && *other != node.address().to_string()
+        });
+        spline_mds::Config {
+            data_dir: Path::new(DATA_DIR).into(),
+            listen: node.address(),
+            join,
+            admin_socket: "".into(),
+            copysets: self.plan.copysets,
+            initial_chunkservers: self.plan.chunkservers as u32,
+            initial_level: self.plan.level,
+            lease: LEASE,
+            makes_authority: false,
+            rebuild_after: self.plan.rebuild_after,
+            demote_for: Duration::from_secs(3),
+            ..Default::default()
+        }
+    }
+
+    fn chunkserver_config(&self, node: &Node) -> spline_chunkserver::Config {
+        spline_chunkserver::Config {
+            data_dir: DATA_DIR.into(),
+            listen: node.address().to_string(),
+            zone: node.name.clone(),
+            mds: self.mds_addresses(),
+            spare_chunks: 1,
+            io_uring: false,
+            open_chunks: 16,
+            checkpoint_log: self.plan.checkpoint_log.into(),
+            log_segment: self.plan.log_segment.into(),
+            log_segment_min: 0,
+            scrub_rate: "0".into(),
+            ..Default::default()
+        }
+    }
+}

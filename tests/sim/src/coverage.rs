@@ -1,0 +1,87 @@
+//! Counts which faults, steps and rare paths of the product a run has reached.
+
+use crate::faults::Fault;
+use crate::operator::Step;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+pub(crate) const SIMULATED_MILLIS: &str = "simulated_ms";
+
+/// Rare paths, each with the beginning of its series among the product's metrics.
+const PATHS: &[(&str, &str)] = &[
+    ("path.truncation", "spline_wal_truncations_total"),
+    ("path.replay", "spline_raft_replayed_total"),
+    ("path.checkpoint", "spline_raft_checkpoints_total"),
+    ("path.log_read_from_disk", "spline_wal_disk_reads_total"),
+    ("path.replica_transfer", "spline_raft_snapshots_sent_total"),
+    ("path.leader_transfer", "spline_raft_handovers_total"),
+    ("path.repair", "spline_chunkserver_blocks_mended_total"),
+    ("path.fencing", "spline_client_fenced_copysets_total"),
+    ("path.late_command_refused", "spline_chunkserver_fenced_total"),
+    ("path.abandoned_attempt", "spline_client_abandoned_attempts_total"),
+    ("path.written_once", "spline_chunkserver_written_once_bytes_total"),
+    ("path.copy_on_write", "spline_chunkserver_copied_on_write_bytes_total"),
+    ("path.seal", "spline_chunkserver_seals_total"),
+    ("path.copy_up", "spline_chunkserver_requests_total{op=\"fill\",outcome=\"done\""),
+    ("path.checksum_fold", "spline_chunkserver_checksum_page_writes_total"),
+];
+
+/// What the simulation counts itself, apart from faults and steps.
+const OWN: &[&str] = &[
+    "request.read",
+    "request.write",
+    "request.discard",
+    "request.write_zeroes",
+    "request.sent_again",
+    "request.fenced",
+    "request.no_space",
+    "step.Trim",
+    "fault.drift",
+    "fault.unsynced_page",
+    "fault.disk_error_ends_server",
+];
+
+static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+
+pub(crate) fn add(name: &str, count: u64) {
+    *COUNTS.lock().expect("no panic under the lock").entry(name.to_owned()).or_default() += count;
+}
+
+/// The counts that must be above zero after a campaign.
+pub(crate) fn required() -> Vec<String> {
+    let faults = Fault::ALL.iter().map(|fault| fault.counter());
+    let others = OWN.iter().chain(PATHS.iter().map(|(name, _)| name)).map(ToString::to_string);
+    let mut all: Vec<_> = faults.chain(Step::all().map(Step::counter)).chain(others).collect();
+    all.sort();
+    all
+}
+
+/// All counts, as `name=count`.
+pub(crate) fn report() -> String {
+    let counts = COUNTS.lock().expect("no panic under the lock");
+    counts.iter().map(|(name, count)| format!("{name}={count}")).collect::<Vec<_>>().join(" ")
+}
+
+/// The metrics of one process.
+pub(crate) struct Metrics(String);
+
+impl Metrics {
+    /// Reads them, and counts the paths that they show.
+    pub(crate) fn collect(registry: &Registry) -> Self {
+        let mut page = String::new();
+        encode(&mut page, registry).expect("writes to a string");
+        let counters = page.lines().filter(|line| line.contains("_total") && !line.ends_with(" 0"));
+
+        let metrics = Self(counters.collect::<Vec<_>>().join("\n"));
+        PATHS.iter().for_each(|(name, series)| add(name, metrics.sum(series)));
+        metrics
+    }
+
+    /// The sum of the counters whose series begin with a text.
+    pub(crate) fn sum(&self, series: &str) -> u64 {
+        let lines = self.0.lines().filter(|line| line.starts_with(series));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+    }
+}

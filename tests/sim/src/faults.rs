@@ -1,0 +1,346 @@
+//! The faults of a run. Each of a few threads picks one after the other, lets it last, and ends it.
+
+use crate::cluster::{Cluster, Node, Role, direct};
+use crate::guest::BURST;
+use crate::kernel::disk::{Disk, Loss};
+use crate::kernel::file::PAGE_BYTES;
+use crate::kernel::network::Network;
+use crate::kernel::scheduler::Event;
+use crate::kernel::{self, HostId};
+use crate::plan::{any, chance, draw, mixture, one_of, up_to};
+use crate::{coverage, trace};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Announced when all faults are to end.
+const CALM: Event = Event::Named("calm");
+/// The files with the data of chunks, and where their checksums begin.
+const SLABS: (&str, u64) = ("/slab-", PAGE_BYTES);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fault {
+    /// `kill -9`
+    Kill,
+    /// An orderly stop.
+    Stop,
+    PowerCut,
+    /// All servers lose their power at once.
+    Blackout,
+    /// SIGSTOP
+    Pause,
+    /// The machine sleeps, and its monotonic clock with it.
+    Suspension,
+    /// A host is cut from all others.
+    Isolation,
+    /// A host is cut from some others, in one direction.
+    OneWayPartition,
+    SlowNetwork,
+    /// Connections break, and lose what was on its way.
+    Reset,
+    SlowDisk,
+    HangingDisk,
+    FullDisk,
+    FailingDisk,
+    BitRot,
+    MisdirectedWrite,
+}
+
+impl Fault {
+    pub(crate) const ALL: &[Self] = &[
+        Self::Kill,
+        Self::Stop,
+        Self::PowerCut,
+        Self::Blackout,
+        Self::Pause,
+        Self::Suspension,
+        Self::Isolation,
+        Self::OneWayPartition,
+        Self::SlowNetwork,
+        Self::Reset,
+        Self::SlowDisk,
+        Self::HangingDisk,
+        Self::FullDisk,
+        Self::FailingDisk,
+        Self::BitRot,
+        Self::MisdirectedWrite,
+    ];
+
+    pub(crate) fn counter(self) -> String {
+        format!("fault.{self:?}")
+    }
+
+    /// A host has one fault of each part at a time.
+    fn part(self) -> Part {
+        use Fault::*;
+        match self {
+            Kill | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
+            Isolation | OneWayPartition | SlowNetwork | Reset => Part::Network,
+            SlowDisk | HangingDisk | FullDisk | FailingDisk => Part::Disk,
+            BitRot | MisdirectedWrite => Part::Data,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Machine,
+    Network,
+    Disk,
+    Data,
+}
+
+pub(crate) struct Faults {
+    cluster: Rc<Cluster>,
+    mixture: Vec<Fault>,
+    busy: RefCell<BTreeSet<(HostId, Part)>>,
+    is_ending: Cell<bool>,
+    threads: Cell<usize>,
+}
+
+fn on_disk<T>(node: &Node, work: impl FnOnce(&mut Disk) -> T) -> T {
+    kernel::with(|kernel| work(kernel.disk(node.host)))
+}
+
+fn on_network(work: impl FnOnce(&mut Network, Duration)) {
+    kernel::with(|kernel| kernel.on_network(work));
+}
+
+/// Cuts ways between hosts. Returns what heals them.
+pub(crate) fn cut(ways: Vec<(HostId, HostId)>) -> impl FnOnce() {
+    on_network(|network, _| ways.iter().for_each(|way| network.cut(*way)));
+    move || on_network(|network, now| ways.iter().for_each(|way| network.heal(*way, now)))
+}
+
+impl Faults {
+    pub(crate) fn start(cluster: &Rc<Cluster>) -> Rc<Self> {
+        let plan = &cluster.plan;
+        let mut mixture = mixture(Fault::ALL);
+        // No checksum can show a misdirected write if all versions of a block have the same one.
+        mixture.retain(|fault| match fault {
+            Fault::Blackout => !plan.spares_majority,
+            Fault::MisdirectedWrite => !plan.defeats_checksums,
+            _ => true,
+        });
+        trace::event(format_args!("faults: {mixture:?}"));
+
+        let faults = Rc::new(Self {
+            cluster: Rc::clone(cluster),
+            mixture,
+            busy: RefCell::default(),
+            is_ending: Cell::new(false),
+            threads: Cell::new(plan.faults_at_once),
+        });
+        for _ in 0..plan.faults_at_once {
+            let faults = Rc::clone(&faults);
+            direct(move || faults.keep_injecting());
+        }
+        faults
+    }
+
+    /// Ends all faults, and returns when they have ended.
+    pub(crate) fn end(&self) {
+        self.is_ending.set(true);
+        while self.threads.get() > 0 {
+            kernel::with(|kernel| kernel.scheduler.announce(CALM, usize::MAX));
+            kernel::sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn sleep(&self, time: Duration) {
+        if !self.is_ending.get() {
+            kernel::wait(CALM, Some(time));
+        }
+    }
+
+    fn keep_injecting(&self) {
+        while !self.is_ending.get() {
+            self.sleep(up_to(self.cluster.plan.fault_pause_max));
+            let Some(fault) = any(self.mixture.iter().copied()) else { break };
+            let targets = self.targets(fault);
+            let Some(first) = targets.first() else { continue };
+
+            let parts: Vec<_> = targets.iter().map(|node| (node.host, fault.part())).collect();
+            self.busy.borrow_mut().extend(&parts);
+            self.wait_for_activity(first);
+            self.inject(fault, &targets);
+            self.busy.borrow_mut().retain(|part| !parts.contains(part));
+        }
+        self.threads.update(|threads| threads - 1);
+    }
+
+    fn targets(&self, fault: Fault) -> Vec<&Node> {
+        let is_possible = |node: &&Node| {
+            let is_victim = self.cluster.is_victim(node);
+            let has_disk = matches!(node.role, Role::Chunkserver | Role::Mds);
+            let fits = match (fault, fault.part()) {
+                (Fault::FailingDisk, _) => is_victim,
+                (_, Part::Data) => is_victim && node.role == Role::Chunkserver,
+                (Fault::Blackout, _) | (_, Part::Disk) => has_disk,
+                (Fault::Stop, _) => node.role != Role::Gateway,
+                _ => true,
+            };
+            fits && (is_victim || !self.cluster.plan.spares_majority)
+                && !self.busy.borrow().contains(&(node.host, fault.part()))
+        };
+
+        let mut possible: Vec<_> =
+            self.cluster.nodes().iter().map(Rc::as_ref).filter(is_possible).collect();
+        if fault == Fault::Blackout {
+            possible.reverse();
+            return possible;
+        }
+        // Most of what can go wrong is in the chunkservers.
+        let chunkservers = possible.iter().copied().filter(|node| node.role == Role::Chunkserver);
+        any(chunkservers.filter(|_| chance(0.4))).or_else(|| any(possible)).into_iter().collect()
+    }
+
+    /// Most faults come while requests are under way. At a random time they would rarely meet one.
+    fn wait_for_activity(&self, node: &Node) {
+        let limit = Some(Duration::from_secs(1));
+        match draw(0..4) {
+            0 => {}
+            1 => _ = kernel::wait(BURST, limit),
+            _ => {
+                _ = (0..draw(1..20)).all(|_| {
+                    !self.is_ending.get() && kernel::wait(Event::DiskRequest(node.host), limit)
+                })
+            }
+        }
+        kernel::sleep(up_to(Duration::from_millis(one_of(&[0, 1, 5]))));
+    }
+
+    fn inject(&self, fault: Fault, targets: &[&Node]) {
+        let node = targets[0];
+        let time = up_to(self.cluster.plan.fault_time_max);
+        let names = targets.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+        trace::event(format_args!("FAULT {fault:?} of {names} for {time:.3?}"));
+
+        let has_happened = match fault.part() {
+            Part::Machine => self.disturb_machines(fault, targets, time),
+            Part::Network => self.disturb_network(fault, node.host, time),
+            Part::Disk => self.disturb_disk(fault, node, time),
+            Part::Data => self.damage_data(fault, node, time),
+        };
+        coverage::add(&fault.counter(), has_happened.into());
+        trace::event(format_args!("END of {fault:?} of {names}"));
+    }
+
+    fn disturb_machines(&self, fault: Fault, nodes: &[&Node], time: Duration) -> bool {
+        let has_run = nodes.iter().any(|node| !node.processes().is_empty());
+        let began = kernel::now();
+        for node in nodes {
+            node.hold();
+            match fault {
+                Fault::Kill => node.kill(),
+                Fault::Stop => node.stop.notify_waiters(),
+                Fault::PowerCut | Fault::Blackout => {
+                    let loss = one_of(&[Loss::Nothing, Loss::All, Loss::Pages, Loss::Torn]);
+                    trace::event(format_args!(
+                        "{} loses of its unsynced writes: {loss:?}",
+                        node.name
+                    ));
+                    let pages = kernel::with(|kernel| kernel.power_off(node.host, loss));
+                    node.power_cuts.update(|cuts| cuts + 1);
+                    coverage::add("fault.unsynced_page", pages as u64);
+                }
+                _ => node
+                    .processes()
+                    .into_iter()
+                    .for_each(|it| kernel::with(|kernel| kernel.scheduler.pause(it))),
+            }
+        }
+
+        self.sleep(time);
+        for node in nodes {
+            let processes = node.processes();
+            kernel::with(|kernel| {
+                match fault {
+                    Fault::PowerCut | Fault::Blackout => kernel.power_on(node.host),
+                    Fault::Suspension => {
+                        kernel.hosts[node.host.0].clock.suspended += kernel.scheduler.now() - began
+                    }
+                    _ => {}
+                }
+                processes.into_iter().for_each(|process| kernel.scheduler.resume(process));
+            });
+            node.release();
+        }
+        has_run
+    }
+
+    fn disturb_network(&self, fault: Fault, host: HostId, time: Duration) -> bool {
+        let others = (0..=self.cluster.nodes().len()).map(HostId).filter(|other| *other != host);
+        let (is_outgoing, share) = (chance(0.5), one_of(&[0.3, 0.6, 1.0]));
+        let ways = match fault {
+            Fault::Isolation => others.flat_map(|other| [(host, other), (other, host)]).collect(),
+            Fault::OneWayPartition => (others.filter(|_| chance(share)))
+                .map(|other| if is_outgoing { (host, other) } else { (other, host) })
+                .collect(),
+            _ => Vec::new(),
+        };
+        let slowness = if fault == Fault::SlowNetwork {
+            up_to(Duration::from_millis(600))
+        } else {
+            Duration::ZERO
+        };
+
+        on_network(|network, _| _ = network.slow.insert(host, slowness));
+        if fault == Fault::Reset {
+            on_network(|network, _| network.reset(host, share));
+        }
+        let heal = cut(ways);
+        self.sleep(time);
+        heal();
+        on_network(|network, _| _ = network.slow.remove(&host));
+        true
+    }
+
+    fn disturb_disk(&self, fault: Fault, node: &Node, time: Duration) -> bool {
+        let mut faults = on_disk(node, |disk| disk.faults);
+        match fault {
+            Fault::SlowDisk => faults.slowness = up_to(Duration::from_millis(400)),
+            Fault::HangingDisk => faults.hangs = true,
+            Fault::FullDisk => {
+                let left = one_of(&[0, 0, 1 << 20, 40 << 20]);
+                faults.taken_bytes = on_disk(node, |disk| disk.free_bytes()).saturating_sub(left);
+                node.has_been_full.set(true);
+            }
+            _ => {
+                faults.errors = one_of(&[0.02, 0.2, 1.0]);
+                node.has_bad_disk.set(true);
+            }
+        }
+
+        on_disk(node, |disk| disk.faults = faults);
+        self.sleep(time);
+        on_disk(node, |disk| disk.faults = Default::default());
+        // A replica that has met a disk error stays down until an operator restarts its server.
+        if fault == Fault::FailingDisk {
+            node.kill();
+        }
+        true
+    }
+
+    fn damage_data(&self, fault: Fault, node: &Node, time: Duration) -> bool {
+        node.has_bad_disk.set(true);
+        if fault == Fault::MisdirectedWrite {
+            on_disk(node, |disk| disk.misdirects = Some(SLABS));
+            self.sleep(time);
+            return on_disk(node, |disk| disk.misdirects.take().is_none());
+        }
+
+        let Some((_, slab)) = any(on_disk(node, |disk| disk.files_with(SLABS.0))) else {
+            return false;
+        };
+        let mut pages: Vec<_> = on_disk(node, |disk| disk.file(slab).written().collect());
+        let share = one_of(&[0.02, 0.2, 0.8]);
+        pages.retain(|at| *at >= SLABS.1 && chance(share));
+        for page in &pages {
+            let (at, bit) = (page + draw(0..PAGE_BYTES), draw(0..8));
+            on_disk(node, |disk| disk.file(slab).flip_bit(at, bit));
+        }
+        !pages.is_empty()
+    }
+}

@@ -1,0 +1,345 @@
+//! A guest with its nebd, and the gateway process that serves it.
+//!
+//! The gateway is the product's cluster engine. The guest makes random requests in bursts, and
+//! records them in its volume's history. As nebd does, it outlives the gateway, resumes the
+//! session with the next one, and sends unanswered writes again.
+
+use crate::cluster::{Cluster, Node, block_on, direct};
+use crate::history::{Kind, Moment, Operation};
+use crate::kernel::scheduler::Event;
+use crate::plan::{chance, draw, one_of, up_to};
+use crate::sectors::{self, REGION_SECTORS, SECTORS, Value, ZEROS};
+use crate::volume::{Volume, now};
+use crate::{coverage, kernel, trace};
+use futures_util::StreamExt;
+use prometheus_client::registry::Registry;
+use spline_gateway::{Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
+use spline_types::{BlockOp, BlockRequest, Fault, RequestId};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Announced when a guest begins a burst of requests.
+pub(crate) const BURST: Event = Event::Named("burst");
+const OPEN_PAUSE: Duration = Duration::from_millis(300);
+
+/// What the operator wants of a guest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Order {
+    Run,
+    /// It makes no new requests, as at the end of a migration.
+    Stop,
+    /// It reads all that it uses, and its export ends.
+    Close,
+    /// It discards all that it uses, and then closes.
+    Trim,
+}
+
+#[derive(Clone, Debug)]
+struct Request {
+    /// Unique in the run, and what a write writes.
+    number: Value,
+    op: BlockOp,
+    sectors: Range<usize>,
+}
+
+impl Request {
+    fn new(op: BlockOp, sectors: Range<usize>) -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(1);
+        Self { number: NEXT.fetch_add(1, Ordering::Relaxed), op, sectors }
+    }
+
+    /// A random one. Many lie around the sector `near`, so that they overlap.
+    fn draw(near: usize) -> Self {
+        let zero = BlockOp::WriteZeroes { no_hole: chance(0.5), fast: false };
+        let (read, write) = (BlockOp::Read, BlockOp::Write);
+        let op =
+            one_of(&[read, read, read, write, write, write, write, write, BlockOp::Discard, zero]);
+
+        // Sectors, blocks, or parts of a chunk.
+        let (unit, most) = one_of(&[(1, 12), (8, 1), (8, 1), (8, 6), (128, 2), (1, 200)]);
+        let first = if chance(0.5) { near } else { draw(0..SECTORS) } / unit * unit;
+        let end = (first + unit * draw(1..=most)).min((first + 1).next_multiple_of(REGION_SECTORS));
+        Self::new(op, first..end)
+    }
+}
+
+/// Executes one request. Returns the values of a read.
+async fn execute(
+    engine: &dyn Engine,
+    request: &Request,
+    ends_in_crc: bool,
+) -> Result<Vec<Value>, Fault> {
+    let Request { number, op, sectors } = request.clone();
+    let written = if op == BlockOp::Write { sectors.clone() } else { 0..0 };
+    let payload = sectors::encode(written, number, ends_in_crc).into();
+    let (id, range) = (RequestId::new(number.into()), sectors::range_of(&sectors));
+
+    let answer = engine.execute(BlockRequest { id, op, range, fua: false }, payload).await?;
+    let EngineAnswer::Data(parts) = answer else { return Ok(Vec::new()) };
+    Ok(sectors::decode(sectors, &parts.concat(), ends_in_crc).unwrap_or_else(|sector| {
+        trace::violation(
+            "history",
+            format!("sector {sector} has data that nobody wrote there: {request:?}"),
+        )
+    }))
+}
+
+/// Reads all sectors that guests use.
+pub(crate) async fn read_all(engine: &dyn Engine, ends_in_crc: bool) -> Result<Vec<Value>, Fault> {
+    let mut content = Vec::new();
+    for sectors in sectors::regions() {
+        content.extend(execute(engine, &Request::new(BlockOp::Read, sectors), ends_in_crc).await?);
+    }
+    Ok(content)
+}
+
+/// Makes the cluster engine of a gateway on the calling host.
+pub(crate) fn gateway(
+    cluster: &Cluster,
+    id: &str,
+    registry: &mut Registry,
+) -> spline_gateway::Cluster {
+    let (mds, link_socket) = (cluster.mds_addresses(), format!("/simulated/{id}.sock").into());
+    spline_gateway::Cluster::new(
+        &spline_gateway::Config { mds, link_socket, ..Default::default() },
+        id,
+        registry,
+    )
+}
+
+pub(crate) struct Guest {
+    /// Also the id of its gateway.
+    pub(crate) name: String,
+    pub(crate) node: Rc<Node>,
+    cluster: Rc<Cluster>,
+    volume: Rc<Volume>,
+    pub(crate) order: watch::Sender<Order>,
+    /// How the next gateway opens the volume.
+    options: RefCell<OpenOptions>,
+    /// By their numbers.
+    unanswered: RefCell<BTreeMap<Value, Unanswered>>,
+    /// It has followed [`Order::Stop`].
+    pub(crate) is_stopped: Cell<bool>,
+    /// Its volume was opened at least once.
+    pub(crate) has_opened: Cell<bool>,
+    /// Another guest has been given its volume.
+    pub(crate) is_replaced: Cell<bool>,
+    pub(crate) has_ended: Cell<bool>,
+}
+
+struct Unanswered {
+    request: Request,
+    /// The session that has it now, and since when.
+    attempt: Option<(u64, Moment)>,
+}
+
+impl Guest {
+    /// With `OpenMode::Wait`, it is the destination of a migration.
+    pub(crate) fn start(
+        cluster: &Rc<Cluster>,
+        node: &Rc<Node>,
+        volume: &Rc<Volume>,
+        name: String,
+        mode: OpenMode,
+    ) -> Rc<Self> {
+        trace::event(format_args!("{name} gets {} on {}: {mode:?}", volume.name, node.name));
+        let guest = Rc::new(Self {
+            name,
+            node: Rc::clone(node),
+            cluster: Rc::clone(cluster),
+            volume: Rc::clone(volume),
+            order: watch::Sender::new(Order::Run),
+            options: RefCell::new(OpenOptions { mode, ..OpenOptions::default() }),
+            unanswered: RefCell::default(),
+            is_stopped: Cell::new(false),
+            has_opened: Cell::new(false),
+            is_replaced: Cell::new(false),
+            has_ended: Cell::new(false),
+        });
+
+        let own = Rc::clone(&guest);
+        direct(move || own.supervise());
+        guest
+    }
+
+    /// The oldest request that waits for its answer, and its start.
+    pub(crate) fn oldest_request(&self) -> Option<(String, Duration)> {
+        let unanswered = self.unanswered.borrow();
+        unanswered.values().find_map(|it| Some((format!("{:?}", it.request), it.attempt?.1.0)))
+    }
+
+    fn supervise(self: Rc<Self>) {
+        let power_cuts = self.node.power_cuts.get();
+        while !self.has_ended.get() {
+            let own = Rc::clone(&self);
+            self.node.run(move || {
+                // The guest does not outlive its host.
+                if own.node.power_cuts.get() == power_cuts {
+                    block_on(own.serve());
+                }
+                own.has_ended.set(true);
+            });
+
+            let mut unanswered = self.unanswered.take();
+            unanswered.retain(|_, it| it.request.op != BlockOp::Read);
+            for Unanswered { request, attempt } in unanswered.values_mut() {
+                attempt.take().inspect(|attempt| self.record(request, *attempt, None));
+            }
+            self.unanswered.replace(unanswered);
+            Node::pause_before_restart();
+        }
+    }
+
+    /// The life of one gateway process.
+    async fn serve(&self) {
+        let mut registry = Registry::default();
+        let gateway = gateway(&self.cluster, &self.name, &mut registry);
+        self.node.keep(registry);
+        let Some(engine) = self.open(&gateway).await else { return };
+
+        let again: Vec<_> =
+            self.unanswered.borrow().values().map(|it| it.request.clone()).collect();
+        coverage::add("request.sent_again", again.len() as u64);
+        self.submit(&*engine, again).await;
+
+        let mut orders = self.order.subscribe();
+        while !engine.status().borrow().lost {
+            let order = *orders.borrow_and_update();
+            match order {
+                Order::Run => {
+                    kernel::with(|kernel| kernel.scheduler.announce(BURST, usize::MAX));
+                    let near = draw(0..SECTORS);
+                    let burst =
+                        (0..draw(1..=self.cluster.plan.burst_max)).map(|_| Request::draw(near));
+                    self.submit(&*engine, burst.collect()).await;
+                }
+                Order::Stop => self.is_stopped.set(true),
+                Order::Close | Order::Trim => {
+                    let all = |op| sectors::regions().map(|it| Request::new(op, it)).collect();
+                    if order == Order::Trim {
+                        self.submit(&*engine, all(BlockOp::Discard)).await;
+                    }
+                    self.submit(&*engine, all(BlockOp::Read)).await;
+                    return engine.close().await;
+                }
+            }
+            let _ =
+                tokio::time::timeout(up_to(self.cluster.plan.burst_pause_max), orders.changed())
+                    .await;
+        }
+        self.lose("its session is lost");
+    }
+
+    fn lose(&self, why: &str) {
+        trace::event(format_args!("{} ends: {why}", self.name));
+        if !self.is_replaced.get() {
+            trace::violation(
+                "availability",
+                format!("{} has lost its volume to nobody: {why}", self.name),
+            );
+        }
+    }
+
+    /// Opens the volume as nebd has it opened. `None` if it never will.
+    async fn open(&self, gateway: &spline_gateway::Cluster) -> Option<Arc<dyn Engine>> {
+        loop {
+            let options = self.options.borrow().clone();
+            let (mode, resumes) = (options.mode, options.resumes);
+            let engine = match gateway.open(&self.volume.name, options).await {
+                Ok(engine) => engine,
+                Err(OpenError::Held(why)) if resumes.is_some() => {
+                    self.lose(&why);
+                    return None;
+                }
+                Err(error) => {
+                    trace::event(format_args!("{} can not open yet: {error}", self.name));
+                    tokio::time::sleep(OPEN_PAUSE).await;
+                    continue;
+                }
+            };
+
+            let traits = engine.traits();
+            self.options.replace(OpenOptions {
+                resumes: Some(traits.epoch),
+                known: Some(traits.identity),
+                mode: if mode == OpenMode::Wait { OpenMode::Take } else { OpenMode::Alone },
+                ..OpenOptions::default()
+            });
+            if mode != OpenMode::Wait {
+                trace::event(format_args!("{} has session {}", self.name, traits.epoch));
+                if !self.has_opened.replace(true) {
+                    self.volume.sole_session.set(Some((traits.epoch.get(), now())));
+                }
+                engine.serve();
+                return Some(engine);
+            }
+        }
+    }
+
+    /// Executes requests in their order, some at once.
+    async fn submit(&self, engine: &dyn Engine, requests: Vec<Request>) {
+        let run = |request: Request| async move {
+            let attempt = (engine.traits().epoch.get(), now());
+            let waiting = Unanswered { request: request.clone(), attempt: Some(attempt) };
+            self.unanswered.borrow_mut().insert(request.number, waiting);
+            trace::request(format_args!("{} begins {request:?}", self.name));
+
+            let answer = execute(engine, &request, self.cluster.plan.defeats_checksums).await;
+            trace::request(format_args!(
+                "{} ends {}: {:?}",
+                self.name,
+                request.number,
+                answer.as_ref().map(drop)
+            ));
+            self.unanswered.borrow_mut().remove(&request.number);
+            let answer = answer.inspect_err(|fault| self.judge(&request, *fault));
+            self.record(&request, attempt, answer.ok());
+        };
+        futures_util::stream::iter(requests)
+            .for_each_concurrent(self.cluster.plan.depth, run)
+            .await;
+    }
+
+    /// A fault must be latency, not an error, unless there is a reason.
+    fn judge(&self, request: &Request, fault: Fault) {
+        let was_full = self.cluster.nodes().iter().any(|node| node.has_been_full.get());
+        match fault {
+            Fault::Fenced if self.is_replaced.get() => coverage::add("request.fenced", 1),
+            Fault::NoSpace if was_full && request.op != BlockOp::Read => {
+                coverage::add("request.no_space", 1)
+            }
+            _ => trace::violation(
+                "availability",
+                format!("{} got {fault:?} for {request:?}", self.name),
+            ),
+        }
+    }
+
+    /// Adds a request to the history. Without an `answer`, it was given up.
+    fn record(&self, request: &Request, (epoch, start): (u64, Moment), answer: Option<Vec<Value>>) {
+        let value = if request.op == BlockOp::Write { request.number } else { ZEROS };
+        let written = || vec![value; request.sectors.len()];
+        let (kind, values) = match (request.op, answer) {
+            (BlockOp::Read, None) => return,
+            (BlockOp::Read, Some(values)) => (Kind::Read, values),
+            (_, None) => (Kind::GivenUp, written()),
+            (_, Some(_)) => (Kind::Write, written()),
+        };
+
+        coverage::add(&format!("request.{}", request.op.name()), 1);
+        let first = request.sectors.start;
+        self.volume.record(Operation {
+            kind,
+            first,
+            values,
+            epoch: Some(epoch),
+            time: start..now(),
+        });
+    }
+}

@@ -1,0 +1,171 @@
+//! What an operator does to the cluster during a run, with the calls of `spline`, and checks
+//! at the end. Steps on volumes follow one another, and so do those on servers.
+
+mod backups;
+mod calls;
+mod servers;
+mod snapshots;
+mod volumes;
+
+use crate::cluster::Cluster;
+use crate::guest::{Guest, Order};
+use crate::plan::{chance, mixture, one_of, up_to};
+use crate::{coverage, trace};
+use calls::Calls;
+use servers::Servers;
+use snapshots::Snapshots;
+use spline_types::Level;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use volumes::Volumes;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Step {
+    Create,
+    Delete,
+    /// A live migration: another gateway takes the session over.
+    Migrate,
+    /// Another gateway gets the volume when the lease of one that still writes has run out.
+    FailOver,
+    Snapshot,
+    ReadSnapshot,
+    DeleteSnapshot,
+    RollBack,
+    Clone,
+    Flatten,
+    /// A backup, which is restored at once.
+    BackUp,
+    RaiseLevel,
+    RestoreMetadata,
+    Drain,
+    LoseDisk,
+    Scrub,
+}
+
+impl Step {
+    const ON_VOLUMES: &[Self] = &[
+        Self::Create,
+        Self::Delete,
+        Self::Migrate,
+        Self::FailOver,
+        Self::Snapshot,
+        Self::ReadSnapshot,
+        Self::DeleteSnapshot,
+        Self::RollBack,
+        Self::Clone,
+        Self::Flatten,
+        Self::BackUp,
+        Self::RestoreMetadata,
+    ];
+    const ON_SERVERS: &[Self] = &[Self::Drain, Self::LoseDisk, Self::Scrub];
+
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        [Self::ON_VOLUMES, Self::ON_SERVERS, &[Self::RaiseLevel]].concat().into_iter()
+    }
+
+    pub(crate) fn counter(self) -> String {
+        format!("step.{self:?}")
+    }
+
+    fn first_level(self) -> Level {
+        use Step::*;
+        match self {
+            Create | Delete | FailOver | RaiseLevel | Scrub => Level::FIRST,
+            Drain | LoseDisk | RestoreMetadata => Level::MANAGED,
+            Migrate | Snapshot | ReadSnapshot | DeleteSnapshot | RollBack | Clone | Flatten
+            | BackUp => Level::SNAPSHOTS,
+        }
+    }
+
+    /// Whether it is a fault of its own, after which guests may wait.
+    fn is_disruptive(self) -> bool {
+        matches!(self, Self::FailOver | Self::RestoreMetadata | Self::LoseDisk)
+    }
+}
+
+/// What the watchdog sees of the operator's work.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// All guests that have been started.
+    pub(crate) guests: RefCell<Vec<Rc<Guest>>>,
+    /// What the operator waits for, and why.
+    pub(crate) waits: RefCell<BTreeSet<String>>,
+}
+
+/// Sets the cluster up, calls `begin_faults`, works until the cluster is calm, and then checks it.
+pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faults: impl FnOnce()) {
+    let calls = Rc::new(Calls::connect(cluster, progress).await);
+    let servers = Servers::new(&calls);
+    let (mut volumes, mut snapshots) = (Volumes::new(&calls), Snapshots::new(&calls));
+    servers.wait_until_healthy().await;
+    volumes.create().await;
+    begin_faults();
+
+    let mut on_volumes = mixture(Step::ON_VOLUMES);
+    on_volumes.extend([Step::RaiseLevel; 2]);
+    let work_on_volumes = repeat(&calls.cluster, on_volumes, async |step| {
+        volumes.replace_lost_guests();
+        match step {
+            Step::Create => volumes.create().await,
+            Step::Delete => {
+                let Some(volume) = volumes.any_spare() else { return false };
+                snapshots.forget(&volume).await;
+                volumes.delete(&volume).await;
+                true
+            }
+            Step::Migrate => volumes.migrate().await,
+            Step::FailOver => volumes.fail_over().await,
+            Step::Snapshot => snapshots.cut(&volumes).await,
+            Step::ReadSnapshot => {
+                snapshots.read_any(&volumes).await;
+                true
+            }
+            Step::DeleteSnapshot => snapshots.delete_any().await,
+            Step::RollBack => snapshots.roll_back(&mut volumes).await,
+            Step::Clone => snapshots.clone_any(&mut volumes).await,
+            Step::Flatten => volumes.flatten().await,
+            Step::BackUp => {
+                backups::back_up_and_restore(&calls, &mut snapshots, &mut volumes).await
+            }
+            Step::RestoreMetadata => servers.restore_metadata().await,
+            _ => servers.raise_level().await,
+        }
+    });
+    let work_on_servers =
+        repeat(&calls.cluster, mixture(Step::ON_SERVERS), async |step| match step {
+            Step::Drain => servers.drain().await,
+            Step::LoseDisk => servers.lose_disk().await,
+            _ => servers.begin_scrub().await,
+        });
+    futures_util::future::join(work_on_volumes, work_on_servers).await;
+
+    trace::event("final checks");
+    volumes.replace_lost_guests();
+    snapshots.read_all().await;
+    volumes.end_all(Order::Close).await;
+    servers.wait_until_healthy().await;
+    servers.compare_replicas().await;
+    // Snapshots would hold what is discarded.
+    if !snapshots.were_cut && chance(0.2) {
+        volumes.replace_lost_guests();
+        volumes.end_all(Order::Trim).await;
+        servers.wait_for_space().await;
+        coverage::add("step.Trim", 1);
+    }
+    volumes.delete_all().await;
+    servers.wait_for_space().await;
+}
+
+/// Takes random steps until the cluster is calm. `take` returns whether the step was possible.
+async fn repeat(cluster: &Cluster, steps: Vec<Step>, mut take: impl AsyncFnMut(Step) -> bool) {
+    while cluster.calm_since.get().is_none() {
+        let step = one_of(&steps);
+        let is_allowed = step.first_level().get() <= cluster.level.get()
+            && !(step.is_disruptive() && cluster.plan.spares_majority);
+        if is_allowed && take(step).await {
+            coverage::add(&step.counter(), 1);
+        }
+        tokio::time::sleep(up_to(cluster.plan.step_pause_max)).await;
+    }
+}

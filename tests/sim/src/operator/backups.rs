@@ -1,0 +1,45 @@
+//! Backs a snapshot up to a directory store, and restores it as a volume for a guest.
+
+use super::calls::Calls;
+use super::snapshots::Snapshots;
+use super::volumes::Volumes;
+use crate::kernel::SHARED_DIR;
+use crate::plan::chance;
+use crate::trace;
+use spline_admin::backups::BackupStore;
+
+pub(super) async fn back_up_and_restore(
+    calls: &Calls,
+    snapshots: &mut Snapshots,
+    volumes: &mut Volumes,
+) -> bool {
+    if !volumes.has_room() {
+        return false;
+    }
+    let mds = &calls.mds;
+    let store = BackupStore { name: "store".into(), url: SHARED_DIR.into(), ..Default::default() };
+    calls.persist("add the store", async || mds.add_store(store.clone()).await).await;
+
+    let (snapshot, content) = snapshots.read_any(volumes).await;
+    let create = async || mds.create_backup(&snapshot.name, None, None, false).await;
+    let backup = calls.persist(&format!("back up {}", snapshot.name), create).await;
+    if let Some(task) = &backup.task {
+        let has_ended = async || {
+            let task = mds.task(task.id).await.map_err(|error| error.to_string())?;
+            match task.state.as_str() {
+                "done" => Ok(()),
+                "failed" => {
+                    trace::violation("availability", format!("a backup has failed: {}", task.error))
+                }
+                state => Err(format!("{state} {}", task.error)),
+            }
+        };
+        calls.persist("finish the backup", has_ended).await;
+    }
+
+    let (name, is_lazy) = (calls.new_name("restored"), chance(0.5));
+    let restore = async || mds.restore_backup(&backup.id, None, &name, is_lazy, None).await;
+    calls.persist(&format!("restore {} as {name}", backup.id), restore).await;
+    volumes.add(name, Some(content));
+    true
+}

@@ -1,0 +1,86 @@
+//! The operator's connection to the metadata servers, and the patience that faults ask for.
+
+use super::Progress;
+use crate::cluster::Cluster;
+use crate::trace;
+use spline_admin::MdsClient;
+use spline_types::VolumeName;
+use std::cell::Cell;
+use std::fmt::Display;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Pauses between two attempts grow from the first to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+
+pub(super) struct Calls {
+    pub(super) cluster: Rc<Cluster>,
+    pub(super) mds: MdsClient,
+    pub(super) progress: Rc<Progress>,
+    names: Cell<u32>,
+}
+
+/// Repeats `attempt` until it succeeds. The watchdog ends a run in which it never does.
+async fn persist<T, E: Display>(
+    progress: &Progress,
+    what: &str,
+    mut attempt: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    let (mut pause, mut shown) = (PAUSES.0, what.to_owned());
+    loop {
+        progress.waits.borrow_mut().insert(shown.clone());
+        let outcome = attempt().await;
+        let error = match outcome {
+            Ok(done) => {
+                progress.waits.borrow_mut().remove(&shown);
+                return done;
+            }
+            Err(error) => format!("{what}: {error}"),
+        };
+
+        tokio::time::sleep(pause).await;
+        pause = PAUSES.1.min(2 * pause);
+        progress.waits.borrow_mut().remove(&shown);
+        if error != shown {
+            trace::request(format_args!("waits to {error}"));
+            shown = error;
+        }
+    }
+}
+
+impl Calls {
+    pub(super) async fn connect(cluster: Rc<Cluster>, progress: Rc<Progress>) -> Self {
+        let all = cluster.mds_addresses();
+        // The client forgets the servers before the first that answers.
+        persist(&progress, "find the founder", async || MdsClient::connect(&all[..1], None).await)
+            .await;
+        let mds =
+            persist(&progress, "connect", async || MdsClient::connect(&all, None).await).await;
+        Self { cluster, mds, progress, names: Cell::new(0) }
+    }
+
+    /// Repeats `attempt` until it succeeds, and traces that.
+    pub(super) async fn persist<T, E: Display>(
+        &self,
+        what: &str,
+        attempt: impl AsyncFnMut() -> Result<T, E>,
+    ) -> T {
+        trace::event(format_args!("STEP {what}"));
+        persist(&self.progress, what, attempt).await
+    }
+
+    /// Waits for something that the simulation knows by itself.
+    pub(super) async fn until(&self, what: &str, holds: impl Fn() -> bool) {
+        persist(&self.progress, what, async || holds().then_some(()).ok_or("not yet")).await;
+    }
+
+    /// A text that ends with a number which no other has.
+    pub(super) fn unique(&self, prefix: &str) -> String {
+        self.names.update(|last| last + 1);
+        format!("{prefix}{}", self.names.get())
+    }
+
+    pub(super) fn new_name(&self, prefix: &str) -> VolumeName {
+        self.unique(prefix).parse().expect("a valid name")
+    }
+}

@@ -1,0 +1,191 @@
+//! The steps on servers, and the final checks of the whole cluster.
+
+use super::calls::Calls;
+use crate::cluster::{DATA_DIR, Role};
+use crate::plan::{any, chance, up_to};
+use crate::{kernel, trace};
+use anyhow::ensure;
+use spline_admin::Error;
+use spline_admin::cluster::ClusterStatus;
+use spline_admin::disks::DiskAction;
+use spline_mds::Source;
+use spline_types::Level;
+use std::cell::RefCell;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+const METADATA_BACKUP: &str = "/simulated/metadata";
+/// Bytes per second of a scrub.
+const SCRUB_RATE: u64 = 1 << 30;
+
+pub(super) struct Servers {
+    calls: Rc<Calls>,
+    /// The chunkservers whose disks were lost.
+    lost: RefCell<Vec<u32>>,
+    /// Held while the metadata or a disk is lost.
+    disaster: Mutex<()>,
+}
+
+impl Servers {
+    pub(super) fn new(calls: &Rc<Calls>) -> Self {
+        Self { calls: Rc::clone(calls), lost: RefCell::default(), disaster: Mutex::default() }
+    }
+
+    /// The status, if every copyset has all its replicas on disks that exist.
+    async fn healthy(&self) -> anyhow::Result<ClusterStatus> {
+        let status = self.calls.mds.status().await?;
+        ensure!(!status.copysets.is_empty(), "there are no copysets");
+        for copyset in &status.copysets {
+            let has_lost = copyset.members.iter().any(|it| self.lost.borrow().contains(it));
+            ensure!(copyset.state == "healthy" && !has_lost, "{copyset:?} {:?}", status.warnings);
+        }
+        Ok(status)
+    }
+
+    pub(super) async fn wait_until_healthy(&self) {
+        let cluster = &self.calls.cluster;
+        let is_whole = async || {
+            self.healthy().await?;
+            let members = self.calls.mds.members().await?.members;
+            let voters = members.iter().filter(|member| member.role != "learner").count();
+            let may_join = cluster.level.get() >= Level::MANAGED.get();
+            ensure!(voters == cluster.plan.metadata_servers || !may_join, "{members:?}");
+            Ok(())
+        };
+        self.calls.persist("see a healthy cluster", is_whole).await;
+    }
+
+    pub(super) async fn raise_level(&self) -> bool {
+        let level = &self.calls.cluster.level;
+        if level.get() == Level::newest().get() {
+            return false;
+        }
+
+        let raise = async || self.calls.mds.upgrade_cluster(false).await;
+        level.set(self.calls.persist("raise the level", raise).await.1);
+        true
+    }
+
+    /// Drains a disk for a while, and then keeps it, so that replicas move away and back.
+    pub(super) async fn drain(&self) -> bool {
+        let mds = &self.calls.mds;
+        let Ok(status) = mds.status().await else { return false };
+        let Some(id) = any(status.chunkservers.iter().map(|it| it.id.to_string())) else {
+            return false;
+        };
+        if self.calls.cluster.plan.chunkservers <= 3 {
+            return false;
+        }
+
+        trace::event(format_args!("STEP drain {id}"));
+        let has_begun = mds.mark_disks(DiskAction::Drain, &id).await.is_ok();
+        tokio::time::sleep(up_to(Duration::from_secs(8))).await;
+        let keep = async || match mds.mark_disks(DiskAction::Keep, &id).await {
+            Err(Error::NotFound(_)) => Ok(()),
+            kept => kept.map(drop),
+        };
+        self.calls.persist(&format!("keep {id}"), keep).await;
+        has_begun
+    }
+
+    /// Replaces a disk by an empty one, if no other is missed.
+    pub(super) async fn lose_disk(&self) -> bool {
+        let _alone = self.disaster.lock().await;
+        let Ok(status) = self.healthy().await else { return false };
+        // Damage may cost the victim a replica at any time, so no other may be lost.
+        let cluster = &self.calls.cluster;
+        let victim = cluster.with_role(Role::Chunkserver).find(|node| cluster.is_victim(node));
+        let node = victim.expect("there is one");
+        let mut there =
+            status.chunkservers.iter().filter(|it| it.address == node.address().to_string());
+        let Some(id) = there.find(|it| !self.lost.borrow().contains(&it.id)).map(|it| it.id) else {
+            return false;
+        };
+
+        trace::event(format_args!("FAULT {} loses the disk of chunkserver {id}", node.name));
+        node.kill();
+        kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
+        self.lost.borrow_mut().push(id);
+
+        let remove = async || match self.calls.mds.lose_chunkserver(id).await {
+            Err(Error::NotFound(_)) => Ok(()),
+            removed => removed.map(drop),
+        };
+        self.calls.persist(&format!("remove {id} as lost"), remove).await;
+        true
+    }
+
+    /// Loses all metadata servers, and restores one from a backup or from the chunkservers.
+    pub(super) async fn restore_metadata(&self) -> bool {
+        let _alone = self.disaster.lock().await;
+        let Calls { cluster, mds, .. } = &*self.calls;
+        let (backup, _) =
+            self.calls.persist("back the metadata up", async || mds.backup().await).await;
+        // Meanwhile guests open sessions and allocate segments, and replicas move.
+        tokio::time::sleep(up_to(Duration::from_secs(3))).await;
+
+        trace::event("FAULT all metadata servers lose their disks");
+        for node in cluster.with_role(Role::Mds) {
+            node.kill();
+            kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
+        }
+        let founder = cluster.founder();
+        kernel::with(|kernel| kernel.disk(founder.host).install(METADATA_BACKUP, &backup));
+        founder.restores_from.set(Some(Source::Path(Path::new(METADATA_BACKUP))));
+
+        let has_recovered = async || {
+            let warnings = mds.status().await?.warnings;
+            ensure!(warnings.iter().all(|warning| warning.kind != "recovering"), "{warnings:?}");
+            Ok(())
+        };
+        self.calls.persist("restore the metadata", has_recovered).await;
+        true
+    }
+
+    pub(super) async fn begin_scrub(&self) -> bool {
+        trace::event("STEP scrub");
+        chance(0.3) && self.calls.mds.scrub(None, SCRUB_RATE).await.is_ok()
+    }
+
+    /// Has every chunkserver read all its data, repair it, and compare it with its peers'.
+    pub(super) async fn compare_replicas(&self) {
+        let mds = &self.calls.mds;
+        let compare = async || {
+            let number = mds.scrub(None, SCRUB_RATE).await?.number;
+            let has_ended = async || {
+                let mut scrub = mds.scrub_status().await?;
+                scrub.chunkservers.retain(|report| !self.lost.borrow().contains(&report.id));
+                let is_done = scrub.chunkservers.iter().all(|report| report.state == "done");
+                ensure!(is_done || scrub.number != number, "{scrub:?}");
+                Ok(scrub)
+            };
+            let scrub = self.calls.persist("finish the scrub", has_ended).await;
+            ensure!(scrub.number == number, "a new leader does not know the scrub");
+
+            let reports = scrub.chunkservers;
+            if reports.iter().any(|report| report.differing_chunks > 0) {
+                trace::violation("replicas_identical", format!("{reports:?}"));
+            }
+            // A replica that moves meanwhile is compared the next time.
+            let is_whole = |it: &spline_admin::scrub::ChunkserverScrub| {
+                it.damaged_blocks == it.repaired_blocks
+                    && it.uncompared_chunks + it.unread_bytes == 0
+            };
+            ensure!(reports.iter().all(is_whole), "{reports:?}");
+            Ok(())
+        };
+        self.calls.persist("repair and compare all replicas", compare).await;
+    }
+
+    pub(super) async fn wait_for_space(&self) {
+        let is_empty = async || {
+            let mut servers = self.calls.mds.status().await?.chunkservers;
+            servers.retain(|it| it.used_bytes > 0 && !self.lost.borrow().contains(&it.id));
+            ensure!(servers.is_empty(), "{servers:?}");
+            Ok(())
+        };
+        self.calls.persist("see that all space has come back (space_comes_back)", is_empty).await;
+    }
+}

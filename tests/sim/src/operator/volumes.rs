@@ -1,0 +1,197 @@
+//! The volumes that exist, each with its guest, and the steps that move them between gateways.
+
+use super::calls::Calls;
+use crate::cluster::{Node, Role};
+use crate::faults;
+use crate::guest::{Guest, Order};
+use crate::plan::any;
+use crate::sectors::{VOLUME_BYTES, Value};
+use crate::volume::Volume;
+use spline_admin::Error;
+use spline_admin::volumes::SnapshotDisposal;
+use spline_gateway::OpenMode;
+use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
+use std::rc::Rc;
+use std::time::Duration;
+
+const VOLUMES_MAX: usize = 3;
+/// For 250 ms after a migration, its source may still read a clone's layers.
+const LAYER_TRUST: Duration = Duration::from_millis(300);
+
+pub(super) struct Volumes {
+    calls: Rc<Calls>,
+    /// Each with the guest that has it, or had it last.
+    all: Vec<(Rc<Volume>, Rc<Guest>)>,
+}
+
+impl Volumes {
+    pub(super) fn new(calls: &Rc<Calls>) -> Self {
+        Self { calls: Rc::clone(calls), all: Vec::new() }
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = Rc<Volume>> {
+        self.all.iter().map(|(volume, _)| Rc::clone(volume))
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.all.len() < VOLUMES_MAX
+    }
+
+    fn start_guest(&self, volume: &Rc<Volume>, mode: OpenMode, not_on: Option<&Node>) -> Rc<Guest> {
+        let Calls { cluster, progress, .. } = &*self.calls;
+        let hosts = cluster.with_role(Role::Gateway);
+        let node = any(hosts.filter(|node| not_on.is_none_or(|other| other.host != node.host)));
+        let guest = Guest::start(
+            cluster,
+            node.expect("several hosts"),
+            volume,
+            self.calls.unique("guest"),
+            mode,
+        );
+        progress.guests.borrow_mut().push(Rc::clone(&guest));
+        guest
+    }
+
+    /// Notes a volume that has been made, and starts a guest on it.
+    pub(super) fn add(&mut self, name: VolumeName, content: Option<Vec<Value>>) {
+        let volume = Rc::new(Volume::new(name, content));
+        let guest = self.start_guest(&volume, OpenMode::Alone, None);
+        self.all.push((volume, guest));
+    }
+
+    /// Starts a guest on each volume that has none.
+    pub(super) fn replace_lost_guests(&mut self) {
+        for at in 0..self.all.len() {
+            if self.all[at].1.has_ended.get() {
+                self.all[at].1 = self.start_guest(&self.all[at].0, OpenMode::Alone, None);
+            }
+        }
+    }
+
+    /// Ends the guest of a volume, which first reads all of it.
+    pub(super) async fn close(&self, volume: &Volume) {
+        for (_, guest) in self.all.iter().filter(|(it, _)| it.name == volume.name) {
+            self.end(guest, Order::Close).await;
+        }
+    }
+
+    async fn end(&self, guest: &Guest, order: Order) {
+        guest.order.send_replace(order);
+        self.calls.until(&format!("end {}", guest.name), || guest.has_ended.get()).await;
+    }
+
+    /// Ends all guests with an order, and checks their histories.
+    pub(super) async fn end_all(&self, order: Order) {
+        futures_util::future::join_all(self.all.iter().map(|(_, guest)| self.end(guest, order)))
+            .await;
+        self.all().for_each(|volume| volume.check());
+    }
+
+    pub(super) async fn create(&mut self) -> bool {
+        if !self.has_room() {
+            return false;
+        }
+
+        let (calls, name) = (&self.calls, self.calls.new_name("volume"));
+        let create = async || {
+            let (size, policy) = (ByteSize(VOLUME_BYTES), OnUnavailable::Wait);
+            match calls.mds.create(&name, size, 512, policy, VolumeLimits::NONE).await {
+                Err(Error::AlreadyExists(_)) => Ok(()),
+                made => made.map(drop),
+            }
+        };
+        calls.persist(&format!("create {name}"), create).await;
+        self.add(name, None);
+        true
+    }
+
+    /// A volume that may be deleted, because it is not the last one.
+    pub(super) fn any_spare(&self) -> Option<Rc<Volume>> {
+        any(self.all()).filter(|_| self.all.len() > 1)
+    }
+
+    pub(super) async fn delete(&mut self, volume: &Volume) {
+        self.close(volume).await;
+        volume.check();
+        self.calls
+            .persist(&format!("delete {}", volume.name), async || self.remove(&volume.name).await)
+            .await;
+        self.all.retain(|(it, _)| it.name != volume.name);
+    }
+
+    async fn remove(&self, name: &VolumeName) -> Result<(), Error> {
+        match self.calls.mds.delete(name, true, Some(SnapshotDisposal::Delete)).await {
+            Err(Error::NotFound(_)) => Ok(()),
+            deleted => deleted,
+        }
+    }
+
+    /// Deletes whatever the cluster has. A call that was given up may have made more than is known.
+    pub(super) async fn delete_all(&self) {
+        let delete = async || {
+            for volume in self.calls.mds.list().await? {
+                self.remove(&volume.name.parse().expect("a valid name")).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        self.calls.persist("delete all volumes", delete).await;
+    }
+
+    /// A volume whose guest has opened it, and still runs.
+    fn any_served(&self) -> Option<usize> {
+        let is_served = |guest: &Guest| guest.has_opened.get() && !guest.has_ended.get();
+        any((0..self.all.len()).filter(|at| is_served(&self.all[*at].1)))
+    }
+
+    /// Gives a volume to a guest on another host, and returns when that has it.
+    async fn hand_over(&mut self, at: usize, mode: OpenMode) {
+        let (volume, old) = self.all[at].clone();
+        old.is_replaced.set(true);
+        let new = self.start_guest(&volume, mode, Some(&old.node));
+        self.calls
+            .until(&format!("open {}", volume.name), || new.has_opened.get() || new.has_ended.get())
+            .await;
+        self.all[at].1 = new;
+    }
+
+    pub(super) async fn migrate(&mut self) -> bool {
+        let Some(at) = self.any_served() else { return false };
+        let source = Rc::clone(&self.all[at].1);
+        source.order.send_replace(Order::Stop);
+        self.calls
+            .until(&format!("stop {}", source.name), || {
+                source.is_stopped.get() || source.has_ended.get()
+            })
+            .await;
+        self.hand_over(at, OpenMode::Wait).await;
+
+        tokio::time::sleep(LAYER_TRUST).await;
+        self.see_fenced(&source, at).await
+    }
+
+    pub(super) async fn fail_over(&mut self) -> bool {
+        let Some(at) = self.any_served() else { return false };
+        let old = Rc::clone(&self.all[at].1);
+        let servers = self.calls.cluster.with_role(Role::Mds);
+        let heal = faults::cut(servers.map(|server| (old.node.host, server.host)).collect());
+        self.hand_over(at, OpenMode::Alone).await;
+
+        heal();
+        self.see_fenced(&old, at).await
+    }
+
+    /// Lets a guest go on that has been replaced, until it is refused. Returns whether it has been.
+    async fn see_fenced(&self, old: &Guest, at: usize) -> bool {
+        let is_replaced = self.all[at].1.has_opened.get();
+        old.order.send_replace(if is_replaced { Order::Run } else { Order::Close });
+        self.calls.until(&format!("fence {}", old.name), || old.has_ended.get()).await;
+        is_replaced
+    }
+
+    /// Begins a flatten, which goes on beside all else.
+    pub(super) async fn flatten(&self) -> bool {
+        let Some(volume) = any(self.all()) else { return false };
+        let flatten = async || self.calls.mds.flatten(&volume.name).await;
+        self.calls.persist(&format!("flatten {}", volume.name), flatten).await.is_some()
+    }
+}

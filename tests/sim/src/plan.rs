@@ -1,0 +1,101 @@
+//! What a seed draws before its run: the cluster's shape, and the mixture of work and faults.
+//!
+//! Each kind of fault and step is left out of many runs, so that the others come often enough to
+//! meet.
+
+use crate::kernel;
+use rand::RngExt;
+use rand::distr::uniform::{SampleRange, SampleUniform};
+use spline_types::Level;
+use std::time::Duration;
+
+/// A random value of a range.
+pub(crate) fn draw<T: SampleUniform>(range: impl SampleRange<T>) -> T {
+    kernel::with(|kernel| kernel.random.random_range(range))
+}
+
+/// True with this probability.
+pub(crate) fn chance(probability: f64) -> bool {
+    kernel::with(|kernel| kernel.random.random_bool(probability))
+}
+
+/// One of some items; `None` if there is none.
+pub(crate) fn any<T>(items: impl IntoIterator<Item = T>) -> Option<T> {
+    let mut items: Vec<_> = items.into_iter().collect();
+    (!items.is_empty()).then(|| items.swap_remove(draw(0..items.len())))
+}
+
+pub(crate) fn one_of<T: Copy>(items: &[T]) -> T {
+    items[draw(0..items.len())]
+}
+
+/// A time of up to `most`. Short ones are more likely.
+pub(crate) fn up_to(most: Duration) -> Duration {
+    draw(Duration::ZERO..=most / one_of(&[1, 1, 3, 10]))
+}
+
+/// Some of the kinds, each as often as its weight.
+pub(crate) fn mixture<T: Copy>(kinds: &[T]) -> Vec<T> {
+    let share = one_of(&[0.25, 0.5, 0.9]);
+    let drawn = kinds.iter().filter(|_| chance(share)).flat_map(|kind| vec![*kind; draw(1..=4)]);
+    drawn.chain([one_of(kinds)]).collect()
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// For how long there are faults.
+    pub(crate) duration: Duration,
+    /// Faults hit only one chunkserver and one of three metadata servers, so guests must be served
+    /// all the time.
+    pub(crate) spares_majority: bool,
+    pub(crate) chunkservers: usize,
+    pub(crate) metadata_servers: usize,
+    pub(crate) copysets: u32,
+    pub(crate) level: u32,
+    pub(crate) checkpoint_log: &'static str,
+    pub(crate) log_segment: &'static str,
+    pub(crate) rebuild_after: Duration,
+    /// By how many thousandths a clock may be slow or fast. Leases allow a tenth between two.
+    pub(crate) drift: u32,
+    /// Most faults at once.
+    pub(crate) faults_at_once: usize,
+    pub(crate) fault_pause_max: Duration,
+    pub(crate) fault_time_max: Duration,
+    pub(crate) step_pause_max: Duration,
+    /// Most requests of a guest at once.
+    pub(crate) depth: usize,
+    pub(crate) burst_max: usize,
+    pub(crate) burst_pause_max: Duration,
+    /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
+    pub(crate) defeats_checksums: bool,
+}
+
+impl Plan {
+    pub(crate) fn draw() -> Self {
+        let (secs, millis) = (Duration::from_secs, Duration::from_millis);
+        let spares_majority = chance(0.2);
+        let oldest = if spares_majority { Level::MANAGED } else { Level::oldest() };
+        let newest = Level::newest().get();
+
+        Self {
+            duration: secs(draw(8..=30)),
+            spares_majority,
+            chunkservers: one_of(&[3, 3, 4, 4, 5]),
+            metadata_servers: if spares_majority { 3 } else { one_of(&[1, 1, 3]) },
+            copysets: draw(1..=4),
+            level: if chance(0.3) { draw(oldest.get()..=newest) } else { newest },
+            checkpoint_log: one_of(&["64K", "64K", "256K", "2M", "64M"]),
+            log_segment: one_of(&["1M", "2M"]),
+            rebuild_after: secs(one_of(&[5, 10, 600])),
+            drift: one_of(&[0, 5, 45]),
+            faults_at_once: draw(1..=3),
+            fault_pause_max: millis(one_of(&[1000, 3000, 8000])),
+            fault_time_max: millis(one_of(&[1000, 4000, 12_000])),
+            step_pause_max: millis(one_of(&[500, 2000, 5000])),
+            depth: one_of(&[1, 3, 6]),
+            burst_max: one_of(&[4, 12, 30]),
+            burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
+            defeats_checksums: chance(0.5),
+        }
+    }
+}

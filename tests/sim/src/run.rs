@@ -1,0 +1,134 @@
+//! One seed from beginning to end, and the checks of liveness.
+
+use crate::cluster::{Cluster, block_on, direct};
+use crate::coverage;
+use crate::faults::Faults;
+use crate::kernel::{self, HostId, SHARED_DIR};
+use crate::operator::{self, Progress};
+use crate::plan::{Plan, one_of};
+use crate::trace::{self, Detail};
+use std::hash::Hasher;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Every request must be answered within this time after its start, or after the last fault if
+/// faults may hit a majority.
+const REQUEST_LIMIT: Duration = Duration::from_secs(20);
+/// The operator must have finished within this time after the last fault: the cluster is healthy
+/// again, tasks have ended and space has come back.
+const END_LIMIT: Duration = Duration::from_secs(300);
+/// Real seconds after which the process is killed: some thread runs without ever waiting.
+const REAL_SECONDS_MAX: u32 = 280;
+
+/// Runs a seed, prints the result, and exits.
+pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
+    // SAFETY: there is only one thread so far.
+    unsafe {
+        libc::alarm(REAL_SECONDS_MAX);
+        // The backtrace of an error would read this program's file.
+        std::env::set_var("RUST_LIB_BACKTRACE", "0");
+        // Simulated threads never run at once, so one arena serves them all.
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+    trace::install(seed, detail);
+
+    kernel::run(seed, move || {
+        let cluster = set_up();
+        let progress = Rc::<Progress>::default();
+        let (watched, seen) = (Rc::clone(&cluster), Rc::clone(&progress));
+        direct(move || watch(&watched, &seen));
+
+        let disturbed = Rc::clone(&cluster);
+        let begin_faults = move || direct(move || disturb(&disturbed));
+        block_on(operator::run(Rc::clone(&cluster), progress, begin_faults));
+        check_metrics(&cluster);
+
+        coverage::add(coverage::SIMULATED_MILLIS, kernel::now().as_millis() as u64);
+        let hash = kernel::with(|kernel| kernel.hash.finish());
+        trace::pass(&format!("{}\npassed seed={seed} hash={hash:#018x}", coverage::report()))
+    });
+    unreachable!("the watchdog never ends")
+}
+
+fn set_up() -> Rc<Cluster> {
+    let plan = Plan::draw();
+    trace::event(format_args!("{plan:?}"));
+
+    let micros = |choices| Duration::from_micros(one_of(choices));
+    let (threads, packets) = (micros(&[10, 50, 400]), micros(&[50, 300, 2000]));
+    let window = one_of(&[32 << 10, 256 << 10, 4 << 20]);
+    kernel::with(|kernel| {
+        kernel.scheduler.delay_max = threads;
+        (kernel.network.delay_max, kernel.network.window) = (packets, window);
+        kernel.disk(HostId::DIRECTOR).install(&format!("{SHARED_DIR}/mounted"), b"");
+    });
+    Cluster::start(plan)
+}
+
+fn disturb(cluster: &Rc<Cluster>) {
+    let faults = Faults::start(cluster);
+    kernel::sleep(cluster.plan.duration);
+    faults.end();
+
+    trace::event("there are no more faults");
+    cluster.calm_since.set(Some(kernel::now()));
+}
+
+/// Ends the run if a guest or the operator waits for too long.
+fn watch(cluster: &Cluster, progress: &Progress) {
+    loop {
+        kernel::sleep(Duration::from_secs(1));
+        let (now, calm_since) = (kernel::now(), cluster.calm_since.get());
+
+        let owed_since =
+            if cluster.plan.spares_majority { Some(Duration::ZERO) } else { calm_since };
+        for guest in progress.guests.borrow().iter().filter(|guest| !guest.is_replaced.get()) {
+            if let Some(((request, start), since)) = guest.oldest_request().zip(owed_since)
+                && now > start.max(since) + REQUEST_LIMIT
+            {
+                trace::violation(
+                    "liveness",
+                    format!("{} waits since {start:.3?} for {request}", guest.name),
+                );
+            }
+        }
+
+        // Before the faults have ended, this limits the set-up.
+        if now > calm_since.unwrap_or(cluster.plan.duration) + END_LIMIT {
+            trace::violation(
+                "liveness",
+                format!("the operator waits to {:?}", progress.waits.borrow()),
+            );
+        }
+    }
+}
+
+/// Servers repair much by themselves, which would hide a lost sync. So what a sound disk never
+/// causes must not have happened at all.
+fn check_metrics(cluster: &Cluster) {
+    const SYMPTOMS: &[&str] = &[
+        "spline_chunkserver_checksum_errors_total",
+        "spline_chunkserver_lost_chunks_total",
+        "spline_raft_replicas_ended_total",
+    ];
+
+    // A replica transfer copies damage too.
+    let is_sound = |role| cluster.with_role(role).all(|node| !node.has_bad_disk.get());
+    for node in cluster.nodes() {
+        let metrics = node.collect_metrics();
+        let has_grown = |series: &str| metrics.iter().any(|metrics| metrics.sum(series) > 0);
+        if has_grown("spline_chunkserver_differing_chunks_total") {
+            let name = &node.name;
+            trace::violation(
+                "replicas_identical",
+                format!("{name} has found a replica that differs"),
+            );
+        }
+        if let Some(symptom) = SYMPTOMS.iter().find(|it| has_grown(it) && is_sound(node.role)) {
+            trace::violation(
+                "damage",
+                format!("{symptom} has grown on {}, with sound disks", node.name),
+            );
+        }
+    }
+}

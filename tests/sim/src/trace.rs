@@ -1,0 +1,130 @@
+//! What happened in a run, line by line: the product's log and the simulation's own events, each
+//! with the simulated time and its host.
+
+use crate::kernel;
+use std::collections::VecDeque;
+use std::fmt::{self, Display, Write as _};
+use std::hash::Hash;
+use std::io::Write as _;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use tracing::field::Field;
+use tracing::{Event, Level, Metadata, Subscriber, span};
+
+/// Lines that are kept, to show what preceded a violation.
+const TAIL_LINES: usize = 25;
+
+/// How much is printed. It changes nothing in the run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Detail {
+    Result,
+    Events,
+    Requests,
+}
+
+static RUN: OnceLock<(u64, Detail)> = OnceLock::new();
+static TAIL: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+
+fn detail() -> Detail {
+    RUN.get().map_or(Detail::Result, |(_, detail)| *detail)
+}
+
+/// Takes the product's log, and makes each panic a violation.
+pub(crate) fn install(seed: u64, detail: Detail) {
+    RUN.get_or_init(|| (seed, detail));
+    tracing::subscriber::set_global_default(ProductLog).expect("the first subscriber");
+
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        kernel::leave();
+        usual(panic);
+        fail(&panic.to_string().replace('\n', " "));
+    }));
+}
+
+fn line(text: impl Display) -> String {
+    let (now, host) = kernel::with(|kernel| (kernel.scheduler.now(), kernel.host().name.clone()));
+    format!("{:>11.6} {host:<8} {text}", now.as_secs_f64())
+}
+
+fn print(line: &str) {
+    // The reader may have had enough.
+    if writeln!(std::io::stdout(), "{line}").is_err() {
+        exit(1);
+    }
+}
+
+/// Adds a line to the trace.
+pub(crate) fn event(text: impl Display) {
+    let line = line(text);
+    kernel::with(|kernel| line.hash(&mut kernel.hash));
+    if detail() > Detail::Result {
+        return print(&line);
+    }
+
+    let mut tail = TAIL.lock().unwrap_or_else(PoisonError::into_inner);
+    if tail.len() == TAIL_LINES {
+        tail.pop_front();
+    }
+    tail.push_back(line);
+}
+
+/// Prints a line of the verbose trace.
+pub(crate) fn request(text: impl Display) {
+    if detail() == Detail::Requests {
+        print(&line(text));
+    }
+}
+
+/// Ends the run, because the product has broken the invariant or promise of this name.
+pub(crate) fn violation(name: &str, text: impl Display) -> ! {
+    fail(&format!("{name}: {text} (at {:.3} s)", kernel::now().as_secs_f64()))
+}
+
+fn fail(why: &str) -> ! {
+    kernel::leave();
+    TAIL.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|line| print(line));
+    print(&format!("FAILED seed={} {why}", RUN.get().map_or(0, |(seed, _)| *seed)));
+    exit(1)
+}
+
+/// Ends the run with its result.
+pub(crate) fn pass(result: &str) -> ! {
+    print(result);
+    exit(0)
+}
+
+fn exit(code: i32) -> ! {
+    // SAFETY: it only ends the process. Unlike `exit`, it runs no destructors of threads.
+    unsafe { libc::_exit(code) }
+}
+
+struct ProductLog;
+
+impl Subscriber for ProductLog {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let most = if detail() == Detail::Requests { Level::DEBUG } else { Level::INFO };
+        metadata.is_event() && *metadata.level() <= most && metadata.target().starts_with("spline")
+    }
+
+    fn event(&self, logged: &Event<'_>) {
+        let level = *logged.metadata().level();
+        let mut text = format!("{level:<5}");
+        logged.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            // Writing to a string can not fail.
+            let _ = match field.name() {
+                "message" => write!(text, " {value:?}"),
+                name => write!(text, " {name}={value:?}"),
+            };
+        });
+        if level <= Level::INFO { event(text) } else { request(text) }
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}

@@ -1,0 +1,67 @@
+//! What the simulation knows of a volume: what it began with, and all that was done to it.
+
+use crate::history::{self, Kind, Moment, Operation};
+use crate::sectors::{SECTORS, Value, ZEROS};
+use crate::{kernel, trace};
+use spline_types::VolumeName;
+use std::cell::{Cell, RefCell};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The present moment.
+pub(crate) fn now() -> Moment {
+    static EVENTS: AtomicU64 = AtomicU64::new(0);
+    Moment(kernel::now(), EVENTS.fetch_add(1, Ordering::Relaxed))
+}
+
+pub(crate) struct Volume {
+    pub(crate) name: VolumeName,
+    initial: Vec<Value>,
+    operations: RefCell<Vec<Operation>>,
+    /// The newest session that has fenced all older ones, and since when.
+    pub(crate) sole_session: Cell<Option<(u64, Moment)>>,
+}
+
+impl Volume {
+    /// Without `initial`, it begins with zeros.
+    pub(crate) fn new(name: VolumeName, initial: Option<Vec<Value>>) -> Self {
+        let initial = initial.unwrap_or_else(|| vec![ZEROS; SECTORS]);
+        Self { name, initial, operations: RefCell::default(), sole_session: Cell::default() }
+    }
+
+    pub(crate) fn record(&self, operation: Operation) {
+        if let (Kind::Write, Some(epoch)) = (operation.kind, operation.epoch)
+            && let Some((newer, since)) = self.sole_session.get()
+            && epoch < newer
+            && since < operation.time.start
+        {
+            let name = &self.name;
+            trace::violation(
+                "one_writer",
+                format!("session {epoch} wrote to {name} after {newer} had begun"),
+            );
+        }
+        self.operations.borrow_mut().push(operation);
+    }
+
+    /// When the last write began whose data is in `content`.
+    pub(crate) fn newest_write_in(&self, content: &[Value]) -> Option<Moment> {
+        let operations = self.operations.borrow();
+        let mut first_writes = std::collections::BTreeMap::new();
+        // A write that was sent again has the same value, and the first one may have had the effect.
+        for write in operations.iter().filter(|it| it.kind != Kind::Read && it.epoch.is_some()) {
+            first_writes.entry(write.values[0]).or_insert(write.time.start);
+        }
+        content
+            .iter()
+            .filter(|value| **value != ZEROS)
+            .filter_map(|it| first_writes.get(it))
+            .max()
+            .copied()
+    }
+
+    pub(crate) fn check(&self) {
+        if let Err(why) = history::check(&self.initial, &self.operations.borrow()) {
+            trace::violation("history", format!("volume {}, {why}", self.name));
+        }
+    }
+}
