@@ -3,6 +3,7 @@
 # make quick        checks formatting and the rules of the tree, and runs the unit tests
 # make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
+# make sim          runs the cluster in a simulation with faults, for SIM_SECONDS; SPLINE_SEED=N replays one run, with its trace
 # make deny         checks the dependencies for known vulnerabilities, their licences and their sources; needs the internet
 # make deb          builds Debian packages
 # make build && sudo make install
@@ -22,6 +23,9 @@ NEXTEST = $(CARGO) nextest run --workspace --locked
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
 CUTS ?= 10000
+# For make sim: how long it runs, or other flags, such as SIM="--first 1 --seeds 10000".
+SIM_SECONDS ?= 300
+SIM ?= --seconds $(SIM_SECONDS)
 # For make upgrade: the last released commit, and the directory of its binaries.
 RELEASED ?= d05b7a7
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
@@ -63,7 +67,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-system test-programs bench soak released upgrade broken fuzz fuzz-tools fmt deny \
+.PHONY: demo check quick test test-system test-programs sim bench soak released upgrade broken fuzz fuzz-tools fmt deny \
 	toolchain root nextest tools system-tools build paths install install-debug uninstall deb
 
 demo: toolchain
@@ -90,6 +94,10 @@ test-system: root system-tools test-programs
 # Tests start the binaries of other packages, which nextest would not build.
 test-programs: nextest
 	$(CARGO) build --workspace --bins --tests --locked
+
+sim: toolchain
+	@$(CARGO) build --profile sim --locked -p spline-sim
+	@"$(TARGET)/sim/spline-sim" $(SIM)
 
 # Runs the power cuts and the tests with real processes on optimised binaries, one at a time, with more rounds and larger images.
 # Random tests print their seed; SPLINE_SEED=... repeats it.
@@ -120,7 +128,8 @@ upgrade: released
 	$(SEPARATE_DEBUG)
 	"$(TARGET)/release/spline-upgrade" "$(RELEASED_DIR)"
 
-# Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks.
+# Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks;
+# with sim as its first word, the simulation must notice them.
 broken: root toolchain system-tools
 	CARGO=$(CARGO) tests/broken-builds $(BREAKS)
 

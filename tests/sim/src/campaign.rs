@@ -12,7 +12,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
                                glibc.malloc.mmap_threshold=0x40000000:\
-                               glibc.malloc.trim_threshold=0x40000000:glibc.malloc.tcache_count=100";
+                               glibc.malloc.trim_threshold=0x40000000:\
+                               glibc.malloc.tcache_count=100";
 
 pub(crate) struct Campaign {
     pub(crate) seeds: Range<u64>,
@@ -102,7 +103,7 @@ impl Tally {
     fn summary(&self) -> String {
         let simulated = Duration::from_millis(self.count(coverage::SIMULATED_MILLIS));
         format!(
-            "{} seeds passed, {} failed; {:.1} simulated hours, {:.0} simulated seconds for each real one",
+            "{} seeds passed, {} failed; {:.1} simulated hours, {:.0} times real time",
             self.passed,
             self.failed.len(),
             simulated.as_secs_f64() / 3600.0,

@@ -1,5 +1,5 @@
-//! The simulated cluster: its hosts, and the servers on them, which are started again when they end,
-//! as systemd would.
+//! The simulated cluster: its hosts, and the servers on them, which are started again when they
+//! end, as systemd would.
 
 use crate::coverage::{self, Metrics};
 use crate::kernel::clock::Clock;

@@ -7,7 +7,7 @@ use crate::kernel::file::PAGE_BYTES;
 use crate::kernel::network::Network;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId};
-use crate::plan::{any, chance, draw, mixture, one_of, up_to};
+use crate::plan::{any, chance, draw, one_of, up_to};
 use crate::{coverage, trace};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -93,7 +93,6 @@ enum Part {
 
 pub(crate) struct Faults {
     cluster: Rc<Cluster>,
-    mixture: Vec<Fault>,
     busy: RefCell<BTreeSet<(HostId, Part)>>,
     is_ending: Cell<bool>,
     threads: Cell<usize>,
@@ -116,18 +115,8 @@ pub(crate) fn cut(ways: Vec<(HostId, HostId)>) -> impl FnOnce() {
 impl Faults {
     pub(crate) fn start(cluster: &Rc<Cluster>) -> Rc<Self> {
         let plan = &cluster.plan;
-        let mut mixture = mixture(Fault::ALL);
-        // No checksum can show a misdirected write if all versions of a block have the same one.
-        mixture.retain(|fault| match fault {
-            Fault::Blackout => !plan.spares_majority,
-            Fault::MisdirectedWrite => !plan.defeats_checksums,
-            _ => true,
-        });
-        trace::event(format_args!("faults: {mixture:?}"));
-
         let faults = Rc::new(Self {
             cluster: Rc::clone(cluster),
-            mixture,
             busy: RefCell::default(),
             is_ending: Cell::new(false),
             threads: Cell::new(plan.faults_at_once),
@@ -157,7 +146,7 @@ impl Faults {
     fn keep_injecting(&self) {
         while !self.is_ending.get() {
             self.sleep(up_to(self.cluster.plan.fault_pause_max));
-            let Some(fault) = any(self.mixture.iter().copied()) else { break };
+            let Some(fault) = any(self.cluster.plan.faults.iter().copied()) else { break };
             let targets = self.targets(fault);
             let Some(first) = targets.first() else { continue };
 

@@ -9,10 +9,10 @@
 /// is unsafe code that relies on the contract of the real function, and returns the result or an
 /// error number.
 macro_rules! interpose {
-    ($(fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty
-        $(where $condition:expr)? => $body:expr;)*) => {$(
+    ($($(#[when($condition:expr)])?
+        fn $name:ident($($argument:ident: $type:ty),* $(,)?) -> $output:ty $body:block)*) => {$(
         #[unsafe(no_mangle)]
-        #[allow(unused_variables, unused_unsafe, clippy::redundant_closure_call)]
+        #[allow(unused_variables, unused_unsafe, unused_braces, clippy::redundant_closure_call)]
         unsafe extern "C" fn $name($($argument: $type),*) -> $output {
             if $crate::kernel::is_inside() $(&& $condition)? {
                 // SAFETY: the caller keeps the contract of the real function.

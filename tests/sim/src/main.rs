@@ -56,7 +56,8 @@ struct Flags {
 }
 
 const EXAMPLES: &str = "Examples:\n  spline-sim --seconds 3600\n  spline-sim --seed 1234 | less\n\n\
-                        Exits with 1 if a seed fails, or if a fault or a rare path was never reached.";
+                        Exits with 1 if a seed fails, or if a fault or a rare path \
+                        was never reached.";
 
 fn main() -> ExitCode {
     let flags = Flags::parse();

@@ -9,7 +9,7 @@ mod volumes;
 
 use crate::cluster::Cluster;
 use crate::guest::{Guest, Order};
-use crate::plan::{chance, mixture, one_of, up_to};
+use crate::plan::{one_of, up_to};
 use crate::{coverage, trace};
 use calls::Calls;
 use servers::Servers;
@@ -44,7 +44,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    const ON_VOLUMES: &[Self] = &[
+    pub(crate) const ON_VOLUMES: &[Self] = &[
         Self::Create,
         Self::Delete,
         Self::Migrate,
@@ -58,7 +58,7 @@ impl Step {
         Self::BackUp,
         Self::RestoreMetadata,
     ];
-    const ON_SERVERS: &[Self] = &[Self::Drain, Self::LoseDisk, Self::Scrub];
+    pub(crate) const ON_SERVERS: &[Self] = &[Self::Drain, Self::LoseDisk, Self::Scrub];
 
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         [Self::ON_VOLUMES, Self::ON_SERVERS, &[Self::RaiseLevel]].concat().into_iter()
@@ -102,9 +102,8 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     volumes.create().await;
     begin_faults();
 
-    let mut on_volumes = mixture(Step::ON_VOLUMES);
-    on_volumes.extend([Step::RaiseLevel; 2]);
-    let work_on_volumes = repeat(&calls.cluster, on_volumes, async |step| {
+    let plan = &calls.cluster.plan;
+    let work_on_volumes = repeat(&calls.cluster, &plan.volume_steps, async |step| {
         volumes.replace_lost_guests();
         match step {
             Step::Create => volumes.create().await,
@@ -132,12 +131,11 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             _ => servers.raise_level().await,
         }
     });
-    let work_on_servers =
-        repeat(&calls.cluster, mixture(Step::ON_SERVERS), async |step| match step {
-            Step::Drain => servers.drain().await,
-            Step::LoseDisk => servers.lose_disk().await,
-            _ => servers.begin_scrub().await,
-        });
+    let work_on_servers = repeat(&calls.cluster, &plan.server_steps, async |step| match step {
+        Step::Drain => servers.drain().await,
+        Step::LoseDisk => servers.lose_disk().await,
+        _ => servers.begin_scrub().await,
+    });
     futures_util::future::join(work_on_volumes, work_on_servers).await;
 
     trace::event("final checks");
@@ -147,7 +145,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     servers.wait_until_healthy().await;
     servers.compare_replicas().await;
     // Snapshots would hold what is discarded.
-    if !snapshots.were_cut && chance(0.2) {
+    if plan.trims && !snapshots.were_cut {
         volumes.replace_lost_guests();
         volumes.end_all(Order::Trim).await;
         servers.wait_for_space().await;
@@ -158,9 +156,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
 }
 
 /// Takes random steps until the cluster is calm. `take` returns whether the step was possible.
-async fn repeat(cluster: &Cluster, steps: Vec<Step>, mut take: impl AsyncFnMut(Step) -> bool) {
+async fn repeat(cluster: &Cluster, steps: &[Step], mut take: impl AsyncFnMut(Step) -> bool) {
     while cluster.calm_since.get().is_none() {
-        let step = one_of(&steps);
+        let step = one_of(steps);
         let is_allowed = step.first_level().get() <= cluster.level.get()
             && !(step.is_disruptive() && cluster.plan.spares_majority);
         if is_allowed && take(step).await {

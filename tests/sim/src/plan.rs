@@ -3,7 +3,9 @@
 //! Each kind of fault and step is left out of many runs, so that the others come often enough to
 //! meet.
 
+use crate::faults::Fault;
 use crate::kernel;
+use crate::operator::Step;
 use rand::RngExt;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use spline_types::Level;
@@ -35,7 +37,7 @@ pub(crate) fn up_to(most: Duration) -> Duration {
 }
 
 /// Some of the kinds, each as often as its weight.
-pub(crate) fn mixture<T: Copy>(kinds: &[T]) -> Vec<T> {
+fn mixture<T: Copy>(kinds: &[T]) -> Vec<T> {
     let share = one_of(&[0.25, 0.5, 0.9]);
     let drawn = kinds.iter().filter(|_| chance(share)).flat_map(|kind| vec![*kind; draw(1..=4)]);
     drawn.chain([one_of(kinds)]).collect()
@@ -68,6 +70,12 @@ pub(crate) struct Plan {
     pub(crate) burst_pause_max: Duration,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
     pub(crate) defeats_checksums: bool,
+    /// Guests discard all their data at the end, unless there were snapshots.
+    pub(crate) trims: bool,
+    /// Each as often as its weight. So are the steps.
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) volume_steps: Vec<Step>,
+    pub(crate) server_steps: Vec<Step>,
 }
 
 impl Plan {
@@ -76,6 +84,15 @@ impl Plan {
         let spares_majority = chance(0.2);
         let oldest = if spares_majority { Level::MANAGED } else { Level::oldest() };
         let newest = Level::newest().get();
+
+        // No checksum can show a misdirected write if all versions of a block have the same one.
+        let defeats_checksums = chance(0.5);
+        let mut faults = mixture(Fault::ALL);
+        faults.retain(|fault| match fault {
+            Fault::Blackout => !spares_majority,
+            Fault::MisdirectedWrite => !defeats_checksums,
+            _ => true,
+        });
 
         Self {
             duration: secs(draw(8..=30)),
@@ -95,7 +112,11 @@ impl Plan {
             depth: one_of(&[1, 3, 6]),
             burst_max: one_of(&[4, 12, 30]),
             burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
-            defeats_checksums: chance(0.5),
+            defeats_checksums,
+            trims: chance(0.1),
+            faults,
+            volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
+            server_steps: mixture(Step::ON_SERVERS),
         }
     }
 }

@@ -47,7 +47,7 @@ impl Volume {
     pub(crate) fn newest_write_in(&self, content: &[Value]) -> Option<Moment> {
         let operations = self.operations.borrow();
         let mut first_writes = std::collections::BTreeMap::new();
-        // A write that was sent again has the same value, and the first one may have had the effect.
+        // A write that was sent again has the same value, and the first may have taken effect.
         for write in operations.iter().filter(|it| it.kind != Kind::Read && it.epoch.is_some()) {
             first_writes.entry(write.values[0]).or_insert(write.time.start);
         }

@@ -53,6 +53,27 @@ const NOT_IN_STORE: &[&str] =
     &["spline_raft", "spline_wire", "spline_rpc", "openraft", "tonic", "std::net", "tokio::net"];
 const STORE: &str = "cluster/chunkserver/src/store";
 
+/// The code that runs in `tests/sim`, which takes the place of the C library.
+const SIMULATED: &[&str] = &[
+    "cluster/",
+    "gateway/src/engine/cluster",
+    "proto/rpc/",
+    "proto/trust/",
+    "proto/types/",
+    "proto/wire/",
+];
+/// What reads a clock or random numbers, or calls the kernel, without that library.
+const PAST_THE_SIMULATION: &[&str] = &["rustix", "rdtsc", "rdrand", "asm!", "quanta::"];
+/// Parts of the paths that the simulation does not reach, or where it is refused as by a kernel.
+const NOT_SIMULATED: &[&str] = &[
+    "/tests",
+    "/examples/",
+    "cluster/disk/src/uring_engine.rs",
+    "proto/trust/src/acceptor.rs",
+    "proto/trust/src/private_files.rs",
+    "proto/trust/src/socket_owner.rs",
+];
+
 /// What only works as root, or starts a guest or Ceph. Continuous integration runs as root, and
 /// would not notice it in `make test`.
 const NEEDS_SYSTEM: &[&str] =
@@ -103,6 +124,14 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
             complain(format!(
                 "`make test` runs without root, move this to a module named system: {word}"
             ));
+        }
+    }
+    if SIMULATED.iter().any(|place| path.starts_with(place))
+        && !NOT_SIMULATED.iter().any(|place| path.contains(place))
+    {
+        let product = text.split("\nmod tests {").next().unwrap_or(text);
+        for word in PAST_THE_SIMULATION.iter().filter(|word| product.contains(**word)) {
+            complain(format!("the simulation would not see this, use std, tokio or nix: {word}"));
         }
     }
     if path.starts_with(STORE) {
@@ -159,6 +188,7 @@ mod tests {
             ("a/src/b.rs", "fn f() {}\n"),
             ("a/src/b.rs", "//! B.\nuse spline_rpc::mds as pb;\n"),
             ("tests/fault/tests/disks/a.rs", "//! A.\nfn f() { Ceph::start(1); }\nmod system {}\n"),
+            ("cluster/raft/src/a.rs", "//! A.\nuse rustix::time::clock_gettime;\n"),
             ("cluster/chunkserver/src/store/pool.rs", "//! P.\nuse spline_raft::Group;\n"),
         ] {
             assert_eq!(check(path, text).len(), 1, "{path}");

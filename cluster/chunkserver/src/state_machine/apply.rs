@@ -130,9 +130,8 @@ impl CopysetMachine {
 
     /// Runs work that removes maps, and asks for the checkpoint that frees their slots.
     fn free(&self, remove: impl FnOnce(&Shared)) -> ApplyResult {
-        let before = self.shared.store.ending();
         remove(&self.shared);
-        if self.shared.store.ending() > before {
+        if self.shared.store.ending() > 0 {
             self.shared.freed.notify_one();
         }
         Ok(Ok(()))

@@ -63,7 +63,8 @@ impl Config {
             } else {
                 text.as_str().into()
             };
-            serde_json::from_value(all).map_err(|error| format!("{key}: {error}"))
+            let changed = serde_json::from_value(all).map_err(|error| format!("{key}: {error}"))?;
+            Ok(Self { makes_authority: self.makes_authority, ..changed })
         })
     }
 

@@ -292,10 +292,15 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
         .try_for_each(|open| open?.close(cluster).map(drop))
 }
 
-#[test]
-fn clone_is_its_model() -> anyhow::Result<()> {
-    let (cluster, seed) = (volume_io::start()?, seed()?);
-    let _worker = cluster.start_worker("")?;
-    println!("SPLINE_SEED={seed}");
-    run(&cluster, seed).with_context(|| format!("SPLINE_SEED={seed}\n{}", cluster.logs()))
+/// In `make test`, the simulation checks the same.
+mod soak {
+    use super::*;
+
+    #[test]
+    fn clone_is_its_model() -> anyhow::Result<()> {
+        let (cluster, seed) = (volume_io::start()?, seed()?);
+        let _worker = cluster.start_worker("")?;
+        println!("SPLINE_SEED={seed}");
+        run(&cluster, seed).with_context(|| format!("SPLINE_SEED={seed}\n{}", cluster.logs()))
+    }
 }

@@ -347,45 +347,51 @@ fn space_of_large_writes_comes_back_after_a_restart() -> anyhow::Result<()> {
     space_comes_back(&cluster, BYTES as f64).map(drop)
 }
 
-#[test]
-fn random_steps_keep_the_invariants() {
-    let (seed, time) = (seed().expect("a seed"), soak_time(USUAL_TIME).expect("a time"));
-    let mut random = StdRng::seed_from_u64(seed);
-    // Each round has every step once.
-    let rounds = std::iter::repeat(Step::ALL).flat_map(move |mut round| {
-        round.shuffle(&mut random);
-        round
-    });
+/// In `make test`, the simulation checks the same.
+mod soak {
+    use super::*;
 
-    let (mut fixture, mut done) =
-        (Fixture::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
-    let end = Instant::now() + time;
-    let steps =
-        rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
-    let followed = steps
-        .map(|(_, step)| step)
-        .inspect(|step| done.push(*step))
-        .try_for_each(|step| fixture.follow(step));
-    let left = followed
-        .and_then(|()| fixture.finish().context("in the end"))
-        .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
+    #[test]
+    fn random_steps_keep_the_invariants() {
+        let (seed, time) = (seed().expect("a seed"), soak_time(USUAL_TIME).expect("a time"));
+        let mut random = StdRng::seed_from_u64(seed);
+        // Each round has every step once.
+        let rounds = std::iter::repeat(Step::ALL).flat_map(move |mut round| {
+            round.shuffle(&mut random);
+            round
+        });
 
-    let Fixture { cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, .. } =
-        fixture;
-    if done.len() >= 3 * Step::ALL.len() {
-        assert!(
-            restores > 0 && rotten_blocks > 0,
-            "steps had no effect: restores={restores} rotten_blocks={rotten_blocks}"
-        );
-    }
+        let (mut fixture, mut done) =
+            (Fixture::new(seed, time > USUAL_TIME).expect("clients at work"), Vec::new());
+        let end = Instant::now() + time;
+        let steps =
+            rounds.enumerate().take_while(|(done, _)| *done < STEPS_MIN || Instant::now() < end);
+        let followed = steps
+            .map(|(_, step)| step)
+            .inspect(|step| done.push(*step))
+            .try_for_each(|step| fixture.follow(step));
+        let left = followed
+            .and_then(|()| fixture.finish().context("in the end"))
+            .unwrap_or_else(|error| panic!("{error:#}\nseed={seed} steps={done:?}"));
 
-    // Not with a macro, because the test harness would hide the output of a successful test.
-    let _ = writeln!(
-        std::io::stderr(),
-        "\n\
+        let Fixture {
+            cuts, refused, restores, lost_cells, rotten_blocks, most_used, most_mib, ..
+        } = fixture;
+        if done.len() >= 3 * Step::ALL.len() {
+            assert!(
+                restores > 0 && rotten_blocks > 0,
+                "steps had no effect: restores={restores} rotten_blocks={rotten_blocks}"
+            );
+        }
+
+        // Not with a macro, because the test harness would hide the output of a successful test.
+        let _ = writeln!(
+            std::io::stderr(),
+            "\n\
          history: seed={seed} steps={} cuts={cuts} repeated={refused} restores={restores} \
          lost_cells={lost_cells} rotten_blocks={rotten_blocks} most_bytes={most_used} \
          most_mib_on_disk={most_mib} left_bytes={left} violations=0",
-        done.len()
-    );
+            done.len()
+        );
+    }
 }

@@ -162,25 +162,60 @@ fn seek(descriptor: c_int, offset: off_t, whence: c_int) -> Result<off_t, Errno>
     })
 }
 
-interpose! {
-    fn pread(fd: c_int, into: *mut u8, bytes: usize, at: u64) -> isize where is_simulated(fd) => {
+interpose!(
+    #[when(is_simulated(fd))]
+    fn pread(fd: c_int, into: *mut u8, bytes: usize, at: u64) -> isize {
         read_at(fd, from_raw_parts_mut(into, bytes), at)
-    };
-    fn pread64(fd: c_int, into: *mut u8, bytes: usize, at: u64) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn pread64(fd: c_int, into: *mut u8, bytes: usize, at: u64) -> isize {
         read_at(fd, from_raw_parts_mut(into, bytes), at)
-    };
-    fn pwrite64(fd: c_int, data: *const u8, bytes: usize, at: u64) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn pwrite64(fd: c_int, data: *const u8, bytes: usize, at: u64) -> isize {
         write_at(fd, from_raw_parts(data, bytes), at, false)
-    };
-    fn pwritev2(fd: c_int, parts: *const iovec, count: c_int, at: u64, flags: c_int) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn pwritev2(fd: c_int, parts: *const iovec, count: c_int, at: u64, flags: c_int) -> isize {
         let first = from_raw_parts((*parts).iov_base.cast(), (*parts).iov_len);
         write_at(fd, first, at, flags & libc::RWF_DSYNC != 0)
-    };
-    fn fsync(fd: c_int) -> c_int where is_simulated(fd) => sync(fd);
-    fn fdatasync(fd: c_int) -> c_int where is_simulated(fd) => sync(fd);
-    fn fallocate(fd: c_int, mode: c_int, at: u64, bytes: u64) -> c_int where is_simulated(fd) => allocate(fd, mode, at, bytes);
-    fn ftruncate64(fd: c_int, length: u64) -> c_int where is_simulated(fd) => resize(fd, length);
-    fn lseek64(fd: c_int, offset: off_t, whence: c_int) -> off_t where is_simulated(fd) => seek(fd, offset, whence);
-    fn flock(fd: c_int, operation: c_int) -> c_int where is_simulated(fd) => Ok(0);
-    fn fchmod(fd: c_int, mode: u32) -> c_int where is_simulated(fd) => Ok(0);
-}
+    }
+
+    #[when(is_simulated(fd))]
+    fn fsync(fd: c_int) -> c_int {
+        sync(fd)
+    }
+
+    #[when(is_simulated(fd))]
+    fn fdatasync(fd: c_int) -> c_int {
+        sync(fd)
+    }
+
+    #[when(is_simulated(fd))]
+    fn fallocate(fd: c_int, mode: c_int, at: u64, bytes: u64) -> c_int {
+        allocate(fd, mode, at, bytes)
+    }
+
+    #[when(is_simulated(fd))]
+    fn ftruncate64(fd: c_int, length: u64) -> c_int {
+        resize(fd, length)
+    }
+
+    #[when(is_simulated(fd))]
+    fn lseek64(fd: c_int, offset: off_t, whence: c_int) -> off_t {
+        seek(fd, offset, whence)
+    }
+
+    #[when(is_simulated(fd))]
+    fn flock(fd: c_int, operation: c_int) -> c_int {
+        Ok(0)
+    }
+
+    #[when(is_simulated(fd))]
+    fn fchmod(fd: c_int, mode: u32) -> c_int {
+        Ok(0)
+    }
+);

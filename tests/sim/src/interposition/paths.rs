@@ -105,43 +105,82 @@ impl Listing {
     }
 }
 
-interpose! {
-    fn open64(path: *const c_char, flags: c_int, mode: u32) -> c_int => Location::of(AT_FDCWD, path)?.open(flags);
-    fn open(path: *const c_char, flags: c_int, mode: u32) -> c_int => Location::of(AT_FDCWD, path)?.open(flags);
-    fn openat(dir: c_int, path: *const c_char, flags: c_int, mode: u32) -> c_int => Location::of(dir, path)?.open(flags);
-    fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: u32) -> c_int => Location::of(dir, path)?.open(flags);
+interpose!(
+    fn open64(path: *const c_char, flags: c_int, mode: u32) -> c_int {
+        Location::of(AT_FDCWD, path)?.open(flags)
+    }
 
-    fn mkdir(path: *const c_char, mode: u32) -> c_int => {
+    fn open(path: *const c_char, flags: c_int, mode: u32) -> c_int {
+        Location::of(AT_FDCWD, path)?.open(flags)
+    }
+
+    fn openat(dir: c_int, path: *const c_char, flags: c_int, mode: u32) -> c_int {
+        Location::of(dir, path)?.open(flags)
+    }
+
+    fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: u32) -> c_int {
+        Location::of(dir, path)?.open(flags)
+    }
+
+    fn mkdir(path: *const c_char, mode: u32) -> c_int {
         Location::of(AT_FDCWD, path)?.change(|disk, path| disk.link(path, InodeId::DIRECTORY))
-    };
-    fn rmdir(path: *const c_char) -> c_int => {
+    }
+
+    fn rmdir(path: *const c_char) -> c_int {
         Location::of(AT_FDCWD, path)?.change(|disk, path| disk.remove(path, true))
-    };
-    fn unlink(path: *const c_char) -> c_int => {
+    }
+
+    fn unlink(path: *const c_char) -> c_int {
         Location::of(AT_FDCWD, path)?.change(|disk, path| disk.remove(path, false))
-    };
-    fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int => {
+    }
+
+    fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
         Location::of(dir, path)?.change(|disk, path| disk.remove(path, flags == libc::AT_REMOVEDIR))
-    };
-    fn rename(from: *const c_char, to: *const c_char) -> c_int => {
+    }
+
+    fn rename(from: *const c_char, to: *const c_char) -> c_int {
         let to = Location::of(AT_FDCWD, to)?;
         Location::of(AT_FDCWD, from)?.change(|disk, from| disk.rename(from, &to.path))
-    };
-    fn linkat(dir: c_int, from: *const c_char, new_dir: c_int, to: *const c_char, flags: c_int) -> c_int => {
+    }
+
+    fn linkat(
+        dir: c_int,
+        from: *const c_char,
+        new_dir: c_int,
+        to: *const c_char,
+        flags: c_int,
+    ) -> c_int {
         let to = Location::of(new_dir, to)?;
         Location::of(dir, from)?.change(|disk, from| disk.link(&to.path, disk.find(from)?))
-    };
-    fn chmod(path: *const c_char, mode: u32) -> c_int => Location::of(AT_FDCWD, path)?.find().map(|_| 0);
+    }
+
+    fn chmod(path: *const c_char, mode: u32) -> c_int {
+        Location::of(AT_FDCWD, path)?.find().map(|_| 0)
+    }
 
     // Without statx, std takes the older calls.
-    fn statx(dir: c_int, path: *const c_char, flags: c_int, mask: u32, into: *mut c_void) -> c_int => Err(libc::ENOSYS);
-    fn stat64(path: *const c_char, into: *mut libc::stat64) -> c_int => Location::of(AT_FDCWD, path)?.describe(&mut *into);
-    fn lstat64(path: *const c_char, into: *mut libc::stat64) -> c_int => Location::of(AT_FDCWD, path)?.describe(&mut *into);
-    fn fstatat64(dir: c_int, path: *const c_char, into: *mut libc::stat64, flags: c_int) -> c_int => Location::of(dir, path)?.describe(&mut *into);
-    fn fstat64(fd: c_int, into: *mut libc::stat64) -> c_int where is_simulated(fd) => {
+    fn statx(dir: c_int, path: *const c_char, flags: c_int, mask: u32, into: *mut c_void) -> c_int {
+        Err(libc::ENOSYS)
+    }
+
+    fn stat64(path: *const c_char, into: *mut libc::stat64) -> c_int {
+        Location::of(AT_FDCWD, path)?.describe(&mut *into)
+    }
+
+    fn lstat64(path: *const c_char, into: *mut libc::stat64) -> c_int {
+        Location::of(AT_FDCWD, path)?.describe(&mut *into)
+    }
+
+    fn fstatat64(dir: c_int, path: *const c_char, into: *mut libc::stat64, flags: c_int) -> c_int {
+        Location::of(dir, path)?.describe(&mut *into)
+    }
+
+    #[when(is_simulated(fd))]
+    fn fstat64(fd: c_int, into: *mut libc::stat64) -> c_int {
         file_of(fd).map(|file| describe(file.host, file.inode, &mut *into))
-    };
-    fn statvfs(path: *const c_char, into: *mut libc::statvfs) -> c_int => {
+    }
+
+    fn statvfs(path: *const c_char, into: *mut libc::statvfs) -> c_int {
         let location = Location::of(AT_FDCWD, path)?;
         location.find()?;
         let free = on_disk(location.host, |disk| disk.free_bytes()) / PAGE_BYTES;
@@ -149,20 +188,36 @@ interpose! {
         ((*into).f_frsize, (*into).f_blocks) = (PAGE_BYTES, CAPACITY / PAGE_BYTES);
         ((*into).f_bfree, (*into).f_bavail) = (free, free);
         Ok(0)
-    };
-    fn readlink(path: *const c_char, into: *mut c_char, bytes: usize) -> isize => {
+    }
+
+    fn readlink(path: *const c_char, into: *mut c_char, bytes: usize) -> isize {
         Location::of(AT_FDCWD, path)?.find().and(Err(libc::EINVAL))
-    };
-    fn realpath(path: *const c_char, into: *mut c_char) -> *mut c_char => {
+    }
+
+    fn realpath(path: *const c_char, into: *mut c_char) -> *mut c_char {
         let location = Location::of(AT_FDCWD, path)?;
         location.find()?;
         // std always asks for new memory.
         Ok(libc::strndup(location.path.as_ptr().cast(), location.path.len()))
-    };
+    }
 
-    fn opendir(path: *const c_char) -> *mut Listing => Listing::of(Location::of(AT_FDCWD, path)?.open(libc::O_DIRECTORY)?);
-    fn fdopendir(fd: c_int) -> *mut Listing => Listing::of(fd);
-    fn readdir64(listing: *mut Listing) -> *mut dirent64 => (*listing).next();
-    fn dirfd(listing: *mut Listing) -> c_int => Ok((*listing).descriptor);
-    fn closedir(listing: *mut Listing) -> c_int => Ok(libc::close(Box::from_raw(listing).descriptor));
-}
+    fn opendir(path: *const c_char) -> *mut Listing {
+        Listing::of(Location::of(AT_FDCWD, path)?.open(libc::O_DIRECTORY)?)
+    }
+
+    fn fdopendir(fd: c_int) -> *mut Listing {
+        Listing::of(fd)
+    }
+
+    fn readdir64(listing: *mut Listing) -> *mut dirent64 {
+        (*listing).next()
+    }
+
+    fn dirfd(listing: *mut Listing) -> c_int {
+        Ok((*listing).descriptor)
+    }
+
+    fn closedir(listing: *mut Listing) -> c_int {
+        Ok(libc::close(Box::from_raw(listing).descriptor))
+    }
+);

@@ -87,70 +87,125 @@ fn wait_for_events(epoll: c_int, into: &mut [epoll_event], millis: c_int) -> usi
     count
 }
 
-interpose! {
-    fn socket(family: c_int, kind: c_int, protocol: c_int) -> c_int => {
+interpose!(
+    fn socket(family: c_int, kind: c_int, protocol: c_int) -> c_int {
         if family != libc::AF_INET || kind & 0xf != libc::SOCK_STREAM {
             return Err(libc::EAFNOSUPPORT);
         }
         Ok(add(Descriptor::Socket(kernel::with(|kernel| {
             kernel.network.open(kernel.host_id(), Some(kernel.descriptors.next_number()))
         }))))
-    };
-    fn socketpair(family: c_int, kind: c_int, protocol: c_int, pair: *mut [c_int; 2]) -> c_int => {
+    }
+
+    fn socketpair(family: c_int, kind: c_int, protocol: c_int, pair: *mut [c_int; 2]) -> c_int {
         *pair = [add(Descriptor::Silent), add(Descriptor::Silent)];
         Ok(0)
-    };
-    fn bind(fd: c_int, address: *const sockaddr_in, bytes: socklen_t) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn bind(fd: c_int, address: *const sockaddr_in, bytes: socklen_t) -> c_int {
         on_socket(fd, |network, socket, _| network.bind(socket, decode(&*address))).map(|()| 0)
-    };
-    fn listen(fd: c_int, backlog: c_int) -> c_int where is_simulated(fd) => Ok(0);
-    fn connect(fd: c_int, to: *const sockaddr_in, bytes: socklen_t) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn listen(fd: c_int, backlog: c_int) -> c_int {
+        Ok(0)
+    }
+
+    #[when(is_simulated(fd))]
+    fn connect(fd: c_int, to: *const sockaddr_in, bytes: socklen_t) -> c_int {
         on_socket(fd, |network, socket, now| Err(network.connect(socket, decode(&*to), now)))
-    };
-    fn accept4(fd: c_int, from: *mut sockaddr_in, bytes: *mut socklen_t, flags: c_int) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn accept4(fd: c_int, from: *mut sockaddr_in, bytes: *mut socklen_t, flags: c_int) -> c_int {
         let next = kernel::with(|kernel| kernel.descriptors.next_number());
         add(Descriptor::Socket(on_socket(fd, |network, socket, _| network.accept(socket, next))?));
         (*from, *bytes) = address_of(next, 1)?;
         Ok(next)
-    };
-    fn getsockname(fd: c_int, into: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn getsockname(fd: c_int, into: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int {
         (*into, *bytes) = address_of(fd, 0)?;
         Ok(0)
-    };
-    fn getpeername(fd: c_int, into: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn getpeername(fd: c_int, into: *mut sockaddr_in, bytes: *mut socklen_t) -> c_int {
         (*into, *bytes) = address_of(fd, 1)?;
         Ok(0)
-    };
-    fn setsockopt(fd: c_int, level: c_int, name: c_int, value: *const c_void, bytes: socklen_t) -> c_int where is_simulated(fd) => Ok(0);
-    fn getsockopt(fd: c_int, level: c_int, name: c_int, value: *mut c_int, bytes: *mut socklen_t) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn setsockopt(
+        fd: c_int,
+        level: c_int,
+        name: c_int,
+        value: *const c_void,
+        bytes: socklen_t,
+    ) -> c_int {
+        Ok(0)
+    }
+
+    #[when(is_simulated(fd))]
+    fn getsockopt(
+        fd: c_int,
+        level: c_int,
+        name: c_int,
+        value: *mut c_int,
+        bytes: *mut socklen_t,
+    ) -> c_int {
         if (level, name) != (libc::SOL_SOCKET, libc::SO_ERROR) {
             return Err(libc::ENOPROTOOPT);
         }
         *value = on_socket(fd, |network, socket, _| network.error(socket)).err().unwrap_or(0);
         Ok(0)
-    };
-    fn shutdown(fd: c_int, how: c_int) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn shutdown(fd: c_int, how: c_int) -> c_int {
         on_socket(fd, |network, socket, now| {
             network.shut_down(socket, now);
             Ok(0)
         })
-    };
+    }
 
     // No host has a name, and none reports its interfaces.
-    fn getaddrinfo(name: *const c_char, port: *const c_char, hints: *const c_void, found: *mut c_void) -> c_int => Ok(libc::EAI_NONAME);
-    fn getifaddrs(found: *mut c_void) -> c_int => Err(libc::ENOSYS);
+    fn getaddrinfo(
+        name: *const c_char,
+        port: *const c_char,
+        hints: *const c_void,
+        found: *mut c_void,
+    ) -> c_int {
+        Ok(libc::EAI_NONAME)
+    }
 
-    fn eventfd(value: u32, flags: c_int) -> c_int => Ok(add(Descriptor::Doorbell));
-    fn epoll_create1(flags: c_int) -> c_int => Ok(add(Descriptor::Epoll(Default::default())));
-    fn epoll_ctl(epoll: c_int, operation: c_int, fd: c_int, event: *mut epoll_event) -> c_int where is_simulated(epoll) => {
+    fn getifaddrs(found: *mut c_void) -> c_int {
+        Err(libc::ENOSYS)
+    }
+
+    fn eventfd(value: u32, flags: c_int) -> c_int {
+        Ok(add(Descriptor::Doorbell))
+    }
+
+    fn epoll_create1(flags: c_int) -> c_int {
+        Ok(add(Descriptor::Epoll(Default::default())))
+    }
+
+    #[when(is_simulated(epoll))]
+    fn epoll_ctl(epoll: c_int, operation: c_int, fd: c_int, event: *mut epoll_event) -> c_int {
         let watch = (operation != libc::EPOLL_CTL_DEL).then(|| (epoll, (*event).u64));
         kernel::with(|kernel| {
             kernel.descriptors.watch(fd, watch)?;
             kernel.notify(fd);
             Ok(0)
         })
-    };
-    fn epoll_wait(epoll: c_int, events: *mut epoll_event, most: c_int, millis: c_int) -> c_int where is_simulated(epoll) => {
-        Ok(wait_for_events(epoll, std::slice::from_raw_parts_mut(events, most as usize), millis) as c_int)
-    };
-}
+    }
+
+    #[when(is_simulated(epoll))]
+    fn epoll_wait(epoll: c_int, events: *mut epoll_event, most: c_int, millis: c_int) -> c_int {
+        Ok(wait_for_events(epoll, std::slice::from_raw_parts_mut(events, most as usize), millis)
+            as c_int)
+    }
+);

@@ -71,30 +71,48 @@ fn control(descriptor: c_int, command: c_int) -> Result<c_int, Errno> {
     })
 }
 
-interpose! {
-    fn read(fd: c_int, into: *mut u8, bytes: usize) -> isize where is_simulated(fd) => {
+interpose!(
+    #[when(is_simulated(fd))]
+    fn read(fd: c_int, into: *mut u8, bytes: usize) -> isize {
         read_any(fd, from_raw_parts_mut(into, bytes), false)
-    };
-    fn recv(fd: c_int, into: *mut u8, bytes: usize, flags: c_int) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn recv(fd: c_int, into: *mut u8, bytes: usize, flags: c_int) -> isize {
         read_any(fd, from_raw_parts_mut(into, bytes), flags & libc::MSG_PEEK != 0)
-    };
-    fn write(fd: c_int, data: *const u8, bytes: usize) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn write(fd: c_int, data: *const u8, bytes: usize) -> isize {
         write_any(fd, &[from_raw_parts(data, bytes)])
-    };
-    fn send(fd: c_int, data: *const u8, bytes: usize, flags: c_int) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn send(fd: c_int, data: *const u8, bytes: usize, flags: c_int) -> isize {
         write_any(fd, &[from_raw_parts(data, bytes)])
-    };
-    fn writev(fd: c_int, parts: *const iovec, count: c_int) -> isize where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn writev(fd: c_int, parts: *const iovec, count: c_int) -> isize {
         let parts = from_raw_parts(parts, count as usize).iter();
-        let parts: Vec<_> = parts.map(|it| from_raw_parts(it.iov_base.cast(), it.iov_len)).collect();
+        let parts: Vec<_> =
+            parts.map(|it| from_raw_parts(it.iov_base.cast(), it.iov_len)).collect();
         write_any(fd, &parts)
-    };
-    fn close(fd: c_int) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn close(fd: c_int) -> c_int {
         kernel::with(|kernel| kernel.close(fd));
         Ok(0)
-    };
-    fn fcntl(fd: c_int, command: c_int, argument: usize) -> c_int where is_simulated(fd) => control(fd, command);
-    fn ioctl(fd: c_int, request: c_ulong, argument: usize) -> c_int where is_simulated(fd) => {
+    }
+
+    #[when(is_simulated(fd))]
+    fn fcntl(fd: c_int, command: c_int, argument: usize) -> c_int {
+        control(fd, command)
+    }
+
+    #[when(is_simulated(fd))]
+    fn ioctl(fd: c_int, request: c_ulong, argument: usize) -> c_int {
         if request == libc::FIONBIO { Ok(0) } else { Err(libc::ENOTTY) }
-    };
-}
+    }
+);

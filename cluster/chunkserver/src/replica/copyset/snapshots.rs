@@ -20,6 +20,9 @@ use tokio::sync::MutexGuard;
 /// Pause before a checkpoint that frees space. Deletions come in series, and one checkpoint serves
 /// all of them.
 const FREEING_PAUSE: Duration = Duration::from_secs(1);
+/// How often slots are freed that discards have left. These may never end, and each checkpoint costs
+/// syncs.
+const DISCARDED_EVERY: Duration = Duration::from_secs(30);
 /// How often such a checkpoint looks whether the disk is full. Writes use up the last slots within
 /// a fraction of a second.
 const FULL_LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -88,11 +91,16 @@ impl Copyset {
     }
 }
 
-/// Makes a checkpoint soon after maps were removed. Only that frees their slots, and an idle
-/// copyset makes none by itself. Ends when the replica has stopped.
+/// Makes a checkpoint soon after maps were removed, and a while after other changes have left
+/// slots. Only that frees them, and an idle copyset makes none by itself. Ends when the replica has
+/// stopped.
 pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
     loop {
-        shared.freed.notified().await;
+        let is_asked = tokio::time::timeout(DISCARDED_EVERY, shared.freed.notified()).await.is_ok();
+        if !is_asked && shared.store.ending() == 0 {
+            continue;
+        }
+
         let removed_at = shared.begun.load(std::sync::atomic::Ordering::Acquire);
         let _guard = lock_for_freeing(&shared, &server).await;
         if group.status().applied.is_none_or(|applied| applied.index < removed_at) {
