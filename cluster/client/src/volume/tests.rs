@@ -124,6 +124,13 @@ async fn write(session: &Session<Scripted>) -> Result<SpanAnswer, Fault> {
     session.execute(span(ChunkOp::Write), vec![Bytes::from_static(&[7; 4096])]).await
 }
 
+/// A write that does not overlap that of [`write`], and so does not wait for it.
+async fn write_beside(session: &Session<Scripted>) -> Result<SpanAnswer, Fault> {
+    let range = ChunkRange::new(4096, 4096).expect("inside");
+    let span = Span { range, ..span(ChunkOp::Write) };
+    session.execute(span, vec![Bytes::from_static(&[7; 4096])]).await
+}
+
 impl Session<Scripted> {
     pub(crate) fn script(&self, server: u32, does: Behaviour) {
         self.network.does.lock().expect("whole").insert(server, does);
@@ -247,7 +254,7 @@ async fn one_refusal_by_a_newer_epoch_ends_the_session() {
     });
     settle().await;
     session.script(1, Behaviour::Says(Fault::Fenced, None));
-    assert_eq!(write(&session).await, Err(Fault::Fenced));
+    assert_eq!(write_beside(&session).await, Err(Fault::Fenced));
     assert_eq!(waiting.await.expect("no panic"), Err(Fault::Fenced));
     session.fence.shut_down().await;
 }
@@ -269,13 +276,34 @@ async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
     settle().await;
     assert_eq!(session.seen().len(), 2, "lost, and not yet tried again");
     // Other requests continue meanwhile.
-    assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
+    assert_eq!(write_beside(&session).await, Ok(SpanAnswer::Written));
     assert!(!writing.is_finished());
     drop(older);
     assert_eq!(writing.await.expect("no panic"), Ok(SpanAnswer::Written));
     let seen = session.seen();
     let (abandoned, retry) = (seen[1].1, seen[3].1);
     assert!(retry.floor > abandoned.seq, "{seen:?}");
+}
+
+/// takes_effect_once: the lost attempt may have been executed. A write between it and its retry
+/// would be undone.
+#[tokio::test(start_paused = true)]
+async fn no_overlapping_write_comes_between_an_attempt_and_its_retry() {
+    let session =
+        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
+    let older = session.attempts.begin(SET);
+    session.network.first.lock().expect("whole").push(Behaviour::Loses);
+    let writes = [(); 2].map(|()| {
+        let session = session.clone();
+        tokio::spawn(async move { write(&session).await })
+    });
+    settle().await;
+    assert_eq!(session.seen().len(), 1, "the second waits");
+
+    drop(older);
+    for writing in writes {
+        assert_eq!(writing.await.expect("no panic"), Ok(SpanAnswer::Written));
+    }
 }
 
 #[tokio::test(start_paused = true)]
