@@ -347,7 +347,8 @@ fn ensure_empty(path: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_known = name == LOCK || is_nobodys(&name);
+        // An earlier start may have ended while it formatted the directory.
+        let is_known = name == LOCK || name == *format!("{IDENTITY}.new") || is_nobodys(&name);
         anyhow::ensure!(
             is_known || (entry.path().is_dir() && is_empty(&entry.path())),
             "data directory has files but no {IDENTITY}; is its disk mounted, is data_dir right? \
@@ -424,6 +425,13 @@ mod tests {
         assert_eq!((id, &again.identity), (Some(ChunkserverId::new(7)), &identity));
         let refused = again.id(2000).expect_err("another election time").to_string();
         assert!(refused.contains("election_max_ms=2000 cluster=1000"), "{refused}");
+    }
+
+    #[test]
+    fn a_directory_whose_formatting_was_interrupted_is_formatted_again() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        fs::write(dir.path().join("identity.json.new"), b"{").expect("writes");
+        assert_eq!(DataDir::open(dir.path()).expect("formats").identity.chunkserver_id, 0);
     }
 
     #[test]
