@@ -35,12 +35,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 use transfer::receiver::{IncomingChunks, IncomingMaps};
-use transfer::{Sink, Source, StagedTransfer};
+use transfer::{DamagedPiece, Sink, Source, StagedTransfer};
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
@@ -122,6 +122,8 @@ pub struct Shared {
     pub begun: AtomicU64,
     /// Held while damaged blocks are repaired.
     pub repairing: tokio::sync::Mutex<()>,
+    /// Takes the damage that a replica transfer finds. Set when the replica runs.
+    pub repairer: OnceLock<tokio::sync::mpsc::Sender<DamagedPiece>>,
     /// Whether an entry waits for space on a full disk. This replica should then not lead.
     pub starved: AtomicBool,
     /// Told when maps were removed, whose slots a checkpoint would free.
@@ -130,6 +132,8 @@ pub struct Shared {
     pub stop: CancellationToken,
     /// Counters of the process.
     pub metrics: Arc<Metrics>,
+    /// The machine's [`boot_id`]. Read once, because that needs a free descriptor.
+    boot: Bytes,
     /// The last durable checkpoint, without its maps.
     durable: Mutex<Meta>,
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a
@@ -165,8 +169,10 @@ impl Shared {
             fence,
             replay_until: AtomicU64::new(u64::MAX),
             replay,
+            boot: boot_id(),
             begun: AtomicU64::default(),
             repairing: tokio::sync::Mutex::default(),
+            repairer: OnceLock::new(),
             starved: AtomicBool::default(),
             freed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),
@@ -401,7 +407,8 @@ impl CheckpointJob for Job {
             let _checkpointing = shared.store.disk().checkpointing();
             let Checkpoint { position, membership } = checkpoint;
             let maps = std::mem::take(&mut unsynced.maps);
-            let meta = Arc::new(Meta { position, membership, fence, maps, boot: boot_id() });
+            let meta =
+                Arc::new(Meta { position, membership, fence, maps, boot: shared.boot.clone() });
             let replay_until = shared.replay_until.load(Ordering::Acquire);
             if position.is_some_and(|position| position.index >= replay_until) {
                 unsynced.end_doubts();

@@ -70,11 +70,14 @@ impl Copyset {
     pub fn new(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) -> Self {
         let restoring =
             repair::restore_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let repairing =
+            repair::repair_outgoing(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let freeing =
             snapshots::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
         tokio::spawn(async move {
-            stop.run_until_cancelled(futures_util::future::join(restoring, freeing)).await
+            stop.run_until_cancelled(futures_util::future::join3(restoring, repairing, freeing))
+                .await
         });
         Self {
             shared,
@@ -326,6 +329,7 @@ impl Copyset {
         &self,
         command: ChunkCommand,
     ) -> Result<Result<Outcome, Fault>, StoreError> {
+        let later = Fault::Unavailable(Unavailable::Overloaded);
         let mut outcome = reads::answer(&self.shared.store, &command).await;
         for _ in 0..REPAIRS {
             let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
@@ -333,8 +337,12 @@ impl Copyset {
                 Ok(()) => outcome = Box::pin(reads::answer(&self.shared.store, &command)).await,
                 // A replica that lags could not lead in place of this one, and the data may not be
                 // lost.
-                Err(RepairFailure::NotYet) => {
-                    return Ok(Err(Fault::Unavailable(Unavailable::Overloaded)));
+                Err(RepairFailure::NotYet) => return Ok(Err(later)),
+                // Another leader may do better. If none does, the peer may still have the data.
+                Err(RepairFailure::Unreachable) => {
+                    let error = StoreError::Corrupt { chunk, block };
+                    let fault = Box::pin(self.read_failed(&command, error)).await;
+                    return Ok(Err(if fault == Fault::Corrupt { later } else { fault }));
                 }
                 Err(RepairFailure::NoSource) => break,
             }

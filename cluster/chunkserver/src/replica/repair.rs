@@ -19,8 +19,10 @@
 //! back in the space that it had.
 
 mod hashes;
+mod outgoing_pieces;
 
 pub use hashes::Hashes;
+pub use outgoing_pieces::repair_outgoing;
 
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
@@ -61,8 +63,10 @@ const LOST_RETRY: Duration = Duration::from_secs(2);
 /// Why a block is still damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RepairFailure {
-    /// No peer that answers has the block, or the disk here has failed.
+    /// No peer has the block, or the disk here has failed.
     NoSource,
+    /// A peer that may have it does not answer.
+    Unreachable,
     /// A peer may have it once one of the two has caught up with the other.
     NotYet,
 }
@@ -152,7 +156,8 @@ pub async fn peek(
     peer: NodeId,
     chunk: MapId,
 ) -> Option<Peek> {
-    let answer = ask(shared, &server.caller(peer)?, chunk, ChunkRange::new(ASK_DIGEST, 0)?).await?;
+    let answer =
+        ask(shared, &server.caller(peer)?, chunk, ChunkRange::new(ASK_DIGEST, 0)?).await.ok()?;
     Peek::decode(&answer)
 }
 
@@ -162,7 +167,7 @@ pub async fn reaches(shared: &Shared, server: &ServerState, peer: NodeId) -> boo
         return false;
     };
     let chunk = ChunkId { volume: VolumeId::default(), index: ChunkIndex::default() }.into();
-    ask(shared, &caller, chunk, nothing).await.is_some()
+    ask(shared, &caller, chunk, nothing).await.is_ok()
 }
 
 impl Progress {
@@ -330,7 +335,7 @@ impl Damage<'_> {
 
         // A peer that lags may yet have bytes that match the checksum.
         for (peer, bytes) in
-            refused.into_iter().filter(|_| !is_unknown && why == RepairFailure::NoSource)
+            refused.into_iter().filter(|_| !is_unknown && why != RepairFailure::NotYet)
         {
             if self.chunk.repair(block, &bytes, Proof::Bytes).await? {
                 self.report(1, peer);
@@ -360,10 +365,7 @@ impl Damage<'_> {
         begun: u64,
         is_unknown: bool,
     ) -> Result<(u32, Bytes), RepairFailure> {
-        let peek = |offset, length| async move {
-            ask(self.shared, peer, self.chunk.key(), ChunkRange::new(offset, length)?).await
-        };
-        let there = || async { Progress::decode(&peek(0, 0).await?) };
+        let there = || progress_of(self.shared, peer, self.chunk.key());
         catch_up(begun, there).await?;
 
         let at = self.block * CHUNK_BLOCK_BYTES;
@@ -371,9 +373,12 @@ impl Damage<'_> {
         // requested.
         let piece = is_unknown.then_some((at / PIECE_BYTES * PIECE_BYTES, PIECE_BYTES));
         for (offset, length) in piece.into_iter().chain([(at, CHUNK_BLOCK_BYTES)]) {
-            let Some(bytes) = peek(offset, length).await else { continue };
-            let begun_there = there().await.ok_or(RepairFailure::NoSource)?.begun;
-            catch_up(begun_there, || std::future::ready(Some(self.progress()))).await?;
+            let range = ChunkRange::new(offset, length).ok_or(RepairFailure::NoSource)?;
+            let bytes = match ask(self.shared, peer, self.chunk.key(), range).await {
+                Err(RepairFailure::NoSource) => continue,
+                answer => answer?,
+            };
+            catch_up(there().await?.begun, || std::future::ready(Ok(self.progress()))).await?;
             return Ok((offset / CHUNK_BLOCK_BYTES, bytes));
         }
         Err(RepairFailure::NoSource)
@@ -394,13 +399,23 @@ impl Damage<'_> {
     }
 }
 
+/// Asks a peer how far it has applied the log. Any chunk will do.
+async fn progress_of(
+    shared: &Shared,
+    peer: &Caller,
+    key: MapId,
+) -> Result<Progress, RepairFailure> {
+    let nothing = ChunkRange::new(0, 0).ok_or(RepairFailure::NoSource)?;
+    Progress::decode(&ask(shared, peer, key, nothing).await?).ok_or(RepairFailure::NoSource)
+}
+
 /// Waits until a replica has applied an entry.
-async fn catch_up<F: Future<Output = Option<Progress>>>(
+async fn catch_up<F: Future<Output = Result<Progress, RepairFailure>>>(
     index: u64,
     progress: impl Fn() -> F,
 ) -> Result<(), RepairFailure> {
     let end = Instant::now() + PEEK_LIMIT;
-    while progress().await.ok_or(RepairFailure::NoSource)?.applied < index {
+    while progress().await?.applied < index {
         if Instant::now() >= end {
             return Err(RepairFailure::NotYet);
         }
@@ -438,8 +453,16 @@ async fn restore_sharing(
 }
 
 /// Sends a peek to a peer, and returns the answer.
-async fn ask(shared: &Shared, caller: &Caller, key: MapId, range: ChunkRange) -> Option<Bytes> {
-    call(shared, caller, key, range, Vec::new(), PEEK_LIMIT).await.ok()
+async fn ask(
+    shared: &Shared,
+    caller: &Caller,
+    key: MapId,
+    range: ChunkRange,
+) -> Result<Bytes, RepairFailure> {
+    call(shared, caller, key, range, Vec::new(), PEEK_LIMIT).await.map_err(|fault| match fault {
+        Fault::Unavailable(_) => RepairFailure::Unreachable,
+        _ => RepairFailure::NoSource,
+    })
 }
 
 async fn call(

@@ -15,9 +15,9 @@ pub mod receiver;
 mod sender;
 mod shared_slots;
 
-pub use sender::Source;
+pub use sender::{DamagedPiece, RepairOutcome, Source};
 
-use super::checkpoint::{Meta, boot_id};
+use super::checkpoint::Meta;
 use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
@@ -64,7 +64,13 @@ impl StagedTransfer {
         let maps = self.put_together(incoming.persist(&shared.store).await?)?;
 
         let Checkpoint { position, membership } = checkpoint.clone();
-        let meta = Meta { position, membership, fence: self.fence.clone(), maps, boot: boot_id() };
+        let meta = Meta {
+            position,
+            membership,
+            fence: self.fence.clone(),
+            maps,
+            boot: shared.boot.clone(),
+        };
         let to = Arc::clone(shared);
         let freshness = self.freshness.clone();
         let (meta, freshness) =

@@ -202,7 +202,7 @@ impl Manifest {
     }
 }
 
-pub(super) fn encode_item(Blocks { sums, data }: &Blocks) -> Bytes {
+pub(super) fn encode_item(Blocks { sums, data, .. }: &Blocks) -> Bytes {
     let mut out = Vec::with_capacity(4 + sums.len() * (8 + CHUNK_BLOCK_BYTES as usize));
     put_count(&mut out, sums.len());
     for (block, sum) in sums {

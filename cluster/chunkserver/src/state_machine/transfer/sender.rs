@@ -8,6 +8,8 @@
 //! what is covered. Their slots get a name until they are sent, so that writes go to copies
 //! meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
 //! it; the next one goes on.
+//!
+//! Blocks that do not match their checksums are repaired before they are sent, if that is possible.
 
 use super::invalid;
 use super::manifest::{Entry, Manifest, encode_item};
@@ -24,8 +26,10 @@ use spline_raft::{Checkpoint, LogPosition, SnapshotSource};
 use spline_types::{ChunkId, Era};
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::sync::oneshot;
 
 /// The sending side.
 pub struct Source {
@@ -35,6 +39,27 @@ pub struct Source {
     chunks: Option<Vec<ChunkCapture>>,
     /// What is yet to be sent, by its number in the manifest.
     unsent: BTreeMap<u32, Content>,
+}
+
+/// Blocks that a transfer has read, and of which some are damaged.
+pub struct DamagedPiece {
+    /// Their chunk.
+    pub chunk: ChunkId,
+    /// Their numbers.
+    pub blocks: Range<u32>,
+    /// Where the transfer waits.
+    pub outcome: oneshot::Sender<RepairOutcome>,
+}
+
+/// What has become of a [`DamagedPiece`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RepairOutcome {
+    /// No map of its chunk has damage there any more.
+    Repaired,
+    /// A peer that could repair it may come back.
+    Postponed,
+    /// It is sent as it is.
+    Failed,
 }
 
 /// A chunk when the transfer began.
@@ -141,6 +166,33 @@ impl Content {
         }
     }
 
+    async fn export(&self, shared: &Shared, blocks: Range<u32>) -> io::Result<Blocks> {
+        let Some(chunk) = self.open(shared)? else { return Ok(Blocks::default()) };
+        Ok(chunk.export(blocks).await?)
+    }
+
+    /// Has damaged blocks repaired. Returns them as they are then; `None` if no peer has them.
+    async fn repair(&self, shared: &Shared, blocks: Range<u32>) -> io::Result<Option<Blocks>> {
+        let Some(repairer) = shared.repairer.get() else { return Ok(None) };
+        let chunk = match self {
+            Self::Plain(id) => *id,
+            Self::Share { key, .. } => key.chunk,
+        };
+        let (outcome, answer) = oneshot::channel();
+        let piece = DamagedPiece { chunk, blocks: blocks.clone(), outcome };
+        repairer.send(piece).await.map_err(|_| io::Error::other("the replica has stopped"))?;
+
+        // A repair may have put the blocks into other slots than those of a share.
+        let again = match answer.await.map_err(io::Error::other)? {
+            RepairOutcome::Failed => return Ok(None),
+            RepairOutcome::Postponed => None,
+            RepairOutcome::Repaired => Some(self.export(shared, blocks).await?),
+        };
+        again.filter(|again| !again.has_damage).map(Some).ok_or_else(|| {
+            io::Error::other(format!("blocks are damaged, the copy begins again: chunk={chunk}"))
+        })
+    }
+
     /// Checks that what was just read may be sent.
     fn ensure_valid(&self, shared: &Shared) -> io::Result<()> {
         match self {
@@ -223,14 +275,11 @@ impl SnapshotSource for Source {
             let content = self.unsent.get(&(item / PIECES));
             let content =
                 content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
-            let blocks = match content.open(&self.shared)? {
-                Some(chunk) => {
-                    chunk
-                        .export(item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS)
-                        .await?
-                }
-                None => Blocks::default(),
-            };
+            let piece = item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS;
+            let mut blocks = content.export(&self.shared, piece.clone()).await?;
+            if blocks.has_damage {
+                blocks = content.repair(&self.shared, piece).await?.unwrap_or(blocks);
+            }
             content.ensure_valid(&self.shared)?;
             Ok(encode_item(&blocks))
         })

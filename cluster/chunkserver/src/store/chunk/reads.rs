@@ -31,6 +31,8 @@ pub struct Blocks {
     pub sums: Vec<(u32, u32)>,
     /// Their bytes, in pieces that follow one another.
     pub data: Vec<Bytes>,
+    /// Whether one of them does not match its checksum.
+    pub has_damage: bool,
 }
 
 /// Neighbouring blocks that were read. Damaged ones come alone.
@@ -96,7 +98,8 @@ impl Chunk {
     /// `Short`; `Io`.
     pub async fn export(&self, blocks: Range<u32>) -> Result<Blocks, StoreError> {
         let mut out = Blocks::default();
-        for BlockRun { first, data, sums, .. } in self.load(blocks).await? {
+        for BlockRun { first, data, sums, is_sound } in self.load(blocks).await? {
+            out.has_damage |= !is_sound;
             out.sums.extend((first..).zip(sums));
             out.data.push(data);
         }

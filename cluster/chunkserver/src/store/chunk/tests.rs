@@ -51,7 +51,7 @@ fn an_unreadable_block_is_damaged_and_not_fatal() {
         let part =
             wait(io.retry(|| chunk.write(range(2 * 4096 + 100, 50), &vec![7; 50].into(), merge)));
         assert_eq!(part.expect("not fatal"), [DamagedBlock(2)]);
-        let Blocks { sums, data } = wait(chunk.export(2..3)).expect("not fatal");
+        let Blocks { sums, data, .. } = wait(chunk.export(2..3)).expect("not fatal");
         assert_eq!(sums, [(2, DAMAGED)]);
         assert!(data[0] == [vec![0; 100], vec![7; 50], vec![0; BLOCK - 150]].concat());
     }
