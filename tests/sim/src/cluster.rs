@@ -219,9 +219,14 @@ impl Cluster {
         loop {
             let (cluster, own) = (Rc::clone(&self), Rc::clone(node));
             node.run(move || {
+                // A restore refuses to run beside them.
+                if joins && cluster.founder().restores_from.get().is_some() {
+                    return;
+                }
                 let Err(error) = block_on(cluster.serve(&own)) else { return };
                 let waits_for_founder = joins && error.to_string().starts_with("can not join");
-                if !own.has_bad_disk.get() && !own.has_been_full.get() && !waits_for_founder {
+                let is_full = own.has_been_full.get() && format!("{error:#}").contains("space");
+                if !own.has_bad_disk.get() && !is_full && !waits_for_founder {
                     trace::violation(
                         "crash",
                         format!("{} has ended without cause: {error:#}", own.name),

@@ -28,6 +28,12 @@ const PATHS: &[(&str, &str)] = &[
     ("path.checksum_fold", "spline_chunkserver_checksum_page_writes_total"),
 ];
 
+/// A replica transfer that could not wait for its sender's replay, and its line in the log.
+pub(crate) const EARLY_TRANSFER: (&str, &str) =
+    ("path.transfer_before_replay", "copied before the log is replayed");
+/// A log that was found damaged, and the line that says so.
+pub(crate) const DAMAGED_LOG: (&str, &str) = ("path.damaged_log", "log is damaged");
+
 /// What the simulation counts itself, apart from faults and steps.
 const OWN: &[&str] = &[
     "request.read",
@@ -36,7 +42,6 @@ const OWN: &[&str] = &[
     "request.write_zeroes",
     "request.sent_again",
     "request.fenced",
-    "request.no_space",
     "step.Trim",
     "fault.drift",
     "fault.unsynced_page",
@@ -47,6 +52,17 @@ static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
     *COUNTS.lock().expect("no panic under the lock").entry(name.to_owned()).or_default() += count;
+}
+
+pub(crate) fn count(name: &str) -> u64 {
+    COUNTS.lock().expect("no panic under the lock").get(name).copied().unwrap_or(0)
+}
+
+/// Counts a path that only the product's log shows.
+pub(crate) fn count_line(line: &str) {
+    for (name, _) in [EARLY_TRANSFER, DAMAGED_LOG].iter().filter(|(_, text)| line.contains(text)) {
+        add(name, 1);
+    }
 }
 
 /// The counts that must be above zero after a campaign.

@@ -41,6 +41,8 @@ pub(crate) enum Fault {
     Reset,
     SlowDisk,
     HangingDisk,
+    /// One request to a disk takes long, and later ones pass it.
+    StuckRequest,
     FullDisk,
     FailingDisk,
     BitRot,
@@ -61,6 +63,7 @@ impl Fault {
         Self::Reset,
         Self::SlowDisk,
         Self::HangingDisk,
+        Self::StuckRequest,
         Self::FullDisk,
         Self::FailingDisk,
         Self::BitRot,
@@ -77,7 +80,7 @@ impl Fault {
         match self {
             Kill | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
             Isolation | OneWayPartition | SlowNetwork | Reset => Part::Network,
-            SlowDisk | HangingDisk | FullDisk | FailingDisk => Part::Disk,
+            SlowDisk | HangingDisk | StuckRequest | FullDisk | FailingDisk => Part::Disk,
             BitRot | MisdirectedWrite => Part::Data,
         }
     }
@@ -100,6 +103,11 @@ pub(crate) struct Faults {
 
 fn on_disk<T>(node: &Node, work: impl FnOnce(&mut Disk) -> T) -> T {
     kernel::with(|kernel| work(kernel.disk(node.host)))
+}
+
+fn stick_request(node: &Node, time: Duration) {
+    let until = kernel::now() + time;
+    on_disk(node, |disk| disk.stuck_until = Some(until));
 }
 
 fn on_network(work: impl FnOnce(&mut Network, Duration)) {
@@ -217,6 +225,13 @@ impl Faults {
     }
 
     fn disturb_machines(&self, fault: Fault, nodes: &[&Node], time: Duration) -> bool {
+        // What does not wait for a write or a sync shows only if it passes one just before a crash.
+        if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::Blackout) && chance(0.6) {
+            let lead = up_to(Duration::from_millis(600));
+            nodes.iter().for_each(|node| stick_request(node, lead));
+            kernel::sleep(lead.saturating_sub(Duration::from_millis(1)));
+        }
+
         let has_run = nodes.iter().any(|node| !node.processes().is_empty());
         let began = kernel::now();
         for node in nodes {
@@ -291,6 +306,7 @@ impl Faults {
         match fault {
             Fault::SlowDisk => faults.slowness = up_to(Duration::from_millis(400)),
             Fault::HangingDisk => faults.hangs = true,
+            Fault::StuckRequest => stick_request(node, time),
             Fault::FullDisk => {
                 let left = one_of(&[0, 0, 1 << 20, 40 << 20]);
                 faults.taken_bytes = on_disk(node, |disk| disk.free_bytes()).saturating_sub(left);

@@ -4,7 +4,7 @@
 //! records them in its volume's history. As nebd does, it outlives the gateway, resumes the
 //! session with the next one, and sends unanswered writes again.
 
-use crate::cluster::{Cluster, Node, block_on, direct};
+use crate::cluster::{Cluster, Node, Role, block_on, direct};
 use crate::history::{Kind, Moment, Operation};
 use crate::kernel::scheduler::Event;
 use crate::plan::{chance, draw, one_of, up_to};
@@ -55,14 +55,15 @@ impl Request {
     }
 
     /// A random one. Many lie around the sector `near`, so that they overlap.
-    fn draw(near: usize) -> Self {
+    fn draw(near: usize, whole_blocks: bool) -> Self {
         let zero = BlockOp::WriteZeroes { no_hole: chance(0.5), fast: false };
         let (read, write) = (BlockOp::Read, BlockOp::Write);
         let op =
             one_of(&[read, read, read, write, write, write, write, write, BlockOp::Discard, zero]);
 
         // Sectors, blocks, or parts of a chunk.
-        let (unit, most) = one_of(&[(1, 12), (8, 1), (8, 1), (8, 6), (128, 2), (1, 200)]);
+        let sizes = [(8, 1), (8, 1), (8, 6), (128, 2), (1, 12), (1, 200)];
+        let (unit, most) = one_of(if whole_blocks { &sizes[..4] } else { &sizes });
         let first = if chance(0.5) { near } else { draw(0..SECTORS) } / unit * unit;
         let end = (first + unit * draw(1..=most)).min((first + 1).next_multiple_of(REGION_SECTORS));
         Self::new(op, first..end)
@@ -135,6 +136,8 @@ pub(crate) struct Guest {
 
 struct Unanswered {
     request: Request,
+    /// When the guest has made it.
+    since: Duration,
     /// The session that has it now, and since when.
     attempt: Option<(u64, Moment)>,
 }
@@ -168,10 +171,14 @@ impl Guest {
         guest
     }
 
+    pub(crate) fn is_owed_answers(&self) -> bool {
+        !self.is_replaced.get() && !self.has_ended.get()
+    }
+
     /// The oldest request that waits for its answer, and its start.
     pub(crate) fn oldest_request(&self) -> Option<(String, Duration)> {
         let unanswered = self.unanswered.borrow();
-        unanswered.values().find_map(|it| Some((format!("{:?}", it.request), it.attempt?.1.0)))
+        unanswered.values().next().map(|it| (format!("{:?}", it.request), it.since))
     }
 
     fn supervise(self: Rc<Self>) {
@@ -188,7 +195,7 @@ impl Guest {
 
             let mut unanswered = self.unanswered.take();
             unanswered.retain(|_, it| it.request.op != BlockOp::Read);
-            for Unanswered { request, attempt } in unanswered.values_mut() {
+            for Unanswered { request, attempt, .. } in unanswered.values_mut() {
                 attempt.take().inspect(|attempt| self.record(request, *attempt, None));
             }
             self.unanswered.replace(unanswered);
@@ -214,9 +221,9 @@ impl Guest {
             match order {
                 Order::Run => {
                     kernel::with(|kernel| kernel.scheduler.announce(BURST, usize::MAX));
-                    let near = draw(0..SECTORS);
-                    let burst =
-                        (0..draw(1..=self.cluster.plan.burst_max)).map(|_| Request::draw(near));
+                    let (near, plan) = (draw(0..SECTORS), &self.cluster.plan);
+                    let burst = (0..draw(1..=plan.burst_max))
+                        .map(|_| Request::draw(near, plan.whole_blocks));
                     self.submit(&*engine, burst.collect()).await;
                 }
                 Order::Stop => self.is_stopped.set(true),
@@ -286,7 +293,9 @@ impl Guest {
     async fn submit(&self, engine: &dyn Engine, requests: Vec<Request>) {
         let run = |request: Request| async move {
             let attempt = (engine.traits().epoch.get(), now());
-            let waiting = Unanswered { request: request.clone(), attempt: Some(attempt) };
+            let earlier = self.unanswered.borrow().get(&request.number).map(|it| it.since);
+            let since = earlier.unwrap_or(attempt.1.0);
+            let waiting = Unanswered { request: request.clone(), since, attempt: Some(attempt) };
             self.unanswered.borrow_mut().insert(request.number, waiting);
             trace::request(format_args!("{} begins {request:?}", self.name));
 
@@ -308,7 +317,8 @@ impl Guest {
 
     /// A fault must be latency, not an error, unless there is a reason.
     fn judge(&self, request: &Request, fault: Fault) {
-        let was_full = self.cluster.nodes().iter().any(|node| node.has_been_full.get());
+        let was_full =
+            self.cluster.with_role(Role::Chunkserver).any(|node| node.has_been_full.get());
         match fault {
             Fault::Fenced if self.is_replaced.get() => coverage::add("request.fenced", 1),
             Fault::NoSpace if was_full && request.op != BlockOp::Read => {

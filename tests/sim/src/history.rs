@@ -12,7 +12,7 @@ use std::fmt::Write;
 use std::ops::Range;
 use std::time::Duration;
 
-/// A moment. No two events of a history have the same one.
+/// A moment. The number orders events at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Moment(pub(crate) Duration, pub(crate) u64);
 

@@ -115,9 +115,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             }
             Step::Migrate => volumes.migrate().await,
             Step::FailOver => volumes.fail_over().await,
-            Step::Snapshot => snapshots.cut(&volumes).await,
+            Step::Snapshot => snapshots.cut(&mut volumes).await,
             Step::ReadSnapshot => {
-                snapshots.read_any(&volumes).await;
+                snapshots.read_any(&mut volumes).await;
                 true
             }
             Step::DeleteSnapshot => snapshots.delete_any().await,

@@ -70,6 +70,9 @@ pub(crate) struct Plan {
     pub(crate) burst_pause_max: Duration,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
     pub(crate) defeats_checksums: bool,
+    /// Requests begin and end at blocks. After a power cut the store can not tell damage from a
+    /// torn write in a block that was partly written, so no run has all three.
+    pub(crate) whole_blocks: bool,
     /// Guests discard all their data at the end, unless there were snapshots.
     pub(crate) trims: bool,
     /// Each as often as its weight. So are the steps.
@@ -94,7 +97,13 @@ impl Plan {
             _ => true,
         });
 
-        Self {
+        let has_any = |kinds: [Fault; 2]| kinds.iter().any(|kind| faults.contains(kind));
+        let damage = [Fault::BitRot, Fault::MisdirectedWrite];
+        let has_both = has_any(damage) && has_any([Fault::PowerCut, Fault::Blackout]);
+        let whole_blocks = has_both && chance(0.5);
+        faults.retain(|fault| !has_both || whole_blocks || !damage.contains(fault));
+
+        let plan = Self {
             duration: secs(draw(8..=30)),
             spares_majority,
             chunkservers: one_of(&[3, 3, 4, 4, 5]),
@@ -113,10 +122,58 @@ impl Plan {
             burst_max: one_of(&[4, 12, 30]),
             burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
             defeats_checksums,
+            whole_blocks,
             trims: chance(0.1),
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
+        };
+        if chance(0.3) { plan.focused() } else { plan }
+    }
+
+    /// A short, dense run with a few faults and steps that need one another to do harm.
+    fn focused(self) -> Self {
+        use {Fault::*, Step::*};
+        let millis = Duration::from_millis;
+        let dense = Self {
+            duration: self.duration / 4,
+            spares_majority: false,
+            level: self.level.max(Level::SNAPSHOTS.get()),
+            faults_at_once: 3,
+            fault_pause_max: millis(400),
+            fault_time_max: millis(1000),
+            step_pause_max: millis(200),
+            burst_pause_max: millis(200),
+            whole_blocks: false,
+            ..self
+        };
+
+        match draw(0..3) {
+            // Crashes within checkpoints and flushes.
+            0 => Self {
+                copysets: 1,
+                fault_pause_max: millis(2000),
+                fault_time_max: millis(200),
+                faults: vec![Kill, PowerCut, PowerCut, Blackout, SlowDisk],
+                server_steps: vec![Scrub],
+                ..dense
+            },
+            // Damage while replicas lag.
+            1 => Self {
+                chunkservers: 3,
+                defeats_checksums: true,
+                faults: vec![BitRot, BitRot, Kill, Kill, SlowDisk, SlowNetwork, StuckRequest],
+                volume_steps: vec![Snapshot, ReadSnapshot, DeleteSnapshot],
+                server_steps: vec![Scrub],
+                ..dense
+            },
+            // Messages that a snapshot overtakes.
+            _ => Self {
+                faults: vec![SlowNetwork, SlowNetwork, OneWayPartition, Pause, Reset],
+                volume_steps: vec![Snapshot, ReadSnapshot, DeleteSnapshot, DeleteSnapshot, Clone],
+                server_steps: vec![Drain],
+                ..dense
+            },
         }
     }
 }

@@ -1,8 +1,8 @@
 //! One seed from beginning to end, and the checks of liveness.
 
-use crate::cluster::{Cluster, block_on, direct};
+use crate::cluster::{Cluster, Role, block_on, direct};
 use crate::coverage;
-use crate::faults::Faults;
+use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress};
 use crate::plan::{Plan, one_of};
@@ -82,7 +82,7 @@ fn watch(cluster: &Cluster, progress: &Progress) {
 
         let owed_since =
             if cluster.plan.spares_majority { Some(Duration::ZERO) } else { calm_since };
-        for guest in progress.guests.borrow().iter().filter(|guest| !guest.is_replaced.get()) {
+        for guest in progress.guests.borrow().iter().filter(|guest| guest.is_owed_answers()) {
             if let Some(((request, start), since)) = guest.oldest_request().zip(owed_since)
                 && now > start.max(since) + REQUEST_LIMIT
             {
@@ -106,28 +106,38 @@ fn watch(cluster: &Cluster, progress: &Progress) {
 /// Servers repair much by themselves, which would hide a lost sync. So what a sound disk never
 /// causes must not have happened at all.
 fn check_metrics(cluster: &Cluster) {
-    const SYMPTOMS: &[&str] = &[
-        "spline_chunkserver_checksum_errors_total",
-        "spline_chunkserver_lost_chunks_total",
-        "spline_raft_replicas_ended_total",
-    ];
+    const DAMAGED: &str = "spline_chunkserver_checksum_errors_total";
+    const DIFFERING: &str = "spline_chunkserver_differing_chunks_total";
+    const LOST: &str = "spline_chunkserver_lost_chunks_total";
+    const ENDED: &str = "spline_raft_replicas_ended_total";
 
-    // A replica transfer copies damage too.
     let is_sound = |role| cluster.with_role(role).all(|node| !node.has_bad_disk.get());
+    let has_sound_data = is_sound(Role::Chunkserver);
+    if has_sound_data && is_sound(Role::Mds) && coverage::count(coverage::DAMAGED_LOG.0) > 0 {
+        trace::violation("damage", "a log was found damaged, with sound disks");
+    }
+    // A replica transfer copies blocks that a crash has torn if it can not wait, and damage that a
+    // failing disk does not let it repair.
+    let is_torn = coverage::count(coverage::EARLY_TRANSFER.0) > 0;
+    let may_spread =
+        is_torn || (!has_sound_data && cluster.plan.faults.contains(&Fault::FailingDisk));
+
     for node in cluster.nodes() {
+        let mut impossible = Vec::from_iter((has_sound_data && !is_torn).then_some(DIFFERING));
+        if !node.has_bad_disk.get() {
+            impossible.push(LOST);
+            impossible.extend((!may_spread).then_some(DAMAGED));
+            // A server that stops does not wait for space.
+            impossible.extend((!node.has_been_full.get()).then_some(ENDED));
+        }
+
         let metrics = node.collect_metrics();
-        let has_grown = |series: &str| metrics.iter().any(|metrics| metrics.sum(series) > 0);
-        if has_grown("spline_chunkserver_differing_chunks_total") {
+        let has_grown = |series: &&str| metrics.iter().any(|metrics| metrics.sum(series) > 0);
+        if let Some(symptom) = impossible.into_iter().find(has_grown) {
             let name = &node.name;
             trace::violation(
-                "replicas_identical",
-                format!("{name} has found a replica that differs"),
-            );
-        }
-        if let Some(symptom) = SYMPTOMS.iter().find(|it| has_grown(it) && is_sound(node.role)) {
-            trace::violation(
                 "damage",
-                format!("{symptom} has grown on {}, with sound disks", node.name),
+                format!("{symptom} has grown on {name}, whose disk is sound"),
             );
         }
     }

@@ -1,7 +1,7 @@
 //! What happened in a run, line by line: the product's log and the simulation's own events, each
 //! with the simulated time and its host.
 
-use crate::kernel;
+use crate::{coverage, kernel};
 use std::collections::VecDeque;
 use std::fmt::{self, Display, Write as _};
 use std::hash::Hash;
@@ -116,6 +116,7 @@ impl Subscriber for ProductLog {
                 name => write!(text, " {name}={value:?}"),
             };
         });
+        coverage::count_line(&text);
         if level <= Level::INFO { event(text) } else { request(text) }
     }
 

@@ -60,7 +60,16 @@ impl Volume {
     }
 
     pub(crate) fn check(&self) {
-        if let Err(why) = history::check(&self.initial, &self.operations.borrow()) {
+        // A cut does not wait for writes that are under way, and its snapshot may get them later.
+        let recorded = self.operations.borrow();
+        let mut operations = recorded.clone();
+        for cut in operations.iter_mut().filter(|it| it.kind == Kind::Read && it.epoch.is_none()) {
+            let writes = recorded.iter().filter(|it| it.kind != Kind::Read);
+            let begun = writes.filter(|write| write.time.start < cut.time.end);
+            cut.time.end = begun.map(|write| write.time.end).fold(cut.time.end, Moment::max);
+        }
+
+        if let Err(why) = history::check(&self.initial, &operations) {
             trace::violation("history", format!("volume {}, {why}", self.name));
         }
     }

@@ -28,9 +28,10 @@ pub(super) fn file_of(descriptor: c_int) -> Result<OpenFile, Errno> {
 fn request(host: HostId) -> Result<(), Errno> {
     let latency = kernel::with(|kernel| {
         kernel.scheduler.announce(Event::DiskRequest(host), usize::MAX);
-        let disk = kernel.disk(host);
+        let (now, disk) = (kernel.scheduler.now(), kernel.disk(host));
         let most = disk.latency_max + disk.faults.slowness;
-        disk.random.random_range(most / 4..=most)
+        let stuck = disk.stuck_until.take().unwrap_or_default().saturating_sub(now);
+        stuck + disk.random.random_range(most / 4..=most)
     });
     kernel::sleep(latency);
     while on_disk(host, |disk| disk.faults.hangs) {
@@ -207,6 +208,23 @@ interpose!(
     #[when(is_simulated(fd))]
     fn lseek64(fd: c_int, offset: off_t, whence: c_int) -> off_t {
         seek(fd, offset, whence)
+    }
+
+    #[when(is_simulated(fd))]
+    fn copy_file_range(
+        fd: c_int,
+        at: *mut off_t,
+        to: c_int,
+        to_at: *mut off_t,
+        bytes: usize,
+        flags: u32,
+    ) -> isize {
+        Err(libc::ENOSYS)
+    }
+
+    #[when(is_simulated(fd))]
+    fn sendfile64(to: c_int, fd: c_int, at: *mut off_t, bytes: usize) -> isize {
+        Err(libc::ENOSYS)
     }
 
     #[when(is_simulated(fd))]

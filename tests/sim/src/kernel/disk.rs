@@ -68,6 +68,8 @@ pub(crate) struct Disk {
     /// The next direct write to a file whose path contains this text goes to another place in it,
     /// from this offset on.
     pub(crate) misdirects: Option<(&'static str, u64)>,
+    /// The next request waits until this time, while others pass it.
+    pub(crate) stuck_until: Option<Duration>,
     names: Names,
     /// The names before each change that is not durable.
     earlier: VecDeque<Names>,
@@ -89,6 +91,7 @@ impl Disk {
             latency_max: Duration::from_micros(200),
             faults: DiskFaults::default(),
             misdirects: None,
+            stuck_until: None,
             names: Names::from([("".into(), InodeId::DIRECTORY)]),
             earlier: VecDeque::new(),
             inodes: vec![File::default()],

@@ -117,7 +117,7 @@ impl Servers {
         true
     }
 
-    /// Loses all metadata servers, and restores one from a backup or from the chunkservers.
+    /// Loses all metadata servers, and restores one from a backup.
     pub(super) async fn restore_metadata(&self) -> bool {
         let _alone = self.disaster.lock().await;
         let Calls { cluster, mds, .. } = &*self.calls;
@@ -165,13 +165,15 @@ impl Servers {
             ensure!(scrub.number == number, "a new leader does not know the scrub");
 
             let reports = scrub.chunkservers;
-            if reports.iter().any(|report| report.differing_chunks > 0) {
+            // A damaged checksum makes a replica differ until it is repaired.
+            let has_damage = reports.iter().any(|report| report.damaged_blocks > 0);
+            if !has_damage && reports.iter().any(|report| report.differing_chunks > 0) {
                 trace::violation("replicas_identical", format!("{reports:?}"));
             }
             // A replica that moves meanwhile is compared the next time.
             let is_whole = |it: &spline_admin::scrub::ChunkserverScrub| {
                 it.damaged_blocks == it.repaired_blocks
-                    && it.uncompared_chunks + it.unread_bytes == 0
+                    && it.differing_chunks + it.uncompared_chunks + it.unread_bytes == 0
             };
             ensure!(reports.iter().all(is_whole), "{reports:?}");
             Ok(())

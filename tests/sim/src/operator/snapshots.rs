@@ -42,7 +42,7 @@ impl Snapshots {
     }
 
     /// Cuts one volume, or several at one point.
-    pub(super) async fn cut(&mut self, volumes: &Volumes) -> bool {
+    pub(super) async fn cut(&mut self, volumes: &mut Volumes) -> bool {
         let cut: Vec<_> = if chance(0.3) {
             volumes.all().collect()
         } else {
@@ -59,7 +59,12 @@ impl Snapshots {
         let (names, start): (Vec<VolumeName>, _) = (cut.iter().map(name_of).collect(), now());
         let what =
             format!("cut {}", names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" "));
-        self.calls.persist(&what, async || self.calls.mds.cut(&names, false).await).await;
+        let attempt = async || {
+            // A cut waits for the gateway of a host that has died, until another has the volume.
+            volumes.replace_lost_guests();
+            self.calls.mds.cut(&names, false).await
+        };
+        self.calls.persist(&what, attempt).await;
 
         let time = start..now();
         let made = names.into_iter().zip(cut);
@@ -125,7 +130,7 @@ impl Snapshots {
     }
 
     /// Reads any snapshot; a new one if there is none. Returns it with its content.
-    pub(super) async fn read_any(&mut self, volumes: &Volumes) -> (Snapshot, Vec<Value>) {
+    pub(super) async fn read_any(&mut self, volumes: &mut Volumes) -> (Snapshot, Vec<Value>) {
         if self.all.is_empty() {
             self.cut(volumes).await;
         }
