@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_power_cut_touches_only_what_no_sync_covers() {
-        let outcomes = |loss| (0..50).map(|seed| after_power_cut(loss, seed)).collect();
+        let outcomes = |loss| (0..500).map(|seed| after_power_cut(loss, seed)).collect();
         let [old, new, torn] = [&[1][..], &[2], &[1, 2]].map(|it| it.iter().copied().collect());
         let expect = |loss, expected: &[&BTreeSet<u8>]| {
             let found: BTreeSet<_> = outcomes(loss);

@@ -20,8 +20,8 @@ use tokio::sync::MutexGuard;
 /// Pause before a checkpoint that frees space. Deletions come in series, and one checkpoint serves
 /// all of them.
 const FREEING_PAUSE: Duration = Duration::from_secs(1);
-/// How often slots are freed that discards have left. These may never end, and each checkpoint costs
-/// syncs.
+/// How often slots are freed that discards have left. These may never end, and each checkpoint
+/// costs syncs.
 const DISCARDED_EVERY: Duration = Duration::from_secs(30);
 /// How often such a checkpoint looks whether the disk is full. Writes use up the last slots within
 /// a fraction of a second.
