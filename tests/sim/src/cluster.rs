@@ -21,6 +21,16 @@ use tokio::sync::Notify;
 
 /// The data directory on every host. It does not exist on a real one.
 pub(crate) const DATA_DIR: &str = "/simulated/data";
+/// Texts in the paths of the servers' files.
+pub(crate) mod files {
+    pub(crate) const LOG: &str = "/segment-";
+    pub(crate) const SLABS: &str = "/slab-";
+    pub(crate) const CHECKSUM_LOG: &str = "/checksums";
+    pub(crate) const CHECKPOINT: &str = "/checkpoint";
+    pub(crate) const MAPS: &str = "/maps-";
+    pub(crate) const METADATA: &str = "/meta.redb";
+}
+
 const MDS_PORT: u16 = 6700;
 const CHUNKSERVER_PORT: u16 = 6800;
 const WORKER_PORT: u16 = 6720;
@@ -310,6 +320,7 @@ impl Cluster {
             listen: node.address().to_string(),
             zone: node.name.clone(),
             mds: self.mds_addresses(),
+            capacity: self.plan.capacity.into(),
             spare_chunks: 1,
             io_uring: false,
             open_chunks: 16,

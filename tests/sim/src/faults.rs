@@ -1,8 +1,8 @@
 //! The faults of a run. Each of a few threads picks one after the other, lets it last, and ends it.
 
-use crate::cluster::{Cluster, Node, Role, direct};
+use crate::cluster::{Cluster, Node, Role, direct, files};
 use crate::guest::BURST;
-use crate::kernel::disk::{Disk, Loss};
+use crate::kernel::disk::{Disk, Loss, Stall};
 use crate::kernel::file::PAGE_BYTES;
 use crate::kernel::network::Network;
 use crate::kernel::scheduler::Event;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Announced when all faults are to end.
 const CALM: Event = Event::Named("calm");
 /// The files with the data of chunks, and where their checksums begin.
-const SLABS: (&str, u64) = ("/slab-", PAGE_BYTES);
+const SLABS: (&str, u64) = (files::SLABS, PAGE_BYTES);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fault {
@@ -43,6 +43,8 @@ pub(crate) enum Fault {
     HangingDisk,
     /// One request to a disk takes long, and later ones pass it.
     StuckRequest,
+    /// The same for all requests to one kind of file.
+    StalledFile,
     FullDisk,
     FailingDisk,
     BitRot,
@@ -64,6 +66,7 @@ impl Fault {
         Self::SlowDisk,
         Self::HangingDisk,
         Self::StuckRequest,
+        Self::StalledFile,
         Self::FullDisk,
         Self::FailingDisk,
         Self::BitRot,
@@ -80,7 +83,7 @@ impl Fault {
         match self {
             Kill | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
             Isolation | OneWayPartition | SlowNetwork | Reset => Part::Network,
-            SlowDisk | HangingDisk | StuckRequest | FullDisk | FailingDisk => Part::Disk,
+            SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => Part::Disk,
             BitRot | MisdirectedWrite => Part::Data,
         }
     }
@@ -108,6 +111,26 @@ fn on_disk<T>(node: &Node, work: impl FnOnce(&mut Disk) -> T) -> T {
 fn stick_request(node: &Node, time: Duration) {
     let until = kernel::now() + time;
     on_disk(node, |disk| disk.stuck_until = Some(until));
+}
+
+/// A stall at a point where the order of two writes matters.
+fn draw_stall(node: &Node) -> Stall {
+    use files::*;
+    let (trigger, files, only_syncs) = match node.role {
+        Role::Chunkserver if chance(0.3) => (LOG, LOG, false),
+        Role::Chunkserver => one_of(&[
+            (CHECKPOINT, LOG, false),
+            (CHECKPOINT, CHECKPOINT, false),
+            (CHECKPOINT, CHECKPOINT, false),
+            (MAPS, MAPS, true),
+            (SLABS, SLABS, true),
+            (SLABS, SLABS, true),
+            (SLABS, SLABS, false),
+            (CHECKSUM_LOG, CHECKSUM_LOG, false),
+        ]),
+        _ => one_of(&[(LOG, LOG, false), (METADATA, METADATA, true), (METADATA, LOG, false)]),
+    };
+    Stall { files, only_syncs, trigger, countdown: one_of(&[0, 0, 1, 2, 4]), has_begun: false }
 }
 
 fn on_network(work: impl FnOnce(&mut Network, Duration)) {
@@ -226,7 +249,12 @@ impl Faults {
 
     fn disturb_machines(&self, fault: Fault, nodes: &[&Node], time: Duration) -> bool {
         // What does not wait for a write or a sync shows only if it passes one just before a crash.
-        if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::Blackout) && chance(0.6) {
+        let is_crash = matches!(fault, Fault::Kill | Fault::PowerCut | Fault::Blackout);
+        if is_crash && chance(self.cluster.plan.stalls) {
+            let has_begun = self.stall(nodes);
+            coverage::add("fault.stall_before_crash", has_begun.into());
+            self.sleep(up_to(Duration::from_millis(1500)));
+        } else if is_crash && chance(0.5) {
             let lead = up_to(Duration::from_millis(600));
             nodes.iter().for_each(|node| stick_request(node, lead));
             kernel::sleep(lead.saturating_sub(Duration::from_millis(1)));
@@ -236,6 +264,7 @@ impl Faults {
         let began = kernel::now();
         for node in nodes {
             node.hold();
+            on_disk(node, |disk| disk.stall = None);
             match fault {
                 Fault::Kill => node.kill(),
                 Fault::Stop => node.stop.notify_waiters(),
@@ -274,6 +303,16 @@ impl Faults {
         has_run
     }
 
+    /// Stalls files on these hosts. Returns whether that has begun on the first, in a short time.
+    fn stall(&self, nodes: &[&Node]) -> bool {
+        for node in nodes {
+            let stall = draw_stall(node);
+            trace::event(format_args!("{} gets a {stall:?}", node.name));
+            on_disk(node, |disk| disk.stall = Some(stall));
+        }
+        kernel::wait(Event::Stall(nodes[0].host), Some(Duration::from_secs(2)))
+    }
+
     fn disturb_network(&self, fault: Fault, host: HostId, time: Duration) -> bool {
         let others = (0..=self.cluster.nodes().len()).map(HostId).filter(|other| *other != host);
         let (is_outgoing, share) = (chance(0.5), one_of(&[0.3, 0.6, 1.0]));
@@ -307,6 +346,7 @@ impl Faults {
             Fault::SlowDisk => faults.slowness = up_to(Duration::from_millis(400)),
             Fault::HangingDisk => faults.hangs = true,
             Fault::StuckRequest => stick_request(node, time),
+            Fault::StalledFile => _ = self.stall(&[node]),
             Fault::FullDisk => {
                 let left = one_of(&[0, 0, 1 << 20, 40 << 20]);
                 faults.taken_bytes = on_disk(node, |disk| disk.free_bytes()).saturating_sub(left);
@@ -320,7 +360,7 @@ impl Faults {
 
         on_disk(node, |disk| disk.faults = faults);
         self.sleep(time);
-        on_disk(node, |disk| disk.faults = Default::default());
+        on_disk(node, |disk| (disk.faults, disk.stall) = Default::default());
         // A replica that has met a disk error stays down until an operator restarts its server.
         if fault == Fault::FailingDisk {
             node.kill();

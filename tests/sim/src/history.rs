@@ -40,7 +40,7 @@ pub(crate) struct Operation {
 struct State {
     value: Value,
     epoch: u64,
-    /// A bit for each open operation that has taken effect, or no longer can.
+    /// Bit N is set if open operation N has taken effect, or no longer can.
     done: u128,
 }
 

@@ -3,8 +3,9 @@
 //!
 //! `campaign` runs many seeds, each in a process of its own. For one seed, `run` draws a `plan`,
 //! starts the `cluster` on the `kernel`, and lets `guest`s, the `operator` and `faults` loose on
-//! it. `history` checks what was read, `coverage` counts what was reached, and `trace` tells what
-//! happened. `interposition` is the seam between the product and the kernel.
+//! it. `history` checks what was read and `write_order` what the disks get, `coverage` counts what
+//! was reached, and `trace` tells what happened. `interposition` is the seam between the product
+//! and the kernel.
 
 mod campaign;
 mod cluster;
@@ -20,6 +21,7 @@ mod run;
 mod sectors;
 mod trace;
 mod volume;
+mod write_order;
 
 use clap::Parser;
 use std::process::ExitCode;

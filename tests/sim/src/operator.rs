@@ -2,6 +2,7 @@
 //! at the end. Steps on volumes follow one another, and so do those on servers.
 
 mod backups;
+mod ballast;
 mod calls;
 mod servers;
 mod snapshots;
@@ -41,6 +42,9 @@ pub(crate) enum Step {
     Drain,
     LoseDisk,
     Scrub,
+    SetReplicas,
+    /// Another volume takes all space for a while.
+    RunOutOfSpace,
 }
 
 impl Step {
@@ -61,7 +65,8 @@ impl Step {
     pub(crate) const ON_SERVERS: &[Self] = &[Self::Drain, Self::LoseDisk, Self::Scrub];
 
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        [Self::ON_VOLUMES, Self::ON_SERVERS, &[Self::RaiseLevel]].concat().into_iter()
+        let others = [Self::RaiseLevel, Self::SetReplicas, Self::RunOutOfSpace];
+        [Self::ON_VOLUMES, Self::ON_SERVERS, &others].concat().into_iter()
     }
 
     pub(crate) fn counter(self) -> String {
@@ -71,8 +76,8 @@ impl Step {
     fn first_level(self) -> Level {
         use Step::*;
         match self {
-            Create | Delete | FailOver | RaiseLevel | Scrub => Level::FIRST,
-            Drain | LoseDisk | RestoreMetadata => Level::MANAGED,
+            Create | Delete | FailOver | RaiseLevel | Scrub | RunOutOfSpace => Level::FIRST,
+            Drain | LoseDisk | RestoreMetadata | SetReplicas => Level::MANAGED,
             Migrate | Snapshot | ReadSnapshot | DeleteSnapshot | RollBack | Clone | Flatten
             | BackUp => Level::SNAPSHOTS,
         }
@@ -128,12 +133,14 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
                 backups::back_up_and_restore(&calls, &mut snapshots, &mut volumes).await
             }
             Step::RestoreMetadata => servers.restore_metadata().await,
+            Step::RunOutOfSpace => ballast::take_all_space(&calls, &volumes).await,
             _ => servers.raise_level().await,
         }
     });
     let work_on_servers = repeat(&calls.cluster, &plan.server_steps, async |step| match step {
         Step::Drain => servers.drain().await,
         Step::LoseDisk => servers.lose_disk().await,
+        Step::SetReplicas => servers.set_replicas().await,
         _ => servers.begin_scrub().await,
     });
     futures_util::future::join(work_on_volumes, work_on_servers).await;

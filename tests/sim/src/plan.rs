@@ -54,6 +54,8 @@ pub(crate) struct Plan {
     pub(crate) metadata_servers: usize,
     pub(crate) copysets: u32,
     pub(crate) level: u32,
+    /// Of each chunkserver. A smaller one also has a shorter checksum log.
+    pub(crate) capacity: &'static str,
     pub(crate) checkpoint_log: &'static str,
     pub(crate) log_segment: &'static str,
     pub(crate) rebuild_after: Duration,
@@ -61,6 +63,8 @@ pub(crate) struct Plan {
     pub(crate) drift: u32,
     /// Most faults at once.
     pub(crate) faults_at_once: usize,
+    /// The probability that files stall before a crash.
+    pub(crate) stalls: f64,
     pub(crate) fault_pause_max: Duration,
     pub(crate) fault_time_max: Duration,
     pub(crate) step_pause_max: Duration,
@@ -110,11 +114,13 @@ impl Plan {
             metadata_servers: if spares_majority { 3 } else { one_of(&[1, 1, 3]) },
             copysets: draw(1..=4),
             level: if chance(0.3) { draw(oldest.get()..=newest) } else { newest },
+            capacity: one_of(&["0", "1G", "1G"]),
             checkpoint_log: one_of(&["64K", "64K", "256K", "2M", "64M"]),
             log_segment: one_of(&["1M", "2M"]),
             rebuild_after: secs(one_of(&[5, 10, 600])),
             drift: one_of(&[0, 5, 45]),
             faults_at_once: draw(1..=3),
+            stalls: one_of(&[0.0, 0.3, 0.7]),
             fault_pause_max: millis(one_of(&[1000, 3000, 8000])),
             fault_time_max: millis(one_of(&[1000, 4000, 12_000])),
             step_pause_max: millis(one_of(&[500, 2000, 5000])),
@@ -128,7 +134,28 @@ impl Plan {
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
-        if chance(0.3) { plan.focused() } else { plan }
+        match draw(0..100) {
+            0..45 => plan,
+            45..90 => plan.focused(),
+            _ => plan.long(),
+        }
+    }
+
+    /// A sparse run whose faults outlast the product's timeouts and the limits of its backoffs.
+    fn long(mut self) -> Self {
+        let secs = Duration::from_secs;
+        // A replica transfer copies damage when a peer has been down for five minutes.
+        self.faults.retain(|fault| !matches!(fault, Fault::BitRot | Fault::MisdirectedWrite));
+        Self {
+            duration: secs(draw(400..=1200)),
+            rebuild_after: secs(one_of(&[60, 600])),
+            faults_at_once: draw(1..=2),
+            fault_pause_max: secs(200),
+            fault_time_max: secs(one_of(&[60, 200, 800])),
+            step_pause_max: secs(150),
+            burst_pause_max: secs(60),
+            ..self
+        }
     }
 
     /// A short, dense run with a few faults and steps that need one another to do harm.
@@ -148,18 +175,58 @@ impl Plan {
             ..self
         };
 
-        match draw(0..3) {
+        match draw(0..7) {
             // Crashes within checkpoints and flushes.
-            0 => Self {
+            0 | 1 => Self {
                 copysets: 1,
+                capacity: "1G",
+                checkpoint_log: "64K",
+                stalls: 0.8,
                 fault_pause_max: millis(2000),
                 fault_time_max: millis(200),
                 faults: vec![Kill, PowerCut, PowerCut, Blackout, SlowDisk],
                 server_steps: vec![Scrub],
                 ..dense
             },
+            // Crashes while slots of deleted snapshots are used again.
+            2 => Self {
+                chunkservers: 3,
+                copysets: 1,
+                capacity: "64M",
+                stalls: 0.9,
+                fault_time_max: millis(200),
+                faults: vec![Kill, PowerCut],
+                volume_steps: vec![Snapshot, DeleteSnapshot, DeleteSnapshot],
+                server_steps: vec![Scrub],
+                ..dense
+            },
+            // Crashes within changes of members. One or two replicas survive no damage.
+            3 => Self {
+                duration: self.duration,
+                copysets: 4,
+                stalls: 0.7,
+                faults_at_once: 2,
+                fault_pause_max: millis(2000),
+                step_pause_max: millis(3000),
+                burst_pause_max: millis(4000),
+                burst_max: 4,
+                faults: vec![Kill, PowerCut, PowerCut, OneWayPartition, Isolation],
+                volume_steps: vec![Create],
+                server_steps: vec![SetReplicas, SetReplicas, SetReplicas, Drain],
+                ..dense
+            },
+            // Guests that run out of space.
+            4 => Self {
+                capacity: "48M",
+                chunkservers: 3,
+                fault_pause_max: millis(3000),
+                faults: vec![Kill, PowerCut, SlowDisk, Isolation],
+                volume_steps: vec![RunOutOfSpace, Snapshot, ReadSnapshot, DeleteSnapshot],
+                server_steps: vec![Scrub],
+                ..dense
+            },
             // Damage while replicas lag.
-            1 => Self {
+            5 => Self {
                 chunkservers: 3,
                 defeats_checksums: true,
                 faults: vec![BitRot, BitRot, Kill, Kill, SlowDisk, SlowNetwork, StuckRequest],

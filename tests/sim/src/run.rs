@@ -1,7 +1,7 @@
 //! One seed from beginning to end, and the checks of liveness.
 
 use crate::cluster::{Cluster, Role, block_on, direct};
-use crate::coverage;
+use crate::{coverage, write_order};
 use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress};
@@ -42,6 +42,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         let begin_faults = move || direct(move || disturb(&disturbed));
         block_on(operator::run(Rc::clone(&cluster), progress, begin_faults));
         check_metrics(&cluster);
+        check_write_order(&cluster);
 
         coverage::add(coverage::SIMULATED_MILLIS, kernel::now().as_millis() as u64);
         let hash = kernel::with(|kernel| kernel.hash.finish());
@@ -122,7 +123,8 @@ fn check_metrics(cluster: &Cluster) {
     let may_spread =
         is_torn || (!has_sound_data && cluster.plan.faults.contains(&Fault::FailingDisk));
 
-    for node in cluster.nodes() {
+    let all: Vec<_> = cluster.nodes().iter().map(|node| (node, node.collect_metrics())).collect();
+    for (node, metrics) in all {
         let mut impossible = Vec::from_iter((has_sound_data && !is_torn).then_some(DIFFERING));
         if !node.has_bad_disk.get() {
             impossible.push(LOST);
@@ -131,7 +133,6 @@ fn check_metrics(cluster: &Cluster) {
             impossible.extend((!node.has_been_full.get()).then_some(ENDED));
         }
 
-        let metrics = node.collect_metrics();
         let has_grown = |series: &&str| metrics.iter().any(|metrics| metrics.sum(series) > 0);
         if let Some(symptom) = impossible.into_iter().find(has_grown) {
             let name = &node.name;
@@ -139,6 +140,16 @@ fn check_metrics(cluster: &Cluster) {
                 "damage",
                 format!("{symptom} has grown on {name}, whose disk is sound"),
             );
+        }
+    }
+}
+
+/// Follows [`check_metrics`], which counts the paths.
+fn check_write_order(cluster: &Cluster) {
+    let has_copied = coverage::count("path.transferred_item") + coverage::count("path.repair") > 0;
+    for node in cluster.with_role(Role::Chunkserver).filter(|_| !has_copied) {
+        if let Some(tag) = write_order::early_write(node.host) {
+            trace::violation("log_before_chunk", format!("{tag:?} on {}", node.name));
         }
     }
 }

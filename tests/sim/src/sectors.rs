@@ -19,6 +19,27 @@ pub(crate) const SECTORS: usize = REGIONS.len() * REGION_SECTORS;
 pub(crate) type Value = u32;
 pub(crate) const ZEROS: Value = 0;
 
+/// Which write has written which sector. The sector repeats it, followed by [`MARK`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Tag {
+    write: Value,
+    sector: u16,
+}
+
+const MARK: u16 = 0xFFFE;
+
+/// The tags of the sectors that lie in some data, at any alignment.
+pub(crate) fn tags_in(data: &[u8]) -> impl Iterator<Item = Tag> {
+    let mut last = None;
+    let tags = data.chunks(SECTOR_BYTES / 2).filter_map(|part| {
+        let [first, second, ..] = part.as_chunks::<8>().0 else { return None };
+        let word = (first == second).then(|| u64::from_le_bytes(*first))?;
+        let word = (0..8).map(|it| word.rotate_right(8 * it)).find(|it| it >> 48 == u64::from(MARK))?;
+        Some(Tag { write: word as Value, sector: (word >> 32) as u16 })
+    });
+    tags.filter(move |tag| last.replace(*tag) != Some(*tag))
+}
+
 /// The sectors of each region.
 pub(crate) fn regions() -> impl Iterator<Item = Range<usize>> {
     (0..SECTORS).step_by(REGION_SECTORS).map(|first| first..first + REGION_SECTORS)
@@ -32,7 +53,8 @@ pub(crate) fn range_of(sectors: &Range<usize>) -> ByteRange {
 }
 
 fn fill(data: &mut [u8], sector: usize, value: Value, ends_in_crc: bool) {
-    let word = if value == ZEROS { 0 } else { u64::from(value) | (sector as u64) << 32 };
+    let tagged = u64::from(value) | (sector as u64) << 32 | u64::from(MARK) << 48;
+    let word = if value == ZEROS { 0 } else { tagged };
     data.as_chunks_mut().0.fill(word.to_le_bytes());
     if ends_in_crc && value != ZEROS {
         let (body, crc) = data.split_at_mut(SECTOR_BYTES - size_of::<u32>());

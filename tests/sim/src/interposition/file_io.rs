@@ -6,7 +6,7 @@ use crate::kernel::disk::Disk;
 use crate::kernel::file::PAGE_BYTES;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, Errno, HostId};
-use crate::trace;
+use crate::{trace, write_order};
 use libc::{c_int, iovec, off_t};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
@@ -40,6 +40,17 @@ fn request(host: HostId) -> Result<(), Errno> {
 
     let fails = on_disk(host, |disk| disk.random.random_bool(disk.faults.errors));
     if fails { Err(libc::EIO) } else { Ok(()) }
+}
+
+/// Waits while a stall holds a write or a sync of this file.
+fn pass_stall(file: &OpenFile, is_sync: bool) {
+    let stall = |disk: &mut Disk| disk.stall.as_mut().is_some_and(|it| it.begins_with(&file.path));
+    if on_disk(file.host, stall) {
+        kernel::with(|kernel| kernel.scheduler.announce(Event::Stall(file.host), usize::MAX));
+    }
+    while on_disk(file.host, |disk| disk.stall.is_some_and(|it| it.holds(&file.path, is_sync))) {
+        kernel::sleep(HANG_STEP);
+    }
 }
 
 /// Precedes a change that the page cache takes. Now and then it waits, so that a process can die
@@ -80,6 +91,9 @@ pub(super) fn write_at(
         })
     };
 
+    let _write = write_order::begin(file.host, &file.path, data, is_durable);
+    pass_stall(&file, false);
+
     // A disk takes the data at some time during the request.
     let version = if !is_durable && file.flags & libc::O_DIRECT == 0 {
         cached_request(file.host).and_then(|()| write())?
@@ -114,6 +128,7 @@ fn misdirect(disk: &mut Disk, file: &OpenFile, data: &[u8]) -> bool {
 fn sync(descriptor: c_int) -> Result<c_int, Errno> {
     let file = file_of(descriptor)?;
     let version = on_disk(file.host, |disk| disk.file(file.inode).version);
+    pass_stall(&file, true);
     request(file.host)?;
     on_disk(file.host, |disk| disk.sync(file.inode, version));
     trace::request(format_args!("has synced {}", file.path));

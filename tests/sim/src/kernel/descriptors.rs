@@ -71,7 +71,7 @@ impl Descriptors {
     }
 
     pub(super) fn remove(&mut self, number: c_int) -> Option<Descriptor> {
-        // A copy of an epoll instance has the same number, so that one stays.
+        // `dup` of an epoll instance returns the same number, so it may still be in use.
         let is_closed = |entry: &mut Entry| !matches!(entry.descriptor, Descriptor::Epoll(_));
         Some(self.0.get_mut((number - FIRST) as usize)?.take_if(is_closed)?.descriptor)
     }

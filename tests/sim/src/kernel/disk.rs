@@ -57,6 +57,35 @@ pub(crate) struct DiskFaults {
     pub(crate) taken_bytes: u64,
 }
 
+/// Requests to some files wait, while all others pass them. Files are told by a text in their paths.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stall {
+    pub(crate) files: &'static str,
+    /// Writes of these files pass too.
+    pub(crate) only_syncs: bool,
+    /// It begins with a request to one of these files,
+    pub(crate) trigger: &'static str,
+    /// after so many.
+    pub(crate) countdown: u32,
+    pub(crate) has_begun: bool,
+}
+
+impl Stall {
+    /// Notes a request. Returns whether the stall begins with it.
+    pub(crate) fn begins_with(&mut self, path: &str) -> bool {
+        if self.has_begun || !path.contains(self.trigger) {
+            return false;
+        }
+        self.has_begun = self.countdown == 0;
+        self.countdown = self.countdown.saturating_sub(1);
+        self.has_begun
+    }
+
+    pub(crate) fn holds(&self, path: &str, is_sync: bool) -> bool {
+        self.has_begun && path.contains(self.files) && (is_sync || !self.only_syncs)
+    }
+}
+
 /// By whole path.
 type Names = BTreeMap<Rc<str>, InodeId>;
 
@@ -70,6 +99,7 @@ pub(crate) struct Disk {
     pub(crate) misdirects: Option<(&'static str, u64)>,
     /// The next request waits until this time, while others pass it.
     pub(crate) stuck_until: Option<Duration>,
+    pub(crate) stall: Option<Stall>,
     names: Names,
     /// The names before each change that is not durable.
     earlier: VecDeque<Names>,
@@ -92,6 +122,7 @@ impl Disk {
             faults: DiskFaults::default(),
             misdirects: None,
             stuck_until: None,
+            stall: None,
             names: Names::from([("".into(), InodeId::DIRECTORY)]),
             earlier: VecDeque::new(),
             inodes: vec![File::default()],

@@ -2,7 +2,7 @@
 
 use super::calls::Calls;
 use crate::cluster::{DATA_DIR, Role};
-use crate::plan::{any, chance, up_to};
+use crate::plan::{any, chance, one_of, up_to};
 use crate::{kernel, trace};
 use anyhow::ensure;
 use spline_admin::Error;
@@ -88,6 +88,12 @@ impl Servers {
         };
         self.calls.persist(&format!("keep {id}"), keep).await;
         has_begun
+    }
+
+    pub(super) async fn set_replicas(&self) -> bool {
+        let replicas = one_of(&[1, 1, 2, 2, 3, 4]).min(self.calls.cluster.plan.chunkservers);
+        trace::event(format_args!("STEP set replicas={replicas}"));
+        self.calls.mds.settings([("replicas".into(), replicas.to_string())].into()).await.is_ok()
     }
 
     /// Replaces a disk by an empty one, if no other is missed.

@@ -92,7 +92,13 @@ impl Volumes {
             return false;
         }
 
-        let (calls, name) = (&self.calls, self.calls.new_name("volume"));
+        let name = self.create_empty("volume").await;
+        self.add(name, None);
+        true
+    }
+
+    pub(super) async fn create_empty(&self, prefix: &str) -> VolumeName {
+        let (calls, name) = (&self.calls, self.calls.new_name(prefix));
         let create = async || {
             let (size, policy) = (ByteSize(VOLUME_BYTES), OnUnavailable::Wait);
             match calls.mds.create(&name, size, 512, policy, VolumeLimits::NONE).await {
@@ -101,8 +107,7 @@ impl Volumes {
             }
         };
         calls.persist(&format!("create {name}"), create).await;
-        self.add(name, None);
-        true
+        name
     }
 
     /// A volume that may be deleted, because it is not the last one.
@@ -119,7 +124,7 @@ impl Volumes {
         self.all.retain(|(it, _)| it.name != volume.name);
     }
 
-    async fn remove(&self, name: &VolumeName) -> Result<(), Error> {
+    pub(super) async fn remove(&self, name: &VolumeName) -> Result<(), Error> {
         match self.calls.mds.delete(name, true, Some(SnapshotDisposal::Delete)).await {
             Err(Error::NotFound(_)) => Ok(()),
             deleted => deleted,
@@ -188,7 +193,7 @@ impl Volumes {
         is_replaced
     }
 
-    /// Begins a flatten, which goes on beside all else.
+    /// Begins a flatten, and does not wait for its end.
     pub(super) async fn flatten(&self) -> bool {
         let Some(volume) = any(self.all()) else { return false };
         let flatten = async || self.calls.mds.flatten(&volume.name).await;

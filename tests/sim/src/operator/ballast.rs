@@ -1,0 +1,45 @@
+//! A volume that takes all space of a small cluster, so that guests run out of it.
+
+use super::calls::Calls;
+use super::volumes::Volumes;
+use crate::cluster::Role;
+use crate::guest::gateway;
+use crate::plan::up_to;
+use crate::trace;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use prometheus_client::registry::Registry;
+use spline_gateway::OpenOptions;
+use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId};
+use std::time::Duration;
+
+/// A block at each of these distances takes a whole slot.
+const SLOT_BYTES: u64 = 64 << 10;
+/// Twice what the small cluster holds.
+const SLOTS: u64 = 1536;
+const BLOCK: &[u8] = &[1; 4096];
+const DEPTH: usize = 8;
+
+/// Writes a new volume until that is refused, and deletes it after a while.
+pub(super) async fn take_all_space(calls: &Calls, volumes: &Volumes) -> bool {
+    calls.cluster.with_role(Role::Chunkserver).for_each(|node| node.has_been_full.set(true));
+    let name = volumes.create_empty("ballast").await;
+    let gateway = gateway(&calls.cluster, &name.to_string(), &mut Registry::default());
+    let open = async || gateway.open(&name, OpenOptions::default()).await;
+    let engine = calls.persist(&format!("fill {name}"), open).await;
+    engine.serve();
+
+    let write = async |slot| {
+        let range = ByteRange::new(slot * SLOT_BYTES, BLOCK.len() as u64).expect("in the volume");
+        let request = BlockRequest { id: RequestId::new(slot), op: BlockOp::Write, range, fua: false };
+        engine.execute(request, BLOCK.into()).await.map(drop)
+    };
+    match stream::iter(1..=SLOTS).map(Ok).try_for_each_concurrent(DEPTH, write).await {
+        Err(Fault::NoSpace) => {}
+        other => trace::violation("availability", format!("{name} got {other:?}, not NoSpace")),
+    }
+
+    tokio::time::sleep(up_to(Duration::from_secs(3))).await;
+    engine.close().await;
+    calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
+    true
+}
