@@ -19,10 +19,10 @@
 //! back in the space that it had.
 
 mod hashes;
-mod outgoing_pieces;
+mod transfer_repair;
 
 pub use hashes::Hashes;
-pub use outgoing_pieces::repair_outgoing;
+pub use transfer_repair::repair_outgoing;
 
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
