@@ -270,8 +270,10 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
 
 /// Whether everything that was in the log at the start has been applied.
 pub fn is_replayed(shared: &Shared, group: &Group) -> bool {
-    let applied = group.status().applied.map_or(0, |position| position.index);
-    applied >= shared.replay_until.load(Ordering::Acquire)
+    let status = group.status();
+    let applied = status.applied.map_or(0, |position| position.index);
+    // A leader may have cut the end of the log off since the start.
+    applied >= shared.replay_until.load(Ordering::Acquire) || status.applied >= status.last_log
 }
 
 async fn restore_chunk(

@@ -106,8 +106,7 @@ async fn wait_for_replay(shared: &Shared, group: &Group) -> bool {
     let mut last = (None, Instant::now());
     loop {
         let status = group.status();
-        // A leader may have cut the end of the log off since the start.
-        if is_replayed(shared, group) || status.applied >= status.last_log {
+        if is_replayed(shared, group) {
             return true;
         }
         if status.applied != last.0 {
