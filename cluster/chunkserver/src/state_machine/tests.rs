@@ -350,6 +350,18 @@ async fn a_transfer_that_the_log_has_overtaken_lets_go_of_its_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_is_deleted_during_a_checkpoint_gives_all_space_back() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let mut replica = Replica::open(dir.path());
+    assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 3), b"one").await, Ok(()));
+    assert_eq!(replica.apply(2, Command::DeleteVolume(VolumeId::new(1)), b"").await, Ok(()));
+    let _unfinished = replica.machine.begin_checkpoint();
+
+    replica.shared.destroy().await.expect("has no files to delete");
+    assert_eq!(replica.shared.store.disk().slabs.usage().used, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_makes_apply_wait_and_not_differ() {
     let dir = tempfile::tempdir().expect("tempdir");
     let mut replica = Replica::with_capacity(dir.path(), 16 << 20);

@@ -35,7 +35,7 @@ use super::slot_io::{Address, Miss, Page, StoredBlock};
 use super::{SlotIo, StoreError};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use spline_types::{ChunkId, ChunkRange, Era, Extent};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -64,6 +64,11 @@ pub enum Merge {
 pub struct Changes {
     /// Slots that no map has any more. The last checkpoint may still name them.
     pub left: Mutex<Vec<Slot>>,
+    /// Such slots from before a checkpoint began that is not durable yet, by its number. They stay
+    /// here, because it may never end.
+    pub left_before: Mutex<BTreeMap<u64, Vec<Slot>>>,
+    /// How many checkpoints have begun.
+    pub checkpoints: AtomicU64,
     /// The pages of checksums whose slots were written.
     pub pages: Mutex<BTreeSet<Page>>,
 }

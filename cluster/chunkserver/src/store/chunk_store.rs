@@ -27,6 +27,7 @@ use bytes::Bytes;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkId, ChunkIndex, ChunkRange, CopysetId, Era, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Zeros are written in steps of this many bytes, a multiple of the block size.
@@ -56,7 +57,8 @@ pub struct UnsyncedChanges {
     /// Chunks with doubtful blocks.
     doubtful: Vec<Arc<Chunk>>,
     pages: BTreeSet<Page>,
-    left: Mutex<Vec<Slot>>,
+    changes: Arc<Changes>,
+    number: u64,
     /// The maps of all chunks.
     pub maps: Maps,
 }
@@ -99,10 +101,13 @@ impl UnsyncedChanges {
         self.disk.io.persist(&self.pages).await
     }
 
-    /// Ends the names of slots that only the checkpoint before had. Called once the new one, or a
+    /// Ends the names of slots that only earlier checkpoints had. Called once the new one, or a
     /// newer one, is durable.
     pub fn release(&self) {
-        let left = std::mem::take(&mut *self.left.lock().expect("no panic under the lock"));
+        let mut all = self.changes.left_before.lock().expect("no panic under the lock");
+        let left: Vec<_> = all.extract_if(..=self.number, |_, _| true).flat_map(|it| it.1).collect();
+        drop(all);
+
         self.disk.slabs.note_ending(0, left.len());
         self.disk.slabs.end_names(left);
     }
@@ -344,6 +349,9 @@ impl ChunkStore {
     pub fn unsynced(&self) -> UnsyncedChanges {
         let _still = self.still();
         let left = std::mem::take(&mut *self.changes.left.lock().expect("no panic under the lock"));
+        let number = self.changes.checkpoints.fetch_add(1, Ordering::Relaxed);
+        self.changes.left_before.lock().expect("no panic under the lock").insert(number, left);
+
         let pages =
             std::mem::take(&mut *self.changes.pages.lock().expect("no panic under the lock"));
         let chunks = self.shared();
@@ -353,7 +361,8 @@ impl ChunkStore {
             disk: Arc::clone(&self.disk),
             doubtful,
             pages,
-            left: Mutex::new(left),
+            changes: Arc::clone(&self.changes),
+            number,
             maps,
         }
     }
