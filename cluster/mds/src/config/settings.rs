@@ -48,7 +48,10 @@ impl Config {
     /// # Errors
     /// Names an unknown key, or a value that can not be read.
     pub fn with(&self, settings: &Settings) -> Result<Self, String> {
-        settings.iter().try_fold(self.clone(), |config, (key, text)| {
+        // The leader calls this several times a second, and each key costs a round trip.
+        let own = self.settings();
+        let mut others = settings.iter().filter(|(key, text)| own.get(*key) != Some(text));
+        others.try_fold(self.clone(), |config, (key, text)| {
             if !KEYS.contains(&key.as_str()) {
                 return Err(format!(
                     "no such setting, use one of {}: key={key:?}",
