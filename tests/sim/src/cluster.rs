@@ -121,6 +121,10 @@ impl Node {
         }
     }
 
+    pub(crate) fn has_disk(&self) -> bool {
+        matches!(self.role, Role::Chunkserver | Role::Mds)
+    }
+
     pub(crate) fn processes(&self) -> Vec<ProcessId> {
         kernel::with(|kernel| kernel.processes_of(self.host))
     }
@@ -304,6 +308,7 @@ impl Cluster {
             join,
             admin_socket: "".into(),
             copysets: self.plan.copysets,
+            replicas: self.plan.replicas,
             initial_chunkservers: self.plan.chunkservers as u32,
             initial_level: self.plan.level,
             lease: LEASE,

@@ -37,6 +37,8 @@ pub(crate) const DAMAGED_LOG: (&str, &str) = ("path.damaged_log", "log is damage
 
 /// What the simulation counts itself, apart from faults and steps.
 const OWN: &[&str] = &[
+    "check.checkpoint",
+    "check.logged_slot",
     "request.read",
     "request.write",
     "request.discard",

@@ -8,7 +8,8 @@ use crate::kernel::network::Network;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId};
 use crate::plan::{any, chance, draw, one_of, up_to};
-use crate::{coverage, trace};
+use crate::{coverage, slot_audit, trace};
+use spline_types::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -114,11 +115,12 @@ fn stick_request(node: &Node, time: Duration) {
 }
 
 /// A stall at a point where the order of two writes matters.
-fn draw_stall(node: &Node) -> Stall {
+fn draw_stall(node: &Node, only_log: bool) -> Stall {
     use files::*;
     let (trigger, files, only_syncs) = match node.role {
-        Role::Chunkserver if chance(0.3) => (LOG, LOG, false),
+        _ if only_log || chance(0.2) => (LOG, LOG, false),
         Role::Chunkserver => one_of(&[
+            (CHECKPOINT, LOG, false),
             (CHECKPOINT, LOG, false),
             (CHECKPOINT, CHECKPOINT, false),
             (CHECKPOINT, CHECKPOINT, false),
@@ -128,9 +130,10 @@ fn draw_stall(node: &Node) -> Stall {
             (SLABS, SLABS, false),
             (CHECKSUM_LOG, CHECKSUM_LOG, false),
         ]),
-        _ => one_of(&[(LOG, LOG, false), (METADATA, METADATA, true), (METADATA, LOG, false)]),
+        _ => one_of(&[(METADATA, METADATA, true), (METADATA, LOG, false)]),
     };
-    Stall { files, only_syncs, trigger, countdown: one_of(&[0, 0, 1, 2, 4]), has_begun: false }
+    let countdown = if trigger == LOG { draw(0..7) } else { one_of(&[0, 0, 1, 2]) };
+    Stall { files, only_syncs, trigger, countdown, has_begun: false }
 }
 
 fn on_network(work: impl FnOnce(&mut Network, Duration)) {
@@ -193,11 +196,10 @@ impl Faults {
     fn targets(&self, fault: Fault) -> Vec<&Node> {
         let is_possible = |node: &&Node| {
             let is_victim = self.cluster.is_victim(node);
-            let has_disk = matches!(node.role, Role::Chunkserver | Role::Mds);
             let fits = match (fault, fault.part()) {
                 (Fault::FailingDisk, _) => is_victim,
                 (_, Part::Data) => is_victim && node.role == Role::Chunkserver,
-                (Fault::Blackout, _) | (_, Part::Disk) => has_disk,
+                (Fault::Blackout, _) | (_, Part::Disk) => node.has_disk(),
                 (Fault::Stop, _) => node.role != Role::Gateway,
                 _ => true,
             };
@@ -250,7 +252,7 @@ impl Faults {
     fn disturb_machines(&self, fault: Fault, nodes: &[&Node], time: Duration) -> bool {
         // What does not wait for a write or a sync shows only if it passes one just before a crash.
         let is_crash = matches!(fault, Fault::Kill | Fault::PowerCut | Fault::Blackout);
-        if is_crash && chance(self.cluster.plan.stalls) {
+        if is_crash && nodes[0].has_disk() && chance(self.cluster.plan.stalls) {
             let has_begun = self.stall(nodes);
             coverage::add("fault.stall_before_crash", has_begun.into());
             self.sleep(up_to(Duration::from_millis(1500)));
@@ -264,7 +266,7 @@ impl Faults {
         let began = kernel::now();
         for node in nodes {
             node.hold();
-            on_disk(node, |disk| disk.stall = None);
+            self.end_stall(node);
             match fault {
                 Fault::Kill => node.kill(),
                 Fault::Stop => node.stop.notify_waiters(),
@@ -303,14 +305,31 @@ impl Faults {
         has_run
     }
 
-    /// Stalls files on these hosts. Returns whether that has begun on the first, in a short time.
+    /// Stalls files on some of these hosts. Returns whether that has begun within a short time.
     fn stall(&self, nodes: &[&Node]) -> bool {
-        for node in nodes {
-            let stall = draw_stall(node);
+        for node in nodes.iter().filter(|_| nodes.len() == 1 || chance(0.5)) {
+            let stall = draw_stall(node, self.cluster.plan.stalls_only_logs);
             trace::event(format_args!("{} gets a {stall:?}", node.name));
             on_disk(node, |disk| disk.stall = Some(stall));
         }
-        kernel::wait(Event::Stall(nodes[0].host), Some(Duration::from_secs(2)))
+
+        let end = kernel::now() + Duration::from_secs(2);
+        let has_begun = |node: &&Node| on_disk(node, |disk| disk.stall.is_some_and(|it| it.has_begun));
+        while kernel::wait(Event::Stall, Some(end.saturating_sub(kernel::now()))) {
+            if nodes.iter().any(has_begun) {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn end_stall(&self, node: &Node) {
+        let has_stalled = on_disk(node, |disk| disk.stall.take().is_some_and(|it| it.has_begun));
+        // Older levels log no slots.
+        let has_slots = self.cluster.plan.level >= Level::SNAPSHOTS.get();
+        if has_stalled && has_slots && node.role == Role::Chunkserver {
+            slot_audit::begin(node);
+        }
     }
 
     fn disturb_network(&self, fault: Fault, host: HostId, time: Duration) -> bool {
@@ -360,7 +379,8 @@ impl Faults {
 
         on_disk(node, |disk| disk.faults = faults);
         self.sleep(time);
-        on_disk(node, |disk| (disk.faults, disk.stall) = Default::default());
+        on_disk(node, |disk| disk.faults = Default::default());
+        self.end_stall(node);
         // A replica that has met a disk error stays down until an operator restarts its server.
         if fault == Fault::FailingDisk {
             node.kill();

@@ -3,10 +3,11 @@
 //!
 //! `campaign` runs many seeds, each in a process of its own. For one seed, `run` draws a `plan`,
 //! starts the `cluster` on the `kernel`, and lets `guest`s, the `operator` and `faults` loose on
-//! it. `history` checks what was read and `write_order` what the disks get, `coverage` counts what
-//! was reached, and `trace` tells what happened. `interposition` is the seam between the product
-//! and the kernel.
+//! it. `history` checks what was read, and `write_order` and `slot_audit` what the disks get.
+//! `coverage` counts what was reached, and `trace` tells what happened. `interposition` is the seam
+//! between the product and the kernel.
 
+mod allocator;
 mod campaign;
 mod cluster;
 mod coverage;
@@ -19,6 +20,7 @@ mod operator;
 mod plan;
 mod run;
 mod sectors;
+mod slot_audit;
 mod trace;
 mod volume;
 mod write_order;

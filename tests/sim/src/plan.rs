@@ -53,6 +53,8 @@ pub(crate) struct Plan {
     pub(crate) chunkservers: usize,
     pub(crate) metadata_servers: usize,
     pub(crate) copysets: u32,
+    /// At the start.
+    pub(crate) replicas: u32,
     pub(crate) level: u32,
     /// Of each chunkserver. A smaller one also has a shorter checksum log.
     pub(crate) capacity: &'static str,
@@ -65,6 +67,7 @@ pub(crate) struct Plan {
     pub(crate) faults_at_once: usize,
     /// The probability that files stall before a crash.
     pub(crate) stalls: f64,
+    pub(crate) stalls_only_logs: bool,
     pub(crate) fault_pause_max: Duration,
     pub(crate) fault_time_max: Duration,
     pub(crate) step_pause_max: Duration,
@@ -113,6 +116,7 @@ impl Plan {
             chunkservers: one_of(&[3, 3, 4, 4, 5]),
             metadata_servers: if spares_majority { 3 } else { one_of(&[1, 1, 3]) },
             copysets: draw(1..=4),
+            replicas: 3,
             level: if chance(0.3) { draw(oldest.get()..=newest) } else { newest },
             capacity: one_of(&["0", "1G", "1G"]),
             checkpoint_log: one_of(&["64K", "64K", "256K", "2M", "64M"]),
@@ -121,6 +125,7 @@ impl Plan {
             drift: one_of(&[0, 5, 45]),
             faults_at_once: draw(1..=3),
             stalls: one_of(&[0.0, 0.3, 0.7]),
+            stalls_only_logs: false,
             fault_pause_max: millis(one_of(&[1000, 3000, 8000])),
             fault_time_max: millis(one_of(&[1000, 4000, 12_000])),
             step_pause_max: millis(one_of(&[500, 2000, 5000])),
@@ -188,14 +193,16 @@ impl Plan {
                 server_steps: vec![Scrub],
                 ..dense
             },
-            // Crashes while slots of deleted snapshots are used again.
+            // Checkpoints and the log free slots, which are soon used again.
             2 => Self {
                 chunkservers: 3,
                 copysets: 1,
                 capacity: "64M",
+                checkpoint_log: "64K",
+                burst_max: 30,
                 stalls: 0.9,
                 fault_time_max: millis(200),
-                faults: vec![Kill, PowerCut],
+                faults: vec![Kill, StalledFile, StalledFile, StalledFile],
                 volume_steps: vec![Snapshot, DeleteSnapshot, DeleteSnapshot],
                 server_steps: vec![Scrub],
                 ..dense
@@ -203,16 +210,20 @@ impl Plan {
             // Crashes within changes of members. One or two replicas survive no damage.
             3 => Self {
                 duration: self.duration,
+                chunkservers: 4,
+                metadata_servers: 1,
                 copysets: 4,
-                stalls: 0.7,
-                faults_at_once: 2,
-                fault_pause_max: millis(2000),
-                step_pause_max: millis(3000),
-                burst_pause_max: millis(4000),
-                burst_max: 4,
-                faults: vec![Kill, PowerCut, PowerCut, OneWayPartition, Isolation],
-                volume_steps: vec![Create],
-                server_steps: vec![SetReplicas, SetReplicas, SetReplicas, Drain],
+                replicas: one_of(&[1, 1, 2, 3]),
+                stalls: 0.9,
+                stalls_only_logs: true,
+                faults_at_once: draw(1..=2),
+                fault_pause_max: millis(3000),
+                fault_time_max: millis(300),
+                step_pause_max: millis(500),
+                burst_pause_max: millis(20_000),
+                faults: vec![Kill, PowerCut, Blackout, Blackout, Blackout, OneWayPartition],
+                volume_steps: vec![RaiseLevel],
+                server_steps: vec![SetReplicas, Drain, Drain],
                 ..dense
             },
             // Guests that run out of space.

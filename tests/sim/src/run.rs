@@ -1,7 +1,7 @@
 //! One seed from beginning to end, and the checks of liveness.
 
 use crate::cluster::{Cluster, Role, block_on, direct};
-use crate::{coverage, write_order};
+use crate::{allocator, coverage, write_order};
 use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress};
@@ -29,6 +29,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         std::env::set_var("RUST_LIB_BACKTRACE", "0");
         // Simulated threads never run at once, so one arena serves them all.
         libc::mallopt(libc::M_ARENA_MAX, 1);
+        allocator::begin();
     }
     trace::install(seed, detail);
 

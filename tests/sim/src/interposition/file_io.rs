@@ -46,7 +46,7 @@ fn request(host: HostId) -> Result<(), Errno> {
 fn pass_stall(file: &OpenFile, is_sync: bool) {
     let stall = |disk: &mut Disk| disk.stall.as_mut().is_some_and(|it| it.begins_with(&file.path));
     if on_disk(file.host, stall) {
-        kernel::with(|kernel| kernel.scheduler.announce(Event::Stall(file.host), usize::MAX));
+        kernel::with(|kernel| kernel.scheduler.announce(Event::Stall, usize::MAX));
     }
     while on_disk(file.host, |disk| disk.stall.is_some_and(|it| it.holds(&file.path, is_sync))) {
         kernel::sleep(HANG_STEP);

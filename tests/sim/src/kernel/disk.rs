@@ -129,6 +129,14 @@ impl Disk {
         }
     }
 
+    /// A disk without faults that has only what is durable on this one.
+    pub(crate) fn durable_copy(&self) -> Self {
+        let (names, earlier) = (self.names.clone(), self.earlier.clone());
+        let mut copy = Self { names, earlier, inodes: self.inodes.clone(), ..Self::new(0) };
+        copy.cut_power(Loss::All);
+        copy
+    }
+
     /// Makes a durable file, and the directories above it.
     pub(crate) fn install(&mut self, path: &str, content: &[u8]) {
         self.inodes.push(File::default());

@@ -5,6 +5,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::Rc;
 
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// A disk writes so much at once, or not at all.
@@ -12,17 +13,17 @@ const SECTOR_BYTES: usize = 512;
 static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
 
 /// `None` stands for zeros.
-type Page = Option<Box<[u8; PAGE_BYTES as usize]>>;
+type Page = Option<Rc<[u8; PAGE_BYTES as usize]>>;
 
 /// Counts the changes of a file. A sync covers those before it began.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Version(u64);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct File {
     pub(crate) length: u64,
     pub(crate) version: Version,
-    pages: BTreeMap<u64, Box<[u8; PAGE_BYTES as usize]>>,
+    pages: BTreeMap<u64, Rc<[u8; PAGE_BYTES as usize]>>,
     /// Pages that take no space.
     holes: BTreeSet<u64>,
     /// For each page that is not durable, what it had before each change; the durable one first.
@@ -90,7 +91,7 @@ impl File {
     /// Flips a bit of a page that has been written, without making it durable.
     pub(crate) fn flip_bit(&mut self, at: u64, bit: u8) {
         if let Some(page) = self.pages.get_mut(&(at / PAGE_BYTES)) {
-            page[(at % PAGE_BYTES) as usize] ^= 1 << bit;
+            Rc::make_mut(page)[(at % PAGE_BYTES) as usize] ^= 1 << bit;
         }
     }
 
@@ -122,7 +123,7 @@ impl File {
     /// Returns a page to change, and keeps what it has now.
     fn change(&mut self, page: u64) -> &mut [u8; PAGE_BYTES as usize] {
         self.earlier.entry(page).or_default().push((self.version, self.pages.get(&page).cloned()));
-        self.pages.entry(page).or_insert_with(|| Box::new(ZEROS))
+        Rc::make_mut(self.pages.entry(page).or_insert_with(|| Rc::new(ZEROS)))
     }
 
     /// Makes a range and the length durable, as they were in `version`.
@@ -140,7 +141,7 @@ impl File {
     pub(super) fn cut_power(&mut self, loss: Loss, random: &mut SmallRng) -> usize {
         let unsynced = std::mem::take(&mut self.earlier);
         for (page, earlier) in &unsynced {
-            let content = self.pages.entry(*page).or_insert_with(|| Box::new(ZEROS));
+            let content = Rc::make_mut(self.pages.entry(*page).or_insert_with(|| Rc::new(ZEROS)));
             let mut kept = loss.kept_of(earlier.len(), random);
             for sector in (0..ZEROS.len()).step_by(SECTOR_BYTES).map(|at| at..at + SECTOR_BYTES) {
                 if let Some((_, old)) = earlier.get(kept) {

@@ -27,8 +27,8 @@ pub(crate) enum Event {
     ProcessEnd(ProcessId),
     /// A thread of this host begins to wait for its disk.
     DiskRequest(HostId),
-    /// The stall of this host's disk begins.
-    Stall(HostId),
+    /// The stall of some disk begins.
+    Stall,
     /// The simulation's own, by name.
     Named(&'static str),
 }

@@ -1,0 +1,98 @@
+//! Checks `free_without_names` on what a power cut would leave of a chunkserver's disk. A slot that
+//! is used again too early rarely harms a guest, so no history would show it.
+
+use crate::cluster::{DATA_DIR, Node, block_on, files};
+use crate::kernel::clock::Clock;
+use crate::{coverage, kernel, trace};
+use anyhow::{Context, ensure};
+use prometheus_client::registry::Registry;
+use spline_chunkserver::metrics::Metrics;
+use spline_chunkserver::state_machine::blobs::{LargeWrites, Parts};
+use spline_chunkserver::state_machine::checkpoint::Meta;
+use spline_chunkserver::store::slabs::{Claim, Limits};
+use spline_chunkserver::store::{Slabs, SlotIo};
+use spline_disk::{Engine, IoThread};
+use spline_raft::wal::Wal;
+use spline_raft::{GroupId, WalConfig};
+use spline_types::{ClusterLevel, CopysetId, Level};
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Audits a copy of the disk on a host of its own, while the run goes on.
+pub(crate) fn begin(node: &Node) {
+    let image = kernel::with(|kernel| kernel.disk(node.host).durable_copy());
+    if node.has_bad_disk.get() || image.files_with(files::SLABS).is_empty() {
+        return;
+    }
+
+    let name = node.name.clone();
+    kernel::with(|kernel| {
+        let host = kernel.add_host("auditor", Clock::EXACT);
+        *kernel.disk(host) = image;
+        kernel.spawn_process(host, move || {
+            if let Err(error) = block_on(async { audit(Path::new(DATA_DIR)) }) {
+                trace::violation("free_without_names", format!("{name}: {error:#}"));
+            }
+        });
+    });
+}
+
+fn audit(dir: &Path) -> anyhow::Result<()> {
+    let wal = open_log(dir)?;
+    // A large write takes free slots, so no checkpoint before its entry may name them.
+    let mut written = BTreeMap::new();
+    for group in wal.groups() {
+        let entries = wal.read(group, 0..u64::MAX, u64::MAX);
+        for entry in entries.context("the log names data that is gone")? {
+            let blob = entry.command.blob_ref.get().map(|(_, blob)| &**blob as &dyn Any);
+            let slots = blob.and_then(<dyn Any>::downcast_ref::<Parts>).map(|parts| &parts.slots);
+            written.extend(slots.into_iter().flatten().map(|slot| (slot.0, (group, entry.index))));
+        }
+    }
+    coverage::add("check.logged_slot", written.len() as u64);
+
+    for (own, checkpoint) in checkpoints(dir) {
+        let end = checkpoint.position.map_or(0, |position| position.index);
+        for (_, slot) in checkpoint.maps.values().flat_map(|map| map.slots()) {
+            let Some(&(group, index)) = written.get(&slot.0) else { continue };
+            ensure!(
+                group == own && index <= end,
+                "entry {index} of {group:?} has taken {slot:?} from checkpoint {end} of {own:?}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Opens the log with the slabs in which its large writes lie.
+fn open_log(dir: &Path) -> anyhow::Result<Wal> {
+    let io = Box::leak(Box::new(IoThread::start("io", Engine::Threads)?));
+    let queue = io.queue().clone();
+    let config = WalConfig {
+        segment_bytes: 1 << 20,
+        cache_bytes: 0,
+        queue: Some(queue.clone()),
+        ..WalConfig::default()
+    };
+    let (wal, _) = Wal::open(&dir.join("raft"), config, &mut Registry::default())?;
+
+    let limits = Limits { spare_chunks: 1, capacity: 0, files: 8 };
+    let level = ClusterLevel::new(Level::SNAPSHOTS);
+    let slabs = Slabs::open(&dir.join("pool"), limits, level, Claim::default)?;
+    let metrics = Arc::new(Metrics::register(&mut Registry::default()));
+    wal.attach(Arc::new(LargeWrites::new(&SlotIo::start(slabs, queue, 0)?, &metrics)));
+    Ok(wal)
+}
+
+/// The checkpoint of each replica. One that is being made or deleted has none.
+fn checkpoints(dir: &Path) -> impl Iterator<Item = (GroupId, Meta)> {
+    let replicas = std::fs::read_dir(dir.join("copysets")).into_iter().flatten().flatten();
+    replicas.filter_map(|replica| {
+        let copyset = replica.file_name().to_str()?.split(['.', '-']).next()?.parse().ok()?;
+        let checkpoint = Meta::load(&replica.path(), CopysetId::new(copyset)).ok()?;
+        coverage::add("check.checkpoint", 1);
+        Some((GroupId(copyset), checkpoint))
+    })
+}
