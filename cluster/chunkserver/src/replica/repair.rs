@@ -12,7 +12,8 @@
 //!
 //! The checksum is a second test. It is not known if the block was damaged when a part of it was
 //! written, or if its slab is missing. If no peer passes that test but one has the very bytes that
-//! are here, it is the checksum that gets repaired.
+//! are here, it is the checksum that gets repaired. If two or more have answered, all alike, both
+//! are repaired.
 //!
 //! A map that snapshots keep is repaired from the peer's map with the same key. Where another map
 //! of the chunk has the same bytes already, its slot is shared again, so that a lost slab comes
@@ -336,11 +337,12 @@ impl Damage<'_> {
         }
 
         // A peer that lags may yet have bytes that match the checksum.
-        for (peer, bytes) in
-            refused.into_iter().filter(|_| !is_unknown && why != RepairFailure::NotYet)
+        for (peer, bytes) in refused.iter().filter(|_| !is_unknown && why != RepairFailure::NotYet)
         {
-            if self.chunk.repair(block, &bytes, Proof::Bytes).await? {
-                self.report(1, peer);
+            let is_unanimous = refused.len() > 1 && refused.iter().all(|(_, other)| other == bytes);
+            let proof = if is_unanimous { Proof::TwoPeers } else { Proof::Bytes };
+            if self.chunk.repair(block, bytes, proof).await? {
+                self.report(1, *peer);
                 return Ok(Ok(()));
             }
         }

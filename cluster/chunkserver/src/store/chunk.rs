@@ -381,6 +381,8 @@ pub enum Proof {
     Checksum,
     /// The block here has the same, so the damage is in the checksum.
     Bytes,
+    /// Another peer has the same, so the damage is in both.
+    TwoPeers,
 }
 
 impl State {

@@ -105,7 +105,8 @@ impl UnsyncedChanges {
     /// newer one, is durable.
     pub fn release(&self) {
         let mut all = self.changes.left_before.lock().expect("no panic under the lock");
-        let left: Vec<_> = all.extract_if(..=self.number, |_, _| true).flat_map(|it| it.1).collect();
+        let left: Vec<_> =
+            all.extract_if(..=self.number, |_, _| true).flat_map(|it| it.1).collect();
         drop(all);
 
         self.disk.slabs.note_ending(0, left.len());

@@ -211,6 +211,10 @@ impl Chunk {
                 checksum::of_block(self.id, block, bytes),
             );
             let is_same = |(_, stored): &(u32, StoredBlock)| stored.bytes.as_ref() == Some(bytes);
+            let is_sound = |(_, stored): &(u32, StoredBlock)| {
+                let found = stored.bytes.as_ref().map(|it| checksum::of_block(self.id, block, it));
+                found == Some(stored_sum)
+            };
 
             let fits = bytes.len() == BLOCK
                 && state.map.has(block)
@@ -220,6 +224,9 @@ impl Chunk {
                     Proof::Checksum => sum == stored_sum,
                     Proof::Bytes => {
                         self.stored(&state.map, &(block..block + 1))?.iter().any(is_same)
+                    }
+                    Proof::TwoPeers => {
+                        !self.stored(&state.map, &(block..block + 1))?.iter().any(is_sound)
                     }
                 };
             if fits {
