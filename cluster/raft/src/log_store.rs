@@ -395,6 +395,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                         large = Some((entry.log_id.index, Moment::now()));
                     }
                 }
+                if let EntryPayload::Membership(members) = &entry.payload {
+                    let voters = members.get_joint_config();
+                    tracing::debug!(group = %self.group, ?voters, "members are appended");
+                }
                 let (index, header, command) = codec::encode_entry(entry, level);
                 bytes += (header.len() + command.bytes()) as u64;
 

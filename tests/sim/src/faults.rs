@@ -84,7 +84,9 @@ impl Fault {
         match self {
             Kill | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
             Isolation | OneWayPartition | SlowNetwork | Reset => Part::Network,
-            SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => Part::Disk,
+            SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => {
+                Part::Disk
+            }
             BitRot | MisdirectedWrite => Part::Data,
         }
     }
@@ -115,10 +117,11 @@ fn stick_request(node: &Node, time: Duration) {
 }
 
 /// A stall at a point where the order of two writes matters.
-fn draw_stall(node: &Node, only_log: bool) -> Stall {
+fn draw_stall(node: &Node, at_members: bool) -> Stall {
     use files::*;
     let (trigger, files, only_syncs) = match node.role {
-        _ if only_log || chance(0.2) => (LOG, LOG, false),
+        _ if at_members || chance(0.05) => (trace::MEMBERS_APPENDED, LOG, false),
+        _ if chance(0.2) => (LOG, LOG, false),
         Role::Chunkserver => one_of(&[
             (CHECKPOINT, LOG, false),
             (CHECKPOINT, LOG, false),
@@ -132,7 +135,7 @@ fn draw_stall(node: &Node, only_log: bool) -> Stall {
         ]),
         _ => one_of(&[(METADATA, METADATA, true), (METADATA, LOG, false)]),
     };
-    let countdown = if trigger == LOG { draw(0..7) } else { one_of(&[0, 0, 1, 2]) };
+    let countdown = if trigger == LOG { draw(0..7) } else { one_of(&[0, 0, 0, 1, 2]) };
     Stall { files, only_syncs, trigger, countdown, has_begun: false }
 }
 
@@ -255,6 +258,10 @@ impl Faults {
         if is_crash && nodes[0].has_disk() && chance(self.cluster.plan.stalls) {
             let has_begun = self.stall(nodes);
             coverage::add("fault.stall_before_crash", has_begun.into());
+            if !has_begun && self.cluster.plan.stalls_at_members {
+                nodes.iter().for_each(|node| self.end_stall(node));
+                return false;
+            }
             self.sleep(up_to(Duration::from_millis(1500)));
         } else if is_crash && chance(0.5) {
             let lead = up_to(Duration::from_millis(600));
@@ -308,13 +315,14 @@ impl Faults {
     /// Stalls files on some of these hosts. Returns whether that has begun within a short time.
     fn stall(&self, nodes: &[&Node]) -> bool {
         for node in nodes.iter().filter(|_| nodes.len() == 1 || chance(0.5)) {
-            let stall = draw_stall(node, self.cluster.plan.stalls_only_logs);
+            let stall = draw_stall(node, self.cluster.plan.stalls_at_members);
             trace::event(format_args!("{} gets a {stall:?}", node.name));
             on_disk(node, |disk| disk.stall = Some(stall));
         }
 
         let end = kernel::now() + Duration::from_secs(2);
-        let has_begun = |node: &&Node| on_disk(node, |disk| disk.stall.is_some_and(|it| it.has_begun));
+        let has_begun =
+            |node: &&Node| on_disk(node, |disk| disk.stall.is_some_and(|it| it.has_begun));
         while kernel::wait(Event::Stall, Some(end.saturating_sub(kernel::now()))) {
             if nodes.iter().any(has_begun) {
                 return true;

@@ -203,6 +203,13 @@ impl Kernel {
         &mut self.hosts[host.0].disk
     }
 
+    /// Notes something that may begin the stall of a host's disk.
+    pub(crate) fn trigger_stall(&mut self, host: HostId, what: &str) {
+        if self.disk(host).stall.as_mut().is_some_and(|stall| stall.begins_with(what)) {
+            self.scheduler.announce(Event::Stall, usize::MAX);
+        }
+    }
+
     /// Starts a process. It ends with all its threads when `main` returns.
     pub(crate) fn spawn_process(
         &mut self,

@@ -67,7 +67,8 @@ pub(crate) struct Plan {
     pub(crate) faults_at_once: usize,
     /// The probability that files stall before a crash.
     pub(crate) stalls: f64,
-    pub(crate) stalls_only_logs: bool,
+    /// They stall only when a change of members is logged, and only then comes the crash.
+    pub(crate) stalls_at_members: bool,
     pub(crate) fault_pause_max: Duration,
     pub(crate) fault_time_max: Duration,
     pub(crate) step_pause_max: Duration,
@@ -125,7 +126,7 @@ impl Plan {
             drift: one_of(&[0, 5, 45]),
             faults_at_once: draw(1..=3),
             stalls: one_of(&[0.0, 0.3, 0.7]),
-            stalls_only_logs: false,
+            stalls_at_members: false,
             fault_pause_max: millis(one_of(&[1000, 3000, 8000])),
             fault_time_max: millis(one_of(&[1000, 4000, 12_000])),
             step_pause_max: millis(one_of(&[500, 2000, 5000])),
@@ -209,21 +210,21 @@ impl Plan {
             },
             // Crashes within changes of members. One or two replicas survive no damage.
             3 => Self {
-                duration: self.duration,
+                duration: self.duration * 2,
                 chunkservers: 4,
                 metadata_servers: 1,
                 copysets: 4,
                 replicas: one_of(&[1, 1, 2, 3]),
-                stalls: 0.9,
-                stalls_only_logs: true,
-                faults_at_once: draw(1..=2),
-                fault_pause_max: millis(3000),
+                stalls: 1.0,
+                stalls_at_members: true,
+                faults_at_once: 1,
+                fault_pause_max: millis(100),
                 fault_time_max: millis(300),
                 step_pause_max: millis(500),
                 burst_pause_max: millis(20_000),
-                faults: vec![Kill, PowerCut, Blackout, Blackout, Blackout, OneWayPartition],
+                faults: [&[Kill, PowerCut, OneWayPartition], &[Blackout; 9][..]].concat(),
                 volume_steps: vec![RaiseLevel],
-                server_steps: vec![SetReplicas, Drain, Drain],
+                server_steps: vec![SetReplicas, SetReplicas, Drain],
                 ..dense
             },
             // Guests that run out of space.

@@ -1,12 +1,12 @@
 //! One seed from beginning to end, and the checks of liveness.
 
 use crate::cluster::{Cluster, Role, block_on, direct};
-use crate::{allocator, coverage, write_order};
 use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress};
 use crate::plan::{Plan, one_of};
 use crate::trace::{self, Detail};
+use crate::{allocator, coverage, write_order};
 use std::hash::Hasher;
 use std::rc::Rc;
 use std::time::Duration;

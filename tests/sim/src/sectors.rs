@@ -34,7 +34,8 @@ pub(crate) fn tags_in(data: &[u8]) -> impl Iterator<Item = Tag> {
     let tags = data.chunks(SECTOR_BYTES / 2).filter_map(|part| {
         let [first, second, ..] = part.as_chunks::<8>().0 else { return None };
         let word = (first == second).then(|| u64::from_le_bytes(*first))?;
-        let word = (0..8).map(|it| word.rotate_right(8 * it)).find(|it| it >> 48 == u64::from(MARK))?;
+        let word =
+            (0..8).map(|it| word.rotate_right(8 * it)).find(|it| it >> 48 == u64::from(MARK))?;
         Some(Tag { write: word as Value, sector: (word >> 32) as u16 })
     });
     tags.filter(move |tag| last.replace(*tag) != Some(*tag))

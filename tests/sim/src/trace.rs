@@ -13,6 +13,9 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 /// Lines that are kept, to show what preceded a violation.
 const TAIL_LINES: usize = 25;
 
+/// The product's line before it writes a change of members to its log.
+pub(crate) const MEMBERS_APPENDED: &str = "members are appended";
+
 /// How much is printed. It changes nothing in the run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Detail {
@@ -102,7 +105,9 @@ struct ProductLog;
 
 impl Subscriber for ProductLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        let most = if detail() == Detail::Requests { Level::DEBUG } else { Level::INFO };
+        // Stalls wait for a line of the raft log.
+        let has_debug = detail() == Detail::Requests || metadata.target().ends_with("::log_store");
+        let most = if has_debug { Level::DEBUG } else { Level::INFO };
         metadata.is_event() && *metadata.level() <= most && metadata.target().starts_with("spline")
     }
 
@@ -117,6 +122,9 @@ impl Subscriber for ProductLog {
             };
         });
         coverage::count_line(&text);
+        if text.contains(MEMBERS_APPENDED) {
+            kernel::with(|kernel| kernel.trigger_stall(kernel.host_id(), MEMBERS_APPENDED));
+        }
         if level <= Level::INFO { event(text) } else { request(text) }
     }
 

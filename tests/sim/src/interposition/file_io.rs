@@ -44,10 +44,7 @@ fn request(host: HostId) -> Result<(), Errno> {
 
 /// Waits while a stall holds a write or a sync of this file.
 fn pass_stall(file: &OpenFile, is_sync: bool) {
-    let stall = |disk: &mut Disk| disk.stall.as_mut().is_some_and(|it| it.begins_with(&file.path));
-    if on_disk(file.host, stall) {
-        kernel::with(|kernel| kernel.scheduler.announce(Event::Stall, usize::MAX));
-    }
+    kernel::with(|kernel| kernel.trigger_stall(file.host, &file.path));
     while on_disk(file.host, |disk| disk.stall.is_some_and(|it| it.holds(&file.path, is_sync))) {
         kernel::sleep(HANG_STEP);
     }

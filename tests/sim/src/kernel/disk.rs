@@ -63,7 +63,7 @@ pub(crate) struct Stall {
     pub(crate) files: &'static str,
     /// Writes of these files pass too.
     pub(crate) only_syncs: bool,
-    /// It begins with a request to one of these files,
+    /// It begins with a request to one of these files, or with this line of the trace,
     pub(crate) trigger: &'static str,
     /// after so many.
     pub(crate) countdown: u32,
@@ -71,9 +71,9 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
-    /// Notes a request. Returns whether the stall begins with it.
-    pub(crate) fn begins_with(&mut self, path: &str) -> bool {
-        if self.has_begun || !path.contains(self.trigger) {
+    /// Notes the path of a request, or a line. Returns whether the stall begins with it.
+    pub(crate) fn begins_with(&mut self, what: &str) -> bool {
+        if self.has_begun || !what.contains(self.trigger) {
             return false;
         }
         self.has_begun = self.countdown == 0;

@@ -30,7 +30,8 @@ pub(super) async fn take_all_space(calls: &Calls, volumes: &Volumes) -> bool {
 
     let write = async |slot| {
         let range = ByteRange::new(slot * SLOT_BYTES, BLOCK.len() as u64).expect("in the volume");
-        let request = BlockRequest { id: RequestId::new(slot), op: BlockOp::Write, range, fua: false };
+        let request =
+            BlockRequest { id: RequestId::new(slot), op: BlockOp::Write, range, fua: false };
         engine.execute(request, BLOCK.into()).await.map(drop)
     };
     match stream::iter(1..=SLOTS).map(Ok).try_for_each_concurrent(DEPTH, write).await {

@@ -91,9 +91,12 @@ impl Servers {
     }
 
     pub(super) async fn set_replicas(&self) -> bool {
-        let replicas = one_of(&[1, 1, 2, 2, 3, 4]).min(self.calls.cluster.plan.chunkservers);
+        let replicas =
+            one_of(&[1, 1, 1, 1, 1, 2, 2, 3, 4]).min(self.calls.cluster.plan.chunkservers);
         trace::event(format_args!("STEP set replicas={replicas}"));
-        self.calls.mds.settings([("replicas".into(), replicas.to_string())].into()).await.is_ok()
+        let set = self.calls.mds.settings([("replicas".into(), replicas.to_string())].into()).await;
+        tokio::time::sleep(up_to(Duration::from_secs(4))).await;
+        set.is_ok()
     }
 
     /// Replaces a disk by an empty one, if no other is missed.
