@@ -257,12 +257,16 @@ impl Faults {
         let is_crash = matches!(fault, Fault::Kill | Fault::PowerCut | Fault::Blackout);
         if is_crash && nodes[0].has_disk() && chance(self.cluster.plan.stalls) {
             let has_begun = self.stall(nodes);
-            coverage::add("fault.stall_before_crash", has_begun.into());
-            if !has_begun && self.cluster.plan.stalls_at_members {
-                nodes.iter().for_each(|node| self.end_stall(node));
+            let at_members = self.cluster.plan.stalls_at_members;
+            let name = if at_members { "fault.crash_at_members" } else { "fault.crash_at_stall" };
+            coverage::add(name, has_begun.into());
+            if has_begun {
+                self.sleep(up_to(Duration::from_millis(1500)));
+            }
+            nodes.iter().for_each(|node| _ = self.end_stall(node));
+            if at_members && !has_begun {
                 return false;
             }
-            self.sleep(up_to(Duration::from_millis(1500)));
         } else if is_crash && chance(0.5) {
             let lead = up_to(Duration::from_millis(600));
             nodes.iter().for_each(|node| stick_request(node, lead));
@@ -273,7 +277,6 @@ impl Faults {
         let began = kernel::now();
         for node in nodes {
             node.hold();
-            self.end_stall(node);
             match fault {
                 Fault::Kill => node.kill(),
                 Fault::Stop => node.stop.notify_waiters(),
@@ -315,6 +318,7 @@ impl Faults {
     /// Stalls files on some of these hosts. Returns whether that has begun within a short time.
     fn stall(&self, nodes: &[&Node]) -> bool {
         for node in nodes.iter().filter(|_| nodes.len() == 1 || chance(0.5)) {
+            self.end_stall(node);
             let stall = draw_stall(node, self.cluster.plan.stalls_at_members);
             trace::event(format_args!("{} gets a {stall:?}", node.name));
             on_disk(node, |disk| disk.stall = Some(stall));
@@ -331,13 +335,15 @@ impl Faults {
         false
     }
 
-    fn end_stall(&self, node: &Node) {
+    /// Returns whether it had begun.
+    fn end_stall(&self, node: &Node) -> bool {
         let has_stalled = on_disk(node, |disk| disk.stall.take().is_some_and(|it| it.has_begun));
         // Older levels log no slots.
         let has_slots = self.cluster.plan.level >= Level::SNAPSHOTS.get();
         if has_stalled && has_slots && node.role == Role::Chunkserver {
             slot_audit::begin(node);
         }
+        has_stalled
     }
 
     fn disturb_network(&self, fault: Fault, host: HostId, time: Duration) -> bool {
@@ -388,12 +394,11 @@ impl Faults {
         on_disk(node, |disk| disk.faults = faults);
         self.sleep(time);
         on_disk(node, |disk| disk.faults = Default::default());
-        self.end_stall(node);
         // A replica that has met a disk error stays down until an operator restarts its server.
         if fault == Fault::FailingDisk {
             node.kill();
         }
-        true
+        fault != Fault::StalledFile || self.end_stall(node)
     }
 
     fn damage_data(&self, fault: Fault, node: &Node, time: Duration) -> bool {

@@ -17,7 +17,7 @@ use spline_raft::{GroupId, WalConfig};
 use spline_types::{ClusterLevel, CopysetId, Level};
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Audits a copy of the disk on a host of its own, while the run goes on.
@@ -53,7 +53,10 @@ fn audit(dir: &Path) -> anyhow::Result<()> {
     }
     coverage::add("check.logged_slot", written.len() as u64);
 
-    for (own, checkpoint) in checkpoints(dir) {
+    for (own, dir) in replicas(dir).filter(|(group, _)| wal.group(*group).is_some()) {
+        let checkpoint = Meta::load(&dir, CopysetId::new(own.0)).context("a checkpoint is lost")?;
+        coverage::add("check.checkpoint", 1);
+
         let end = checkpoint.position.map_or(0, |position| position.index);
         for (_, slot) in checkpoint.maps.values().flat_map(|map| map.slots()) {
             let Some(&(group, index)) = written.get(&slot.0) else { continue };
@@ -86,13 +89,11 @@ fn open_log(dir: &Path) -> anyhow::Result<Wal> {
     Ok(wal)
 }
 
-/// The checkpoint of each replica. One that is being made or deleted has none.
-fn checkpoints(dir: &Path) -> impl Iterator<Item = (GroupId, Meta)> {
-    let replicas = std::fs::read_dir(dir.join("copysets")).into_iter().flatten().flatten();
-    replicas.filter_map(|replica| {
-        let copyset = replica.file_name().to_str()?.split(['.', '-']).next()?.parse().ok()?;
-        let checkpoint = Meta::load(&replica.path(), CopysetId::new(copyset)).ok()?;
-        coverage::add("check.checkpoint", 1);
-        Some((GroupId(copyset), checkpoint))
+/// The directory of each replica that has a checkpoint.
+fn replicas(dir: &Path) -> impl Iterator<Item = (GroupId, PathBuf)> {
+    let all = std::fs::read_dir(dir.join("copysets")).into_iter().flatten().flatten();
+    all.filter_map(|replica| {
+        let group = replica.file_name().to_str()?.split('.').next()?.parse().ok()?;
+        replica.path().join("checkpoint").exists().then(|| (GroupId(group), replica.path()))
     })
 }

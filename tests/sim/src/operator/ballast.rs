@@ -8,7 +8,7 @@ use crate::plan::up_to;
 use crate::trace;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prometheus_client::registry::Registry;
-use spline_gateway::OpenOptions;
+use spline_gateway::{Engine, OpenOptions};
 use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId};
 use std::time::Duration;
 
@@ -19,28 +19,42 @@ const SLOTS: u64 = 1536;
 const BLOCK: &[u8] = &[1; 4096];
 const DEPTH: usize = 8;
 
-/// Writes a new volume until that is refused, and deletes it after a while.
+/// Writes a new volume until that is refused, and deletes it after a while. Then there must be
+/// space again.
 pub(super) async fn take_all_space(calls: &Calls, volumes: &Volumes) -> bool {
     calls.cluster.with_role(Role::Chunkserver).for_each(|node| node.has_been_full.set(true));
+    with_volume(calls, volumes, async |engine| match write(engine, SLOTS).await {
+        Err(Fault::NoSpace) => tokio::time::sleep(up_to(Duration::from_secs(3))).await,
+        other => trace::violation("availability", format!("got {other:?}, not NoSpace")),
+    })
+    .await;
+
+    with_volume(calls, volumes, async |engine| {
+        calls.persist("write again", async || write(engine, DEPTH as u64).await).await;
+    })
+    .await;
+    true
+}
+
+async fn with_volume(calls: &Calls, volumes: &Volumes, work: impl AsyncFnOnce(&dyn Engine)) {
     let name = volumes.create_empty("ballast").await;
     let gateway = gateway(&calls.cluster, &name.to_string(), &mut Registry::default());
     let open = async || gateway.open(&name, OpenOptions::default()).await;
-    let engine = calls.persist(&format!("fill {name}"), open).await;
+    let engine = calls.persist(&format!("open {name}"), open).await;
     engine.serve();
 
+    work(&*engine).await;
+    engine.close().await;
+    calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
+}
+
+/// Takes so many slots.
+async fn write(engine: &dyn Engine, slots: u64) -> Result<(), Fault> {
     let write = async |slot| {
         let range = ByteRange::new(slot * SLOT_BYTES, BLOCK.len() as u64).expect("in the volume");
         let request =
             BlockRequest { id: RequestId::new(slot), op: BlockOp::Write, range, fua: false };
         engine.execute(request, BLOCK.into()).await.map(drop)
     };
-    match stream::iter(1..=SLOTS).map(Ok).try_for_each_concurrent(DEPTH, write).await {
-        Err(Fault::NoSpace) => {}
-        other => trace::violation("availability", format!("{name} got {other:?}, not NoSpace")),
-    }
-
-    tokio::time::sleep(up_to(Duration::from_secs(3))).await;
-    engine.close().await;
-    calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
-    true
+    stream::iter(1..=slots).map(Ok).try_for_each_concurrent(DEPTH, write).await
 }
