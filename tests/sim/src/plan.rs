@@ -141,8 +141,8 @@ impl Plan {
             server_steps: mixture(Step::ON_SERVERS),
         };
         match draw(0..100) {
-            0..45 => plan,
-            45..90 => plan.focused(),
+            0..25 => plan,
+            25..90 => plan.focused(),
             _ => plan.long(),
         }
     }
@@ -181,7 +181,7 @@ impl Plan {
             ..self
         };
 
-        match draw(0..7) {
+        match draw(0..12) {
             // Crashes within checkpoints and flushes.
             0 | 1 => Self {
                 copysets: 1,
@@ -238,16 +238,29 @@ impl Plan {
                 ..dense
             },
             // Damage while replicas lag.
-            5 => Self {
+            5..9 => Self {
                 chunkservers: 3,
+                metadata_servers: 1,
+                copysets: 1,
+                stalls: 0.0,
                 defeats_checksums: true,
-                faults: vec![BitRot, BitRot, Kill, Kill, SlowDisk, SlowNetwork, StuckRequest],
+                faults: vec![
+                    BitRot,
+                    BitRot,
+                    Kill,
+                    Kill,
+                    SlowDisk,
+                    SlowDisk,
+                    SlowNetwork,
+                    StuckRequest,
+                ],
                 volume_steps: vec![Snapshot, ReadSnapshot, DeleteSnapshot],
                 server_steps: vec![Scrub],
                 ..dense
             },
             // Messages that a snapshot overtakes.
             _ => Self {
+                metadata_servers: 1,
                 faults: vec![SlowNetwork, SlowNetwork, OneWayPartition, Pause, Reset],
                 volume_steps: vec![Snapshot, ReadSnapshot, DeleteSnapshot, DeleteSnapshot, Clone],
                 server_steps: vec![Drain],
