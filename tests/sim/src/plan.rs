@@ -181,7 +181,7 @@ impl Plan {
             ..self
         };
 
-        match draw(0..12) {
+        match draw(0..14) {
             // Crashes within checkpoints and flushes.
             0 | 1 => Self {
                 copysets: 1,
@@ -237,8 +237,21 @@ impl Plan {
                 server_steps: vec![Scrub],
                 ..dense
             },
+            // Damage while replicas move, and peers are down.
+            5 | 6 => Self {
+                duration: self.duration / 2,
+                chunkservers: 4,
+                metadata_servers: 1,
+                stalls: 0.0,
+                burst_pause_max: millis(1000),
+                fault_time_max: millis(3000),
+                faults: vec![BitRot, BitRot, BitRot, Kill, Kill, Isolation],
+                volume_steps: vec![Snapshot, ReadSnapshot, ReadSnapshot],
+                server_steps: vec![Drain],
+                ..dense
+            },
             // Damage while replicas lag.
-            5..9 => Self {
+            7..11 => Self {
                 chunkservers: 3,
                 metadata_servers: 1,
                 copysets: 1,
