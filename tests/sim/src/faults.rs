@@ -416,7 +416,11 @@ impl Faults {
         let share = one_of(&[0.02, 0.2, 0.8]);
         pages.retain(|at| *at >= SLABS.1 && chance(share));
         for page in &pages {
-            let (at, bit) = (page + draw(0..PAGE_BYTES), draw(0..8));
+            // A page of checksums is mostly unused.
+            let mut content = [0; PAGE_BYTES as usize];
+            on_disk(node, |disk| disk.file(slab).read(*page, &mut content));
+            let used = (*page..).zip(content).filter(|(_, byte)| *byte != 0).map(|(at, _)| at);
+            let (at, bit) = (any(used).unwrap_or(*page), draw(0..8));
             on_disk(node, |disk| disk.file(slab).flip_bit(at, bit));
         }
         !pages.is_empty()

@@ -227,8 +227,9 @@ impl Plan {
                 server_steps: vec![SetReplicas, SetReplicas, Drain],
                 ..dense
             },
-            // Guests that run out of space.
+            // Guests that run out of space. With more copysets, a server that lags may stay full.
             4 => Self {
+                copysets: 1,
                 capacity: "48M",
                 chunkservers: 3,
                 fault_pause_max: millis(3000),

@@ -4,6 +4,8 @@
 
 use std::process::Command;
 
+const NEW_PLAN: &str = "the seed has another plan now, find a new one with make broken";
+
 /// Returns what a seed prints, which must pass.
 fn run(seed: u64, detail: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_spline-sim"));
@@ -17,19 +19,37 @@ fn run(seed: u64, detail: &[&str]) -> String {
 /// `retry-overtaken`
 #[test]
 fn a_retried_write_does_not_undo_a_later_one() {
-    run(156, &["--quiet"]);
+    run(157, &["--quiet"]);
 }
 
 /// `discards-keep-space`
 #[test]
 fn an_idle_copyset_frees_what_was_discarded() {
-    run(26, &["--quiet"]);
+    run(570, &["--quiet"]);
 }
 
-/// `damage-sent` and `damage-read-does-not-wait`
+/// `removed-voter-never-stands`
 #[test]
-fn damage_reaches_neither_a_peer_nor_a_reader_and_the_run_repeats_exactly() {
-    let (traced, quiet) = (run(129, &[]), run(129, &["--quiet"]));
-    assert!(traced.contains("FAULT BitRot"), "the seed has another plan now");
+fn crashes_within_a_change_of_members_leave_a_leader() {
+    assert!(run(372, &["--quiet"]).contains("fault.crash_at_members"), "{NEW_PLAN}");
+}
+
+/// `damage-sent`
+#[test]
+fn damage_reaches_no_peer() {
+    assert!(run(103, &["--quiet"]).contains("fault.BitRot"), "{NEW_PLAN}");
+}
+
+/// `damage-read-does-not-wait`
+#[test]
+fn damage_reaches_no_reader() {
+    assert!(run(10, &["--quiet"]).contains("fault.BitRot"), "{NEW_PLAN}");
+}
+
+/// `damage-in-block-and-checksum`
+#[test]
+fn a_block_is_repaired_with_its_checksum_and_the_run_repeats_exactly() {
+    let (traced, quiet) = (run(119, &[]), run(119, &["--quiet"]));
+    assert!(traced.contains("FAULT BitRot"), "{NEW_PLAN}");
     assert!(traced.ends_with(&quiet), "{quiet}");
 }
