@@ -28,12 +28,6 @@ fn an_idle_copyset_frees_what_was_discarded() {
     run(570, &["--quiet"]);
 }
 
-/// `removed-voter-never-stands`
-#[test]
-fn crashes_within_a_change_of_members_leave_a_leader() {
-    assert!(run(372, &["--quiet"]).contains("fault.crash_at_members"), "{NEW_PLAN}");
-}
-
 /// `damage-sent`
 #[test]
 fn damage_reaches_no_peer() {

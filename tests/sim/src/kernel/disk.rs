@@ -57,7 +57,7 @@ pub(crate) struct DiskFaults {
     pub(crate) taken_bytes: u64,
 }
 
-/// Requests to some files wait, while all others pass them. Files are told by a text in their paths.
+/// Requests to some files wait, while all others pass them. A text in their paths names the files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stall {
     pub(crate) files: &'static str,
