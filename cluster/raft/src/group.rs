@@ -251,6 +251,12 @@ impl Group {
     /// Calls [`Group::renew`] before a change of members.
     async fn renew_for_change(&self) -> Result<(), RaftError> {
         let renewed = self.renew(self.member.renewals.load(Ordering::Acquire)).await;
+
+        // A removed leader leads for a moment longer, but openraft lets it change no members.
+        let (status, own) = (self.status(), self.member.node);
+        if !status.voters.contains(&own) && !status.learners.contains(&own) {
+            return Err(RaftError::NotLeader(self.other_leader()));
+        }
         renewed.map_err(|()| RaftError::Refused("a majority does not answer".to_owned()))
     }
 
@@ -348,7 +354,8 @@ impl Group {
     /// Adds a member without a vote. Does not wait until it has caught up.
     ///
     /// # Errors
-    /// `Refused` if this replica does not lead, or another change is under way.
+    /// `NotLeader` if this replica was removed; `Refused` if it does not lead, or another change
+    /// is under way.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), RaftError> {
         self.member.has_grown.store(true, Ordering::Release);
         self.renew_for_change().await?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use node::{Node, command, dirs, introduce, leader, three, until, write};
-use spline_raft::{HostId, NodeId, ProposeError, RaftConfig, Role};
+use spline_raft::{HostId, NodeId, ProposeError, RaftConfig, RaftError, Role};
 
 #[test]
 fn a_write_reaches_every_replica_and_reads_need_the_leader() {
@@ -421,6 +421,21 @@ fn a_leader_that_removes_itself_makes_way() {
     });
     assert_eq!(write(&all, 1, "one"), 1);
     until("it may be deleted", || (!old.group.is_in_touch()).then_some(()));
+}
+
+#[test]
+fn a_removed_leader_changes_no_members() {
+    let dirs = dirs(3);
+    let nodes = three(&dirs);
+    let added = until("a leader has removed itself", || {
+        let node = nodes.iter().find(|node| node.role() == Role::Leader)?;
+        let group = node.group.clone();
+        node.run(async move {
+            group.change_members(&[], &[group.node()]).await.ok()?;
+            Some(group.add_learner(NodeId(9)).await)
+        })
+    });
+    assert!(matches!(added, Err(RaftError::NotLeader(_))), "{added:?}");
 }
 
 #[test]
