@@ -244,12 +244,12 @@ impl Scrub {
             let (id, copyset) = &all[(first + at) % all.len()];
             // Until the log is applied again, data may be newer than its checksums.
             // Without a leader, nobody compares the replicas.
-            while !(copyset.is_replayed() && copyset.group().is_in_touch())
-                && Instant::now() < pass.patient_until
-            {
+            let is_ready = || copyset.is_replayed() && copyset.group().is_in_touch();
+            let is_removed = || copyset.shared().stop.is_cancelled();
+            while !is_ready() && !is_removed() && Instant::now() < pass.patient_until {
                 tokio::time::sleep(RETRY).await;
             }
-            if !copyset.is_replayed() {
+            if is_removed() || !copyset.is_replayed() {
                 is_full = false;
                 if is_asked {
                     self.lock().unread += bytes(copyset);
