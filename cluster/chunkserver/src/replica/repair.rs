@@ -12,8 +12,8 @@
 //!
 //! The checksum is a second test. It is not known if the block was damaged when a part of it was
 //! written, or if its slab is missing. If no peer passes that test but one has the very bytes that
-//! are here, it is the checksum that gets repaired. If two or more have answered, all alike, both
-//! are repaired.
+//! are here, it is the checksum that gets repaired. Otherwise block and checksum are both repaired,
+//! if the peers that have answered agree. One is enough only if no other can answer later.
 //!
 //! A map that snapshots keep is repaired from the peer's map with the same key. Where another map
 //! of the chunk has the same bytes already, its slot is shared again, so that a lost slab comes
@@ -320,8 +320,7 @@ impl Damage<'_> {
                     (peer, self.fetch(&caller, begun, is_unknown).await)
                 })
                 .collect();
-        let mut why = RepairFailure::NoSource;
-        let mut refused = Vec::new();
+        let (mut refused, mut failed) = (Vec::new(), Vec::new());
         while let Some((peer, answer)) = answers.next().await {
             match answer {
                 Ok((first, bytes)) => {
@@ -332,15 +331,21 @@ impl Damage<'_> {
                     }
                     refused.push((peer, bytes));
                 }
-                Err(unrepaired) => why = why.max(unrepaired),
+                Err(failure) => failed.push((peer, failure)),
             }
         }
 
-        // A peer that lags may yet have bytes that match the checksum.
-        for (peer, bytes) in refused.iter().filter(|_| !is_unknown && why != RepairFailure::NotYet)
-        {
-            let is_unanimous = refused.len() > 1 && refused.iter().all(|(_, other)| other == bytes);
-            let proof = if is_unanimous { Proof::TwoPeers } else { Proof::Bytes };
+        // A peer that lags may yet have bytes that match the checksum, unless it needs a copy of
+        // this replica first: that copy waits for this repair.
+        let why = failed.iter().map(|(_, why)| *why).max().unwrap_or(RepairFailure::NoSource);
+        let receivers = self.group.awaiting_snapshot();
+        failed.retain(|(peer, why)| *why != RepairFailure::NoSource && !receivers.contains(peer));
+        let is_early = failed.iter().any(|(_, why)| *why == RepairFailure::NotYet);
+        let are_enough = refused.len() > 1 || failed.is_empty();
+
+        for (peer, bytes) in refused.iter().filter(|_| !is_unknown && !is_early) {
+            let do_agree = are_enough && refused.iter().all(|(_, other)| other == bytes);
+            let proof = if do_agree { Proof::Peers } else { Proof::Bytes };
             if self.chunk.repair(block, bytes, proof).await? {
                 self.report(1, *peer);
                 return Ok(Ok(()));

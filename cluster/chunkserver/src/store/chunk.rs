@@ -381,8 +381,8 @@ pub enum Proof {
     Checksum,
     /// The block here has the same, so the damage is in the checksum.
     Bytes,
-    /// Another peer has the same, so the damage is in both.
-    TwoPeers,
+    /// All peers that have the block agree, so the damage is in both.
+    Peers,
 }
 
 impl State {

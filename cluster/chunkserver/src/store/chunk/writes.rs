@@ -225,7 +225,7 @@ impl Chunk {
                     Proof::Bytes => {
                         self.stored(&state.map, &(block..block + 1))?.iter().any(is_same)
                     }
-                    Proof::TwoPeers => {
+                    Proof::Peers => {
                         !self.stored(&state.map, &(block..block + 1))?.iter().any(is_sound)
                     }
                 };

@@ -377,11 +377,11 @@ fn a_damaged_block_is_repaired_by_the_right_bytes_only() {
 }
 
 #[test]
-fn two_peers_outvote_a_damaged_block_with_its_checksum_but_no_sound_one() {
+fn peers_outvote_a_damaged_block_with_its_checksum_but_no_sound_one() {
     let bench = Bench::new();
     apply(&bench.store, &Op::Write(0, 4096, 7), Merge::Verified);
     let chunk = bench.store.get(id()).expect("exists");
-    let outvote = || wait(chunk.repair(0, &vec![9; 4096].into(), Proof::TwoPeers)).expect("works");
+    let outvote = || wait(chunk.repair(0, &vec![9; 4096].into(), Proof::Peers)).expect("works");
     assert!(!outvote());
 
     bench.write_raw(0, 77, &[8]);
