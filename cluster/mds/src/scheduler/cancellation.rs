@@ -75,7 +75,9 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     let is_kept = change.reason == Reason::Drain
         && !change.remove.as_ref().map_or(copyset.members.iter().any(is_draining), is_draining);
     let is_enough = change.add.is_empty() && copyset.members.len() <= round.limits.replicas;
-    if change.has_left || is_kept || is_enough {
+    // A cancelled change may complete all the same, and a chunkserver holds only one replica.
+    let is_member = |id: &ChunkserverId| change.remove != Some(*id) && copyset.members.contains(id);
+    if change.has_left || is_kept || is_enough || change.add.iter().any(is_member) {
         return Some(Cause::Needless);
     }
 

@@ -214,13 +214,14 @@ fn a_replica_that_its_chunkserver_misses_is_replaced_there_if_no_other_zone_is_f
 #[test]
 fn a_change_is_cancelled_for_a_cause_until_its_newcomer_votes() {
     type Event = fn(&mut View);
-    let table: [(Event, Option<Cause>); 11] = [
+    let table: [(Event, Option<Cause>); 12] = [
         (|view| view.silence(4, 59), None),
         (|view| view.silence(4, 60), Some(Cause::Newcomer)),
         (|view| view.at(4).state = Gone, Some(Cause::Newcomer)),
         (|view| view.at(4).full = true, Some(Cause::Newcomer)),
         (|view| view.at(4).is_draining = true, Some(Cause::Newcomer)),
         (|view| view.at(3).is_draining = false, Some(Cause::Needless)),
+        (|view| view.copysets[0].members = ids(&[1, 3, 4]), Some(Cause::Needless)),
         (|view| view.at(2).state = Gone, Some(Cause::Repair)),
         (|view| view.at(3).state = Gone, None),
         (|view| view.copysets[0].leader = Some(id(3)), Some(Cause::Unsafe)),
