@@ -299,10 +299,10 @@ impl StateMachine for CopysetMachine {
         Checkpoint { position, membership }
     }
 
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply<'a>(
+        &'a mut self,
+        batch: &'a [(LogPosition, LogCommand)],
+    ) -> BoxFuture<'a, io::Result<Vec<Answer>>> {
         Box::pin(async move {
             let start = Instant::now();
             if let Some((last, _)) = batch.last() {
@@ -314,16 +314,22 @@ impl StateMachine for CopysetMachine {
             }
 
             let mut answers = Vec::with_capacity(batch.len());
-            for commands in batch.chunks(READ_AHEAD) {
-                if commands.len() > 1 {
-                    self.read_ahead(commands).await;
+            for entry in batch.chunk_by(|(one, _), (next, _)| one == next) {
+                if self.needs_checkpoint(entry).await {
+                    break;
                 }
-                for (position, command) in commands {
+                for (position, command) in entry {
+                    let rest = &batch[answers.len()..];
+                    if answers.len().is_multiple_of(READ_AHEAD) && rest.len() > 1 {
+                        self.read_ahead(&rest[..rest.len().min(READ_AHEAD)]).await;
+                    }
                     answers.push(encode_answer(self.apply_one(*position, command).await?));
                 }
             }
 
-            self.shared.freshness().applied = self.shared.begun.load(Ordering::Acquire);
+            if let Some((last, _)) = batch[..answers.len()].last() {
+                self.shared.freshness().applied = last.index;
+            }
             self.shared.metrics.apply_seconds.observe(start.elapsed().as_secs_f64());
             Ok(answers)
         })

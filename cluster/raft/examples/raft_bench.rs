@@ -34,10 +34,10 @@ impl StateMachine for Counting {
     fn checkpoint(&self) -> Checkpoint {
         Checkpoint::default()
     }
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply<'a>(
+        &'a mut self,
+        batch: &'a [(LogPosition, LogCommand)],
+    ) -> BoxFuture<'a, io::Result<Vec<Answer>>> {
         Box::pin(async move { Ok(vec![Bytes::new(); batch.len()]) })
     }
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {

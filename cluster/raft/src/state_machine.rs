@@ -40,10 +40,13 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Applies a batch in order and returns one answer per command. An `Err` is fatal and stops
     /// this replica.
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> BoxFuture<'_, io::Result<Vec<Answer>>>;
+    ///
+    /// It may end before an entry that needs a checkpoint first, and return fewer answers. It gets
+    /// the rest of the batch when that checkpoint is durable.
+    fn apply<'a>(
+        &'a mut self,
+        batch: &'a [(LogPosition, LogCommand)],
+    ) -> BoxFuture<'a, io::Result<Vec<Answer>>>;
 
     /// Asked by a leader whose followers have committed a batch before its own log has synced it.
     /// With a hold, the batch is applied at once, and nothing that it changes may reach a file

@@ -1,16 +1,19 @@
 //! What each command does to the fence and to the chunks.
 //!
-//! Called by the state machine, for one entry at a time. Must not know: checkpoints, raft
-//! snapshots.
+//! Called by the state machine, for one entry at a time. Must not know: how checkpoints are made,
+//! raft snapshots.
 
 use super::{CopysetMachine, Shared, Work, patiently};
 use crate::state_machine::blobs;
 use crate::state_machine::command::{Command, decode_eras, fits};
 use crate::state_machine::fence::FenceTable;
-use crate::store::Merge;
+use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, PartsInSlots};
+use crate::store::{Merge, StoreError};
 use spline_raft::{LogCommand, LogPosition};
-use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Epoch, Era, Fault, Invalid, VolumeId};
+use spline_types::{
+    ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, VolumeId,
+};
 use std::any::Any;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -29,6 +32,24 @@ impl CopysetMachine {
             }
         }
         self.shared.read_ahead(misses).await;
+    }
+
+    /// Whether an entry may find no free slots, although a checkpoint would free some. Once it
+    /// waits for them, no checkpoint can begin.
+    pub(super) async fn needs_checkpoint(&self, entry: &[(LogPosition, LogCommand)]) -> bool {
+        let store = &self.shared.store;
+        if !store.disk().slabs.is_scarce() || store.ending() == 0 {
+            return false;
+        }
+
+        let slots_max = |(_, logged): &(_, LogCommand)| match Command::decode(&logged.meta) {
+            // Only its edges are written.
+            Ok(Command::Chunk(ChunkCommand { op: ChunkOp::Discard, .. })) => 2,
+            Ok(Command::Chunk(command)) => parts_of(&CloneBitmap::blocks_of(command.range)).len(),
+            _ => 0,
+        };
+        let slots = entry.iter().map(slots_max).sum::<usize>() as u64;
+        matches!(store.disk().slabs.until_free(slots).await, Err(StoreError::Short(_)))
     }
 
     pub(super) async fn apply_one(

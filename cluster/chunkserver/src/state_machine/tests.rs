@@ -52,7 +52,7 @@ impl Replica {
         payload: &'static [u8],
     ) -> Result<(), Fault> {
         let entry = (at(index), command.encode(Bytes::from_static(payload), Level::FIRST));
-        let answers = self.machine.apply(vec![entry]).await.expect("applies");
+        let answers = self.machine.apply(&[entry]).await.expect("applies");
         decode_answer(&answers[0])
     }
 
@@ -379,6 +379,23 @@ async fn a_full_disk_makes_apply_wait_and_not_differ() {
         tokio::join!(replica.apply(2, write(chunk(1, 1), 1, 2, 1, 3), b"two"), freed);
     assert_eq!(applied, Ok(()));
     assert_eq!(replica.read(chunk(1, 1), 3), b"two");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_ends_before_an_entry_whose_space_only_a_checkpoint_frees() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let mut replica = Replica::with_capacity(dir.path(), 16 << 20);
+    let whole = write(chunk(1, 0), 1, 1, 1, 16 << 20);
+    assert_eq!(replica.apply(1, whole, vec![1; 16 << 20].leak()).await, Ok(()));
+    let batch = [
+        (at(2), Command::DeleteVolume(VolumeId::new(1)).encode(Bytes::new(), Level::FIRST)),
+        (at(3), write(chunk(2, 0), 1, 1, 1, 3).encode("two".into(), Level::FIRST)),
+    ];
+
+    assert_eq!(replica.machine.apply(&batch).await.expect("applies").len(), 1);
+    replica.checkpoint(2).await;
+    assert_eq!(replica.machine.apply(&batch[1..]).await.expect("applies").len(), 1);
+    assert_eq!(replica.read(chunk(2, 0), 3), b"two");
 }
 
 /// The slab that has the beginning of a chunk, and where that is.

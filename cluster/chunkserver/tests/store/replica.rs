@@ -171,9 +171,9 @@ impl Replica {
             self.wal.read(GROUP, self.applied + 1..upto + 1, u64::MAX).expect("the log reads");
         assert_eq!(entries.len() as u64, upto - self.applied, "the log lacks entries");
         let answers: Vec<_> = entries.iter().map(|entry| entry.header.clone()).collect();
-        let batch =
+        let batch: Vec<_> =
             entries.into_iter().map(|entry| (position(entry.index), entry.command)).collect();
-        assert_eq!(self.machine.apply(batch).await.expect("applies"), answers);
+        assert_eq!(self.machine.apply(&batch).await.expect("applies"), answers);
         self.applied = upto;
     }
 

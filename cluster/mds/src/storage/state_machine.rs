@@ -119,14 +119,14 @@ impl StateMachine for Machine {
         self.checkpoint.clone()
     }
 
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply<'a>(
+        &'a mut self,
+        batch: &'a [(LogPosition, LogCommand)],
+    ) -> BoxFuture<'a, io::Result<Vec<Answer>>> {
         Box::pin(async move {
             let start = Instant::now();
             let mut answers = Vec::with_capacity(batch.len());
-            for (position, command) in &batch {
+            for (position, command) in batch {
                 answers.push(self.apply_one(*position, command)?);
             }
             let last = batch.last().map(|(position, _)| *position);

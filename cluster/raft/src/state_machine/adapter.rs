@@ -7,6 +7,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +15,7 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use spline_types::Level;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
@@ -54,6 +55,8 @@ pub(crate) struct Adapter {
     recovered: Option<SnapshotMeta>,
     /// False while openraft starts. It then only asks for the position of the checkpoint.
     started: Arc<AtomicBool>,
+    /// Held by the checkpoint under way. Each syncs only what has changed since the one before.
+    checkpointing: Arc<tokio::sync::Mutex<()>>,
     metrics: Arc<Metrics>,
     /// Dropped together with the adapter. This tells that nothing will be applied any more, also if
     /// `apply` has panicked.
@@ -87,6 +90,7 @@ impl Adapter {
             replay_until,
             recovered,
             started,
+            checkpointing: Arc::default(),
             metrics,
             _alive,
         })
@@ -100,7 +104,7 @@ impl Adapter {
     async fn flush(&mut self, batch: &mut Batch) -> io::Result<()> {
         let Some(last) = batch.commands.last().map(|(at, _)| *at) else { return Ok(()) };
         let count = batch.commands.len();
-        let is_awaited = batch.responders.iter().any(|(_, responder)| responder.is_some());
+        let is_awaited = batch.entries.iter().any(|entry| entry.responder.is_some());
         if is_awaited
             && self.log.hold_until_durable(last.index, || self.machine.hold(&batch.commands))
         {
@@ -112,22 +116,48 @@ impl Adapter {
         let replayed =
             batch.commands.partition_point(|(at, _)| Some(at.index) <= self.replay_until);
         self.metrics.replayed.inc_by(replayed as u64);
-        let answers = self.machine.apply(std::mem::take(&mut batch.commands)).await?;
-        if answers.len() != count {
-            return Err(io::Error::other("apply did not return one answer per command"));
+        let mut answers = self.machine.apply(&batch.commands).await?;
+        while answers.len() != count {
+            Box::pin(self.checkpoint_within(batch, answers.len())).await?;
+            answers.extend(self.machine.apply(&batch.commands[answers.len()..]).await?);
         }
+
         self.metrics.applied.inc_by(count as u64);
         self.log.note_applied(last);
         let mut answers = answers.into_iter();
-        for (commands, responder) in batch.responders.drain(..) {
-            let answers = answers.by_ref().take(commands);
-            match responder {
+        for entry in batch.entries.drain(..) {
+            let answers = answers.by_ref().take(entry.commands.len());
+            match entry.responder {
                 Some(responder) => responder.send(answers.collect()),
                 None => answers.for_each(drop),
             }
         }
+        batch.commands.clear();
         batch.bytes = 0;
         Ok(())
+    }
+
+    /// Makes a checkpoint after so many commands of a batch. openraft would begin one only after
+    /// all the entries that it has handed over.
+    async fn checkpoint_within(&mut self, batch: &Batch, applied: usize) -> io::Result<()> {
+        let next = batch.entries.iter().find(|entry| entry.commands.start == applied);
+        let next = next.ok_or_else(|| io::Error::other("apply did not answer whole entries"))?;
+        if let Some((last, _)) = batch.commands[..applied].last() {
+            self.log.note_applied(*last);
+        }
+        self.builder(next.previous).await.build_snapshot().await.map(drop)
+    }
+
+    async fn builder(&mut self, applied: Option<LogId>) -> Builder {
+        let guard = Arc::clone(&self.checkpointing).lock_owned().await;
+        Builder {
+            group: self.group,
+            job: Mutex::new(Some((self.machine.begin_checkpoint(), guard))),
+            meta: SnapshotMeta { last_log_id: applied, last_membership: self.membership.clone() },
+            last_command: self.log.applied(),
+            log: self.log.clone(),
+            metrics: self.metrics.clone(),
+        }
     }
 
     async fn apply_all<T>(&mut self, mut entries: T) -> io::Result<()>
@@ -137,15 +167,17 @@ impl Adapter {
         let mut batch = Batch::default();
         let mut last = self.applied;
         while let Some((entry, responder)) = entries.try_next().await? {
-            last = Some(entry.log_id);
+            let previous = last.replace(entry.log_id);
             match entry.payload {
                 EntryPayload::Normal(entry_command) => {
                     if batch.is_full(&entry_command) {
                         self.flush(&mut batch).await?;
                     }
-                    batch.push(position(&entry.log_id), entry_command, responder)?;
+                    batch.push(previous, position(&entry.log_id), entry_command, responder)?;
                 }
                 EntryPayload::Membership(membership) => {
+                    // A checkpoint within the batch must have the members before.
+                    self.flush(&mut batch).await?;
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
                     answer_empty(responder);
                 }
@@ -167,10 +199,16 @@ fn answer_empty(responder: Option<ApplyResponder<TypeConfig>>) {
 #[derive(Default)]
 struct Batch {
     commands: Vec<(LogPosition, LogCommand)>,
-    /// For each entry in the batch: the number of its commands, and the responder for their
-    /// answers.
-    responders: Vec<(usize, Option<ApplyResponder<TypeConfig>>)>,
+    entries: Vec<BatchEntry>,
     bytes: usize,
+}
+
+struct BatchEntry {
+    /// The entry before it in the log.
+    previous: Option<LogId>,
+    /// Where its commands are in the batch.
+    commands: Range<usize>,
+    responder: Option<ApplyResponder<TypeConfig>>,
 }
 
 impl Batch {
@@ -182,6 +220,7 @@ impl Batch {
     /// Adds an entry. Its commands stay in one batch, because they share a position.
     fn push(
         &mut self,
+        previous: Option<LogId>,
         at: LogPosition,
         entry_command: EntryCommand,
         responder: Option<ApplyResponder<TypeConfig>>,
@@ -194,7 +233,11 @@ impl Batch {
         } else {
             self.commands.push((at, entry_command.command));
         }
-        self.responders.push((self.commands.len() - before, responder));
+        self.entries.push(BatchEntry {
+            previous,
+            commands: before..self.commands.len(),
+            responder,
+        });
         Ok(())
     }
 }
@@ -223,17 +266,7 @@ impl RaftStateMachine<TypeConfig> for Adapter {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        let meta =
-            SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        let job = Mutex::new(Some(self.machine.begin_checkpoint()));
-        Builder {
-            group: self.group,
-            job,
-            meta,
-            last_command: self.log.applied(),
-            log: self.log.clone(),
-            metrics: self.metrics.clone(),
-        }
+        self.builder(self.applied).await
     }
 
     async fn install_snapshot(
@@ -289,7 +322,7 @@ fn to_meta(checkpoint: &Checkpoint) -> io::Result<Option<SnapshotMeta>> {
 /// A checkpoint that is being made, as openraft's snapshot build.
 pub(crate) struct Builder {
     group: GroupId,
-    job: Mutex<Option<Box<dyn CheckpointJob>>>,
+    job: Mutex<Option<(Box<dyn CheckpointJob>, OwnedMutexGuard<()>)>>,
     meta: SnapshotMeta,
     /// It may have been applied early. A blank entry after it is not waited for: in a full log it
     /// needs the room that this checkpoint makes.
@@ -303,7 +336,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
         let job = self.job.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        let job = job.ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
+        let (job, _guard) = job.ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
         if let Some(last) = self.last_command {
             self.log.wait_durable(last.index).await?;
         }

@@ -24,10 +24,10 @@ impl StateMachine for Nothing {
         Checkpoint::default()
     }
 
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply<'a>(
+        &'a mut self,
+        batch: &'a [(LogPosition, LogCommand)],
+    ) -> BoxFuture<'a, io::Result<Vec<Answer>>> {
         Box::pin(async move { Ok(vec![Bytes::new(); batch.len()]) })
     }
 

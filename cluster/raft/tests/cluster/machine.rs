@@ -84,10 +84,10 @@ impl StateMachine for Machine {
         self.last.clone()
     }
 
-    fn apply(
-        &mut self,
-        batch: Vec<(LogPosition, LogCommand)>,
-    ) -> BoxFuture<'_, io::Result<Vec<Answer>>> {
+    fn apply<'a>(
+        &'a mut self,
+        batch: &'a [(LogPosition, LogCommand)],
+    ) -> BoxFuture<'a, io::Result<Vec<Answer>>> {
         Box::pin(async move {
             assert!(
                 !self.shared.1.by_panic.load(Ordering::Relaxed),
@@ -112,7 +112,7 @@ impl StateMachine for Machine {
                 }
                 Bytes::copy_from_slice(&writes.to_le_bytes())
             };
-            Ok(batch.into_iter().map(answer).collect())
+            Ok(batch.iter().cloned().map(answer).collect())
         })
     }
 

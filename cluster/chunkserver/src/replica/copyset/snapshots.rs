@@ -112,8 +112,7 @@ pub(super) async fn free_space(shared: Arc<Shared>, group: Group, server: Arc<Se
 }
 
 /// Waits for the pause and for other copysets, unless the disk is full. Until the checkpoint,
-/// writes still copy what the removed maps shared. If one of them finds no slot, the checkpoint can
-/// not begin any more.
+/// writes still copy what the removed maps shared.
 async fn lock_for_freeing<'a>(
     shared: &Shared,
     server: &'a ServerState,

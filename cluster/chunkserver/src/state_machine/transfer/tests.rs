@@ -122,9 +122,9 @@ impl Replica {
     }
 
     async fn apply(&mut self, log: &Log) {
-        let batch =
+        let batch: Vec<_> =
             (1..).map(at).zip(log.entries.iter().cloned()).skip(self.applied as usize).collect();
-        self.machine.apply(batch).await.expect("applies");
+        self.machine.apply(&batch).await.expect("applies");
         self.applied = log.entries.len() as u64;
     }
 

@@ -57,6 +57,11 @@ impl Slabs {
         matches!(self.refusal(), Some(SlabRefusal::Short(shortage)) if shortage.is_room())
     }
 
+    /// Whether there are fewer free slots than there should always be.
+    pub fn is_scarce(&self) -> bool {
+        self.lock().space.free() < self.spare
+    }
+
     /// Returns why more space must be refused, if it must.
     fn refusal(&self) -> Option<SlabRefusal> {
         let state = self.lock();

@@ -39,11 +39,11 @@ async fn a_restart_keeps_everything_and_a_replay_changes_nothing() {
     let dir = tempfile::tempdir().expect("directory");
     let mut first = machine(dir.path());
     assert_eq!((first.checkpoint(), first.applied()), (Checkpoint::default(), None));
-    first.apply(vec![(at(1), create("a")), (at(2), create("b"))]).await.expect("applied");
+    first.apply(&[(at(1), create("a")), (at(2), create("b"))]).await.expect("applied");
     let checkpoint =
         Checkpoint { position: Some(at(2)), membership: Bytes::from_static(b"\0members\xff") };
     first.begin_checkpoint().run(checkpoint.clone()).await.expect("recorded");
-    first.apply(vec![(at(3), create("c"))]).await.expect("applied");
+    first.apply(&[(at(3), create("c"))]).await.expect("applied");
     let before = first.state().read(MetaState::clone);
     drop(first);
     let mut second = machine(dir.path());
@@ -51,7 +51,7 @@ async fn a_restart_keeps_everything_and_a_replay_changes_nothing() {
     assert_eq!(second.applied(), Some(at(3)));
     assert_eq!(second.state().read(MetaState::clone), before);
     let answers =
-        second.apply(vec![(at(3), create("c")), (at(4), create("d"))]).await.expect("applied");
+        second.apply(&[(at(3), create("c")), (at(4), create("d"))]).await.expect("applied");
     assert_eq!(answers.len(), 2);
     assert_eq!(names(&second), ["a", "b", "c", "d"]);
 }
@@ -62,10 +62,10 @@ async fn a_snapshot_carries_the_state_and_its_position() {
         (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
     let mut sender = machine(from.path());
     let batch = (1..=200).map(|n| (at(n), create(&format!("volume-{n:03}")))).collect();
-    sender.apply(batch).await.expect("applied");
+    sender.apply(&batch).await.expect("applied");
 
     let mut receiver = machine(to.path());
-    receiver.apply(vec![(at(1), create("to-be-replaced"))]).await.expect("applied");
+    receiver.apply(&[(at(1), create("to-be-replaced"))]).await.expect("applied");
 
     let (_, mut source) = sender.snapshot_source().expect("source");
     let mut sink = receiver.snapshot_sink().expect("sink");
@@ -80,7 +80,7 @@ async fn a_snapshot_carries_the_state_and_its_position() {
     // The snapshot is newer than the checkpoint: the commands in between are applied again, and
     // skipped.
     receiver
-        .apply(vec![(at(151), create("volume-151")), (at(201), create("x"))])
+        .apply(&[(at(151), create("volume-151")), (at(201), create("x"))])
         .await
         .expect("applied");
     assert_eq!(names(&receiver).len(), 201);
@@ -93,7 +93,7 @@ async fn a_snapshot_carries_the_state_and_its_position() {
 async fn an_incomplete_snapshot_is_refused() {
     let dir = tempfile::tempdir().expect("directory");
     let mut sender = machine(dir.path());
-    sender.apply(vec![(at(1), create("a"))]).await.expect("applied");
+    sender.apply(&[(at(1), create("a"))]).await.expect("applied");
     let (_, mut source) = sender.snapshot_source().expect("source");
     let mut sink = sender.snapshot_sink().expect("sink");
     sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
@@ -113,7 +113,7 @@ async fn a_command_of_a_newer_version_stops_the_replica() {
     let dir = tempfile::tempdir().expect("directory");
     let mut machine = machine(dir.path());
     let newer = LogCommand::new(Bytes::from_static(br#"{"v":99,"command":{}}"#), Bytes::new());
-    let error = machine.apply(vec![(at(1), newer)]).await.expect_err("refused");
+    let error = machine.apply(&[(at(1), newer)]).await.expect_err("refused");
     assert!(error.to_string().contains("version=99"), "{error}");
 }
 
@@ -122,7 +122,7 @@ async fn a_refused_command_is_answered_as_refused() {
     let dir = tempfile::tempdir().expect("directory");
     let mut machine = machine(dir.path());
     let answers =
-        machine.apply(vec![(at(1), create("a")), (at(2), create("a"))]).await.expect("applied");
+        machine.apply(&[(at(1), create("a")), (at(2), create("a"))]).await.expect("applied");
     let outcome: crate::state::command::Outcome =
         serde_json::from_slice(&answers[1]).expect("parses");
     assert_eq!(outcome.expect_err("refused").kind, crate::state::refusal::RefusalKind::Exists);
