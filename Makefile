@@ -26,6 +26,8 @@ CUTS ?= 10000
 # For make sim: how long it runs, or other flags, such as SIM="--first 1 --seeds 10000".
 SIM_SECONDS ?= 300
 SIM ?= --seconds $(SIM_SECONDS)
+# For make sim-pgo: it must be of the LLVM that rustc uses.
+LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 # For make upgrade: the last released commit, and the directory of its binaries.
 RELEASED ?= d05b7a7
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
@@ -67,7 +69,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-system test-programs sim bench soak released upgrade broken fuzz fuzz-tools fmt deny \
+.PHONY: demo check quick test test-system test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
 	toolchain root nextest tools system-tools build paths install install-debug uninstall deb
 
 demo: toolchain
@@ -98,6 +100,18 @@ test-programs: nextest
 sim: toolchain
 	@$(CARGO) build --profile sim --locked -p spline-sim
 	@"$(TARGET)/sim/spline-sim" $(SIM)
+
+# As sim, with profile-guided optimisation. The named target keeps the flags away from build scripts.
+PGO = $(TARGET)/x86_64-unknown-linux-gnu/sim-pgo
+PGO_BUILD = $(CARGO) build --profile sim-pgo --target x86_64-unknown-linux-gnu --locked -p spline-sim
+sim-pgo: toolchain
+	@command -v "$(LLVM_PROFDATA)" > /dev/null || { echo "$(LLVM_PROFDATA) is missing: install that LLVM, or set LLVM_PROFDATA" >&2; exit 1; }
+	RUSTFLAGS="--cfg instrumented -Cprofile-generate" $(PGO_BUILD)
+	rm -rf "$(PGO)/profiles"
+	-LLVM_PROFILE_FILE="$(PGO)/profiles/%m.profraw" "$(PGO)/spline-sim" --first 1 --seeds 40 --keep-going > "$(PGO)/training.log" 2>&1
+	"$(LLVM_PROFDATA)" merge --output "$(PGO)/merged.profdata" "$(PGO)/profiles"
+	RUSTFLAGS="-Cprofile-use=$$(realpath "$(PGO)/merged.profdata")" $(PGO_BUILD)
+	@"$(PGO)/spline-sim" $(SIM)
 
 # Runs the power cuts and the tests with real processes on optimised binaries, one at a time, with more rounds and larger images.
 # Random tests print their seed; SPLINE_SEED=... repeats it.

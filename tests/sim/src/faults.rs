@@ -103,6 +103,7 @@ enum Part {
 pub(crate) struct Faults {
     cluster: Rc<Cluster>,
     busy: RefCell<BTreeSet<(HostId, Part)>>,
+    ends_at: Duration,
     is_ending: Cell<bool>,
     threads: Cell<usize>,
 }
@@ -155,6 +156,7 @@ impl Faults {
         let faults = Rc::new(Self {
             cluster: Rc::clone(cluster),
             busy: RefCell::default(),
+            ends_at: kernel::now() + plan.duration,
             is_ending: Cell::new(false),
             threads: Cell::new(plan.faults_at_once),
         });
@@ -378,7 +380,9 @@ impl Faults {
         match fault {
             Fault::SlowDisk => faults.slowness = up_to(Duration::from_millis(400)),
             Fault::HangingDisk => faults.hangs = true,
-            Fault::StuckRequest => stick_request(node, time),
+            Fault::StuckRequest => {
+                stick_request(node, time.min(self.ends_at.saturating_sub(kernel::now())))
+            }
             Fault::StalledFile => _ = self.stall(&[node]),
             Fault::FullDisk => {
                 let left = one_of(&[0, 0, 1 << 20, 40 << 20]);

@@ -43,6 +43,39 @@ fn mixture<T: Copy>(kinds: &[T]) -> Vec<T> {
     drawn.chain([one_of(kinds)]).collect()
 }
 
+/// What a focused run is about.
+#[derive(Clone, Copy)]
+enum Focus {
+    /// Crashes within checkpoints and flushes.
+    Crashes,
+    /// Checkpoints and the log free slots, which are soon used again.
+    FreedSlots,
+    /// Crashes within changes of members.
+    Members,
+    /// Guests that run out of space.
+    NoSpace,
+    /// Damage while replicas move, and peers are down.
+    DamageAndMoves,
+    /// Damage while replicas lag.
+    DamageAndLag,
+    /// Messages that a snapshot overtakes.
+    LateMessages,
+}
+
+impl Focus {
+    fn draw() -> Self {
+        match draw(0..14) {
+            0 | 1 => Self::Crashes,
+            2 => Self::FreedSlots,
+            3 => Self::Members,
+            4 => Self::NoSpace,
+            5 | 6 => Self::DamageAndMoves,
+            7..11 => Self::DamageAndLag,
+            _ => Self::LateMessages,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Plan {
     /// For how long there are faults.
@@ -141,8 +174,9 @@ impl Plan {
             server_steps: mixture(Step::ON_SERVERS),
         };
         match draw(0..100) {
-            0..25 => plan,
-            25..90 => plan.focused(),
+            0..20 => plan,
+            20..25 => plan.focused(Focus::Members),
+            25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
         }
     }
@@ -165,7 +199,7 @@ impl Plan {
     }
 
     /// A short, dense run with a few faults and steps that need one another to do harm.
-    fn focused(self) -> Self {
+    fn focused(self, focus: Focus) -> Self {
         use {Fault::*, Step::*};
         let millis = Duration::from_millis;
         let dense = Self {
@@ -181,9 +215,8 @@ impl Plan {
             ..self
         };
 
-        match draw(0..14) {
-            // Crashes within checkpoints and flushes.
-            0 | 1 => Self {
+        match focus {
+            Focus::Crashes => Self {
                 copysets: 1,
                 capacity: "1G",
                 checkpoint_log: "64K",
@@ -194,8 +227,7 @@ impl Plan {
                 server_steps: vec![Scrub],
                 ..dense
             },
-            // Checkpoints and the log free slots, which are soon used again.
-            2 => Self {
+            Focus::FreedSlots => Self {
                 chunkservers: 3,
                 copysets: 1,
                 capacity: "64M",
@@ -208,8 +240,8 @@ impl Plan {
                 server_steps: vec![Scrub],
                 ..dense
             },
-            // Crashes within changes of members. One or two replicas survive no damage.
-            3 => Self {
+            // One or two replicas survive no damage.
+            Focus::Members => Self {
                 duration: self.duration * 2,
                 chunkservers: 4,
                 metadata_servers: 1,
@@ -227,8 +259,8 @@ impl Plan {
                 server_steps: vec![SetReplicas, SetReplicas, Drain],
                 ..dense
             },
-            // Guests that run out of space. With more copysets, a server that lags may stay full.
-            4 => Self {
+            // With more copysets, a server that lags may stay full.
+            Focus::NoSpace => Self {
                 copysets: 1,
                 capacity: "48M",
                 chunkservers: 3,
@@ -238,8 +270,7 @@ impl Plan {
                 server_steps: vec![Scrub],
                 ..dense
             },
-            // Damage while replicas move, and peers are down.
-            5 | 6 => Self {
+            Focus::DamageAndMoves => Self {
                 duration: self.duration / 2,
                 chunkservers: 4,
                 metadata_servers: 1,
@@ -251,8 +282,7 @@ impl Plan {
                 server_steps: vec![Drain],
                 ..dense
             },
-            // Damage while replicas lag.
-            7..11 => Self {
+            Focus::DamageAndLag => Self {
                 chunkservers: 3,
                 metadata_servers: 1,
                 copysets: 1,
@@ -272,8 +302,7 @@ impl Plan {
                 server_steps: vec![Scrub],
                 ..dense
             },
-            // Messages that a snapshot overtakes.
-            _ => Self {
+            Focus::LateMessages => Self {
                 metadata_servers: 1,
                 faults: vec![SlowNetwork, SlowNetwork, OneWayPartition, Pause, Reset],
                 volume_steps: vec![Snapshot, ReadSnapshot, DeleteSnapshot, DeleteSnapshot, Clone],

@@ -22,8 +22,11 @@ use std::sync::Arc;
 
 /// Audits a copy of the disk on a host of its own, while the run goes on.
 pub(crate) fn begin(node: &Node) {
+    if node.has_bad_disk.get() {
+        return;
+    }
     let image = kernel::with(|kernel| kernel.disk(node.host).durable_copy());
-    if node.has_bad_disk.get() || image.files_with(files::SLABS).is_empty() {
+    if image.files_with(files::SLABS).is_empty() {
         return;
     }
 

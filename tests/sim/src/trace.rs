@@ -93,7 +93,19 @@ fn fail(why: &str) -> ! {
 /// Ends the run with its result.
 pub(crate) fn pass(result: &str) -> ! {
     print(result);
+    #[cfg(instrumented)]
+    write_profile();
     exit(0)
+}
+
+/// An instrumented build would do this in `libc::exit`.
+#[cfg(instrumented)]
+fn write_profile() {
+    unsafe extern "C" {
+        safe fn __llvm_profile_write_file() -> libc::c_int;
+    }
+    kernel::leave();
+    __llvm_profile_write_file();
 }
 
 fn exit(code: i32) -> ! {

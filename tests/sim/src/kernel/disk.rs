@@ -63,9 +63,9 @@ pub(crate) struct Stall {
     pub(crate) files: &'static str,
     /// Writes of these files pass too.
     pub(crate) only_syncs: bool,
-    /// It begins with a request to one of these files, or with this line of the trace,
+    /// The stall begins with a request whose path has this text, or with such a line of the trace.
     pub(crate) trigger: &'static str,
-    /// after so many.
+    /// How many triggers still pass before that.
     pub(crate) countdown: u32,
     pub(crate) has_begun: bool,
 }

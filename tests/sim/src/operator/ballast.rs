@@ -8,12 +8,11 @@ use crate::plan::up_to;
 use crate::trace;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prometheus_client::registry::Registry;
+use spline_chunkserver::store::slab::SLOT_BYTES;
 use spline_gateway::{Engine, OpenOptions};
 use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId};
 use std::time::Duration;
 
-/// A block at each of these distances takes a whole slot.
-const SLOT_BYTES: u64 = 64 << 10;
 /// Twice what the small cluster holds.
 const SLOTS: u64 = 1536;
 const BLOCK: &[u8] = &[1; 4096];
@@ -48,7 +47,7 @@ async fn with_volume(calls: &Calls, volumes: &Volumes, work: impl AsyncFnOnce(&d
     calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
 }
 
-/// Takes so many slots.
+/// Takes so many slots, with one block in each.
 async fn write(engine: &dyn Engine, slots: u64) -> Result<(), Fault> {
     let write = async |slot| {
         let range = ByteRange::new(slot * SLOT_BYTES, BLOCK.len() as u64).expect("in the volume");
