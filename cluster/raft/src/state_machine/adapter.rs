@@ -1,7 +1,7 @@
 //! Connects the user's state machine to openraft: committed entries become batches for `apply`, the
 //! answers go to the proposers, and openraft's snapshot build makes a checkpoint.
 //!
-//! Only openraft's state machine task calls this, so only the last checkpoint's meta needs a lock.
+//! Only openraft's state machine task calls this; checkpoints run beside it, one at a time.
 //! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's
 //! own log has it on disk.
 
@@ -55,8 +55,9 @@ pub(crate) struct Adapter {
     recovered: Option<SnapshotMeta>,
     /// False while openraft starts. It then only asks for the position of the checkpoint.
     started: Arc<AtomicBool>,
-    /// Held by the checkpoint under way. Each syncs only what has changed since the one before.
-    checkpointing: Arc<tokio::sync::Mutex<()>>,
+    /// Held by the checkpoint under way, and true until that is durable. Each syncs only what has
+    /// changed since the one before began, so none may follow one that has failed.
+    unfinished: Arc<tokio::sync::Mutex<bool>>,
     metrics: Arc<Metrics>,
     /// Dropped together with the adapter. This tells that nothing will be applied any more, also if
     /// `apply` has panicked.
@@ -90,7 +91,7 @@ impl Adapter {
             replay_until,
             recovered,
             started,
-            checkpointing: Arc::default(),
+            unfinished: Arc::default(),
             metrics,
             _alive,
         })
@@ -149,10 +150,11 @@ impl Adapter {
     }
 
     async fn builder(&mut self, applied: Option<LogId>) -> Builder {
-        let guard = Arc::clone(&self.checkpointing).lock_owned().await;
+        let mut unfinished = Arc::clone(&self.unfinished).lock_owned().await;
+        let may_begin = !std::mem::replace(&mut *unfinished, true);
         Builder {
             group: self.group,
-            job: Mutex::new(Some((self.machine.begin_checkpoint(), guard))),
+            job: Mutex::new(may_begin.then(|| (self.machine.begin_checkpoint(), unfinished))),
             meta: SnapshotMeta { last_log_id: applied, last_membership: self.membership.clone() },
             last_command: self.log.applied(),
             log: self.log.clone(),
@@ -322,7 +324,7 @@ fn to_meta(checkpoint: &Checkpoint) -> io::Result<Option<SnapshotMeta>> {
 /// A checkpoint that is being made, as openraft's snapshot build.
 pub(crate) struct Builder {
     group: GroupId,
-    job: Mutex<Option<(Box<dyn CheckpointJob>, OwnedMutexGuard<()>)>>,
+    job: Mutex<Option<(Box<dyn CheckpointJob>, OwnedMutexGuard<bool>)>>,
     meta: SnapshotMeta,
     /// It may have been applied early. A blank entry after it is not waited for: in a full log it
     /// needs the room that this checkpoint makes.
@@ -336,7 +338,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
         let job = self.job.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        let (job, _guard) = job.ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
+        let (job, mut unfinished) =
+            job.ok_or_else(|| io::Error::other("an earlier checkpoint has failed"))?;
         if let Some(last) = self.last_command {
             self.log.wait_durable(last.index).await?;
         }
@@ -344,6 +347,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             tracing::error!(group = %self.group, %error, "checkpoint failed, this replica stops");
             return Err(error);
         }
+
+        *unfinished = false;
         if let Some(last) = &self.meta.last_log_id {
             self.log.checkpointed(last.index);
         }
