@@ -32,8 +32,8 @@ use crate::store::chunk::Proof;
 use crate::store::chunk_map::{PARTS, parts_of};
 use crate::store::{Chunk, MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use spline_raft::{Group, GroupStatus, NodeId};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
 use spline_types::{
@@ -313,13 +313,12 @@ impl Damage<'_> {
 
         let peers =
             self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
+        let fetch = async |peer| {
+            let caller = server.caller(peer).ok_or(RepairFailure::Unreachable)?;
+            self.fetch(&caller, begun, is_unknown).await
+        };
         let mut answers: FuturesUnordered<_> =
-            peers
-                .filter_map(|peer| Some((peer, server.caller(peer)?)))
-                .map(|(peer, caller)| async move {
-                    (peer, self.fetch(&caller, begun, is_unknown).await)
-                })
-                .collect();
+            peers.map(|peer| fetch(peer).map(move |answer| (peer, answer))).collect();
         let (mut refused, mut failed) = (Vec::new(), Vec::new());
         while let Some((peer, answer)) = answers.next().await {
             match answer {

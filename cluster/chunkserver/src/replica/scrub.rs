@@ -249,7 +249,10 @@ impl Scrub {
             while !is_ready() && !is_removed() && Instant::now() < pass.patient_until {
                 tokio::time::sleep(RETRY).await;
             }
-            if is_removed() || !copyset.is_replayed() {
+            if is_removed() {
+                continue;
+            }
+            if !copyset.is_replayed() {
                 is_full = false;
                 if is_asked {
                     self.lock().unread += bytes(copyset);
