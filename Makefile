@@ -4,6 +4,7 @@
 # make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
 # make sim          runs the cluster in a simulation with faults, for SIM_SECONDS; SPLINE_SEED=N replays one run, with its trace
+# make sim-pgo      does the same faster, after a long build; needs llvm-profdata
 # make deny         checks the dependencies for known vulnerabilities, their licences and their sources; needs the internet
 # make deb          builds Debian packages
 # make build && sudo make install

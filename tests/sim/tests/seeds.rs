@@ -16,28 +16,38 @@ fn run(seed: u64, detail: &[&str]) -> String {
     text
 }
 
+/// Runs a seed, which must reach what this counter counts.
+fn reach(seed: u64, counter: &str) {
+    let text = run(seed, &["--quiet"]);
+    let counts = text.split_whitespace().filter_map(|word| word.split_once('='));
+    assert!(
+        counts.filter(|(_, count)| *count != "0").any(|(name, _)| name == counter),
+        "{NEW_PLAN}"
+    );
+}
+
 /// `retry-overtaken`
 #[test]
 fn a_retried_write_does_not_undo_a_later_one() {
-    run(157, &["--quiet"]);
+    reach(157, "path.abandoned_attempt");
 }
 
 /// `discards-keep-space`
 #[test]
 fn an_idle_copyset_frees_what_was_discarded() {
-    run(570, &["--quiet"]);
+    reach(570, "step.Trim");
 }
 
 /// `damage-sent`
 #[test]
 fn damage_reaches_no_peer() {
-    assert!(run(103, &["--quiet"]).contains("fault.BitRot"), "{NEW_PLAN}");
+    reach(103, "fault.BitRot");
 }
 
 /// `damage-read-does-not-wait`
 #[test]
 fn damage_reaches_no_reader() {
-    assert!(run(10, &["--quiet"]).contains("fault.BitRot"), "{NEW_PLAN}");
+    reach(10, "fault.BitRot");
 }
 
 /// `damage-in-block-and-checksum`
@@ -46,4 +56,28 @@ fn a_block_is_repaired_with_its_checksum_and_the_run_repeats_exactly() {
     let (traced, quiet) = (run(119, &[]), run(119, &["--quiet"]));
     assert!(traced.contains("FAULT BitRot"), "{NEW_PLAN}");
     assert!(traced.ends_with(&quiet), "{quiet}");
+}
+
+/// `repair-waits-for-receiver`
+#[test]
+fn a_repair_does_not_wait_for_the_peer_that_waits_for_it() {
+    reach(371, "fault.BitRot");
+}
+
+/// `no-checkpoint-within-batch`
+#[test]
+fn a_replica_catches_up_on_a_full_disk() {
+    reach(602, "step.RunOutOfSpace");
+}
+
+/// `newcomer-is-member`
+#[test]
+fn a_cancelled_change_that_completes_does_not_block_the_next() {
+    reach(1030, "step.Drain");
+}
+
+/// `removed-voter-never-stands`
+#[test]
+fn a_voter_whose_removal_is_not_committed_stands_for_election() {
+    reach(372, "fault.crash_at_members");
 }
