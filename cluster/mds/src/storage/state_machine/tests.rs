@@ -61,7 +61,7 @@ async fn a_snapshot_carries_the_state_and_its_position() {
     let (from, to) =
         (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
     let mut sender = machine(from.path());
-    let batch = (1..=200).map(|n| (at(n), create(&format!("volume-{n:03}")))).collect();
+    let batch: Vec<_> = (1..=200).map(|n| (at(n), create(&format!("volume-{n:03}")))).collect();
     sender.apply(&batch).await.expect("applied");
 
     let mut receiver = machine(to.path());
