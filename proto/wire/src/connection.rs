@@ -390,6 +390,11 @@ impl FrameReceiver {
         tcp_info::segments(self.socket?)
     }
 
+    /// The kernel's smoothed round-trip time. A peer's process has no part in it.
+    pub fn round_trip(&self) -> Option<Duration> {
+        tcp_info::round_trip(self.socket?)
+    }
+
     /// Bytes that have arrived, also of frames that are not complete.
     pub(crate) fn received(&self) -> u64 {
         self.received

@@ -1,9 +1,11 @@
 //! What the kernel has counted on a TCP connection: `struct tcp_info` of linux/tcp.h.
 
 use std::os::fd::RawFd;
+use std::time::Duration;
 
-/// Offsets of `tcpi_total_retrans`, `tcpi_data_segs_out` and `tcpi_dsack_dups`, in steps of four
-/// bytes. Not all C libraries name them.
+/// Offsets of `tcpi_rtt`, `tcpi_total_retrans`, `tcpi_data_segs_out` and `tcpi_dsack_dups`, in
+/// steps of four bytes. Not all C libraries name them.
+const ROUND_TRIP: usize = 17;
 const RETRANSMITTED: usize = 25;
 const SENT: usize = 39;
 const DUPLICATES: usize = 54;
@@ -19,6 +21,15 @@ pub struct Segments {
 }
 
 pub(crate) fn segments(socket: RawFd) -> Option<Segments> {
+    let info = read(socket)?;
+    Some(Segments { sent: info[SENT], lost: info[RETRANSMITTED].wrapping_sub(info[DUPLICATES]) })
+}
+
+pub(crate) fn round_trip(socket: RawFd) -> Option<Duration> {
+    Some(Duration::from_micros(read(socket)?[ROUND_TRIP].into()))
+}
+
+fn read(socket: RawFd) -> Option<[u32; DUPLICATES + 1]> {
     let mut info = [0_u32; DUPLICATES + 1];
     let mut length = size_of_val(&info) as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes, and any bytes are valid numbers.
@@ -31,10 +42,7 @@ pub(crate) fn segments(socket: RawFd) -> Option<Segments> {
             &mut length,
         )
     };
-    (result == 0).then(|| Segments {
-        sent: info[SENT],
-        lost: info[RETRANSMITTED].wrapping_sub(info[DUPLICATES]),
-    })
+    (result == 0).then_some(info)
 }
 
 #[cfg(test)]
@@ -56,5 +64,6 @@ mod tests {
             segments(near.as_raw_fd())
                 .is_some_and(|counts| counts.sent >= 1 && counts.lost < counts.sent)
         );
+        assert!(round_trip(near.as_raw_fd()).is_some_and(|time| !time.is_zero()));
     }
 }

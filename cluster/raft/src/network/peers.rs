@@ -29,6 +29,9 @@ const CONNECT_LIMIT: Duration = Duration::from_millis(800);
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// What a peer has said of its health counts for so long. It is asked each second.
 const HEALTH_FOR: Duration = Duration::from_secs(2);
+/// A link with a longer round trip is bad, unless `stall_after` was raised. Gateways give a
+/// connection up after four times as much silence. A delayed acknowledgement takes less.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 
 /// Where a host listens, and which host it is. If another host answers there, the connection is
 /// refused.
@@ -262,7 +265,8 @@ impl Peer {
         let is_away = self.reachability.away_for().map(|time| time >= thresholds.stall_after);
         let Some(link) = self.live() else { return is_away };
         let is_lossy = lock(&link.loss).exceeds(thresholds.loss_percent, Instant::now());
-        Some(is_lossy || link.unresponsive_for() >= thresholds.stall_after)
+        let is_slow = link.round_trip() > ROUND_TRIP_MAX.max(thresholds.stall_after / 4);
+        Some(is_lossy || is_slow || link.unresponsive_for() >= thresholds.stall_after)
     }
 
     /// The connection, if there is one.
@@ -308,6 +312,8 @@ pub(crate) struct Link {
     /// The same for the first heartbeat. Its answer needs no disk, so it tells of the network.
     unresponsive_since: AtomicU64,
     loss: Mutex<PacketLoss>,
+    /// As the kernel told it with the last sample of `loss`.
+    round_trip: Mutex<Duration>,
     /// What the peer has last said of itself, and when.
     health: Mutex<Option<(PeerHealth, Instant)>>,
 }
@@ -329,6 +335,7 @@ impl Link {
             unheard_since: AtomicU64::new(0),
             unresponsive_since: AtomicU64::new(0),
             loss: Mutex::default(),
+            round_trip: Mutex::default(),
             health: Mutex::default(),
         });
 
@@ -354,7 +361,10 @@ impl Link {
                 Ok(Some(frame)) if frame.kind == Kind::RaftReply => {
                     self.unheard_since.store(0, Ordering::Relaxed);
                     self.unresponsive_since.store(0, Ordering::Relaxed);
-                    lock(&self.loss).sample(Instant::now(), || receiver.segments());
+                    lock(&self.loss).sample(Instant::now(), || {
+                        *lock(&self.round_trip) = receiver.round_trip().unwrap_or_default();
+                        receiver.segments()
+                    });
                     reachability.heard();
                     let waiter = lock(&self.waiting).remove(&frame.request);
                     match waiter {
@@ -426,6 +436,11 @@ impl Link {
     /// Whether the connection has lost any packet lately.
     pub(crate) fn has_lost_packets(&self) -> bool {
         lock(&self.loss).is_any(Instant::now())
+    }
+
+    /// How long the network takes there and back; 0 if that is not known.
+    pub(crate) fn round_trip(&self) -> Duration {
+        *lock(&self.round_trip)
     }
 
     /// What the peer has lately said of itself.

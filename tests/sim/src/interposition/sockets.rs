@@ -156,6 +156,12 @@ interpose!(
         value: *mut c_int,
         bytes: *mut socklen_t,
     ) -> c_int {
+        if (level, name) == (libc::IPPROTO_TCP, libc::TCP_INFO) {
+            let time = on_socket(fd, |network, socket, _| Ok(network.round_trip(socket)))?;
+            value.cast::<u8>().write_bytes(0, *bytes as usize);
+            (*value.cast::<libc::tcp_info>()).tcpi_rtt = time.as_micros() as u32;
+            return Ok(0);
+        }
         if (level, name) != (libc::SOL_SOCKET, libc::SO_ERROR) {
             return Err(libc::ENOPROTOOPT);
         }

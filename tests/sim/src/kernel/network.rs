@@ -354,10 +354,21 @@ impl Network {
         self.changed.extend(socket.descriptor);
     }
 
-    fn transmit(&mut self, id: SocketId, packet: Packet, now: Duration) {
-        let socket = &mut self.sockets[id.0];
+    /// The mean time of a packet there and back.
+    pub(crate) fn round_trip(&self, id: SocketId) -> Duration {
+        let most = self.longest_delay(id);
+        most / 4 + most
+    }
+
+    fn longest_delay(&self, id: SocketId) -> Duration {
+        let socket = &self.sockets[id.0];
         let slowness = |host| self.slow.get(&host).copied().unwrap_or_default();
-        let most = self.delay_max + slowness(socket.host) + slowness(socket.remote.0);
+        self.delay_max + slowness(socket.host) + slowness(socket.remote.0)
+    }
+
+    fn transmit(&mut self, id: SocketId, packet: Packet, now: Duration) {
+        let most = self.longest_delay(id);
+        let socket = &mut self.sockets[id.0];
         let due = now + self.random.random_range(most / 4..=most);
         if socket.sent.is_empty() {
             self.queue.push(Reverse((due, id)));
