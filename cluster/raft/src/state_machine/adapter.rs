@@ -31,6 +31,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 const BATCH_COMMANDS_MAX: usize = 512;
 
 type OpenraftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+/// A job with the guard of [`Adapter::unfinished`].
+type GuardedJob = (Box<dyn CheckpointJob>, OwnedMutexGuard<bool>);
 
 /// What openraft carries as a snapshot: a handle, never the data itself.
 pub(crate) enum SnapshotData {
@@ -324,7 +326,7 @@ fn to_meta(checkpoint: &Checkpoint) -> io::Result<Option<SnapshotMeta>> {
 /// A checkpoint that is being made, as openraft's snapshot build.
 pub(crate) struct Builder {
     group: GroupId,
-    job: Mutex<Option<(Box<dyn CheckpointJob>, OwnedMutexGuard<bool>)>>,
+    job: Mutex<Option<GuardedJob>>,
     meta: SnapshotMeta,
     /// It may have been applied early. A blank entry after it is not waited for: in a full log it
     /// needs the room that this checkpoint makes.
