@@ -24,6 +24,8 @@ use crate::vocabulary::{HostId, NodeId};
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Longest wait for the peers' word on a suspicion.
 const ASK_LIMIT: Duration = Duration::from_millis(150);
+/// The same when they reach this host badly, because a slow link also delays their answers.
+const ASK_LIMIT_UNREACHED: Duration = Duration::from_secs(2);
 
 /// Runs until the host is dropped.
 pub(crate) async fn run(host: Weak<HostState>) {
@@ -36,9 +38,13 @@ pub(crate) async fn run(host: Weak<HostState>) {
         }
 
         let own = suspicion(&host);
-        let is_suspect =
-            own.stall.is_some() || (own.should_be_reached && host.peers.is_unreached(host.id));
-        let peers = if is_suspect { ask_peers(&host).await } else { HashMap::new() };
+        let peers = if own.should_be_reached && host.peers.is_unreached(host.id) {
+            ask_peers(&host, ASK_LIMIT_UNREACHED).await
+        } else if own.stall.is_some() {
+            ask_peers(&host, ASK_LIMIT).await
+        } else {
+            HashMap::new()
+        };
         act(&host, &peers);
     }
 }
@@ -54,9 +60,10 @@ fn suspicion(host: &HostState) -> Suspicion {
 }
 
 /// Asks anew, because what the peers said a moment ago may be from before a stall that they share.
-async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
-    let ask =
-        |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
+async fn ask_peers(host: &HostState, limit: Duration) -> HashMap<HostId, PeerHealth> {
+    let ask = |id| async move {
+        Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT..=limit).await?))
+    };
     join_all(voter_hosts(host, &host.members()).into_iter().map(ask))
         .await
         .into_iter()
@@ -99,8 +106,8 @@ fn act(host: &HostState, peers: &HashMap<HostId, PeerHealth>) {
         }
         Some(Symptom::Network) => tracing::warn!(
             handed_over = transferred,
-            "the peers reach this server badly, so others lead; check its network, the MTU and \
-             the firewall"
+            "the peers reach this server badly, so others lead; check its network for lost \
+             packets and delays, the MTU and the firewall"
         ),
         None => tracing::info!("disk and network keep up with those of the peers again"),
     }

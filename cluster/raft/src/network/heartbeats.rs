@@ -9,6 +9,7 @@
 //! An accepted heartbeat is a promise on which leases rely; see `crate::follower_lease`.
 
 use std::collections::HashSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,8 +34,6 @@ const ANSWER_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between probes on a link that has lost packets. Without requests, it would take a minute
 /// to learn how many.
 const PROBE_PAUSE: Duration = Duration::from_millis(10);
-/// Most time that a question about health waits for the network.
-const ROUND_TRIPS_MAX: Duration = Duration::from_secs(2);
 
 /// A group that this node leads, and the heartbeat for one of its followers.
 #[derive(Clone)]
@@ -95,11 +94,11 @@ pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
     }
 }
 
-/// Asks `peer` for its health. One that does not tell any counts as healthy. A slow link
-/// extends the `limit`, because it may be what the peer has to tell of.
-pub(crate) async fn ask(peer: &Arc<Peer>, limit: Duration) -> Option<PeerHealth> {
+/// Asks `peer` for its health. One that does not tell any counts as healthy. The wait is three
+/// round trips of the link, but within `limits`.
+pub(crate) async fn ask(peer: &Arc<Peer>, limits: RangeInclusive<Duration>) -> Option<PeerHealth> {
     let link = peer.live()?;
-    let limit = limit.max(ROUND_TRIPS_MAX.min(3 * link.round_trip()));
+    let limit = (3 * link.round_trip()).clamp(*limits.start(), *limits.end());
     link.heartbeat(Vec::new(), limit).await.ok()?;
     link.health()
 }

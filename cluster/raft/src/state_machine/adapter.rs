@@ -57,8 +57,9 @@ pub(crate) struct Adapter {
     recovered: Option<SnapshotMeta>,
     /// False while openraft starts. It then only asks for the position of the checkpoint.
     started: Arc<AtomicBool>,
-    /// Held by the checkpoint under way, and true until that is durable. Each syncs only what has
-    /// changed since the one before began, so none may follow one that has failed.
+    /// Whether a checkpoint has begun and is not durable. It holds the lock while it runs, so the
+    /// next one sees true only after a failure. That one must not begin: it would sync only what
+    /// has changed since the failed one began.
     unfinished: Arc<tokio::sync::Mutex<bool>>,
     metrics: Arc<Metrics>,
     /// Dropped together with the adapter. This tells that nothing will be applied any more, also if

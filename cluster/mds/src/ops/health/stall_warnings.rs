@@ -218,7 +218,7 @@ fn demotion_text(scene: &Scene, id: ChunkserverId, demotion: &Demotion) -> Strin
         (Cause::BadNetwork, true) => {
             format!(
                 "the other chunkservers reach {name} badly, so they lead: check its network for \
-                 lost packets, its MTU and its firewall"
+                 lost packets and delays, its MTU and its firewall"
             )
         }
         (Cause::BadNetwork, false) => format!(
