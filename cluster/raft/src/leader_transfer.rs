@@ -24,8 +24,6 @@ use crate::vocabulary::{HostId, NodeId};
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Longest wait for the peers' word on a suspicion.
 const ASK_LIMIT: Duration = Duration::from_millis(150);
-/// The same when they reach this host badly, because a slow link also delays their answers.
-const ASK_LIMIT_UNREACHED: Duration = Duration::from_secs(2);
 
 /// Runs until the host is dropped.
 pub(crate) async fn run(host: Weak<HostState>) {
@@ -38,13 +36,9 @@ pub(crate) async fn run(host: Weak<HostState>) {
         }
 
         let own = suspicion(&host);
-        let peers = if own.should_be_reached && host.peers.is_unreached(host.id) {
-            ask_peers(&host, ASK_LIMIT_UNREACHED).await
-        } else if own.stall.is_some() {
-            ask_peers(&host, ASK_LIMIT).await
-        } else {
-            HashMap::new()
-        };
+        let is_suspect =
+            own.stall.is_some() || (own.should_be_reached && host.peers.is_unreached(host.id));
+        let peers = if is_suspect { ask_peers(&host).await } else { HashMap::new() };
         act(&host, &peers);
     }
 }
@@ -60,10 +54,9 @@ fn suspicion(host: &HostState) -> Suspicion {
 }
 
 /// Asks anew, because what the peers said a moment ago may be from before a stall that they share.
-async fn ask_peers(host: &HostState, limit: Duration) -> HashMap<HostId, PeerHealth> {
-    let ask = |id| async move {
-        Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT..=limit).await?))
-    };
+async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
+    let ask =
+        |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
     join_all(voter_hosts(host, &host.members()).into_iter().map(ask))
         .await
         .into_iter()

@@ -16,6 +16,7 @@ pub(crate) mod peers;
 pub(crate) mod reachability;
 pub(crate) mod receiver;
 pub(crate) mod request_quota;
+mod round_trip;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -9,7 +9,6 @@
 //! An accepted heartbeat is a promise on which leases rely; see `crate::follower_lease`.
 
 use std::collections::HashSet;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,13 +93,18 @@ pub(crate) async fn greet(peer: Arc<Peer>, limit: Duration) {
     }
 }
 
-/// Asks `peer` for its health. One that does not tell any counts as healthy. The wait is three
-/// round trips of the link, but within `limits`.
-pub(crate) async fn ask(peer: &Arc<Peer>, limits: RangeInclusive<Duration>) -> Option<PeerHealth> {
+/// Asks `peer` for its health. One that does not tell any counts as healthy.
+///
+/// If the link is too slow for the `limit`, the peer's last answer is used. That still tells whom
+/// it reaches, but nothing about its disk, which may have stalled since.
+pub(crate) async fn ask(peer: &Arc<Peer>, limit: Duration) -> Option<PeerHealth> {
     let link = peer.live()?;
-    let limit = (3 * link.round_trip()).clamp(*limits.start(), *limits.end());
-    link.heartbeat(Vec::new(), limit).await.ok()?;
-    link.health()
+    if link.heartbeat(Vec::new(), limit).await.is_ok() {
+        return link.health();
+    }
+
+    let last = link.health().filter(|_| 2 * link.round_trip() > limit)?;
+    Some(PeerHealth { service_time: Duration::MAX, ..last })
 }
 
 fn leader_of(heartbeat: &Heartbeat) -> LeaderId {

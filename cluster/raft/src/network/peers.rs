@@ -20,6 +20,7 @@ use crate::host_health::{PeerHealth, Thresholds};
 use crate::metrics::Metrics;
 use crate::network::packet_loss::PacketLoss;
 use crate::network::reachability::Reachability;
+use crate::network::round_trip::RoundTrip;
 use crate::vocabulary::HostId;
 
 /// Longest wait for a connection. A peer on the same network answers much faster.
@@ -312,8 +313,8 @@ pub(crate) struct Link {
     /// The same for the first heartbeat. Its answer needs no disk, so it tells of the network.
     unresponsive_since: AtomicU64,
     loss: Mutex<PacketLoss>,
-    /// As the kernel told it with the last sample of `loss`.
-    round_trip: Mutex<Duration>,
+    /// Sampled together with `loss`.
+    round_trip: Mutex<RoundTrip>,
     /// What the peer has last said of itself, and when.
     health: Mutex<Option<(PeerHealth, Instant)>>,
 }
@@ -361,8 +362,9 @@ impl Link {
                 Ok(Some(frame)) if frame.kind == Kind::RaftReply => {
                     self.unheard_since.store(0, Ordering::Relaxed);
                     self.unresponsive_since.store(0, Ordering::Relaxed);
-                    lock(&self.loss).sample(Instant::now(), || {
-                        *lock(&self.round_trip) = receiver.round_trip().unwrap_or_default();
+                    let now = Instant::now();
+                    lock(&self.loss).sample(now, || {
+                        lock(&self.round_trip).sample(receiver.round_trip(), now);
                         receiver.segments()
                     });
                     reachability.heard();
@@ -440,7 +442,7 @@ impl Link {
 
     /// How long the network takes there and back; 0 if that is not known.
     pub(crate) fn round_trip(&self) -> Duration {
-        *lock(&self.round_trip)
+        lock(&self.round_trip).get(Instant::now())
     }
 
     /// What the peer has lately said of itself.
@@ -457,9 +459,12 @@ impl Link {
         heartbeats: Vec<Heartbeat>,
         limit: Duration,
     ) -> Result<Reply, String> {
+        let begun = Instant::now();
         self.begin(&self.unresponsive_since);
         let reply =
             self.call(To::default(), Request::Heartbeats(heartbeats, Lease::Half), limit).await?;
+
+        lock(&self.round_trip).note_answer(begun.elapsed());
         if let Reply::Heard { health, .. } = &reply {
             *lock(&self.health) = health.clone().map(|health| (health, Instant::now()));
         }
