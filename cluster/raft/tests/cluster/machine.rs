@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -17,6 +17,7 @@ use spline_raft::{
     Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
     StateMachine,
 };
+use tokio::sync::Notify;
 
 /// Register → (number of writes, index of the last one, value).
 pub(crate) type Registers = BTreeMap<u64, (u64, u64, Bytes)>;
@@ -30,6 +31,10 @@ pub(crate) struct Shared(pub(crate) Arc<Mutex<Registers>>, Arc<ApplyFault>, Arc<
 struct ApplyFault {
     by_panic: AtomicBool,
     by_error: AtomicBool,
+    by_checkpoint: AtomicBool,
+    /// Checkpoints that have begun since `by_checkpoint` was set.
+    checkpoints: AtomicUsize,
+    needs_checkpoint: Notify,
 }
 
 impl Shared {
@@ -41,6 +46,16 @@ impl Shared {
     /// The next command that is applied here will fail.
     pub(crate) fn fail_next(&self) {
         self.1.by_error.store(true, Ordering::Relaxed);
+    }
+
+    /// The next checkpoint will run until a command needs one, and then fail.
+    pub(crate) fn fail_checkpoint(&self) {
+        self.1.by_checkpoint.store(true, Ordering::Relaxed);
+    }
+
+    /// How many checkpoints have begun since [`Shared::fail_checkpoint`].
+    pub(crate) fn checkpoints(&self) -> usize {
+        self.1.checkpoints.load(Ordering::Relaxed)
     }
 
     /// How many holds raft keeps.
@@ -96,6 +111,11 @@ impl StateMachine for Machine {
             if self.shared.1.by_error.load(Ordering::Relaxed) {
                 return Err(io::Error::other("this replica was told to fail"));
             }
+            if self.shared.checkpoints() == 1 {
+                self.shared.1.needs_checkpoint.notify_one();
+                return Ok(Vec::new());
+            }
+
             let mut registers = self.shared.0.lock().unwrap();
             // The entry being applied, and the registers whose content was older than it.
             let (mut entry, mut newer) = (None, BTreeSet::new());
@@ -121,6 +141,13 @@ impl StateMachine for Machine {
     }
 
     fn begin_checkpoint(&mut self) -> Box<dyn CheckpointJob> {
+        let fault = &self.shared.1;
+        if fault.by_checkpoint.load(Ordering::Relaxed)
+            && fault.checkpoints.fetch_add(1, Ordering::Relaxed) == 0
+        {
+            return Box::new(FailingJob(fault.clone()));
+        }
+
         Box::new(Job { registers: self.shared.0.lock().unwrap().clone(), path: self.path.clone() })
     }
 
@@ -154,6 +181,17 @@ struct Job {
 impl CheckpointJob for Job {
     fn run(self: Box<Self>, checkpoint: Checkpoint) -> BoxFuture<'static, io::Result<()>> {
         async move { write(&self.path, &checkpoint, &self.registers) }.boxed()
+    }
+}
+
+struct FailingJob(Arc<ApplyFault>);
+
+impl CheckpointJob for FailingJob {
+    fn run(self: Box<Self>, _checkpoint: Checkpoint) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            self.0.needs_checkpoint.notified().await;
+            Err(io::Error::other("this checkpoint was told to fail"))
+        })
     }
 }
 

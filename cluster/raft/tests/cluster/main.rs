@@ -274,6 +274,23 @@ fn a_replica_whose_state_machine_fails_says_why() {
 }
 
 #[test]
+fn no_checkpoint_begins_after_one_that_has_failed() {
+    let dirs = dirs(1);
+    let node = alone(&dirs[0], None);
+    write(&[&node], 1, "one");
+
+    node.shared.fail_checkpoint();
+    let group = node.group.clone();
+    node.run(async move { drop(tokio::spawn(async move { group.checkpoint().await })) });
+    until("the checkpoint has begun", || (node.shared.checkpoints() == 1).then_some(()));
+
+    assert!(node.propose(1, "two").is_err());
+    let shared = node.shared.clone();
+    node.kill();
+    assert_eq!(shared.checkpoints(), 1);
+}
+
+#[test]
 fn a_dead_leader_is_replaced_and_catches_up_by_log() {
     let dirs = dirs(3);
     let mut nodes = three(&dirs);
