@@ -22,7 +22,7 @@ use crate::vocabulary::{HostId, NodeId};
 
 /// How often the host looks at itself. Nothing is sent unless it suspects something.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Longest wait for the peers' word on a suspicion.
+/// Longest wait for the peers' word on a suspicion, unless `stall_after` was raised.
 const ASK_LIMIT: Duration = Duration::from_millis(150);
 
 /// Runs until the host is dropped.
@@ -55,8 +55,9 @@ fn suspicion(host: &HostState) -> Suspicion {
 
 /// Asks anew, because what the peers said a moment ago may be from before a stall that they share.
 async fn ask_peers(host: &HostState) -> HashMap<HostId, PeerHealth> {
-    let ask =
-        |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), ASK_LIMIT).await?)) };
+    // A link whose round trip is a quarter of `stall_after` is healthy, so its answer must fit.
+    let limit = ASK_LIMIT.max(host.health.thresholds().stall_after / 8 * 3);
+    let ask = |id| async move { Some((id, heartbeats::ask(&host.peers.peer(id), limit).await?)) };
     join_all(voter_hosts(host, &host.members()).into_iter().map(ask))
         .await
         .into_iter()
