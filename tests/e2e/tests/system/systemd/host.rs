@@ -159,8 +159,10 @@ pub(crate) fn main_pid(machine: &Machine, unit: &str) -> anyhow::Result<String> 
 /// Waits until a unit runs with another process than `before`.
 pub(crate) fn wait_for_another(machine: &Machine, unit: &str, before: &str) -> anyhow::Result<()> {
     spline_harness::wait_until(&format!("{unit} to be another process"), LIMIT, || {
+        // In this order: a state that is read first may still be that of the old process.
+        let replaced = main_pid(machine, unit)? != before;
         let state = machine.property(unit, "ActiveState")?;
         ensure!(state == "active", "unit={unit} state={state}");
-        Ok((main_pid(machine, unit)? != before).then_some(()))
+        Ok(replaced.then_some(()))
     })
 }
