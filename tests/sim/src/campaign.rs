@@ -85,7 +85,9 @@ impl Tally {
                 }
             }
             Err(text) => {
-                println!("{text}\nreplay it: SPLINE_SEED={seed} make sim\n");
+                // Another build may take another course.
+                let program = std::env::args().next().unwrap_or_default();
+                println!("{text}\nreplay it: {program} --seed {seed}\n");
                 self.failed.push(seed);
             }
         }

@@ -39,6 +39,8 @@ pub(crate) const DAMAGED_LOG: (&str, &str) = ("path.damaged_log", "log is damage
 const OWN: &[&str] = &[
     "check.checkpoint",
     "check.logged_slot",
+    "check.write_after_full_disk",
+    "check.write_order",
     "request.read",
     "request.write",
     "request.discard",
@@ -50,7 +52,10 @@ const OWN: &[&str] = &[
     "fault.crash_at_stall",
     "step.Trim",
     "fault.drift",
-    "fault.unsynced_page",
+    "fault.unsynced_page.Nothing",
+    "fault.unsynced_page.All",
+    "fault.unsynced_page.Pages",
+    "fault.unsynced_page.Torn",
     "fault.disk_error_ends_server",
 ];
 

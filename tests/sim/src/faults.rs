@@ -290,7 +290,7 @@ impl Faults {
                     ));
                     let pages = kernel::with(|kernel| kernel.power_off(node.host, loss));
                     node.power_cuts.update(|cuts| cuts + 1);
-                    coverage::add("fault.unsynced_page", pages as u64);
+                    coverage::add(&format!("fault.unsynced_page.{loss:?}"), pages as u64);
                 }
                 _ => node
                     .processes()
@@ -348,6 +348,7 @@ impl Faults {
         has_stalled
     }
 
+    /// Returns whether a way was cut or slowed, or a connection broken.
     fn disturb_network(&self, fault: Fault, host: HostId, time: Duration) -> bool {
         let others = (0..=self.cluster.nodes().len()).map(HostId).filter(|other| *other != host);
         let (is_outgoing, share) = (chance(0.5), one_of(&[0.3, 0.6, 1.0]));
@@ -365,16 +366,18 @@ impl Faults {
         };
 
         on_network(|network, _| _ = network.slow.insert(host, slowness));
+        let mut has_effect = !ways.is_empty() || !slowness.is_zero();
         if fault == Fault::Reset {
-            on_network(|network, _| network.reset(host, share));
+            on_network(|network, _| has_effect = network.reset(host, share));
         }
         let heal = cut(ways);
         self.sleep(time);
         heal();
         on_network(|network, _| _ = network.slow.remove(&host));
-        true
+        has_effect
     }
 
+    /// Returns whether a request has met the fault.
     fn disturb_disk(&self, fault: Fault, node: &Node, time: Duration) -> bool {
         let mut faults = on_disk(node, |disk| disk.faults);
         match fault {
@@ -396,13 +399,21 @@ impl Faults {
         }
 
         on_disk(node, |disk| disk.faults = faults);
+        let before = on_disk(node, |disk| disk.counts);
         self.sleep(time);
         on_disk(node, |disk| disk.faults = Default::default());
+        let after = on_disk(node, |disk| disk.counts);
         // A replica that has met a disk error stays down until an operator restarts its server.
         if fault == Fault::FailingDisk {
             node.kill();
         }
-        fault != Fault::StalledFile || self.end_stall(node)
+
+        match fault {
+            Fault::StalledFile => self.end_stall(node),
+            Fault::FullDisk => after.refused > before.refused,
+            Fault::FailingDisk => after.failed > before.failed,
+            _ => after.requests > before.requests,
+        }
     }
 
     fn damage_data(&self, fault: Fault, node: &Node, time: Duration) -> bool {

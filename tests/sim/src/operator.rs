@@ -11,7 +11,7 @@ mod volumes;
 use crate::cluster::Cluster;
 use crate::guest::{Guest, Order};
 use crate::plan::{one_of, up_to};
-use crate::{coverage, trace};
+use crate::{coverage, slot_audit, trace};
 use calls::Calls;
 use servers::Servers;
 use snapshots::Snapshots;
@@ -151,6 +151,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     volumes.end_all(Order::Close).await;
     servers.wait_until_healthy().await;
     servers.compare_replicas().await;
+    if calls.cluster.nodes().iter().any(|node| node.has_been_full.get()) {
+        ballast::write_again(&calls, &volumes).await;
+    }
     // Snapshots would hold what is discarded.
     if plan.trims && !snapshots.were_cut {
         volumes.replace_lost_guests();
@@ -160,6 +163,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     }
     volumes.delete_all().await;
     servers.wait_for_space().await;
+    calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
 }
 
 /// Takes random steps until the cluster is calm. `take` returns whether the step was possible.

@@ -259,9 +259,7 @@ impl Plan {
                 server_steps: vec![SetReplicas, SetReplicas, Drain],
                 ..dense
             },
-            // With more copysets, a server that lags may stay full.
             Focus::NoSpace => Self {
-                copysets: 1,
                 capacity: "48M",
                 chunkservers: 3,
                 fault_pause_max: millis(3000),

@@ -149,6 +149,7 @@ fn check_metrics(cluster: &Cluster) {
 fn check_write_order(cluster: &Cluster) {
     let has_copied = coverage::count("path.transferred_item") + coverage::count("path.repair") > 0;
     for node in cluster.with_role(Role::Chunkserver).filter(|_| !has_copied) {
+        coverage::add("check.write_order", 1);
         if let Some(tag) = write_order::early_write(node.host) {
             trace::violation("log_before_chunk", format!("{tag:?} on {}", node.name));
         }

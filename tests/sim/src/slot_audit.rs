@@ -20,6 +20,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+const BEGUN: &str = "check.audit_begun";
+const ENDED: &str = "check.audit";
+
 /// Audits a copy of the disk on a host of its own, while the run goes on.
 pub(crate) fn begin(node: &Node) {
     if node.has_bad_disk.get() {
@@ -31,6 +34,7 @@ pub(crate) fn begin(node: &Node) {
     }
 
     let name = node.name.clone();
+    coverage::add(BEGUN, 1);
     kernel::with(|kernel| {
         let host = kernel.add_host("auditor", Clock::EXACT);
         *kernel.disk(host) = image;
@@ -38,8 +42,13 @@ pub(crate) fn begin(node: &Node) {
             if let Err(error) = block_on(async { audit(Path::new(DATA_DIR)) }) {
                 trace::violation("free_without_names", format!("{name}: {error:#}"));
             }
+            coverage::add(ENDED, 1);
         });
     });
+}
+
+pub(crate) fn have_all_ended() -> bool {
+    coverage::count(ENDED) == coverage::count(BEGUN)
 }
 
 fn audit(dir: &Path) -> anyhow::Result<()> {

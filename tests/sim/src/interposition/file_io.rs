@@ -29,6 +29,7 @@ fn request(host: HostId) -> Result<(), Errno> {
     let latency = kernel::with(|kernel| {
         kernel.scheduler.announce(Event::DiskRequest(host), usize::MAX);
         let (now, disk) = (kernel.scheduler.now(), kernel.disk(host));
+        disk.counts.requests += 1;
         let most = disk.latency_max + disk.faults.slowness;
         let stuck = disk.stuck_until.take().unwrap_or_default().saturating_sub(now);
         stuck + disk.random.random_range(most / 4..=most)
@@ -38,8 +39,11 @@ fn request(host: HostId) -> Result<(), Errno> {
         kernel::sleep(HANG_STEP);
     }
 
-    let fails = on_disk(host, |disk| disk.random.random_bool(disk.faults.errors));
-    if fails { Err(libc::EIO) } else { Ok(()) }
+    if on_disk(host, |disk| disk.random.random_bool(disk.faults.errors)) {
+        on_disk(host, |disk| disk.counts.failed += 1);
+        return Err(libc::EIO);
+    }
+    Ok(())
 }
 
 /// Waits while a stall holds a write or a sync of this file.

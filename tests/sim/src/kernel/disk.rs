@@ -57,6 +57,16 @@ pub(crate) struct DiskFaults {
     pub(crate) taken_bytes: u64,
 }
 
+/// What a disk was asked so far. It shows whether a fault has had an effect.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DiskCounts {
+    pub(crate) requests: u64,
+    /// With EIO.
+    pub(crate) failed: u64,
+    /// With ENOSPC.
+    pub(crate) refused: u64,
+}
+
 /// Requests to some files wait, while all others pass them. A text in their paths names the files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stall {
@@ -94,6 +104,7 @@ pub(crate) struct Disk {
     /// The longest time of a request, without faults.
     pub(crate) latency_max: Duration,
     pub(crate) faults: DiskFaults,
+    pub(crate) counts: DiskCounts,
     /// The next direct write to a file whose path contains this text goes to another place in it,
     /// from this offset on.
     pub(crate) misdirects: Option<(&'static str, u64)>,
@@ -120,6 +131,7 @@ impl Disk {
             random: SmallRng::seed_from_u64(seed),
             latency_max: Duration::from_micros(200),
             faults: DiskFaults::default(),
+            counts: DiskCounts::default(),
             misdirects: None,
             stuck_until: None,
             stall: None,
@@ -182,9 +194,13 @@ impl Disk {
     }
 
     /// Checks that there is space to write a range of a file.
-    pub(crate) fn ensure_room(&self, inode: InodeId, range: Range<u64>) -> Result<(), Errno> {
+    pub(crate) fn ensure_room(&mut self, inode: InodeId, range: Range<u64>) -> Result<(), Errno> {
         let missing = self.inodes[inode.0].missing_bytes(range);
-        if missing > 0 && missing > self.free_bytes() { Err(libc::ENOSPC) } else { Ok(()) }
+        if missing > 0 && missing > self.free_bytes() {
+            self.counts.refused += 1;
+            return Err(libc::ENOSPC);
+        }
+        Ok(())
     }
 
     /// As open(2).

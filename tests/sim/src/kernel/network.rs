@@ -262,7 +262,8 @@ impl Network {
     }
 
     /// Ends each connection of a host with this probability. What was on its way is lost.
-    pub(crate) fn reset(&mut self, host: HostId, probability: f64) {
+    pub(crate) fn reset(&mut self, host: HostId, probability: f64) -> bool {
+        let mut has_broken = false;
         for id in 0..self.sockets.len() {
             let socket = &self.sockets[id];
             if socket.host == host
@@ -272,8 +273,10 @@ impl Network {
             {
                 self.fail(SocketId(id), libc::ECONNRESET);
                 self.fail(peer, libc::ECONNRESET);
+                has_broken = true;
             }
         }
+        has_broken
     }
 
     pub(super) fn power_off(&mut self, host: HostId) {

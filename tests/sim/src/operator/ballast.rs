@@ -5,7 +5,7 @@ use super::volumes::Volumes;
 use crate::cluster::Role;
 use crate::guest::gateway;
 use crate::plan::up_to;
-use crate::trace;
+use crate::{coverage, trace};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_chunkserver::store::slab::SLOT_BYTES;
@@ -28,11 +28,18 @@ pub(super) async fn take_all_space(calls: &Calls, volumes: &Volumes) -> bool {
     })
     .await;
 
+    write_again(calls, volumes).await;
+    true
+}
+
+/// Waits until a new volume gets space. Guests accept `NoSpace` once a disk has been full, so they
+/// would not notice a cluster that stays full.
+pub(super) async fn write_again(calls: &Calls, volumes: &Volumes) {
     with_volume(calls, volumes, async |engine| {
         calls.persist("write again", async || write(engine, DEPTH as u64).await).await;
     })
     .await;
-    true
+    coverage::add("check.write_after_full_disk", 1);
 }
 
 async fn with_volume(calls: &Calls, volumes: &Volumes, work: impl AsyncFnOnce(&dyn Engine)) {
