@@ -16,38 +16,36 @@ fn run(seed: u64, detail: &[&str]) -> String {
     text
 }
 
-/// Runs a seed, which must reach what this counter counts.
-fn reach(seed: u64, counter: &str) {
+/// Runs a seed, which must reach what these counters count.
+fn reach(seed: u64, counters: &[&str]) {
     let text = run(seed, &["--quiet"]);
     let counts = text.split_whitespace().filter_map(|word| word.split_once('='));
-    assert!(
-        counts.filter(|(_, count)| *count != "0").any(|(name, _)| name == counter),
-        "{NEW_PLAN}"
-    );
+    let reached: Vec<_> = counts.filter(|(_, count)| *count != "0").map(|(name, _)| name).collect();
+    assert!(counters.iter().all(|counter| reached.contains(counter)), "{NEW_PLAN}");
 }
 
 /// `retry-overtaken`
 #[test]
 fn a_retried_write_does_not_undo_a_later_one() {
-    reach(157, "path.abandoned_attempt");
+    reach(157, &["path.abandoned_attempt", "step.Clone"]);
 }
 
 /// `discards-keep-space`
 #[test]
 fn an_idle_copyset_frees_what_was_discarded() {
-    reach(570, "step.Trim");
+    reach(570, &["step.Trim"]);
 }
 
 /// `damage-sent`
 #[test]
 fn damage_reaches_no_peer() {
-    reach(103, "fault.BitRot");
+    reach(103, &["fault.BitRot"]);
 }
 
 /// `damage-read-does-not-wait`
 #[test]
 fn damage_reaches_no_reader() {
-    reach(10, "fault.BitRot");
+    reach(10, &["fault.BitRot"]);
 }
 
 /// `damage-in-block-and-checksum`
@@ -61,23 +59,29 @@ fn a_block_is_repaired_with_its_checksum_and_the_run_repeats_exactly() {
 /// `repair-waits-for-receiver`
 #[test]
 fn a_repair_does_not_wait_for_the_peer_that_waits_for_it() {
-    reach(371, "fault.BitRot");
+    reach(371, &["fault.BitRot"]);
 }
 
 /// `no-checkpoint-within-batch`
 #[test]
 fn a_replica_catches_up_on_a_full_disk() {
-    reach(602, "step.RunOutOfSpace");
+    reach(602, &["step.RunOutOfSpace"]);
 }
 
 /// `newcomer-is-member`
 #[test]
 fn a_cancelled_change_that_completes_does_not_block_the_next() {
-    reach(1030, "step.Drain");
+    reach(1030, &["step.Drain"]);
 }
 
 /// `removed-voter-never-stands`
 #[test]
 fn a_voter_whose_removal_is_not_committed_stands_for_election() {
-    reach(372, "fault.crash_at_members");
+    reach(372, &["fault.crash_at_members"]);
+}
+
+/// This seed has found no bug. It has the steps that the others lack.
+#[test]
+fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
+    reach(839, &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"]);
 }

@@ -292,7 +292,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
         .try_for_each(|open| open?.close(cluster).map(drop))
 }
 
-/// In `make test`, the simulation checks the same.
+/// In `make test`, the simulation checks clones under faults.
 mod soak {
     use super::*;
 

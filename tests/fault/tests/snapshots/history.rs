@@ -347,7 +347,7 @@ fn space_of_large_writes_comes_back_after_a_restart() -> anyhow::Result<()> {
     space_comes_back(&cluster, BYTES as f64).map(drop)
 }
 
-/// In `make test`, the simulation checks the same.
+/// In `make test`, the simulation checks snapshots under faults.
 mod soak {
     use super::*;
 

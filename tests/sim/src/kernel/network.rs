@@ -262,6 +262,7 @@ impl Network {
     }
 
     /// Ends each connection of a host with this probability. What was on its way is lost.
+    /// Returns whether it has ended any.
     pub(crate) fn reset(&mut self, host: HostId, probability: f64) -> bool {
         let mut has_broken = false;
         for id in 0..self.sockets.len() {
