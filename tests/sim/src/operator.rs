@@ -153,6 +153,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     servers.compare_replicas().await;
     if calls.cluster.nodes().iter().any(|node| node.has_been_full.get()) {
         ballast::write_again(&calls, &volumes).await;
+        coverage::add("check.write_after_full_disk", 1);
     }
     // Snapshots would hold what is discarded.
     if plan.trims && !snapshots.were_cut {

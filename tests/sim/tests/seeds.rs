@@ -65,7 +65,7 @@ fn a_repair_does_not_wait_for_the_peer_that_waits_for_it() {
 /// `no-checkpoint-within-batch`
 #[test]
 fn a_replica_catches_up_on_a_full_disk() {
-    reach(602, &["step.RunOutOfSpace"]);
+    reach(602, &["step.RunOutOfSpace", "check.write_after_full_disk"]);
 }
 
 /// `newcomer-is-member`

@@ -5,7 +5,7 @@ use super::volumes::Volumes;
 use crate::cluster::Role;
 use crate::guest::gateway;
 use crate::plan::up_to;
-use crate::{coverage, trace};
+use crate::trace;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_chunkserver::store::slab::SLOT_BYTES;
@@ -39,7 +39,6 @@ pub(super) async fn write_again(calls: &Calls, volumes: &Volumes) {
         calls.persist("write again", async || write(engine, DEPTH as u64).await).await;
     })
     .await;
-    coverage::add("check.write_after_full_disk", 1);
 }
 
 async fn with_volume(calls: &Calls, volumes: &Volumes, work: impl AsyncFnOnce(&dyn Engine)) {
