@@ -85,3 +85,10 @@ fn a_voter_whose_removal_is_not_committed_stands_for_election() {
 fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
     reach(839, &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"]);
 }
+
+/// Nor has this one. The others have a single metadata server.
+#[test]
+fn a_cluster_with_three_metadata_servers_survives_its_faults() {
+    let trace = run(59, &[]);
+    assert!(trace.contains("metadata_servers: 3") && trace.contains("FAULT"), "{NEW_PLAN}");
+}

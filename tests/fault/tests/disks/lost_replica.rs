@@ -69,13 +69,18 @@ fn check_alone(cluster: &mut Cluster, export: &Export, history: History) -> anyh
     cluster.wait_until_led()
 }
 
-#[test]
-fn an_emptied_directory_is_filled_again() {
-    refill(|dir| {
-        fs::remove_dir_all(dir)?;
-        Ok(fs::create_dir(dir)?)
-    })
-    .expect("is filled again");
+/// In `make test`, the simulation loses disks.
+mod soak {
+    use super::*;
+
+    #[test]
+    fn an_emptied_directory_is_filled_again() {
+        refill(|dir| {
+            fs::remove_dir_all(dir)?;
+            Ok(fs::create_dir(dir)?)
+        })
+        .expect("is filled again");
+    }
 }
 
 #[test]

@@ -13,11 +13,13 @@ const PROGRESS: u64 = 200;
 
 type Fault = fn(&mut Cluster, &mut Export, &Workload) -> anyhow::Result<()>;
 
-const FAULTS: [(&str, Fault); 8] = [
+const SERVER_FAULTS: [(&str, Fault); 4] = [
     ("leader chunkserver", leader_chunkserver),
     ("leader chunkserver, back later", leader_chunkserver_that_stays_away),
     ("follower chunkserver", follower_chunkserver),
     ("metadata server", metadata_server),
+];
+const CLIENT_FAULTS: [(&str, Fault); 4] = [
     ("gateway", gateway),
     ("everything but nebd at once", everything_but_nebd),
     ("nebd", nebd),
@@ -108,15 +110,14 @@ fn survive(
     workload.finish().context("workload")
 }
 
-#[test]
-fn each_process_is_killed_in_turn() {
+fn survive_in_turn(faults: [(&'static str, Fault); 4]) {
     let mut cluster = Cluster::start().expect("cluster");
     cluster.create_volume("disk", "1G").expect("volume");
     let mut export = cluster.export("disk", false).expect("export");
     let (mut history, mut stalls) = (History::new(BLOCKS), Stalls::default());
     let mut seed = 0;
     for round in 1..=rounds(1) {
-        for fault in FAULTS {
+        for fault in faults {
             seed += 1;
             let survived = survive(fault, &mut cluster, &mut export, history, seed, &mut stalls);
             history = survived
@@ -129,6 +130,19 @@ fn each_process_is_killed_in_turn() {
     cluster.restart_all().expect("restarts");
     let export = cluster.export("disk", false).expect("export");
     verify(&export.socket, "disk", &mut history).expect("all is there after a cold start");
+}
+
+#[test]
+fn gateway_and_nebd_are_killed_alone_and_with_all_servers() {
+    survive_in_turn(CLIENT_FAULTS);
+}
+
+/// In `make test`, the simulation kills single servers.
+mod soak {
+    #[test]
+    fn each_server_is_killed_in_turn() {
+        super::survive_in_turn(super::SERVER_FAULTS);
+    }
 }
 
 #[test]

@@ -241,9 +241,14 @@ fn leader_stops() -> anyhow::Result<()> {
     })
 }
 
-#[test]
-fn leader_killed() -> anyhow::Result<()> {
-    with_servers(3, |fixture| (0..rounds(2)).try_for_each(|_| fixture.survives_loss_of(1)))
+/// The simulation kills leaders, and so do the changes of members below.
+mod soak {
+    use super::*;
+
+    #[test]
+    fn leader_killed() -> anyhow::Result<()> {
+        with_servers(3, |fixture| (0..rounds(2)).try_for_each(|_| fixture.survives_loss_of(1)))
+    }
 }
 
 #[test]
