@@ -124,7 +124,7 @@ impl Device {
     /// Everything that uses the device or one of its partitions: mounts, swap, other devices, and
     /// processes that have it open.
     pub fn users(self) -> Vec<User> {
-        users::of(self)
+        users::users_of(&self.sysfs())
     }
 }
 

@@ -1,7 +1,6 @@
 //! Who uses a device. Disconnecting it would take their data away, and the kernel does not refuse
 //! that.
 
-use crate::Device;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
@@ -43,11 +42,10 @@ impl fmt::Display for User {
 }
 
 /// The directories in sysfs of a device and its partitions, each with its number as `major:minor`.
-fn parts(device: Device) -> Vec<(std::path::PathBuf, String)> {
-    let own = device.sysfs();
-    let inner = fs::read_dir(&own).into_iter().flatten().flatten().map(|entry| entry.path());
+fn parts(own: &Path) -> Vec<(std::path::PathBuf, String)> {
+    let inner = fs::read_dir(own).into_iter().flatten().flatten().map(|entry| entry.path());
     let partitions = inner.filter(|path| path.join("partition").exists());
-    let all = std::iter::once(own.clone()).chain(partitions);
+    let all = std::iter::once(own.to_owned()).chain(partitions);
     all.filter_map(|path| {
         Some((fs::read_to_string(path.join("dev")).ok()?.trim().to_owned(), path))
     })
@@ -55,8 +53,9 @@ fn parts(device: Device) -> Vec<(std::path::PathBuf, String)> {
     .collect()
 }
 
-pub(crate) fn of(device: Device) -> Vec<User> {
-    let parts = parts(device);
+/// The users of any block device and its partitions, by its directory in sysfs.
+pub fn users_of(sysfs: &Path) -> Vec<User> {
+    let parts = parts(sysfs);
     let numbers: BTreeSet<&str> = parts.iter().map(|(_, number)| number.as_str()).collect();
     let mut users = BTreeSet::new();
 
@@ -131,6 +130,6 @@ mod tests {
 
     #[test]
     fn a_device_that_does_not_exist_has_no_users() {
-        assert_eq!(of(Device(32_767)), []);
+        assert_eq!(crate::Device(32_767).users(), []);
     }
 }
