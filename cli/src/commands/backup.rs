@@ -6,6 +6,7 @@
 
 mod list;
 mod restore;
+mod restore_all;
 mod store;
 
 use crate::commands::schedule;
@@ -35,7 +36,9 @@ pub(crate) enum VolumeBackupCommand {
     )]
     Ls(list::ListFlags),
     /// Make a new volume from a backup. It can be used at once, while a worker copies its data
-    #[command(after_help = "Example:\n  spline backup restore 5f3a9c01d2e4b678 vm1-again --wait")]
+    #[command(after_help = "Examples:\n  \
+                            spline backup restore 5f3a9c01d2e4b678 vm1-again --wait\n  \
+                            spline backup restore --all --dry-run      after the loss of a cluster")]
     Restore(restore::RestoreFlags),
     /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its
     /// space
@@ -175,6 +178,9 @@ pub(crate) async fn run(
     match command {
         VolumeBackupCommand::Create(args) => create(client, args, output).await,
         VolumeBackupCommand::Ls(args) => list::run(client, args, output).await,
+        VolumeBackupCommand::Restore(args) if args.all => {
+            restore_all::run(client, args, output).await
+        }
         VolumeBackupCommand::Restore(args) => restore::run(client, args, output).await,
         VolumeBackupCommand::Rm(args) => remove(client, args, None, output).await,
         VolumeBackupCommand::Unpin { of, pin } => remove(client, of, Some(pin), output).await,

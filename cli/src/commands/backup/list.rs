@@ -34,20 +34,7 @@ pub(super) async fn run(client: &MdsClient, args: ListFlags, output: Output) -> 
     let (mut found, failures) = client.backups(args.store, args.volume).await?;
     found.retain(|it| args.cluster.as_ref().is_none_or(|start| it.cluster.starts_with(start)));
     if args.latest {
-        for it in found.iter().filter(|it| !it.deleted && !is_sound(it)) {
-            let which = if is_damaged(it) { "a damaged" } else { "an archived" };
-            output.warn(&format!(
-                "{which} backup is left out: backup={} volume={}",
-                it.id, it.volume
-            ));
-        }
-        found = latest(found);
-        for it in take_namesakes(&mut found) {
-            output.warn(&format!(
-                "an earlier volume of this name is left out: backup={} volume={}",
-                it.id, it.volume
-            ));
-        }
+        found = latest_by_name(found, output);
     }
 
     output.print(&found, |found| list(found, unix_ms()))?;
@@ -57,6 +44,22 @@ pub(super) async fn run(client: &MdsClient, args: ListFlags, output: Output) -> 
         failures.join("; ")
     );
     Ok(())
+}
+
+/// The newest usable backup for each name of each cluster. Warns of those that are left out.
+pub(super) fn latest_by_name(mut found: Vec<VolumeBackup>, output: Output) -> Vec<VolumeBackup> {
+    for it in found.iter().filter(|it| !it.deleted && !is_sound(it)) {
+        let which = if is_damaged(it) { "a damaged" } else { "an archived" };
+        output.warn(&format!("{which} backup is left out: backup={} volume={}", it.id, it.volume));
+    }
+    found = latest(found);
+    for it in take_namesakes(&mut found) {
+        output.warn(&format!(
+            "an earlier volume of this name is left out: backup={} volume={}",
+            it.id, it.volume
+        ));
+    }
+    found
 }
 
 pub(super) fn is_sound(backup: &VolumeBackup) -> bool {

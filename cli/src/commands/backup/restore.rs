@@ -9,35 +9,49 @@ use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail};
 use spline_admin::MdsClient;
-use spline_admin::backups::VolumeBackup;
+use spline_admin::backups::{RestoredVolume, VolumeBackup};
 use spline_types::{ByteSize, VolumeName};
 
 /// What to restore.
 #[derive(clap::Args, Debug)]
 pub(crate) struct RestoreFlags {
     /// The backup, as `backup ls` shows it
-    #[arg(value_name = "ID", value_parser = source)]
-    source: Source,
+    #[arg(value_name = "ID", value_parser = source, required_unless_present = "all")]
+    source: Option<Source>,
     /// Look only in this store
     #[arg(long)]
-    store: Option<String>,
+    pub(super) store: Option<String>,
     /// The name of the new volume
-    #[arg(value_parser = value::new_volume)]
-    volume: VolumeName,
+    #[arg(value_parser = value::new_volume, required_unless_present = "all")]
+    volume: Option<VolumeName>,
+    /// Restore every volume of a lost cluster from its newest sound backup, under its own name.
+    /// Volumes that exist are not touched
+    #[arg(long, conflicts_with_all = ["source", "volume", "size"])]
+    pub(super) all: bool,
+    /// With --all: the cluster whose id begins like this (default: the only other one in the
+    /// stores)
+    #[arg(long, value_name = "ID", conflicts_with = "source", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(super) cluster: Option<String>,
+    /// With --all: leave out these volumes, separated by commas
+    #[arg(long, value_name = "VOLUME", conflicts_with = "source", value_delimiter = ',', value_parser = value::volume)]
+    pub(super) except: Vec<VolumeName>,
+    /// With --all: show the backups, but restore none
+    #[arg(long, conflicts_with = "source")]
+    pub(super) dry_run: bool,
     /// Make the volume larger than the backup
     #[arg(long, value_parser = crate::flags::size::total)]
     size: Option<ByteSize>,
     /// Copy nothing. The volume needs a worker and the store until `spline flatten`
     #[arg(long)]
-    lazy: bool,
+    pub(super) lazy: bool,
     /// Return only when all data is in the cluster. Ctrl-C ends only the wait
     #[arg(long, conflicts_with_all = ["lazy", "no_wait"])]
-    wait: bool,
+    pub(super) wait: bool,
     /// Return as soon as the volume can be used, which is the default
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    progress: ProgressFlags,
+    pub(super) progress: ProgressFlags,
 }
 
 /// What was given as the backup.
@@ -57,7 +71,9 @@ pub(super) async fn run(
     args: RestoreFlags,
     output: Output,
 ) -> anyhow::Result<()> {
-    let id = match &args.source {
+    let (source, name) =
+        args.source.as_ref().zip(args.volume.as_ref()).context("name a backup and a volume")?;
+    let id = match source {
         Source::Id(id) => id,
         Source::Name(name) => {
             let volume = name.as_str().split('@').next().and_then(|volume| volume.parse().ok());
@@ -70,20 +86,9 @@ pub(super) async fn run(
         }
     };
 
-    let RestoreFlags { store, volume: name, size, lazy, wait, progress, .. } = &args;
+    let RestoreFlags { store, size, lazy, wait, progress, .. } = &args;
     let mut restored = client.restore_backup(id, store.clone(), name, *lazy, *size).await?;
-    if restored.archived {
-        output.warn(&format!(
-            "backup {id} needs archived objects; {name} can not be read in full until the store \
-             has made them readable again"
-        ));
-    }
-    if restored.unpinned {
-        output.warn(&format!(
-            "the store is read-only or full, and took no pin: let no other cluster delete backup \
-             {id} until {name} is flattened"
-        ));
-    }
+    warn_of_store(&restored, id, output);
     if let Some(task) = restored.task {
         let waiting = WaitFlags { no_wait: !wait, progress: *progress };
         task::ensure_succeeded(&waiting.follow(client, client.task(task).await?, output).await?)?;
@@ -99,6 +104,22 @@ pub(super) async fn run(
         Some(task) => format!("{name} {state}; task {task} copies its data from backup {id}"),
         None => format!("{name} {state}; it reads from backup {id} until `spline flatten {name}`"),
     })
+}
+
+pub(super) fn warn_of_store(restored: &RestoredVolume, id: &str, output: Output) {
+    let name = &restored.volume.name;
+    if restored.archived {
+        output.warn(&format!(
+            "backup {id} needs archived objects; {name} can not be read in full until the store \
+             has made them readable again"
+        ));
+    }
+    if restored.unpinned {
+        output.warn(&format!(
+            "the store is read-only or full, and took no pin: let no other cluster delete backup \
+             {id} until {name} is flattened"
+        ));
+    }
 }
 
 /// Names the command that restores the newest sound one of a volume's `backups`, which are sorted
@@ -132,7 +153,7 @@ fn advice(
         ago(now_ms.saturating_sub(newest.created_unix_ms)),
         newest.cluster,
         newest.id,
-        quoted(args.volume.as_str()),
+        quoted(args.volume.as_ref().map_or("NAME", VolumeName::as_str)),
         String::from_iter(flags.into_iter().flatten())
     )
 }
@@ -172,7 +193,7 @@ mod tests {
             ("db@friday new", "has no sound backup; see `spline backup ls`"),
         ] {
             let args = Line::parse_from(["restore"].into_iter().chain(line.split(' '))).args;
-            let Source::Name(name) = &args.source else { panic!("{line}") };
+            let Some(Source::Name(name)) = &args.source else { panic!("{line}") };
             let said = advice(&args, name, &backups, 0);
             assert!(said.ends_with(end), "{said}");
         }

@@ -66,5 +66,18 @@ fn the_page_restores_a_lost_cluster_from_its_backups() -> anyhow::Result<()> {
     );
     ensure!(new.spline(&["backup", "schedule"])?.as_array().map(Vec::len) == Some(2));
     web.ensure_in(&new, "web")?;
-    db.ensure_in(&new, "db")
+    db.ensure_in(&new, "db")?;
+
+    let own =
+        new.spline(&["cluster", "status"])?["cluster_id"].as_str().context("an id")?.to_owned();
+    // The name is now that of a volume which has been used.
+    let again = new
+        .command(&["backup", "restore", "--all", "--cluster", &own, "--except", "db"])?
+        .output()?;
+    let said = String::from_utf8_lossy(&again.stdout);
+    ensure!(
+        again.status.code() == Some(3) && said.contains("exists") && !said.contains("\"db\""),
+        "{again:?}"
+    );
+    web.ensure_in(&new, "web")
 }
