@@ -114,12 +114,31 @@ pub(crate) enum Command {
         #[arg(long)]
         copysets: bool,
     },
+    /// Found a cluster, and start this host's metadata server, gateway and worker. May be repeated,
+    /// and then goes on where it was interrupted. Needs root
+    #[command(after_help = "Examples:\n  \
+                            spline init host2 host3\n  \
+                            spline init --address 10.0.0.1 --dry-run\n  \
+                            spline init --replicas 1                   one host, no redundancy")]
+    Init(crate::commands::init::Init),
+    /// Add, list and remove the disks of this host
+    #[command(subcommand, after_help = "Example:\n  spline disk add /dev/sdb")]
+    Disk(crate::commands::disk::DiskCommand),
+    /// Check this host and its way to the others, and say what to do about each problem
+    #[command(after_help = "Examples:\n  \
+                            spline doctor\n  \
+                            spline doctor --bundle host1.tar.gz\n\n\
+                            Exit status:\n  \
+                            0  no problem, though there may be warnings\n  \
+                            1  a problem, or the command failed\n  \
+                            2  wrong usage")]
+    Doctor(crate::commands::doctor::Doctor),
     /// Let hosts join the cluster, list and remove them, renew their keys
     #[command(subcommand, after_help = "Example:\n  spline host add host2 host3")]
     Host(crate::commands::host::HostCommand),
     /// Make this host a part of a cluster, with a token from `spline host add`. Needs root
     #[command(after_help = "Examples:\n  \
-                            spline join 10.0.0.1:6700 spl1-…\n  \
+                            spline join 10.0.0.1:6700 spl1-… --start\n  \
                             spline join 10.0.0.1:6700 - < token        other users do not see the \
                             token")]
     Join(crate::commands::join::Join),
@@ -197,6 +216,15 @@ mod tests {
             "spline host add",
             "spline host add a --role root",
             "spline host renew",
+            "spline host rm a --dry-run",
+            "spline host rm a --dry-run --force",
+            "spline join a:1 token --dry-run",
+            "spline init --replicas 0",
+            "spline disk add /dev/sdb --confirm /dev/sdb",
+            "spline backup restore",
+            "spline backup restore --dry-run",
+            "spline backup restore 5f3a9c01d2e4b678 a --dry-run",
+            "spline backup restore 5f3a9c01d2e4b678 a --all",
             "spline cluster open --for 0",
             "spline volume set disk0 iops=0",
             "spline volume set file:/srv/a iops=500",

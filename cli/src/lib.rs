@@ -4,16 +4,19 @@
 //! export, the libraries of the other processes (for `dev` only), the cluster's client (for
 //! `transfer` only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
-//! A command passes `args` → `commands` → `exports` (nebd's processes), `mds_connection` or
-//! `gateway_admin` (calls) → `ui` (output and exit status). `flags` has what several commands take.
+//! A command passes `args` → `commands` → `setup` (this host's configs and units), `exports`
+//! (nebd's processes), `mds_connection` or `gateway_admin` (calls) → `ui` (output and exit status).
+//! `flags` has what several commands take.
 
 mod args;
 mod commands;
+mod config_file;
 mod exports;
 mod flags;
 mod gateway_admin;
 mod mds_addresses;
 mod mds_connection;
+mod setup;
 mod transfer;
 mod ui;
 mod volume_names;
@@ -67,7 +70,9 @@ pub fn main() -> ExitCode {
 
 /// Whether a command has the statuses of [`ui::exit_status`].
 fn tells_why(command: &args::Command) -> bool {
-    use args::Command::{Authority, Cluster, Dev, Host, Join, Mds, Status, Top, Volume};
+    use args::Command::{
+        Authority, Cluster, Dev, Disk, Doctor, Host, Init, Join, Mds, Status, Top, Volume,
+    };
     matches!(command, Volume(commands::volume::VolumeCommand::Transfer(_)))
         || !matches!(
             command,
@@ -76,6 +81,9 @@ fn tells_why(command: &args::Command) -> bool {
                 | Mds(_)
                 | Host(_)
                 | Join(_)
+                | Init(_)
+                | Disk(_)
+                | Doctor(_)
                 | Authority(_)
                 | Top(_)
                 | Dev(_)
@@ -102,6 +110,9 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
     match cli.command {
         args::Command::Host(command) => block_on(commands::host::run(command, &mds()?, output)),
         args::Command::Audit(args) => block_on(commands::audit::run(args, &mds()?, output)),
+        args::Command::Init(args) => block_on(commands::init::run(args, &cli.global, output)),
+        args::Command::Disk(command) => block_on(commands::disk::run(command, &cli.global, output)),
+        args::Command::Doctor(args) => block_on(commands::doctor::run(args, &cli.global, output)),
         args::Command::Join(args) => {
             block_on(commands::join::run(args, &cli.global.trust_dir, output))
         }

@@ -3,7 +3,7 @@
 //!
 //! Called by the commands. Must not know how results are printed.
 
-use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN};
+use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN, Global};
 use crate::gateway_admin::{GatewayAdmin, GatewayStatus};
 use crate::ui::output::Output;
 use spline_admin::MdsClient;
@@ -41,6 +41,11 @@ pub(crate) async fn connect(addresses: &[String], output: Output) -> Result<MdsC
         .expecting(cluster, move |other| WARNED.call_once(|| output.warn(&other.to_string()))))
 }
 
+/// As [`connect`], for a command that needs the cluster only after other work.
+pub(crate) async fn connect_as(global: &Global, output: Output) -> anyhow::Result<MdsClient> {
+    Ok(connect(&crate::mds_addresses::prepare(global)?, output).await?)
+}
+
 /// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume
 /// yet, does not know it.
 async fn cluster_of_gateway() -> Option<ClusterId> {
@@ -60,7 +65,8 @@ pub(crate) async fn until_followed(volume: &Volume) {
     }
 }
 
-async fn local_gateway() -> Option<GatewayStatus> {
+/// The status of this host's gateway, if it answers.
+pub(crate) async fn local_gateway() -> Option<GatewayStatus> {
     let setting = spline_process::environment::variable(ADMIN_VARIABLE);
     let addresses: Vec<String> = match &setting {
         Some(setting) if setting == NO_GATEWAY => return None,

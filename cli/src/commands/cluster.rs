@@ -3,7 +3,7 @@
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
 pub(crate) mod close_open;
-mod disks;
+pub(crate) mod disks;
 mod scrub;
 mod settings;
 mod status;

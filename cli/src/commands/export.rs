@@ -24,6 +24,7 @@ pub(crate) enum ExportCommand {
     /// migration is replaced
     #[command(after_help = format!("Examples:\n  \
                                     spline export start disk0\n  \
+                                    spline export start disk0 --at-boot\n  \
                                     spline export start disk0 --vhost --migrate\n\n\
                                     {HELP}"))]
     Start(Start),
@@ -121,6 +122,9 @@ pub(crate) struct Start {
     read_only: bool,
     #[arg(long, conflicts_with = "read_only", help = flags::MIGRATE)]
     pub(crate) migrate: bool,
+    /// Also start the export at each boot, until `export stop`
+    #[arg(long, conflicts_with = "migrate")]
+    at_boot: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
     socket: Option<PathBuf>,
@@ -181,7 +185,7 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
         ExportCommand::Stop { volume, force, dir } => {
             let mut stopped = false;
             for kind in [Kind::Nbd, Kind::Vhost] {
-                stopped |= guest_export::stop(kind, &volume, &dir.runtime_dir, force)?;
+                stopped |= guest_export::stop_for_good(kind, &volume, &dir.runtime_dir, force)?;
             }
             let what = if stopped { "export stopped" } else { "not exported" };
             output.print(&StopReport { volume, stopped }, |report| {
@@ -204,7 +208,7 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
 }
 
 fn start(args: Start) -> anyhow::Result<StartReport> {
-    let Start { volume, read_only, migrate, socket, vhost, queues, serial, host } = args;
+    let Start { volume, read_only, migrate, at_boot, socket, vhost, queues, serial, host } = args;
     let export = host.export(&volume, read_only);
     let socket = match socket {
         Some(path) => std::path::absolute(path)?,
@@ -218,6 +222,10 @@ fn start(args: Start) -> anyhow::Result<StartReport> {
         Listen::Nbd(NbdAddress::Unix(socket.clone()))
     };
     let spec = crate::exports::spec(export, listen, migrate)?;
-    let running = guest_export::start(&spec, guest_export::Guest::MayRun)?;
+    let running = if at_boot {
+        guest_export::start_at_boot(&spec)
+    } else {
+        guest_export::start(&spec, guest_export::Guest::MayRun)
+    }?;
     Ok(StartReport { socket, uri: (!vhost).then(|| spec.address()), running })
 }

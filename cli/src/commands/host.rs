@@ -2,16 +2,20 @@
 //!
 //! Called by `main`. Must not know generated types or what a certificate contains.
 
+pub(crate) mod invitation;
+mod loss;
+
 use crate::commands::cluster::close_open;
 use crate::flags::value;
 use crate::mds_connection;
-use crate::ui::output::{Output, ago, list, table, unix_ms, utc};
-use crate::ui::shell_quoting::quoted;
+use crate::setup::steps::DryRun;
+use crate::ui::output::{Output, ago, list, table, unix_ms};
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
+use invitation::Invitation;
 use serde_json::json;
 use spline_admin::MdsClient;
-use spline_admin::hosts::{Host, Hosts, JoinToken, RemovedHost};
+use spline_admin::hosts::{Host, Hosts, RemovedHost};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -28,7 +32,7 @@ pub(crate) enum HostCommand {
     /// Print for each host the command with which it joins. Its token is a secret, and works once,
     /// within an hour
     #[command(after_help = "Examples:\n  \
-                            spline host add host2 host3\n  \
+                            spline host add host2 host3 --start\n  \
                             spline host add host4 --role mds\n  \
                             spline host add host2 --role worker    also for a host that has \
                             joined\n  \
@@ -57,19 +61,30 @@ pub(crate) enum HostCommand {
         /// needs
         #[arg(long)]
         all: bool,
+        /// The printed commands also start the hosts' services. Unless roles are named, new hosts
+        /// get the roles mds and worker until three hosts have mds
+        #[arg(long, conflicts_with = "all")]
+        start: bool,
     },
     /// List the hosts, and say whether the cluster is closed
     #[command(after_help = "Example:\n  spline host ls")]
     Ls,
     /// Revoke the certificate and the token of a host. Its connections end within seconds, and its
     /// guests wait
-    #[command(after_help = "Example:\n  spline host rm host2")]
+    #[command(after_help = "Examples:\n  spline host rm host2\n  spline host rm host3 --lost")]
     Rm {
         /// The host, as `host ls` shows it
         name: String,
         /// Do it even if a metadata server of the cluster runs there
         #[arg(long)]
         force: bool,
+        /// The host is gone for good: also remove its metadata server, and rebuild the replicas of
+        /// its disks elsewhere. Refused while it is heard
+        #[arg(long, conflicts_with = "force")]
+        lost: bool,
+        /// Show the steps of --lost, but change nothing
+        #[arg(long, requires = "lost", conflicts_with = "force")]
+        dry_run: bool,
     },
     /// Have hosts replace their keys now, as they do each month
     #[command(
@@ -98,33 +113,6 @@ pub(crate) enum HostCommand {
     },
 }
 
-/// What `host add` prints for each host.
-#[derive(serde::Serialize)]
-struct Invitation {
-    host: String,
-    token: String,
-    /// What to run there.
-    command: String,
-    roles: Vec<String>,
-    expires_unix_ms: Option<u64>,
-    addresses: Vec<String>,
-}
-
-impl Invitation {
-    /// `known` are the hosts of the cluster. One that has had a certificate must be told to replace
-    /// it.
-    fn new(token: JoinToken, known: &[Host]) -> Self {
-        let JoinToken { host, token, servers, roles, expires_unix_ms, addresses } = token;
-        let has_joined = known
-            .iter()
-            .any(|other| other.name == host && other.generation.max(other.lowest_generation) > 0);
-        let again = if has_joined { " --again" } else { "" };
-
-        let command = format!("spline join {} {token}{again}", quoted(&servers.join(",")));
-        Self { host, token, command, roles, expires_unix_ms, addresses }
-    }
-}
-
 /// Executes one command on hosts.
 ///
 /// # Errors
@@ -136,7 +124,13 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
-        HostCommand::Add { names, roles, only, all } => {
+        HostCommand::Add { names, roles, only, start: true, .. }
+            if roles.is_empty() && only.is_empty() =>
+        {
+            let invited = invitation::for_start(&client, &names, true).await?;
+            output.print(&invited, |all| invitation::describe(all))
+        }
+        HostCommand::Add { names, roles, only, all, start } => {
             let known = client.hosts().await?.hosts;
             let wanted = |had: &[String]| {
                 if roles.is_empty() { only.clone() } else { with_further(had, &roles) }
@@ -151,12 +145,16 @@ pub(crate) async fn run(
             for (roles, names) in by_roles {
                 let all = all && roles == wanted(&[]);
                 let tokens = client.add_hosts(names, roles, all).await?;
-                invited.extend(tokens.into_iter().map(|token| Invitation::new(token, &known)));
+                invited
+                    .extend(tokens.into_iter().map(|token| Invitation::new(token, &known, start)));
             }
-            output.print(&invited, |all| invitations(all))
+            output.print(&invited, |all| invitation::describe(all))
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
-        HostCommand::Rm { name, force } => {
+        HostCommand::Rm { name, lost: true, dry_run, .. } => {
+            loss::run(&client, &name, DryRun { dry_run }, output).await
+        }
+        HostCommand::Rm { name, force, .. } => {
             let describe = |RemovedHost { removed, chunkservers }: &RemovedHost| {
                 if chunkservers.is_empty() {
                     return format!("host {removed} is removed");
@@ -239,24 +237,6 @@ pub(crate) async fn until_done<T>(
                 });
             }
         }
-    }
-}
-
-fn invitations(all: &[Invitation]) -> String {
-    let lines = |one: &Invitation| {
-        let at = if one.addresses.is_empty() {
-            String::new()
-        } else {
-            format!(" at {}", list(&one.addresses))
-        };
-        let until =
-            one.expires_unix_ms.map(|end| format!(", until {}", utc(end))).unwrap_or_default();
-        format!("# on {}{at} ({}){until}:\nsudo {}\n", one.host, list(&one.roles), one.command)
-    };
-    if all.is_empty() {
-        "every host that runs a server has joined".into()
-    } else {
-        all.iter().map(lines).collect()
     }
 }
 

@@ -30,7 +30,13 @@ pub(crate) async fn run(command: MdsCommand, mds: &[String], output: Output) -> 
         MdsCommand::Backup(command) => {
             crate::commands::mds::backup_and_loss::run(command, &client, output).await
         }
-        MdsCommand::Rm { id } => remove(&client, id, output).await,
+        MdsCommand::Rm { id } => {
+            let group = remove(&client, id).await?;
+            let answer = serde_json::json!({ "removed": id, "warnings": group.warnings });
+            output.print(&answer, |_| {
+                format!("metadata server {id} is removed\n{}", warnings(&group))
+            })
+        }
     }
 }
 
@@ -47,7 +53,8 @@ async fn status(client: &MdsClient, output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn remove(client: &MdsClient, id: u32, output: Output) -> anyhow::Result<()> {
+/// Removes a metadata server, and returns the others.
+pub(crate) async fn remove(client: &MdsClient, id: u32) -> anyhow::Result<MdsGroup> {
     client.remove_member(id).await?;
     let begun = Instant::now();
     loop {
@@ -55,10 +62,7 @@ async fn remove(client: &MdsClient, id: u32, output: Output) -> anyhow::Result<(
             && group.leader.is_some()
             && group.members.iter().all(|member| member.id != id)
         {
-            let answer = serde_json::json!({ "removed": id, "warnings": group.warnings });
-            return output.print(&answer, |_| {
-                format!("metadata server {id} is removed\n{}", warnings(&group))
-            });
+            return Ok(group);
         }
         ensure!(
             begun.elapsed() < REMOVAL_LIMIT,

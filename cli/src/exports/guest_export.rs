@@ -130,6 +130,39 @@ pub(crate) fn stop(
     end(kind, volume, runtime_dir)
 }
 
+/// As [`stop`], and the export no longer starts at boot.
+///
+/// # Errors
+/// As there.
+pub(crate) fn stop_for_good(
+    kind: Kind,
+    volume: &str,
+    runtime_dir: &Path,
+    force: bool,
+) -> anyhow::Result<bool> {
+    Ok(stop(kind, volume, runtime_dir, force)? | Unit::disable(kind, volume, runtime_dir)?)
+}
+
+/// As [`start`], and has the export start at each boot, until [`stop_for_good`].
+///
+/// # Errors
+/// As there, or if the export is no service of systemd.
+pub(crate) fn start_at_boot(spec: &NebdSpec) -> anyhow::Result<RunningExport> {
+    let (kind, volume, runtime_dir) = (spec.listen.kind(), &*spec.volume, &*spec.runtime_dir);
+    Unit::installed(kind, volume, runtime_dir)
+        .context("--at-boot needs systemd, Spline's units, and the default --runtime-dir")?;
+    let running = start(spec, Guest::MayRun)?;
+
+    let _lock = lock(volume, runtime_dir)?;
+    let unit = Unit::started(kind, volume, runtime_dir).ok_or_else(|| {
+        Refusal::Differs(format!(
+            "another command has started this export, end it with spline export stop first: volume={volume}"
+        ))
+    })?;
+    unit.enable()?;
+    Ok(running)
+}
+
 /// Also removes the files of a dead nebd, from which the next one would continue an old migration.
 fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
     let had_unit =

@@ -6,6 +6,9 @@ use anyhow::{Context, ensure};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+/// Where the units of an administrator are.
+pub(crate) const UNIT_DIR: &str = "/etc/systemd/system";
+
 /// Runs `systemctl`, which may fail.
 pub(crate) fn systemctl(arguments: &[&str]) -> anyhow::Result<Output> {
     Command::new("systemctl").args(arguments).stdin(Stdio::null()).output().context("run systemctl")

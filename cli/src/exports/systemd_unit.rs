@@ -5,19 +5,21 @@
 //! an export may be replaced.
 
 use super::SERVE_LIMIT;
+use crate::config_file::{self, setting};
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
 use crate::exports::nebd::{LOOK_EVERY, Listen, NebdSpec, files};
 use crate::exports::systemctl;
 use crate::flags;
 use anyhow::{Context, bail, ensure};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// The directory of the configs.
 pub(super) const DIR: &str = "/run/spline-export";
+/// The directory of the configs of exports that start at boot. Their services copy them to [`DIR`].
+const BOOT_DIR: &str = "/etc/spline/export";
 /// The line of a config whose export waits.
 const MIGRATE: &str = "migrate = true\n";
 
@@ -55,16 +57,11 @@ impl Unit {
         Path::new(DIR).join(format!("{}.toml", self.instance))
     }
 
-    /// Replaces the config at once, because the service may restart at any time. Its user can read
-    /// it whatever the caller's umask is.
+    /// Replaces the config at once, because the service may restart at any time.
     fn configure(&self, text: &str) -> anyhow::Result<()> {
-        let new = self.config().with_extension(std::process::id().to_string());
-        fs::write(&new, text)
-            .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(0o644)))
-            .and_then(|()| fs::rename(&new, self.config()))
-            .with_context(|| {
-                format!("can not write the config, use sudo: path={}", self.config().display())
-            })
+        config_file::replace(&self.config(), text).with_context(|| {
+            format!("can not write the config, use sudo: path={}", self.config().display())
+        })
     }
 
     /// Starts the service, and waits until it serves. After an error the caller must stop it.
@@ -76,6 +73,9 @@ impl Unit {
         loop {
             let found = super::status_of(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
             if let Some(found) = found.filter(|export| export.alive) {
+                if self.boot_config().exists() {
+                    self.save_config()?;
+                }
                 return Ok(found);
             }
             if systemctl::has_failed(&unit)? {
@@ -91,6 +91,44 @@ impl Unit {
             );
             std::thread::sleep(LOOK_EVERY);
         }
+    }
+
+    fn boot_config(&self) -> PathBuf {
+        Path::new(BOOT_DIR).join(format!("{}.toml", self.instance))
+    }
+
+    fn drop_in(&self) -> PathBuf {
+        Path::new(systemctl::UNIT_DIR).join(format!("{}.d/at-boot.conf", self.name()))
+    }
+
+    /// After a boot, an export must not take its volume from another host.
+    fn save_config(&self) -> anyhow::Result<()> {
+        let text = fs::read_to_string(self.config())?;
+        Ok(config_file::replace(&self.boot_config(), text.strip_suffix(MIGRATE).unwrap_or(&text))?)
+    }
+
+    /// Has the service, which is started, start at each boot too.
+    pub(super) fn enable(&self) -> anyhow::Result<()> {
+        self.save_config()?;
+        // The + gives the command the rights of root. Guests start after this service, and must not
+        // wait for ever if its volume is not to be had.
+        let text = format!(
+            "[Service]\nExecStartPre=+sh -c 'test -e {DIR}/%i.toml || cp -p {BOOT_DIR}/%i.toml \
+             {DIR}'\nTimeoutStartSec=90\n\n[Install]\nWantedBy=spline.target\n"
+        );
+        config_file::replace(&self.drop_in(), &text)?;
+        systemctl::order(&["enable", "spline.target", &self.name()])
+    }
+
+    /// Undoes [`Unit::enable`], also in part. Returns whether there was something to undo.
+    pub(super) fn disable(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
+        let unit = Self::new(kind, volume, runtime_dir);
+        let Some(unit) = unit.filter(|unit| unit.boot_config().exists()) else { return Ok(false) };
+        systemctl::order(&["disable", &unit.name()])?;
+        config_file::delete_with_directory(&unit.drop_in())?;
+        systemctl::order(&["daemon-reload"])?;
+        fs::remove_file(unit.boot_config())?;
+        Ok(true)
     }
 
     /// Makes later processes of the service ordinary exports, without the right to take the volume
@@ -111,15 +149,14 @@ impl Unit {
 }
 
 fn toml(spec: &NebdSpec) -> anyhow::Result<String> {
-    let line = |key: &str, value: &str| format!("{key} = {}\n", serde_json::Value::from(value));
-    let mut text = line("gateway_socket", &spec.gateway.to_string_lossy())
+    let mut text = setting("gateway_socket", spec.gateway.to_string_lossy())
         + "[[export]]\n"
-        + &line("volume", &spec.volume);
+        + &setting("volume", &*spec.volume);
     let (key, socket) = match &spec.listen {
         Listen::Nbd(NbdAddress::Unix(socket)) => ("listen_unix", socket),
         Listen::Vhost(device) => {
             text += &format!("vhost_queues = {}\n", device.queues);
-            text.extend(device.serial.iter().map(|serial| line("serial", serial)));
+            text.extend(device.serial.iter().map(|serial| setting("serial", &**serial)));
             ("vhost_socket", &device.socket)
         }
         other => bail!("a service needs a unix socket: at={other}"),
@@ -131,7 +168,7 @@ fn toml(spec: &NebdSpec) -> anyhow::Result<String> {
         dir.display(),
         socket.display()
     );
-    text += &line(key, &socket.to_string_lossy());
+    text += &setting(key, socket.to_string_lossy());
     text += &format!("read_only = {}\n", spec.read_only);
     text.extend(spec.migrate.then_some(MIGRATE));
     Ok(text)

@@ -14,11 +14,19 @@ pub(crate) fn can_ask() -> bool {
 /// # Errors
 /// Those of the terminal.
 pub(crate) fn confirmed(question: &str) -> std::io::Result<bool> {
-    eprint!("{question} [y/N] ");
+    Ok(is_yes(&answer(&format!("{question} [y/N]"))?))
+}
+
+/// Asks a question, and returns the line that is typed.
+///
+/// # Errors
+/// Those of the terminal.
+pub(crate) fn answer(question: &str) -> std::io::Result<String> {
+    eprint!("{question} ");
     std::io::stderr().flush()?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
-    Ok(is_yes(&answer))
+    Ok(answer.trim().to_owned())
 }
 
 fn is_yes(answer: &str) -> bool {

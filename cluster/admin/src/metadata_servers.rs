@@ -67,6 +67,18 @@ impl MdsClient {
         Ok(MdsGroup { leader, term: reply.term, members, warnings: reply.warnings })
     }
 
+    /// The leader's time, as the header `date` of HTTP has it. For a user who can not read the
+    /// host's key, it is the time of the process that relays the call.
+    pub async fn date(&self) -> Result<Option<String>> {
+        self.look(pb::ListMembersRequest { from_leader: true }, |to, request| async move {
+            let answer = MembersClient::new(to).list(request).await?;
+            let date = answer.metadata().get("date").and_then(|date| date.to_str().ok());
+            let date = date.map(str::to_owned);
+            Ok(answer.map(|_| date))
+        })
+        .await
+    }
+
     /// Begins to remove a metadata server.
     pub async fn remove_member(&self, id: u32) -> Result<()> {
         self.change(pb::RemoveMemberRequest { id }, |to, request| async {

@@ -26,6 +26,7 @@ mod dev;
 pub mod export;
 pub mod guest;
 mod host;
+pub mod loop_device;
 pub mod machine;
 pub mod metrics;
 pub mod migrating_guest;

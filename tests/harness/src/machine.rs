@@ -30,6 +30,7 @@ const JOURNAL_LINES: &str = "200";
 const MEMORY_GROUPS: &str = "/sys/fs/cgroup/memory";
 /// A memory limit that is too low for any process.
 const STARVING: &str = "65536";
+const OWN_NETWORK: &str = "--private-network";
 /// Moves itself into the groups before `--`, and runs the command after it.
 const IN_GROUPS: &str = r#"
 for group; do
@@ -39,12 +40,14 @@ for group; do
 done
 exec "$@"
 "#;
-/// Runs in its own mount namespace. $1 is the root, $2 the directory of the overlay. nspawn leaves
-/// files in /run.
+/// Runs in its own mount namespace. $1 is the root, $2 the directory of the overlay, the rest are
+/// options. nspawn leaves files in /run.
 const IN_OWN_NAMESPACE: &str = r#"
 mount -t tmpfs tmpfs /run
 mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work" "$2/merged"
-exec systemd-nspawn --quiet --directory="$2/merged" --machine=spline --register=no --keep-unit --private-network --boot \
+root=$2/merged
+shift 2
+exec systemd-nspawn --quiet --directory="$root" --machine=spline --register=no --keep-unit "$@" --boot \
 	--console=read-only --system-call-filter="@aio landlock_create_ruleset landlock_add_rule landlock_restrict_self seccomp"
 "#;
 
@@ -53,6 +56,8 @@ exec systemd-nspawn --quiet --directory="$2/merged" --machine=spline --register=
 pub struct Machine {
     dir: tempfile::TempDir,
     base: PathBuf,
+    /// For systemd-nspawn.
+    options: Vec<String>,
     groups: Vec<PathBuf>,
     running: Option<Running>,
     finished: bool,
@@ -92,12 +97,23 @@ impl Machine {
         for part in ["upper", "work", "merged"] {
             std::fs::create_dir(dir.path().join(part))?;
         }
-        Ok(Self { dir, base, groups: Vec::new(), running: None, finished: false })
+        let options = vec![OWN_NETWORK.to_owned()];
+        Ok(Self { dir, base, options, groups: Vec::new(), running: None, finished: false })
     }
 
     /// The directory for files to install before the first boot, for use as `DESTDIR`.
     pub fn files(&self) -> PathBuf {
         self.dir.path().join("upper")
+    }
+
+    /// Gives it a block device under another name, from the next boot on.
+    pub fn attach(&mut self, device: &str, name: &str) {
+        self.options.push(format!("--bind={device}:{name}"));
+    }
+
+    /// Gives it the network of the thread that boots it, in place of its own.
+    pub fn share_network(&mut self) {
+        self.options.retain(|option| option != OWN_NETWORK);
     }
 
     /// Boots the machine, and waits until all units have started or failed.
@@ -123,6 +139,7 @@ impl Machine {
             "--mount-proc",
         ]);
         command.args(["sh", "-euc", IN_OWN_NAMESPACE, "sh"]).arg(&self.base).arg(self.dir.path());
+        command.args(&self.options);
         command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console);
         let container = command.spawn()?;
         self.groups = groups;

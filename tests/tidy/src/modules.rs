@@ -5,8 +5,8 @@
 const ORDERS: &[(&str, &str)] = &[
     (
         "cli/src/",
-        "args commands transfer volume_names exports mds_connection gateway_admin mds_addresses \
-         flags ui",
+        "args commands transfer volume_names setup exports mds_connection gateway_admin \
+         mds_addresses config_file flags ui",
     ),
     (
         "cluster/chunkserver/src/",

@@ -173,26 +173,39 @@ async fn until<T>(
     }
 }
 
-async fn mark_when_known(
+/// The chunkservers that `what` names, once the metadata server knows enough of them for `action`.
+pub(crate) async fn look_when_known(
     client: &MdsClient,
     action: DiskAction,
     what: &str,
 ) -> anyhow::Result<Disks> {
-    let is_known = |disks: Disks| {
+    let is_known = |disks: &Disks| {
         disks.is_complete && !(disks.in_doubt && matches!(action, DiskAction::Forget))
     };
-    if !is_known(client.disks(Some(what), None).await?) {
-        let unknown = "not all chunkservers and leaders of copysets have reported yet, see spline \
-                       cluster status";
-        until(KNOWN_LIMIT_S, async || {
-            is_known(client.disks(Some(what), None).await?).then_some(()).context(unknown)
-        })
-        .await?;
+    let first = client.disks(Some(what), None).await?;
+    if is_known(&first) {
+        return Ok(first);
     }
+
+    let unknown = "not all chunkservers and leaders of copysets have reported yet, see spline \
+                   cluster status";
+    until(KNOWN_LIMIT_S, async || {
+        Some(client.disks(Some(what), None).await?).filter(is_known).context(unknown)
+    })
+    .await
+}
+
+pub(crate) async fn mark_when_known(
+    client: &MdsClient,
+    action: DiskAction,
+    what: &str,
+) -> anyhow::Result<Disks> {
+    look_when_known(client, action, what).await?;
     Ok(client.mark_disks(action, what).await?)
 }
 
-async fn drained(
+/// Shows the progress of a drain until its end.
+pub(crate) async fn drained(
     client: &MdsClient,
     what: &str,
     seconds: u32,

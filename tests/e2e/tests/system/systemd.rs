@@ -15,6 +15,7 @@ mod nebd_replaced;
 mod packaged;
 mod permissions;
 mod qemu;
+mod setup;
 mod stop;
 mod systemd_page;
 mod upgrade;

@@ -1,0 +1,391 @@
+//! `spline disk add`
+//!
+//! The mount unit is written first, with the UUID that the file system will get. So a repeated
+//! command knows its own file system, and never formats it again.
+
+use crate::config_file::setting;
+use crate::flags::{Global, size};
+use crate::mds_connection;
+use crate::setup::block_device::{self, BlockDevice};
+use crate::setup::disks::{self, Instance, LocalDisk};
+use crate::setup::file_system::FileSystem;
+use crate::setup::mount_unit::{MountUnit, Source};
+use crate::setup::steps::{DryRun, Steps};
+use crate::setup::{address, program, services};
+use crate::ui::confirmation;
+use crate::ui::output::{Output, WrongUsage, list};
+use crate::ui::shell_quoting::quoted;
+use anyhow::{Context, bail, ensure};
+use serde_json::json;
+use spline_chunkserver::Config;
+use spline_process::config::{self, path};
+use spline_trust::{HostDir, Role};
+use spline_types::ByteSize;
+use std::fs;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::ops::Range;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+/// The ports of a host's chunkservers.
+const PORTS: Range<u16> = 6800..7056;
+/// Less would hardly hold a chunkserver's log.
+const SIZE_MIN: ByteSize = ByteSize(1 << 30);
+/// What a chunkserver's log and reserve take beyond a sixteenth of its disk, and that part's limit.
+const LOG_EXTRA: ByteSize = ByteSize(384 << 20);
+const LOG_MAX: ByteSize = ByteSize(1 << 30);
+
+/// The disk to add.
+#[derive(clap::Args, Debug)]
+pub(crate) struct AddFlags {
+    /// A block device, which is formatted; or an empty directory
+    #[arg(value_name = "DEVICE|DIR", value_parser = path::parser())]
+    path: PathBuf,
+    /// Erase the file system or the partitions on the device. Asks for its name first
+    #[arg(long)]
+    wipe: bool,
+    /// The answer to that question, for scripts
+    #[arg(long, value_name = "DEVICE", requires = "wipe")]
+    confirm: Option<String>,
+    /// Accept a directory on the root file system
+    #[arg(long)]
+    allow_root_fs: bool,
+    /// Share the disk evenly among so many chunkservers, if it is faster than one CPU (default: 1)
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=16))]
+    chunkservers: Option<u8>,
+    /// Most data on the disk, if something else uses its file system too
+    #[arg(long, value_name = "SIZE", value_parser = size::total)]
+    capacity: Option<ByteSize>,
+    /// The failure domain, such as a rack (default: that of the host's other disks, or the host)
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
+    /// Listen on this address of the host (default: the one from which it calls the metadata
+    /// servers)
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    #[command(flatten)]
+    dry_run: DryRun,
+}
+
+/// What is at the path, after all checks.
+struct Medium {
+    source: Source,
+    size: ByteSize,
+    /// A device that is to be formatted.
+    blank: Option<BlockDevice>,
+}
+
+pub(super) async fn run(args: AddFlags, global: &Global, output: Output) -> anyhow::Result<()> {
+    let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
+    let dir = HostDir::new(&global.trust_dir);
+    let own = dir.load()?.context("this host is in no cluster, run spline init or join first")?;
+    ensure!(
+        own.host().has(Role::Chunkserver),
+        "this host lacks the role chunkserver; give it all its roles with spline host add {} \
+         --only ROLE,…",
+        own.host().name
+    );
+    let ip = match args.address {
+        None => address::towards(&dir.servers())?,
+        given => address::own(given)?,
+    };
+
+    let all = disks::all()?;
+    let medium = inspect(&args, &all).await?;
+    let unused = LocalDisk::unused(&all)?;
+    let is_same =
+        |disk: &&LocalDisk| disk.mount.as_ref().is_some_and(|it| it.source == medium.source);
+    let disk = all.iter().find(is_same).unwrap_or(&unused);
+    let had = disk.mount.as_ref().map(|mount| mount.chunkservers);
+    let chunkservers = args.chunkservers.or(had).unwrap_or(1);
+    ensure!(
+        had.is_none_or(|had| had == chunkservers),
+        "the disk was added with another number of chunkservers; to change it, run spline disk rm \
+         {} first",
+        disk.name
+    );
+    let files = files_of(disk, chunkservers, &args, medium.size, free_addresses(ip, &all))?;
+
+    // A new chunkserver can not start without the metadata servers.
+    mds_connection::connect_as(global, output).await?.status().await?;
+    if let Some(device) = &medium.blank {
+        confirm_wipe(device, &args)?;
+    }
+
+    mount(disk, chunkservers, &medium, &mut steps).await?;
+    for (path, text) in &files {
+        steps.write(path, text).await?;
+    }
+    services::enable_target(&mut steps).await?;
+    let units = Vec::from_iter(disk.layout(chunkservers).iter().map(|(it, _)| it.unit()));
+    for unit in &units {
+        steps.enable_and_start(unit).await?;
+    }
+
+    let text = format!("{} is in use as {}: {}", args.path.display(), disk.name, list(&units));
+    steps.finish(json!({ "disk": disk.name, "units": units }), &text)
+}
+
+async fn inspect(args: &AddFlags, all: &[LocalDisk]) -> anyhow::Result<Medium> {
+    let given = args.path.display();
+    let path = fs::canonicalize(&args.path)
+        .with_context(|| format!("name a device that lsblk lists, or a directory: path={given}"))?;
+    let text = path.to_str().filter(|path| MountUnit::takes(path)).with_context(|| {
+        format!("a path may have only letters, digits, spaces and /._-+:@, in it: path={path:?}")
+    })?;
+
+    let kind = fs::metadata(&path)?.file_type();
+    if kind.is_block_device() {
+        inspect_device(BlockDevice::probe(text).await?, all).await
+    } else if kind.is_dir() {
+        inspect_directory(text, args, all).await
+    } else {
+        bail!("this is neither a block device nor a directory: path={given}")
+    }
+}
+
+async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Result<Medium> {
+    let mut begun = None;
+    for disk in all {
+        let Some(MountUnit { source: source @ Source::Device { uuid, path }, .. }) = &disk.mount
+        else {
+            continue;
+        };
+        if device.uuid() == Some(uuid) {
+            // A copy of a disk has its UUID too.
+            let is_mounted = program::is_active(&MountUnit::name(&disk.name)).await?;
+            if !is_mounted || FileSystem::of(&disk.mount_point()).await?.number == device.number {
+                return Ok(Medium { source: source.clone(), size: device.size, blank: None });
+            }
+        } else if *path == device.path
+            && disk.chunkservers.is_empty()
+            && !block_device::has_uuid(uuid).await?
+        {
+            begun = Some(source.clone());
+        }
+    }
+
+    device.ensure_formattable().await?;
+    let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?.trim().to_owned();
+    let source = begun.unwrap_or(Source::Device { uuid, path: device.path.clone() });
+    Ok(Medium { source, size: device.size, blank: Some(device) })
+}
+
+async fn inspect_directory(
+    path: &str,
+    args: &AddFlags,
+    all: &[LocalDisk],
+) -> anyhow::Result<Medium> {
+    ensure!(!args.wipe, WrongUsage(format!("--wipe erases only devices: path={path}")));
+    let found = FileSystem::of(Path::new(path)).await?;
+    let space = rustix::fs::statvfs(path)?;
+    let source = Source::Directory { path: path.to_owned(), mount_point: found.target.clone() };
+    let known = all.iter().find(|disk| disk.mount.as_ref().is_some_and(|it| it.source == source));
+    // Chunkservers start when all have their configs. Their data then takes from the free space.
+    let has_started = known.is_some_and(|disk| {
+        disk.mount
+            .as_ref()
+            .is_some_and(|it| disk.chunkservers.len() == usize::from(it.chunkservers))
+    });
+    let size = ByteSize(if has_started { space.f_blocks } else { space.f_bavail } * space.f_frsize);
+    if known.is_some() {
+        return Ok(Medium { source, size, blank: None });
+    }
+
+    ensure!(
+        !Path::new(path).starts_with("/var/lib/spline"),
+        "Spline mounts its disks there itself; name the device, or a directory elsewhere: path={path}"
+    );
+    if let Some(defect) = found.defect() {
+        bail!("the directory's file system {defect}: path={path} type={}", found.kind);
+    }
+    ensure!(
+        args.allow_root_fs || !found.is_root().await?,
+        "the directory is on the root file system; mount its disk first, or add --allow-root-fs: \
+         path={path}"
+    );
+    if let Some(entry) = fs::read_dir(path)?.flatten().find(|it| it.file_name() != "lost+found") {
+        bail!("the directory is not empty, name a new one: path={:?}", entry.path());
+    }
+    let is_in_use = |disk: &&LocalDisk| {
+        let source = disk.mount.as_ref().map(|mount| &mount.source);
+        matches!(source, Some(Source::Directory { path: other, .. }) if Path::new(path).starts_with(other))
+            || disk.chunkservers.values().any(|it| Path::new(path).starts_with(&it.data_dir))
+    };
+    if let Some(disk) = all.iter().find(is_in_use) {
+        bail!("the directory belongs to the disk {}, see spline disk ls: path={path}", disk.name);
+    }
+    Ok(Medium { source, size, blank: None })
+}
+
+/// Has the user name a device again, if something is on it.
+fn confirm_wipe(device: &BlockDevice, args: &AddFlags) -> anyhow::Result<()> {
+    let (contents, given) = (device.contents().join(", "), args.path.to_string_lossy());
+    if contents.is_empty() {
+        return Ok(());
+    }
+    ensure!(
+        args.wipe,
+        "the device is not empty; check its name, or add --wipe to erase it: device={given} \
+         found={contents}"
+    );
+
+    let answer = match &args.confirm {
+        Some(answer) => answer.clone(),
+        None if args.dry_run.dry_run => return Ok(()),
+        None if confirmation::can_ask() => confirmation::answer(&format!(
+            "{given} ({}) has {contents}. To erase all its data, type its name:",
+            device.size
+        ))?,
+        None => bail!(WrongUsage(format!(
+            "can not ask for confirmation without a terminal, add --confirm {}",
+            quoted(&given)
+        ))),
+    };
+    ensure!(
+        answer == given || answer == device.path,
+        "the confirmation names another device, nothing is erased: device={given} given={answer:?}"
+    );
+    Ok(())
+}
+
+/// The addresses that no config has, and on which nothing listens.
+fn free_addresses(ip: IpAddr, all: &[LocalDisk]) -> impl Iterator<Item = SocketAddr> {
+    let configs = all.iter().flat_map(|disk| disk.chunkservers.values());
+    let taken = Vec::from_iter(configs.filter_map(|config| Some(config.listen().ok()?.port())));
+    let ports = PORTS.filter(move |port| !taken.contains(port));
+    ports.map(move |port| SocketAddr::new(ip, port)).filter(|at| TcpListener::bind(at).is_ok())
+}
+
+/// The configs and drop-ins that the disk lacks, in the order in which to write them.
+fn files_of(
+    disk: &LocalDisk,
+    count: u8,
+    args: &AddFlags,
+    size: ByteSize,
+    mut addresses: impl Iterator<Item = SocketAddr>,
+) -> anyhow::Result<Vec<(PathBuf, String)>> {
+    let capacity = capacity_of(size, count, args.capacity)?;
+    let mut files = Vec::new();
+
+    for (instance, data_dir) in disk.layout(count) {
+        if let Some(config) = disk.chunkservers.get(&instance) {
+            ensure_as_asked(&instance, config, args, capacity)?;
+            continue;
+        }
+        if count > 1 {
+            let state = data_dir.strip_prefix("/var/lib")?.display();
+            let text = format!(
+                "[Unit]\nRequiresMountsFor={}\n\n[Service]\nStateDirectory=\nStateDirectory={state}\n",
+                disk.mount_point().display()
+            );
+            files.push((instance.drop_in(), text));
+        }
+
+        let listen =
+            addresses.next().with_context(|| format!("no port is free: ports={PORTS:?}"))?;
+        let mut text = setting("data_dir", data_dir.to_string_lossy());
+        text += &setting("listen", listen.to_string());
+        text.extend(args.zone.as_deref().map(|zone| setting("zone", zone)));
+        text.extend(capacity.map(|bytes| setting("capacity", format!("{}M", bytes.0 >> 20))));
+        config::parse::<Config>(&text).map_err(anyhow::Error::msg)?.check()?;
+        files.push((instance.config(), text));
+    }
+    Ok(files)
+}
+
+fn ensure_as_asked(
+    instance: &Instance,
+    config: &Config,
+    args: &AddFlags,
+    capacity: Option<ByteSize>,
+) -> anyhow::Result<()> {
+    let is_same = args.zone.as_ref().is_none_or(|zone| *zone == config.zone)
+        && args.address.is_none_or(|ip| config.listen().is_ok_and(|listen| listen.ip() == ip))
+        && (args.capacity.is_none() || capacity == Some(ByteSize(config.capacity()?)));
+    ensure!(
+        is_same,
+        "the disk was added with other settings; change them in {}, and restart {}",
+        instance.config().display(),
+        instance.unit()
+    );
+    Ok(())
+}
+
+/// The setting of each chunkserver, in whole MiB. One that has its file system to itself needs
+/// none. Several do not know of each other's logs, so room is left for those.
+fn capacity_of(
+    size: ByteSize,
+    count: u8,
+    asked: Option<ByteSize>,
+) -> anyhow::Result<Option<ByteSize>> {
+    let each = size.0 / u64::from(count);
+    ensure!(
+        each >= SIZE_MIN.0,
+        "the disk is too small, each chunkserver needs {SIZE_MIN}: size={size} chunkservers={count}"
+    );
+    if count == 1 && asked.is_none() {
+        return Ok(None);
+    }
+
+    // The file system keeps up to a twentieth for itself.
+    let most = (each - each / 20).saturating_sub((size.0 / 16).min(LOG_MAX.0) + LOG_EXTRA.0);
+    let bytes = asked.map_or(most, |asked| asked.0 / u64::from(count));
+    ensure!(
+        bytes <= most && most > 0,
+        "the disk has too little room beside the logs, ask for less: room={} chunkservers={count}",
+        ByteSize(most * u64::from(count))
+    );
+    ensure!(bytes >> 20 > 0, "the capacity is too small, write a size such as 500G");
+    Ok(Some(ByteSize(bytes >> 20 << 20)))
+}
+
+async fn mount(
+    disk: &LocalDisk,
+    chunkservers: u8,
+    medium: &Medium,
+    steps: &mut Steps,
+) -> anyhow::Result<()> {
+    if disk.mount.is_none() {
+        let unit = MountUnit { source: medium.source.clone(), chunkservers };
+        let text = unit.text(&disk.name, Path::new("/run/udev/control").exists());
+        steps.write(&MountUnit::path(&disk.name), &text).await?;
+    }
+    if let (Some(device), Source::Device { uuid, .. }) = (&medium.blank, &medium.source) {
+        device.format(uuid, steps).await?;
+    }
+
+    let unit = MountUnit::name(&disk.name);
+    if !program::is_active(&unit).await? {
+        steps.systemctl("start", &["start"], &unit).await?;
+    }
+    // systemd does this for the data directories themselves.
+    if chunkservers > 1 && disk.chunkservers.is_empty() {
+        let dir = disk.mount_point().to_string_lossy().into_owned();
+        let what = format!("give {dir} to the user spline");
+        steps.run(what, &["chown", "spline:", &dir], program::LOOK_LIMIT).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunkservers_that_share_a_disk_leave_room_for_all_logs() {
+        let gib = |count: u64| ByteSize(count << 30);
+        let mib = |size, count, asked: Option<u64>| {
+            let each = capacity_of(gib(size), count, asked.map(gib)).ok()?;
+            Some(each.map(|each| each.0 >> 20))
+        };
+        assert_eq!(mib(1000, 1, None), Some(None));
+        assert_eq!(mib(1000, 4, None), Some(Some(241_792)));
+        assert_eq!(mib(1000, 4, Some(100)), Some(Some(25_600)));
+        for (size, count, asked) in
+            [(1000, 1, Some(990)), (3, 4, None), (16, 16, None), (9, 1, Some(0))]
+        {
+            assert_eq!(mib(size, count, asked), None, "{size} {count} {asked:?}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The checks that need the cluster: its ports, packet sizes, clocks and versions.
+
+use super::findings::{Finding, Findings};
+use super::network;
+use crate::flags::Global;
+use crate::mds_connection;
+use crate::ui::output::{Output, list, unix_ms};
+use anyhow::Context;
+use futures_util::{StreamExt, stream};
+use spline_admin::MdsClient;
+use spline_process::VERSION;
+use spline_trust::HostDir;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+const PROBES_AT_ONCE: usize = 64;
+/// A server tells its time in whole seconds, and up to one second late.
+const CLOCK_TOLERANCE_S: u64 = 3;
+
+/// A server of the cluster.
+struct Server {
+    name: String,
+    address: String,
+    /// Empty if it is not known.
+    version: String,
+}
+
+pub(super) async fn check(global: &Global, findings: &mut Findings, output: Output) {
+    let ask = async {
+        let client = mds_connection::connect_as(global, output).await?;
+        anyhow::Ok((servers(&client).await?, client))
+    };
+    match ask.await {
+        Ok(((servers, warnings), client)) => {
+            let text = format!("warnings in the cluster's status: {warnings}");
+            let found = if warnings == 0 {
+                Finding::ok(text)
+            } else {
+                Finding::warning(text, "see spline status")
+            };
+            findings.add("cluster", Ok(found));
+            findings.add("clock", clock(&client).await);
+            findings.add(
+                "versions",
+                Ok(versions(&servers, mds_connection::local_gateway().await.map(|it| it.version))),
+            );
+            check_network(&servers, findings).await;
+        }
+        Err(error) => {
+            let known = HostDir::new(&global.trust_dir).servers();
+            let found = if known.is_empty() {
+                let text = format!("this host has joined no cluster, and finds none: {error:#}");
+                Finding::warning(
+                    text,
+                    "run spline init or spline join, unless it serves only files or Ceph",
+                )
+            } else {
+                Finding::problem(format!("{error:#}"), "see the ports below, and spline mds status")
+            };
+            findings.add("cluster", Ok(found));
+
+            let server = |address| Server {
+                name: "a metadata server".into(),
+                address,
+                version: String::new(),
+            };
+            check_network(&Vec::from_iter(known.into_iter().map(server)), findings).await;
+        }
+    }
+}
+
+/// All servers, and the number of warnings in the status.
+async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, usize)> {
+    let (group, status) = (client.members().await?, client.status().await?);
+    let server = |name, address, version| Server { name, address, version };
+
+    let mut all = Vec::new();
+    all.extend(
+        group
+            .members
+            .into_iter()
+            .map(|it| server(format!("metadata server {}", it.id), it.address, it.version)),
+    );
+    let disks =
+        status.chunkservers.into_iter().filter(|it| it.state != "gone" && !it.address.is_empty());
+    all.extend(disks.map(|it| server(format!("chunkserver {}", it.id), it.address, it.version)));
+    // A cluster of an early level has no workers, and refuses the call.
+    let workers = client.tasks(false).await.map(|tasks| tasks.workers).unwrap_or_default();
+    all.extend(workers.into_iter().map(|it| server("a worker".into(), it.address, it.version)));
+    Ok((all, status.warnings.len()))
+}
+
+async fn check_network(servers: &[Server], findings: &mut Findings) {
+    let probes = stream::iter(servers).map(|server| network::port(&server.name, &server.address));
+    let faults: Vec<_> = probes.buffered(PROBES_AT_ONCE).collect().await;
+    let reached = servers.iter().zip(&faults).filter(|(_, fault)| fault.is_none());
+    let reached = Vec::from_iter(reached.map(|(server, _)| &server.address));
+    if !reached.is_empty() {
+        let text = format!("{} of {} servers take connections", reached.len(), servers.len());
+        findings.add("ports", Ok(Finding::ok(text)));
+    }
+    faults.into_iter().flatten().for_each(|fault| findings.add("ports", Ok(fault)));
+
+    let own = spline_trust::socket_owner::addresses();
+    let others = reached.iter().filter_map(|address| address.parse::<SocketAddr>().ok());
+    let others = others.filter(|at| !at.ip().is_loopback() && !own.contains(&at.ip()));
+    let hosts = BTreeMap::from_iter(others.map(|at| (at.ip(), at)));
+    let probe = async |at| tokio::task::spawn_blocking(move || network::packet_size(at)).await?;
+    let sizes: Vec<_> =
+        stream::iter(hosts.into_values()).map(probe).buffered(PROBES_AT_ONCE).collect().await;
+    sizes.into_iter().for_each(|found| findings.add("packet size", found));
+}
+
+async fn clock(client: &MdsClient) -> anyhow::Result<Finding> {
+    anyhow::ensure!(rustix::process::geteuid().is_root(), "to compare clocks, use sudo");
+    let before_s = unix_ms() / 1000;
+    let date = client.date().await?.context("the metadata server does not tell its time")?;
+    let theirs = chrono::DateTime::parse_from_rfc2822(&date)
+        .ok()
+        .with_context(|| format!("not a time: {date:?}"))?;
+    Ok(compare_clocks(before_s, theirs.timestamp().try_into()?, unix_ms() / 1000))
+}
+
+/// The server has read its clock between this host's two readings.
+fn compare_clocks(before_s: u64, theirs_s: u64, after_s: u64) -> Finding {
+    let (ahead, behind) = (before_s.saturating_sub(theirs_s), theirs_s.saturating_sub(after_s));
+    if ahead.max(behind) <= CLOCK_TOLERANCE_S {
+        return Finding::ok(format!(
+            "the metadata server's clock agrees within {CLOCK_TOLERANCE_S} s"
+        ));
+    }
+    let how = if ahead > 0 { format!("{ahead} s ahead of") } else { format!("{behind} s behind") };
+    Finding::warning(
+        format!("this clock is {how} the metadata server's"),
+        "run chrony or systemd-timesyncd on both hosts",
+    )
+}
+
+fn versions(servers: &[Server], gateway: Option<String>) -> Finding {
+    let all = servers.iter().map(|it| (&*it.name, &*it.version));
+    let all = all.chain(gateway.as_deref().map(|version| ("this host's gateway", version)));
+    let others = all.filter(|(_, version)| !version.is_empty() && *version != VERSION);
+    let others = BTreeSet::from_iter(others.map(|(name, version)| format!("{name} has {version}")));
+    if others.is_empty() {
+        return Finding::ok(format!("all that report a version have {VERSION}"));
+    }
+    Finding::warning(
+        format!("this program has {VERSION}, but {}", list(&Vec::from_iter(others))),
+        "finish the upgrade, see /usr/share/doc/spline/install/upgrade.md",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::findings::Verdict;
+    use super::*;
+
+    #[test]
+    fn a_slow_answer_is_no_wrong_clock() {
+        for (theirs, said) in
+            [(97, "agrees"), (109, "agrees"), (90, "10 s ahead"), (130, "20 s behind")]
+        {
+            let found = compare_clocks(100, theirs, 110);
+            assert!(found.text.contains(said), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_server_or_a_gateway_of_another_version_is_named() {
+        let of = |version: &str| {
+            [Server { name: "a".into(), address: String::new(), version: version.into() }]
+        };
+        assert_eq!(versions(&of(""), Some(VERSION.into())).verdict, Verdict::Ok);
+        assert!(versions(&of("9"), None).text.ends_with("a has 9"));
+        assert!(versions(&of(VERSION), Some("9".into())).text.ends_with("gateway has 9"));
+    }
+}

@@ -1,0 +1,123 @@
+//! The checks of this host's data directories: where they are mounted, and how fast they sync.
+
+use super::findings::{Finding, Findings};
+use crate::setup::disks;
+use crate::setup::file_system::FileSystem;
+use crate::setup::mount_unit::{MountUnit, Source};
+use crate::setup::program::{self, LOOK_LIMIT};
+use crate::setup::services::MdsConfig;
+use anyhow::Context;
+use rustix::fs::{Mode, OFlags};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const SYNCS: usize = 9;
+/// A sound spinning disk is faster.
+const SYNC_SLOW: Duration = Duration::from_millis(50);
+/// For all syncs of a directory together.
+const SYNCS_LIMIT: Duration = Duration::from_secs(10);
+
+pub(super) async fn check(findings: &mut Findings) {
+    let refused =
+        |error: anyhow::Error| Ok(Finding::problem(format!("{error:#}"), "correct the file"));
+    match MdsConfig::load() {
+        Ok(config) if config.has_metadata() => {
+            findings.add("mounts", mount(&config.found.data_dir, true).await);
+            findings.add("sync time", sync_time(&config.found.data_dir).await);
+        }
+        Ok(_) => {}
+        Err(error) => findings.add("mounts", refused(error)),
+    }
+
+    let all = disks::all().unwrap_or_else(|error| {
+        findings.add("mounts", refused(error));
+        Vec::new()
+    });
+    for disk in all {
+        let Some(config) = disk.chunkservers.values().next() else {
+            let remedy = format!("repeat spline disk add, or run spline disk rm {}", disk.name);
+            findings.add(
+                "mounts",
+                Ok(Finding::warning(format!("{} has no chunkserver", disk.name), remedy)),
+            );
+            continue;
+        };
+        let unit = MountUnit::name(&disk.name);
+        if disk.mount.is_some() && program::is_active(&unit).await.is_ok_and(|is| !is) {
+            let remedy = format!(
+                "see journalctl --unit {unit}; if it is broken: spline disk rm {} --lost",
+                disk.name
+            );
+            findings.add(
+                "mounts",
+                Ok(Finding::problem(format!("{} is not mounted", disk.name), remedy)),
+            );
+            continue;
+        }
+
+        // `disk add` takes a directory there only on request.
+        let may_be_on_root =
+            matches!(disk.mount, Some(MountUnit { source: Source::Directory { .. }, .. }));
+        findings.add("mounts", mount(&config.data_dir, may_be_on_root).await);
+        findings.add("sync time", sync_time(&config.data_dir).await);
+    }
+}
+
+async fn mount(dir: &Path, may_be_on_root: bool) -> anyhow::Result<Finding> {
+    let found = FileSystem::of(dir).await?;
+    let text = format!("{} is on {} ({})", dir.display(), found.source, found.kind);
+    if let Some(defect) = found.defect() {
+        return Ok(Finding::problem(
+            format!("{text}, which {defect}"),
+            "see dmesg, or move the data to a disk",
+        ));
+    }
+    if found.is_root().await? {
+        let remedy = "if its disk was not mounted: spline disk rm, then spline disk add DEVICE";
+        let text = format!("{text}, the root file system");
+        return Ok(if may_be_on_root { Finding::ok(text) } else { Finding::warning(text, remedy) });
+    }
+
+    // systemd has a unit for each mount, but a file only for those that it mounts at boot.
+    let line = ["systemd-escape", "--path", "--suffix=mount", &found.target];
+    let unit = program::run(&line, LOOK_LIMIT).await?;
+    if found.kind != "zfs" && program::property(&unit, "FragmentPath").await?.is_empty() {
+        let remedy = format!("add {} to /etc/fstab", found.target);
+        return Ok(Finding::warning(
+            format!("{text}, which systemd does not mount at boot"),
+            remedy,
+        ));
+    }
+    Ok(Finding::ok(text))
+}
+
+async fn sync_time(dir: &Path) -> anyhow::Result<Finding> {
+    let (own, shown) = (dir.to_owned(), dir.display());
+    let measured = tokio::task::spawn_blocking(move || median_sync(&own));
+    let remedy = "each write waits for syncs; see dmesg and the disk's SMART data, or use an SSD with \
+                  power-loss protection";
+    let Ok(measured) = tokio::time::timeout(SYNCS_LIMIT, measured).await else {
+        let text = format!("{shown} has not finished {SYNCS} syncs in {SYNCS_LIMIT:?}");
+        return Ok(Finding::problem(text, remedy));
+    };
+
+    let time = measured?.with_context(|| format!("can not write to {shown}, which needs sudo"))?;
+    let text = format!("{shown} syncs a write in {time:.1?}");
+    Ok(if time < SYNC_SLOW { Finding::ok(text) } else { Finding::warning(text, remedy) })
+}
+
+/// The file has no name, so nothing of it stays.
+fn median_sync(dir: &Path) -> std::io::Result<Duration> {
+    let file = File::from(rustix::fs::open(dir, OFlags::TMPFILE | OFlags::WRONLY, Mode::WUSR)?);
+    let mut times = [Duration::ZERO; SYNCS];
+    for time in &mut times {
+        let begun = Instant::now();
+        file.write_all_at(&[1; 4096], 0)?;
+        file.sync_data()?;
+        *time = begun.elapsed();
+    }
+    times.sort();
+    Ok(times[SYNCS / 2])
+}

@@ -1,0 +1,108 @@
+//! `spline host rm --lost`: removes a host's metadata server, gives up its disks, and revokes it.
+//!
+//! Repeated after the rebuild, it takes the disks off the list.
+
+use crate::commands::cluster::disks::{look_when_known, mark_when_known};
+use crate::commands::mds;
+use crate::setup::steps::{DryRun, Steps};
+use crate::ui::exit_status::if_found;
+use crate::ui::output::{Output, list};
+use anyhow::{Context, ensure};
+use serde_json::json;
+use spline_admin::MdsClient;
+use spline_admin::disks::DiskAction;
+use spline_admin::hosts::Host;
+use spline_admin::metadata_servers::Member;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// A host whose processes report each second is not lost before it has been silent for this long.
+const SILENCE_MS: u64 = 10_000;
+/// A leader that has not heard of a host may be new, and hears of a living one within this time.
+const REPORT_WAIT: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(
+    client: &MdsClient,
+    name: &str,
+    dry_run: DryRun,
+    output: Output,
+) -> anyhow::Result<()> {
+    let (mut host, mut others) = find(client, name).await?;
+    if host.heard_ms.is_none() && host.state == "joined" {
+        tokio::time::sleep(REPORT_WAIT).await;
+        (host, others) = find(client, name).await?;
+    }
+    let (name, what) = (&host.name, format!("host={}", host.name));
+    let disks = if_found(look_when_known(client, DiskAction::Lose, &what).await)?;
+    let disks = disks.map(|disks| disks.chunkservers).unwrap_or_default();
+
+    // A new host may have taken over the address.
+    let is_removed = host.state == "removed";
+    let is_own = |ip: String| {
+        host.addresses.contains(&ip)
+            && others.iter().all(|it| it.state != "joined" || !it.addresses.contains(&ip))
+    };
+    let is_there = |member: &Member| {
+        member.address.parse::<SocketAddr>().is_ok_and(|at| is_own(at.ip().to_string()))
+    };
+    let members = Vec::from_iter(client.members().await?.members.into_iter().filter(is_there));
+
+    let is_recent = |heard_ms: Option<u64>| heard_ms.is_some_and(|ms| ms < SILENCE_MS);
+    let is_alive = (!is_removed && is_recent(host.heard_ms))
+        || members.iter().any(|member| member.role == "leader" || is_recent(member.heard_ms))
+        || disks.iter().any(|disk| disk.state == "up");
+    ensure!(
+        !is_alive,
+        "the host was heard in the last {} s, so it is not lost; check the name. To remove a host \
+         that runs, use spline disk rm there, and spline host rm without --lost: host={name}",
+        SILENCE_MS / 1000
+    );
+
+    ensure!(
+        disks.iter().all(|disk| disk.maintenance_left_ms == 0),
+        "the host is in maintenance; if it will not come back, run spline cluster keep {name} first"
+    );
+
+    let mut steps = Steps::new(dry_run, output);
+    for Member { id, .. } in &members {
+        steps.take(format!("remove metadata server {id}"), mds::remove(client, *id)).await?;
+    }
+    let ids = Vec::from_iter(disks.iter().map(|disk| disk.id));
+    if disks.iter().any(|disk| disk.state != "gone") {
+        let lose = mark_when_known(client, DiskAction::Lose, &what);
+        steps.take(format!("give up chunkservers {}", list(&ids)), lose).await?;
+    }
+    if !is_removed {
+        let revoke = async { Ok(client.remove_host(name.clone(), false).await?.unconfirmed) };
+        let unconfirmed = steps.take(format!("revoke the certificate of {name}"), revoke).await?;
+        if let Some(servers) = unconfirmed.filter(|servers| !servers.is_empty()) {
+            output.warn(&format!("not confirmed by: {}", servers.join(", ")));
+        }
+    }
+    let replicas: u32 = disks.iter().map(|disk| disk.replicas).sum();
+    if replicas == 0 && !disks.is_empty() {
+        let forget = mark_when_known(client, DiskAction::Forget, &what);
+        steps.take(format!("take chunkservers {} off the list", list(&ids)), forget).await?;
+    }
+
+    let mut text = format!("host {name} is removed\n");
+    if replicas > 0 {
+        text += &format!(
+            "{replicas} replicas are rebuilt on other hosts; if too few are left, run: spline host \
+             add NAME --start\nrepeat this command afterwards, to take its disks off the list\n"
+        );
+    }
+    text.extend(client.members().await?.warnings.iter().map(|warning| format!("! {warning}\n")));
+    if host.roles.iter().any(|role| role == "admin") {
+        text += "if somebody else may have its disks, run: spline authority replace\n";
+    }
+    steps.finish(json!({ "removed": name, "chunkservers": ids, "replicas_left": replicas }), &text)
+}
+
+/// The host of this name, and all others.
+async fn find(client: &MdsClient, name: &str) -> anyhow::Result<(Host, Vec<Host>)> {
+    let mut all = client.hosts().await?.hosts;
+    let at = all.iter().position(|host| host.name.eq_ignore_ascii_case(name));
+    let at = at.with_context(|| format!("no such host, see spline host ls: host={name}"))?;
+    Ok((all.swap_remove(at), all))
+}

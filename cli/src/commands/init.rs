@@ -1,0 +1,137 @@
+//! `spline init`
+//!
+//! Called by `main`. The metadata server founds the cluster and certifies its own host; this
+//! command configures it, waits for that, and starts the rest.
+
+use crate::commands::host::invitation::{self, Invitation};
+use crate::commands::host::until_done;
+use crate::flags::Global;
+use crate::mds_connection;
+use crate::setup::services::{self, MdsConfig};
+use crate::setup::steps::{DryRun, Steps};
+use crate::setup::{address, disks};
+use crate::ui::output::{Output, list};
+use anyhow::{Context, ensure};
+use serde::Serialize;
+use spline_trust::{Credentials, HostDir, HostName};
+use std::net::IpAddr;
+
+/// Longest wait for the host's certificate, which takes a second.
+const CERTIFICATE_LIMIT_S: u32 = 30;
+
+/// The cluster to found.
+#[derive(clap::Args, Debug)]
+pub(crate) struct Init {
+    /// Names for further hosts. For each, the command with which it joins is printed
+    #[arg(value_name = "HOST")]
+    hosts: Vec<HostName>,
+    /// This host's address in the cluster's network (default: its only one)
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Copies of all data, each on another host (default: 3)
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
+    #[command(flatten)]
+    dry_run: DryRun,
+}
+
+#[derive(Default, Serialize)]
+struct Report {
+    /// Empty in a dry run.
+    cluster_id: String,
+    invitations: Vec<Invitation>,
+}
+
+/// Founds a cluster, or completes the one that this host has founded.
+///
+/// # Errors
+/// Why this host can found none, or the step that has failed.
+pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::Result<()> {
+    let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
+    let dir = HostDir::new(&global.trust_dir);
+    let had = dir.load()?;
+    let config = configure(&args, had.as_ref())?;
+    let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let names = args.hosts.iter().map(ToString::to_string);
+    let names = Vec::from_iter(names.filter(|name| !name.eq_ignore_ascii_case(&own)));
+
+    if had.is_none() {
+        services::mark_running_clients(&mut steps).await?;
+    }
+    config.start(&mut steps).await?;
+    if had.is_none() {
+        let why = "the metadata server has made none, see journalctl --unit spline-mds";
+        let certified = until_done(CERTIFICATE_LIMIT_S, async || dir.load()?.context(why));
+        steps.take("wait for this host's certificate".into(), certified).await?;
+    }
+    services::enable_target(&mut steps).await?;
+    services::start_clients(had.as_ref().map(Credentials::host), &mut steps).await?;
+
+    let mut report = Report::default();
+    let connect = || mds_connection::connect_as(global, output);
+    if !names.is_empty() {
+        let invite = async { invitation::for_start(&connect().await?, &names, false).await };
+        let what = format!("invite those of {} that have not joined", list(&names));
+        report.invitations = steps.take(what, invite).await?.unwrap_or_default();
+    }
+    if !steps.is_dry_run() {
+        report.cluster_id = connect().await?.status().await?.cluster_id;
+    }
+
+    let next = match &report.invitations[..] {
+        [] => "add hosts with: sudo spline host add NAME --start\n".to_owned(),
+        all => invitation::describe(all),
+    };
+    let text = format!(
+        "this host has founded cluster {}\n{next}add each host's disks with: sudo spline disk add DEVICE",
+        report.cluster_id
+    );
+    steps.finish(report, &text)
+}
+
+/// Makes all checks, and returns the metadata server's config.
+fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<MdsConfig> {
+    let mut config = MdsConfig::load()?;
+    let (has_metadata, written) = (config.has_metadata(), config.address()?);
+    let is_founder = has_metadata && written.is_some() && config.found.join.is_empty();
+
+    if !is_founder {
+        if let Some(had) = had {
+            anyhow::bail!(
+                "this host belongs to a cluster already, as {}, so no second one is founded; to \
+                 add hosts, run spline host add NAME --start",
+                had.host().name
+            );
+        }
+        ensure!(
+            config.found.join.is_empty(),
+            "this host is configured to join another cluster; to found one, remove join from {}",
+            services::config_of("mds").display()
+        );
+        ensure!(
+            !has_metadata && disks::all()?.is_empty(),
+            "this host has the metadata or the disks of a cluster, so no second one is founded; \
+             to give that cluster up, stop its servers, empty {}, and delete the files in \
+             /etc/spline/chunkserver",
+            config.found.data_dir.display()
+        );
+    }
+    services::ensure_gateway_follows_host()?;
+
+    if let (Some(written), Some(given)) = (written, args.address) {
+        ensure!(
+            written == given,
+            "the metadata server has the address {written} already, see {}: address={given}",
+            services::config_of("mds").display()
+        );
+    }
+    config.listen_on(written.map_or_else(|| address::own(args.address), Ok)?);
+    if let Some(replicas) = args.replicas.filter(|replicas| *replicas != config.found.replicas) {
+        ensure!(
+            !has_metadata,
+            "the cluster is founded already, use spline cluster set replicas={replicas}"
+        );
+        config.add("replicas", replicas)?;
+    }
+    Ok(config)
+}

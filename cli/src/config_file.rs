@@ -1,0 +1,38 @@
+//! Writes configs and units for services, which may read them at any time.
+
+use std::fs::{self, File, Permissions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+/// Gives a file this text, durably and at once. Everybody can read it, whatever the caller's umask
+/// is.
+pub(crate) fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    let dir = path.parent().unwrap_or(path);
+    if !dir.exists() {
+        fs::create_dir_all(dir)?;
+        fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+    }
+
+    let new = path.with_added_extension("new");
+    let mut file = File::create(&new)?;
+    file.set_permissions(Permissions::from_mode(0o644))?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(new, path)?;
+    File::open(dir)?.sync_all()
+}
+
+/// A line of a config. JSON writes texts, numbers and lists as TOML does.
+pub(crate) fn setting(key: &str, value: impl Into<serde_json::Value>) -> String {
+    format!("{key} = {}\n", value.into())
+}
+
+/// Deletes a file if it exists, and its directory unless that has more.
+pub(crate) fn delete_with_directory(path: &Path) -> std::io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => _ = path.parent().map(fs::remove_dir),
+    }
+    Ok(())
+}

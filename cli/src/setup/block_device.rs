@@ -1,0 +1,157 @@
+//! What is on a block device and who uses it; and making a file system there.
+
+use super::program::{self, LOOK_LIMIT};
+use super::steps::Steps;
+use crate::ui::output::list;
+use anyhow::{Context, ensure};
+use serde::Deserialize;
+use spline_types::ByteSize;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// mkfs discards the whole device, which takes minutes on some.
+const FORMAT_LIMIT: Duration = Duration::from_mins(30);
+/// sysfs counts in these.
+const SECTOR_BYTES: u64 = 512;
+
+/// A block device at one moment.
+pub(crate) struct BlockDevice {
+    /// Its node, without links.
+    pub(crate) path: String,
+    /// `major:minor`.
+    pub(crate) number: String,
+    pub(crate) size: ByteSize,
+    sysfs: PathBuf,
+    signatures: Vec<Signature>,
+}
+
+/// The mark of a file system, a partition table, a RAID member or the like.
+#[derive(Deserialize)]
+struct Signature {
+    #[serde(rename = "type")]
+    kind: String,
+    uuid: Option<String>,
+    label: Option<String>,
+}
+
+impl BlockDevice {
+    /// Reads the device, and changes nothing.
+    pub(crate) async fn probe(path: &str) -> anyhow::Result<Self> {
+        #[derive(Default, Deserialize)]
+        struct Listing {
+            signatures: Vec<Signature>,
+        }
+
+        let number = number_of(&fs::metadata(path)?);
+        let sysfs = sysfs_of(&number)
+            .with_context(|| format!("the kernel has no such device: device={path}"))?;
+        let sectors: u64 = fs::read_to_string(sysfs.join("size"))?.trim().parse()?;
+
+        let line = ["wipefs", "--no-act", "--json", "--output=TYPE,UUID,LABEL", path];
+        let Listing { signatures } = match &*program::run(&line, LOOK_LIMIT).await? {
+            "" => Listing::default(),
+            json => serde_json::from_str(json).context("can not read the output of wipefs")?,
+        };
+        let size = ByteSize(sectors * SECTOR_BYTES);
+        Ok(Self { path: path.to_owned(), number, size, sysfs, signatures })
+    }
+
+    /// The UUID of its file system, if it has just that.
+    pub(crate) fn uuid(&self) -> Option<&str> {
+        let [only] = &self.signatures[..] else { return None };
+        only.uuid.as_deref()
+    }
+
+    /// What formatting would destroy; empty if nothing is recognised.
+    pub(crate) fn contents(&self) -> Vec<String> {
+        let mut found = Vec::from_iter(self.signatures.iter().map(|it| match &it.label {
+            Some(label) => format!("{} {label:?}", it.kind),
+            None => it.kind.clone(),
+        }));
+        found.dedup();
+
+        let entries = fs::read_dir(&self.sysfs).into_iter().flatten().flatten();
+        let partitions = entries.filter(|entry| entry.path().join("partition").exists());
+        found.extend(partitions.map(|it| format!("partition {}", it.file_name().display())));
+        found
+    }
+
+    /// The line of `/etc/fstab` that needs the device or one of its partitions, by its first word.
+    async fn entry_in_fstab(&self) -> anyhow::Result<Option<String>> {
+        // Once as written, and once with devices in place of UUIDs and labels, as far as they are
+        // known. It fails if there are no lines.
+        let mut listed = Vec::new();
+        for form in ["--list", "--evaluate"] {
+            let line = ["findmnt", "--fstab", form, "--noheadings", "--output=SOURCE"];
+            listed.extend(program::attempt(&line, LOOK_LIMIT).await?.stdout);
+        }
+        let needs = |source: &&str| {
+            let node = fs::metadata(source).ok().filter(|it| it.file_type().is_block_device());
+            let sysfs = node.and_then(|node| sysfs_of(&number_of(&node)).ok());
+            sysfs.is_some_and(|sysfs| sysfs.starts_with(&self.sysfs))
+                || source.split_once('=').is_some_and(|(_, value)| {
+                    let mut names =
+                        self.signatures.iter().flat_map(|it| [&it.uuid, &it.label]).flatten();
+                    names.any(|name| name == value.trim_matches('"'))
+                })
+        };
+        Ok(String::from_utf8_lossy(&listed).lines().map(str::trim).find(needs).map(str::to_owned))
+    }
+
+    /// Refuses a device that must not or can not be formatted, whatever is on it.
+    pub(crate) async fn ensure_formattable(&self) -> anyhow::Result<()> {
+        let path = &self.path;
+        let users = spline_nbd_device::users_of(&self.sysfs);
+        ensure!(
+            users.is_empty(),
+            "the device is in use; check its name, or end that use first: device={path} users={}",
+            list(&users)
+        );
+        if let Some(entry) = self.entry_in_fstab().await? {
+            anyhow::bail!(
+                "the host may not boot without this device's file system; check the name, or remove \
+                 its line from /etc/fstab first: device={path} line={entry}"
+            );
+        }
+        program::run(&["mkfs.ext4", "-V"], LOOK_LIMIT).await.context("install e2fsprogs")?;
+        let is_writable = fs::read_to_string(self.sysfs.join("ro"))?.trim() == "0";
+        ensure!(is_writable, "the device is read-only: device={path}");
+
+        let name = self.sysfs.file_name().unwrap_or_default().to_string_lossy();
+        ensure!(
+            !["nbd", "zram", "ram"].iter().any(|driver| name.starts_with(driver)),
+            "a device in memory or over NBD can not keep replicas, name a disk: device={path}"
+        );
+        Ok(())
+    }
+
+    /// Erases what is there, and makes a file system. Both programs refuse a device that has been
+    /// mounted meanwhile.
+    pub(crate) async fn format(&self, uuid: &str, steps: &mut Steps) -> anyhow::Result<()> {
+        let (path, contents) = (&*self.path, self.contents());
+        if !contents.is_empty() {
+            let what = format!("erase {} on {path}", contents.join(", "));
+            steps.run(what, &["wipefs", "--all", path], LOOK_LIMIT).await?;
+        }
+
+        // No blocks are reserved for root, who stores nothing there.
+        let line =
+            ["mkfs.ext4", "-q", "-F", "-b", "4096", "-m", "0", "-L", "spline", "-U", uuid, path];
+        steps.run(format!("format {path} ({}) with ext4", self.size), &line, FORMAT_LIMIT).await
+    }
+}
+
+/// Whether any device has a file system with this UUID.
+pub(crate) async fn has_uuid(uuid: &str) -> anyhow::Result<bool> {
+    Ok(program::attempt(&["blkid", "--uuid", uuid], LOOK_LIMIT).await?.status.success())
+}
+
+fn number_of(node: &fs::Metadata) -> String {
+    format!("{}:{}", rustix::fs::major(node.rdev()), rustix::fs::minor(node.rdev()))
+}
+
+fn sysfs_of(number: &str) -> std::io::Result<PathBuf> {
+    fs::canonicalize(format!("/sys/dev/block/{number}"))
+}

@@ -1,0 +1,196 @@
+//! The services that a host runs for its roles: metadata server, gateway and worker.
+//!
+//! Settings that somebody has written are never changed; missing ones are added.
+
+use super::program;
+use super::steps::{CONFIG_DIR, Steps};
+use crate::config_file::setting;
+use anyhow::{Context, ensure};
+use serde::de::IgnoredAny;
+use spline_process::{config, text_decoder};
+use spline_trust::{Host, Role};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+pub(crate) const TARGET: &str = "spline.target";
+pub(crate) const MDS: &str = "spline-mds.service";
+pub(crate) const GATEWAY: &str = "spline-gateway.service";
+pub(crate) const WORKER: &str = "spline-worker.service";
+/// Role and unit of the cluster's clients, and how each reads its settings again.
+const CLIENTS: [(Role, &str, &str); 2] =
+    [(Role::Gateway, GATEWAY, "reload"), (Role::Worker, WORKER, "restart")];
+/// Has a file for each client that must do so, which outlasts an interrupted command.
+const MARK_DIR: &str = "/run/spline-setup";
+
+/// The config of a program, such as `mds`.
+pub(crate) fn config_of(program: &str) -> PathBuf {
+    Path::new(CONFIG_DIR).join(format!("{program}.toml"))
+}
+
+/// `mds.toml`, with the settings that are to be added.
+pub(crate) struct MdsConfig {
+    /// What is in force before they are added.
+    pub(crate) found: spline_mds::Config,
+    text: String,
+    keys: BTreeMap<String, IgnoredAny>,
+    added: String,
+}
+
+impl MdsConfig {
+    pub(crate) fn load() -> anyhow::Result<Self> {
+        let path = config_of("mds");
+        let text = if path.exists() {
+            text_decoder::read(&path).map_err(anyhow::Error::new)
+        } else {
+            Ok(String::new())
+        };
+        text.and_then(Self::parse)
+            .with_context(|| format!("config file is refused: path={}", path.display()))
+    }
+
+    fn parse(text: String) -> anyhow::Result<Self> {
+        let found = config::parse(&text).map_err(anyhow::Error::msg)?;
+        let keys = config::parse(&text).map_err(anyhow::Error::msg)?;
+        Ok(Self { found, text, keys, added: String::new() })
+    }
+
+    /// Whether a metadata server has run on this host.
+    pub(crate) fn has_metadata(&self) -> bool {
+        let mut entries = std::fs::read_dir(&self.found.data_dir).into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name() != "lost+found")
+    }
+
+    /// The address for other hosts, if the file has one.
+    pub(crate) fn address(&self) -> anyhow::Result<Option<IpAddr>> {
+        if !self.keys.contains_key("listen") {
+            return Ok(None);
+        }
+        let address = self.found.advertise.unwrap_or(self.found.listen).ip();
+        ensure!(
+            !address.is_loopback() && !address.is_unspecified(),
+            "other hosts can not reach the metadata server at {address}, remove listen and \
+             advertise from {}",
+            config_of("mds").display()
+        );
+        Ok(Some(address))
+    }
+
+    /// Adds `listen`, unless the file has it.
+    pub(crate) fn listen_on(&mut self, address: IpAddr) {
+        if !self.keys.contains_key("listen") {
+            let listen = SocketAddr::new(address, self.found.listen.port());
+            self.added += &setting("listen", listen.to_string());
+        }
+    }
+
+    /// Adds a setting. The file must not have it yet.
+    pub(crate) fn add(
+        &mut self,
+        key: &str,
+        value: impl Into<serde_json::Value>,
+    ) -> anyhow::Result<()> {
+        ensure!(
+            !self.keys.contains_key(key),
+            "{} has another value for {key}, change or remove it there",
+            config_of("mds").display()
+        );
+        self.added += &setting(key, value);
+        Ok(())
+    }
+
+    fn new_text(&self) -> String {
+        format!("{}\n\n{}", self.text.trim_end(), self.added)
+    }
+
+    /// Writes the file, and starts the server.
+    pub(crate) async fn start(&self, steps: &mut Steps) -> anyhow::Result<()> {
+        if !self.added.is_empty() {
+            let text = self.new_text();
+            Self::parse(text.clone())?.found.check().map_err(anyhow::Error::msg)?;
+            steps.write(&config_of("mds"), &text).await?;
+        }
+        steps.enable_and_start(MDS).await
+    }
+}
+
+/// Refuses a gateway whose config leads it elsewhere than to the host's cluster.
+pub(crate) fn ensure_gateway_follows_host() -> anyhow::Result<()> {
+    let path = config_of("gateway");
+    let found: spline_gateway::Config = config::load(Some(&*path).filter(|path| path.exists()))?;
+    ensure!(
+        found.mds == spline_gateway::Config::default().mds,
+        "the gateway would not use this cluster, remove the setting mds from {}: mds={:?}",
+        path.display(),
+        found.mds
+    );
+    Ok(())
+}
+
+/// Has the enabled services start at boot.
+pub(crate) async fn enable_target(steps: &mut Steps) -> anyhow::Result<()> {
+    if program::is_enabled(TARGET).await? {
+        return Ok(());
+    }
+    steps.systemctl("enable", &["enable"], TARGET).await
+}
+
+fn mark_of(unit: &str) -> PathBuf {
+    Path::new(MARK_DIR).join(format!("{unit}.stale"))
+}
+
+/// Before a host joins. A gateway or worker that runs then does not learn the metadata servers.
+pub(crate) async fn mark_running_clients(steps: &mut Steps) -> anyhow::Result<()> {
+    for (_, unit, _) in CLIENTS {
+        if program::is_active(unit).await? {
+            steps.write(&mark_of(unit), "").await?;
+        }
+    }
+    Ok(())
+}
+
+/// Starts gateway and worker as far as the host has their roles; both without a `host`.
+pub(crate) async fn start_clients(host: Option<&Host>, steps: &mut Steps) -> anyhow::Result<()> {
+    for (role, unit, again) in CLIENTS {
+        if host.is_some_and(|host| !host.has(role)) {
+            continue;
+        }
+        // A dry run has made no mark.
+        let is_stale = mark_of(unit).exists() || (host.is_none() && steps.is_dry_run());
+        if is_stale && program::is_active(unit).await? {
+            steps.systemctl(again, &[again], unit).await?;
+        }
+        steps.delete(&mark_of(unit), true).await?;
+        steps.enable_and_start(unit).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_somebody_has_written_stays() {
+        let mut config = MdsConfig::parse("# listen = \"x\"\nreplicas = 5".into()).expect("reads");
+        assert_eq!(config.address().expect("none"), None);
+        config.listen_on("2001:db8::1".parse().expect("an address"));
+        config.add("replicas", 1).expect_err("has one");
+        config.add("join", ["a:1"].as_slice()).expect("has none");
+
+        let text = config.new_text();
+        let added = "listen = \"[2001:db8::1]:6700\"\njoin = [\"a:1\"]\n";
+        assert_eq!(text, format!("# listen = \"x\"\nreplicas = 5\n\n{added}"));
+        let mut again = MdsConfig::parse(text).expect("reads");
+        again.listen_on("192.0.2.1".parse().expect("an address"));
+        assert_eq!((again.added.as_str(), again.found.replicas), ("", 5));
+    }
+
+    #[test]
+    fn a_server_that_others_can_not_reach_is_refused() {
+        for listen in ["127.0.0.1:6700", "0.0.0.0:6700"] {
+            let config = MdsConfig::parse(setting("listen", listen)).expect("reads");
+            config.address().expect_err(listen);
+        }
+    }
+}

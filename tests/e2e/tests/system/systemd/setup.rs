@@ -1,0 +1,167 @@
+//! `init`, `join --start`, `disk` and `doctor` on three hosts, as the README has them.
+
+mod hosts;
+mod mistakes;
+
+use super::host::{self, LIMIT};
+use super::load::Load;
+use anyhow::{Context, ensure};
+use hosts::{Host, Hosts, Interruptions};
+use spline_conformance::disk::nbd::NbdDisk;
+use spline_harness::wait_until;
+
+/// Runs the README's commands until there is a volume. `between` runs before the disks are added.
+///
+/// The last three need the kernel's NBD driver, which no container has. The tests of guests run
+/// those.
+fn follow_readme(
+    hosts: &Hosts,
+    interruptions: Interruptions,
+    between: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let readme = std::fs::read_to_string(host::repository().join("README.md"))?;
+    let lines = readme.lines().filter_map(|line| line.strip_prefix("host")?.split_once("$ sudo "));
+    let lines = Vec::from_iter(lines);
+    ensure!(lines.len() == 10 && lines[7].1.starts_with("spline nbd map"), "{lines:?}");
+
+    let (mut invitations, mut between) = (String::new(), Some(between));
+    for (number, line) in &lines[..7] {
+        let mut line = line.split(" #").next().unwrap_or_default().trim();
+        if line.starts_with("spline disk") {
+            between.take().map(|between| between()).transpose()?;
+        }
+        if line.starts_with("spline join") {
+            ensure!(line.ends_with(" --start"), "{line}");
+            line = hosts::invitation(&invitations, &format!("host{number}"))?;
+        }
+        let said = hosts.all[number.parse::<usize>()? - 1].complete(line, interruptions)?;
+        if line.starts_with("spline init") {
+            invitations = said;
+        }
+    }
+
+    let first = &hosts.all[0];
+    first.sh("spline status --wait 2min")?;
+    wait_until("three metadata servers to vote", LIMIT, || {
+        Ok((first.sh("spline mds status")?.matches("follower").count() == 2).then_some(()))
+    })?;
+    ensure!(first.json("host ls")?["plain"]["closed"] == true);
+    let status = first.json("status")?;
+    ensure!(status["level"] == status["newest_level"], "{status}");
+    Ok(())
+}
+
+/// Exports the README's volume for good, and uses it.
+fn load_on(host: &Host) -> anyhow::Result<(Load, String)> {
+    let socket = host.sh("spline export start disk0 --at-boot")?.trim().to_owned();
+    let path = host.machine.path(&socket);
+    Ok((Load::start("nbd", move || Ok(Box::new(NbdDisk::open(&path, "", 2)?)))?, socket))
+}
+
+fn checksum(host: &Host, socket: &str) -> anyhow::Result<String> {
+    let read = format!(
+        "nbdinfo --size 'nbd+unix:///?socket={socket}' && \
+         {{ nbdcopy 'nbd+unix:///?socket={socket}' - || true; }} | head -c 32M | tee /tmp/start | \
+         md5sum && ! cmp --silent --bytes=32M /tmp/start /dev/zero && test $(wc -c </tmp/start) = $((32 << 20))"
+    );
+    wait_until("the volume to be read", LIMIT, || host.sh(&read).map(Some))
+}
+
+fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
+    let (mut load, socket) = load_on(&hosts.all[0])?;
+    hosts.all[1..].iter_mut().try_for_each(|host| host.machine.power_off())?;
+    hosts.all[1..].iter_mut().try_for_each(Host::boot)?;
+    load.wait_for_beats(3)?;
+    load.finish()?;
+
+    let before = checksum(&hosts.all[0], &socket)?;
+    hosts.all[0].machine.power_off()?;
+    hosts.all[0].boot()?;
+    ensure!(checksum(&hosts.all[0], &socket)? == before, "the export is back, with its data");
+    hosts.all[0].sh("spline status --wait 2min")?;
+    hosts.all[0]
+        .sh("spline export stop disk0 && test -z \"$(find /etc -name '*disk0.nbd*')\"")
+        .map(drop)
+}
+
+#[test]
+fn the_readme_makes_a_cluster_that_refuses_mistakes_and_survives_reboots() -> anyhow::Result<()> {
+    let mut hosts = Hosts::boot(3)?;
+    mistakes::before_init(&hosts.all[0])?;
+    follow_readme(&hosts, Interruptions::None, || mistakes::before_disks(&hosts))?;
+    mistakes::afterwards(&hosts)?;
+    reboot_all_under_load(&mut hosts)?;
+    hosts.finish();
+    Ok(())
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn commands_that_are_killed_at_each_step_add_and_remove_disks_and_hosts() -> anyhow::Result<()>
+    {
+        let mut hosts = Hosts::boot(4)?;
+        follow_readme(&hosts, Interruptions::AtEachStep, || Ok(()))?;
+        let (mut load, _) = load_on(&hosts.all[0])?;
+
+        add_and_remove_disks(&hosts.all[1])?;
+        load.wait_for_beats(3)?;
+        replace_third_host(&mut hosts)?;
+        load.wait_for_beats(3)?;
+        load.finish()?;
+        hosts.finish();
+        Ok(())
+    }
+
+    fn add_and_remove_disks(host: &Host) -> anyhow::Result<()> {
+        let complete = |line| host.complete(line, Interruptions::AtEachStep);
+        let states = || -> anyhow::Result<String> {
+            let listed = host.json("disk ls")?;
+            let disks = listed.as_array().context("a list")?.iter();
+            let servers = disks.flat_map(|disk| disk["chunkservers"].as_array()).flatten();
+            Ok(servers.map(|server| server["status"]["state"].to_string()).collect())
+        };
+        let wait_for = |wanted: &str| {
+            wait_until(wanted, LIMIT, || Ok((states()?.replace('"', "") == wanted).then_some(())))
+        };
+
+        host.sh("mkfs.ext4 -q /dev/sdc && mkdir -m 700 '/srv/a b'")?;
+        complete("spline disk add /dev/sdc --wipe --confirm /dev/sdc --chunkservers 2")?;
+        complete("spline disk add '/srv/a b' --allow-root-fs --capacity 1G")?;
+        wait_for("upupupup")?;
+        host.sh("test -f /var/lib/spline/chunkserver/disk1/2/identity.json -a -f '/srv/a b/identity.json'")?;
+        host.refuses("spline disk add /dev/sdc --chunkservers 3", "another number")?;
+
+        complete("spline disk rm /dev/sdc")?;
+        host.sh("systemctl stop spline-chunkserver@disk2")?;
+        wait_for("updown")?;
+        complete("spline disk rm '/srv/a b' --lost")?;
+        host.sh("! find /etc | cat - /proc/mounts | grep 'disk[12]'")?;
+        host.refuses("spline disk add /dev/sdc", "not empty")
+    }
+
+    fn replace_third_host(hosts: &mut Hosts) -> anyhow::Result<()> {
+        hosts.all[0].sh("spline status --wait 5min")?;
+        hosts.all[2].machine.power_off()?;
+        let [first, _, _, fourth] = &hosts.all[..] else { anyhow::bail!("four hosts") };
+        wait_until("the host to be silent", LIMIT, || {
+            first.sh("spline host rm host3 --lost --dry-run").map(Some)
+        })?;
+        first.complete("spline host rm host3 --lost", Interruptions::AtEachStep)?;
+
+        let invitations = first.sh("spline host add host4 --start")?;
+        fourth.sh("systemctl start spline-gateway")?;
+        fourth.complete(hosts::invitation(&invitations, "host4")?, Interruptions::AtEachStep)?;
+        let invitations = first.sh("spline host add host4 --start")?;
+        fourth.sh(hosts::invitation(&invitations, "host4")?)?;
+        fourth.sh("spline disk add /dev/sdb && spline status --wait 5min")?;
+        fourth.sh("spline volume create disk1 1G && spline export start disk1")?;
+        wait_until("the lost disk to leave the list", LIMIT, || {
+            first.sh("spline host rm host3 --lost")?;
+            Ok((!first.sh("spline status")?.contains("host3")).then_some(()))
+        })?;
+        ensure!(first.sh("spline mds status")?.matches("follower").count() == 2);
+        Ok(())
+    }
+}

@@ -1,0 +1,142 @@
+//! Machines in one network, each with Spline installed and two empty disks.
+
+use super::super::host;
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
+use spline_harness::Machine;
+use spline_harness::loop_device::LoopDevice;
+use spline_harness::network::Namespace;
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
+use std::process::Stdio;
+
+const DISK_BYTES: u64 = 4 << 30;
+/// All that a set-up command may change on a host.
+const STATE: &str = "find /etc/spline /etc/systemd/system -printf '%p %T@\\n' | sort; \
+                     ls /var/lib/spline/trust; wipefs /dev/sdb /dev/sdc; cat /proc/mounts";
+
+/// Whether commands are killed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interruptions {
+    None,
+    AtEachStep,
+}
+
+pub(super) struct Host {
+    pub(super) machine: Machine,
+    pub(super) network: Namespace,
+    _disks: [LoopDevice; 2],
+}
+
+/// `host1` at 192.0.2.11, `host2` at 192.0.2.12, and so on.
+pub(super) struct Hosts {
+    pub(super) all: Vec<Host>,
+    _switch: Namespace,
+}
+
+impl Hosts {
+    pub(super) fn boot(count: u8) -> anyhow::Result<Self> {
+        let (switch, mut all) = (Namespace::with_switch()?, Vec::new());
+        for number in 1..=count {
+            let mut machine = Machine::new()?;
+            host::make("install", &machine.files())?;
+            std::fs::write(machine.files().join("etc/hostname"), format!("host{number}\n"))?;
+            let disks = [LoopDevice::new(DISK_BYTES)?, LoopDevice::new(DISK_BYTES)?];
+            machine.attach(disks[0].path(), "/dev/sdb");
+            machine.attach(disks[1].path(), "/dev/sdc");
+            machine.share_network();
+
+            let mut host = Host { machine, network: switch.attach(10 + number)?, _disks: disks };
+            host.boot()?;
+            host.sh("systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload")?;
+            all.push(host);
+        }
+        // The default number takes a debug build long to start.
+        all[0].sh("echo 'copysets = 6' >>/etc/spline/mds.toml")?;
+        Ok(Self { all, _switch: switch })
+    }
+
+    pub(super) fn finish(self) {
+        self.all.into_iter().for_each(|host| host.machine.finish());
+    }
+}
+
+impl Host {
+    pub(super) fn boot(&mut self) -> anyhow::Result<()> {
+        self.network.within(|| self.machine.boot())
+    }
+
+    pub(super) fn sh(&self, line: &str) -> anyhow::Result<String> {
+        self.machine.run("bash", &["-euo", "pipefail", "-c", line])
+    }
+
+    pub(super) fn json(&self, command: &str) -> anyhow::Result<serde_json::Value> {
+        Ok(serde_json::from_str(&self.sh(&format!("spline --json {command}"))?)?)
+    }
+
+    /// Checks that `work` changes nothing on the host.
+    pub(super) fn unchanged<T>(
+        &self,
+        work: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let (before, result) = (self.sh(STATE)?, work()?);
+        let after = self.sh(STATE)?;
+        ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+        Ok(result)
+    }
+
+    /// Checks that a command fails with these words, and changes nothing.
+    pub(super) fn refuses(&self, line: &str, words: &str) -> anyhow::Result<()> {
+        let said = self
+            .unchanged(|| self.machine.fails("bash", &["-c", line]))
+            .context(line.to_owned())?;
+        ensure!(said.contains(words), "{line} lacks {words:?}: {said}");
+        Ok(())
+    }
+
+    /// Repeats a command until it ends by itself, and returns its output. It is killed, with its
+    /// children, whenever it begins a step that it has not begun before.
+    pub(super) fn complete(
+        &self,
+        line: &str,
+        interruptions: Interruptions,
+    ) -> anyhow::Result<String> {
+        let mut begun = BTreeSet::new();
+        loop {
+            let mut command = self.machine.command("bash");
+            command
+                .args(["-c", line])
+                .process_group(0)
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped());
+            let mut child = command.spawn()?;
+            let (mut said, mut is_killed) = (String::new(), false);
+            for step in BufReader::new(child.stderr.take().context("a pipe")?).lines() {
+                let step = step?;
+                said += &format!("{step}\n");
+                if interruptions == Interruptions::AtEachStep
+                    && !is_killed
+                    && step.starts_with("- ")
+                    && begun.insert(step)
+                {
+                    kill_process_group(Pid::from_child(&child), Signal::KILL)?;
+                    is_killed = true;
+                }
+            }
+
+            let ended = child.wait_with_output()?;
+            // A kill in the last step of `disk rm` may come too late.
+            if ended.status.success() || (!begun.is_empty() && said.contains("has no such disk")) {
+                return Ok(String::from_utf8(ended.stdout)?);
+            }
+            ensure!(is_killed, "{line} has failed after {begun:?}: {said}");
+        }
+    }
+}
+
+/// The command for a host in what `init` or `host add` has printed.
+pub(super) fn invitation<'a>(printed: &'a str, host: &str) -> anyhow::Result<&'a str> {
+    let mut lines = printed.lines().skip_while(|line| !line.starts_with(&format!("# on {host} ")));
+    lines.nth(1).and_then(|line| line.strip_prefix("sudo ")).with_context(|| printed.to_owned())
+}
