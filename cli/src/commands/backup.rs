@@ -38,7 +38,7 @@ pub(crate) enum VolumeBackupCommand {
     /// Make a new volume from a backup. It can be used at once, while a worker copies its data
     #[command(after_help = "Examples:\n  \
                             spline backup restore 5f3a9c01d2e4b678 vm1-again --wait\n  \
-                            spline backup restore --all --dry-run      after the loss of a cluster")]
+                            spline backup restore --all --dry-run    for a lost cluster")]
     Restore(restore::RestoreFlags),
     /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its
     /// space

@@ -83,7 +83,8 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
         all => invitation::describe(all),
     };
     let text = format!(
-        "this host has founded cluster {}\n{next}add each host's disks with: sudo spline disk add DEVICE",
+        "this host has founded cluster {}\n{next}add each host's disks with: sudo spline \
+         disk add DEVICE",
         report.cluster_id
     );
     steps.finish(report, &text)

@@ -156,7 +156,8 @@ pub(crate) fn start_at_boot(spec: &NebdSpec) -> anyhow::Result<RunningExport> {
     let _lock = lock(volume, runtime_dir)?;
     let unit = Unit::started(kind, volume, runtime_dir).ok_or_else(|| {
         Refusal::Differs(format!(
-            "another command has started this export, end it with spline export stop first: volume={volume}"
+            "another command has started this export, end it with spline export stop first: \
+             volume={volume}"
         ))
     })?;
     unit.enable()?;

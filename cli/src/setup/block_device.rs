@@ -111,8 +111,8 @@ impl BlockDevice {
         );
         if let Some(entry) = self.entry_in_fstab().await? {
             anyhow::bail!(
-                "the host may not boot without this device's file system; check the name, or remove \
-                 its line from /etc/fstab first: device={path} line={entry}"
+                "the host may not boot without this device's file system; check the name, or \
+                 remove its line from /etc/fstab first: device={path} line={entry}"
             );
         }
         program::run(&["mkfs.ext4", "-V"], LOOK_LIMIT).await.context("install e2fsprogs")?;

@@ -65,7 +65,8 @@ impl MountUnit {
         };
         format!(
             "{HEADER}[Unit]\nDescription=Spline disk {disk}\nX-Chunkservers={}\n{details}\n\n\
-             [Mount]\nWhat={what}\nWhere={MOUNT_DIR}/{disk}\nType={kind}\nOptions={option},nofail\n",
+             [Mount]\nWhat={what}\nWhere={MOUNT_DIR}/{disk}\nType={kind}\n\
+             Options={option},nofail\n",
             self.chunkservers
         )
     }

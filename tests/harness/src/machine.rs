@@ -47,8 +47,8 @@ mount -t tmpfs tmpfs /run
 mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work" "$2/merged"
 root=$2/merged
 shift 2
-exec systemd-nspawn --quiet --directory="$root" --machine=spline --register=no --keep-unit "$@" --boot \
-	--console=read-only --system-call-filter="@aio landlock_create_ruleset landlock_add_rule landlock_restrict_self seccomp"
+exec systemd-nspawn --quiet --directory="$root" --machine=spline --register=no --keep-unit "$@" \
+	--boot --console=read-only --system-call-filter="@aio landlock_create_ruleset landlock_add_rule landlock_restrict_self seccomp"
 "#;
 
 /// A machine. Dropping it kills it.

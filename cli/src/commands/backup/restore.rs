@@ -30,10 +30,21 @@ pub(crate) struct RestoreFlags {
     pub(super) all: bool,
     /// With --all: the cluster whose id begins like this (default: the only other one in the
     /// stores)
-    #[arg(long, value_name = "ID", conflicts_with = "source", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(
+        long,
+        value_name = "ID",
+        conflicts_with = "source",
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
     pub(super) cluster: Option<String>,
     /// With --all: leave out these volumes, separated by commas
-    #[arg(long, value_name = "VOLUME", conflicts_with = "source", value_delimiter = ',', value_parser = value::volume)]
+    #[arg(
+        long,
+        value_name = "VOLUME",
+        conflicts_with = "source",
+        value_delimiter = ',',
+        value_parser = value::volume
+    )]
     pub(super) except: Vec<VolumeName>,
     /// With --all: show the backups, but restore none
     #[arg(long, conflicts_with = "source")]

@@ -194,7 +194,8 @@ async fn inspect_directory(
 
     ensure!(
         !Path::new(path).starts_with("/var/lib/spline"),
-        "Spline mounts its disks there itself; name the device, or a directory elsewhere: path={path}"
+        "Spline mounts its disks there itself; name the device, or a directory elsewhere: \
+         path={path}"
     );
     if let Some(defect) = found.defect() {
         bail!("the directory's file system {defect}: path={path} type={}", found.kind);
@@ -209,8 +210,9 @@ async fn inspect_directory(
     }
     let is_in_use = |disk: &&LocalDisk| {
         let source = disk.mount.as_ref().map(|mount| &mount.source);
-        matches!(source, Some(Source::Directory { path: other, .. }) if Path::new(path).starts_with(other))
-            || disk.chunkservers.values().any(|it| Path::new(path).starts_with(&it.data_dir))
+        let own = Path::new(path);
+        matches!(source, Some(Source::Directory { path, .. }) if own.starts_with(path))
+            || disk.chunkservers.values().any(|it| own.starts_with(&it.data_dir))
     };
     if let Some(disk) = all.iter().find(is_in_use) {
         bail!("the directory belongs to the disk {}, see spline disk ls: path={path}", disk.name);
@@ -276,7 +278,8 @@ fn files_of(
         if count > 1 {
             let state = data_dir.strip_prefix("/var/lib")?.display();
             let text = format!(
-                "[Unit]\nRequiresMountsFor={}\n\n[Service]\nStateDirectory=\nStateDirectory={state}\n",
+                "[Unit]\nRequiresMountsFor={}\n\n[Service]\nStateDirectory=\n\
+                 StateDirectory={state}\n",
                 disk.mount_point().display()
             );
             files.push((instance.drop_in(), text));

@@ -27,7 +27,8 @@ const QUESTIONS: [&str; 9] = [
 const PROGRAMS: [(&str, &str); 6] = [
     (
         "journal.txt",
-        "journalctl --no-pager --output=short-iso-precise --lines=50000 --unit=spline* --unit=var-lib-spline-*",
+        "journalctl --no-pager --output=short-iso-precise --lines=50000 --unit=spline* \
+         --unit=var-lib-spline-*",
     ),
     ("kernel.txt", "journalctl --no-pager --output=short-iso-precise --lines=2000 --dmesg"),
     ("units.txt", "systemctl list-units --all --no-pager spline* var-lib-spline-*"),

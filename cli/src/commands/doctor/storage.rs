@@ -96,8 +96,8 @@ async fn mount(dir: &Path, may_be_on_root: bool) -> anyhow::Result<Finding> {
 async fn sync_time(dir: &Path) -> anyhow::Result<Finding> {
     let (own, shown) = (dir.to_owned(), dir.display());
     let measured = tokio::task::spawn_blocking(move || median_sync(&own));
-    let remedy = "each write waits for syncs; see dmesg and the disk's SMART data, or use an SSD with \
-                  power-loss protection";
+    let remedy = "each write waits for syncs; see dmesg and the disk's SMART data, or use an SSD \
+                  with power-loss protection";
     let Ok(measured) = tokio::time::timeout(SYNCS_LIMIT, measured).await else {
         let text = format!("{shown} has not finished {SYNCS} syncs in {SYNCS_LIMIT:?}");
         return Ok(Finding::problem(text, remedy));
