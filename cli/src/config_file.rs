@@ -6,16 +6,24 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Gives a file this text, durably and at once. Everybody can read it, whatever the caller's umask
-/// is.
+/// is. The caller must be the only writer. Its next call reuses what an interrupted one has left.
 pub(crate) fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    replace_with(path, &path.with_added_extension("new"), text)
+}
+
+/// As [`replace`], for a file that several processes may write at once.
+pub(crate) fn replace_shared(path: &Path, text: &str) -> std::io::Result<()> {
+    replace_with(path, &path.with_extension(std::process::id().to_string()), text)
+}
+
+fn replace_with(path: &Path, new: &Path, text: &str) -> std::io::Result<()> {
     let dir = path.parent().unwrap_or(path);
     if !dir.exists() {
         fs::create_dir_all(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
 
-    let new = path.with_added_extension("new");
-    let mut file = File::create(&new)?;
+    let mut file = File::create(new)?;
     file.set_permissions(Permissions::from_mode(0o644))?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;

@@ -59,7 +59,7 @@ impl Unit {
 
     /// Replaces the config at once, because the service may restart at any time.
     fn configure(&self, text: &str) -> anyhow::Result<()> {
-        config_file::replace(&self.config(), text).with_context(|| {
+        config_file::replace_shared(&self.config(), text).with_context(|| {
             format!("can not write the config, use sudo: path={}", self.config().display())
         })
     }
