@@ -1,6 +1,6 @@
 //! Asks systemd about the services that run a nebd.
 //!
-//! Called by `map` and `exports`. Must not know what a service serves.
+//! Called by `map`, `exports` and `setup`. Must not know what a service serves.
 
 use anyhow::{Context, ensure};
 use std::path::Path;

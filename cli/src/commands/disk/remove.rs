@@ -102,8 +102,8 @@ async fn find(given: &str) -> anyhow::Result<LocalDisk> {
     })
 }
 
-/// The disk's chunkservers in the cluster. They are known by their addresses, so a config that has
-/// another one than its chunkserver has registered is refused.
+/// The disk's chunkservers in the cluster. They are matched by address, so this fails if a config's
+/// address is used twice, or is not the one that its chunkserver has registered.
 async fn registered(
     client: &MdsClient,
     disk: &LocalDisk,

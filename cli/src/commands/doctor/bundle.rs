@@ -1,7 +1,7 @@
 //! `spline doctor --bundle`: what somebody needs who helps with this host.
 //!
-//! No file of the host is copied. Settings come from `--print-config`, which leaves keys out, so a
-//! key in a comment or in a new kind of file can not get in.
+//! No file of the host is copied. Settings come from `--print-config`, so a key in a comment or in
+//! a new kind of file can not get in. That omits the keys of stores; Ceph's are removed here.
 
 use super::findings::Findings;
 use crate::flags::Global;
