@@ -44,10 +44,16 @@ pub(crate) struct Cli {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Create, list, resize, limit, rename, delete, save and load volumes
+    /// Create, list, resize, limit, label, rename, delete, save and load volumes
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(VolumeCommand),
-    /// Create, list, rename and delete snapshots, roll a volume back
+    /// List, restore and purge deleted volumes
+    #[command(
+        subcommand,
+        after_help = format!("Example:\n  spline trash restore disk0\n\n{}", crate::ui::exit_status::HELP)
+    )]
+    Trash(crate::commands::trash::TrashCommand),
+    /// Create, list, label, rename and delete snapshots, roll a volume back
     #[command(
         subcommand,
         visible_alias = "snap",
@@ -114,6 +120,29 @@ pub(crate) enum Command {
         #[arg(long)]
         copysets: bool,
     },
+    /// Show for each pool how much space it has, and what takes it
+    #[command(after_help = "Example:\n  spline df\n\n\
+                            Columns:\n  \
+                            raw         the capacity of the pool's disks\n  \
+                            usable      what they can hold, after replication\n  \
+                            used        what they hold, with snapshots and the trash\n  \
+                            available   what can still be written\n  \
+                            promised    the sizes of the pool's volumes\n  \
+                            snapshots   what only snapshots hold\n  \
+                            trash       what deleted volumes hold")]
+    Df,
+    /// Create, list, change and remove pools, each of which has the disks of one class
+    #[command(
+        subcommand,
+        after_help = format!(
+            "Example:\n  spline pool create fast --class nvme\n\n{}",
+            crate::ui::exit_status::HELP
+        )
+    )]
+    Pool(crate::commands::pool::PoolCommand),
+    /// Limit the size and the number of volumes whose names have a prefix
+    #[command(subcommand, after_help = "Example:\n  spline quota set team-a/ --size 10T")]
+    Quota(crate::commands::quota::QuotaCommand),
     /// Found a cluster, and start this host's metadata server, gateway and worker. May be repeated,
     /// and then goes on where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \

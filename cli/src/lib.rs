@@ -120,6 +120,10 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
             block_on(commands::authority::run(command, &mds()?, output))
         }
         args::Command::Volume(command) => block_on(commands::volume::run(command, &mds()?, output)),
+        args::Command::Trash(command) => block_on(commands::trash::run(command, &mds()?, output)),
+        args::Command::Pool(command) => block_on(commands::pool::run(command, &mds()?, output)),
+        args::Command::Quota(command) => block_on(commands::quota::run(command, &mds()?, output)),
+        args::Command::Df => block_on(commands::df::run(&mds()?, output)),
         args::Command::Snapshot(command) => {
             block_on(commands::snapshot::run(command, &mds()?, output))
         }

@@ -102,6 +102,8 @@ pub(crate) struct Load {
     #[arg(long, value_enum, default_value = "512")]
     block_size: BlockSizeArg,
     #[command(flatten)]
+    attributes: crate::flags::attributes::AttributeFlags,
+    #[command(flatten)]
     progress: ProgressFlags,
 }
 

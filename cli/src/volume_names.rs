@@ -3,6 +3,7 @@
 use crate::ui::output::Output;
 use crate::ui::output::WrongUsage;
 use spline_admin::MdsClient;
+use spline_admin::volumes::{Filter, Volume};
 use spline_types::{SnapshotName, VolumeName};
 
 /// The volume that a name means, or whose snapshot it means.
@@ -26,14 +27,18 @@ pub(crate) fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, Wro
     }
 }
 
-/// Says that there are no pools, if a new volume is the first whose name begins like that of one.
-pub(crate) async fn warn_of_pool(client: &MdsClient, name: &VolumeName, output: Output) {
-    let Some((pool, _)) = name.as_str().split_once('/') else { return };
+/// Says that a name chooses no pool, if a new volume is the first whose name looks as if it did.
+pub(crate) async fn warn_of_pool(client: &MdsClient, volume: &Volume, output: Output) {
+    let Volume { name, pool, .. } = volume;
+    let Some((prefix, _)) = name.split_once('/').filter(|(prefix, _)| prefix != pool) else {
+        return;
+    };
     // The volume is there, so a failure to list others only repeats the warning.
-    let (next, _) = client.page(pool.to_owned()).await.unwrap_or_default();
-    if next.iter().filter(|volume| volume.name.starts_with(&format!("{pool}/"))).count() < 2 {
+    let (next, _) = client.page(&Filter::default(), prefix.to_owned()).await.unwrap_or_default();
+    if next.iter().filter(|volume| volume.name.starts_with(&format!("{prefix}/"))).count() < 2 {
         output.warn(&format!(
-            "there are no pools, {pool}/ is only a part of the volume's name: volume={name}"
+            "{prefix}/ is only a part of the volume's name, --pool chooses a pool: volume={name} \
+             pool={pool}"
         ));
     }
 }

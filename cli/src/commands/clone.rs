@@ -2,6 +2,7 @@
 //!
 //! Called by `main`. Must not know generated types, or how a clone reads through its layers.
 
+use crate::flags::attributes::AttributeFlags;
 use crate::flags::size::NewSize;
 use crate::flags::value;
 use crate::mds_connection;
@@ -31,6 +32,8 @@ pub(crate) enum CloneCommand {
         /// (default: that of the source)
         #[arg(long, allow_hyphen_values = true)]
         size: Option<NewSize>,
+        #[command(flatten)]
+        attributes: AttributeFlags,
         /// Changes nothing: it is ready when the command returns
         #[arg(long)]
         no_wait: bool,
@@ -58,13 +61,13 @@ pub(crate) async fn run(
             "a clone can not be smaller than its source, leave --size out: size=0".into(),
         )
         .into()),
-        CloneCommand::Clone { source, name, size, .. } => {
+        CloneCommand::Clone { source, name, size, attributes, .. } => {
             let size = match size {
                 Some(size) => Some(size.total(size_of(&client, &source)).await?),
                 None => None,
             };
-            let cloned = client.create_clone(&source, &name, size).await?;
-            crate::volume_names::warn_of_pool(&client, &name, output).await;
+            let cloned = client.create_clone(&source, &name, size, &attributes.get()).await?;
+            crate::volume_names::warn_of_pool(&client, &cloned.volume, output).await;
             output.print(&cloned, |cloned| {
                 let since = if cloned.existed { ", exists already" } else { "" };
                 format!("{name}  {}  clone of {source}{since}", ByteSize(cloned.volume.size_bytes))

@@ -141,7 +141,14 @@ async fn ready_volume(
         Some(_) => None,
         None => {
             let volume = mds
-                .create(&name, size, BLOCK_BYTES, OnUnavailable::Wait, VolumeLimits::NONE)
+                .create(
+                    &name,
+                    size,
+                    BLOCK_BYTES,
+                    OnUnavailable::Wait,
+                    VolumeLimits::NONE,
+                    &Default::default(),
+                )
                 .await?;
             if is_for_check {
                 dir.remember_check(volume.created_unix_ms)?;
@@ -150,7 +157,7 @@ async fn ready_volume(
         }
     };
 
-    let volumes = mds.list().await?;
+    let volumes = mds.list(&Default::default()).await?;
     let mut names = (1..).map(|number| format!("disk{number}"));
     Ok((
         left,

@@ -134,5 +134,8 @@ fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<MdsConfig
         );
         config.add("replicas", replicas)?;
     }
+    if !has_metadata {
+        config.add_unless_set("trash_time", "1d");
+    }
     Ok(config)
 }

@@ -2,9 +2,10 @@
 //!
 //! Called by `main`. Must not know generated types, or how a snapshot is cut.
 
+use crate::flags::attributes::{LabelFlags, SelectorFlags};
 use crate::flags::value;
 use crate::mds_connection;
-use crate::ui::output::{Output, ago, table, unix_ms};
+use crate::ui::output::{Output, ago, labels, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::ui::{confirmation, exit_status};
 use crate::volume_names::{sibling, volume_of};
@@ -12,7 +13,7 @@ use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::snapshots::{Cut, DeletedSnapshot, Snapshot};
 use spline_admin::volumes::Volume;
-use spline_types::{ByteSize, VolumeName};
+use spline_types::{ByteSize, LabelChange, VolumeName};
 use std::time::{Duration, Instant};
 
 /// Time between two looks at a rollback, which takes a heartbeat or two.
@@ -36,6 +37,8 @@ pub(crate) enum SnapshotCommand {
         /// Take a volume from a gateway that does not respond; only if that host is gone for good
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        labels: LabelFlags,
         /// Changes nothing: it is ready when the command returns
         #[arg(long)]
         no_wait: bool,
@@ -49,6 +52,18 @@ pub(crate) enum SnapshotCommand {
         /// Also hidden ones, which live only as long as a clone, a task or an export needs them
         #[arg(long, short)]
         all: bool,
+        #[command(flatten)]
+        labels: SelectorFlags,
+    },
+    /// Set and remove labels of a snapshot
+    #[command(after_help = "Example:\n  spline snapshot label vm1@monday checked=yes ticket-")]
+    Label {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = value::snapshot)]
+        name: VolumeName,
+        /// KEY=VALUE sets a label, KEY- removes it
+        #[arg(required = true, value_name = "CHANGE", value_delimiter = ',')]
+        changes: Vec<LabelChange>,
     },
     /// Delete snapshots. Their clones and exports go on working, and keep the space until they end
     #[command(after_help = "Example:\n  spline snapshot rm vm1@monday")]
@@ -124,13 +139,17 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
-        SnapshotCommand::Create { names, force, .. } => {
-            output.print(&client.cut(&names, force).await?, created)
+        SnapshotCommand::Create { names, force, labels, .. } => {
+            output.print(&client.cut(&names, force, &labels.labels).await?, created)
         }
-        SnapshotCommand::Ls { volume, all } => {
-            let mut found = client.snapshots(volume.as_ref(), all).await?;
+        SnapshotCommand::Ls { volume, all, labels } => {
+            let mut found = client.snapshots_with(volume.as_ref(), all, &labels.selectors).await?;
             found.sort_by(|a, b| a.volume.cmp(&b.volume));
             output.print(&found, |found| list(found, unix_ms()))
+        }
+        SnapshotCommand::Label { name, changes } => {
+            let snapshot = client.label_snapshot(&name, &changes).await?;
+            output.print(&snapshot, |it| format!("{name}  labels: {}", labels(&it.labels)))
         }
         SnapshotCommand::Rm { names, yes } => {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
@@ -270,7 +289,12 @@ fn list(snapshots: &[Snapshot], now_ms: u64) -> String {
             created,
             it.children.to_string(),
             kept.into(),
+            labels(&it.labels),
         ]
     };
-    table(&["name", "size", "created", "clones", "kept"], &[1, 3], snapshots.iter().map(row))
+    table(
+        &["name", "size", "created", "clones", "kept", "labels"],
+        &[1, 3],
+        snapshots.iter().map(row),
+    )
 }

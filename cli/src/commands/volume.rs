@@ -6,18 +6,21 @@ mod list;
 
 use crate::flags;
 use crate::flags::BlockSizeArg;
+use crate::flags::attributes::{AttributeFlags, SelectorFlags};
 use crate::flags::size::NewSize;
 use crate::mds_connection;
 use crate::ui::confirmation;
-use crate::ui::output::{Output, WrongUsage, ago, pairs, unix_ms};
+use crate::ui::output::{Output, WrongUsage, ago, labels, pairs, unix_ms, utc};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::volumes::Rollback;
-use spline_admin::volumes::{SnapshotDisposal, Volume};
+use spline_admin::volumes::{Filter, SnapshotDisposal, Volume};
 use spline_types::OnUnavailable;
-use spline_types::{ByteSize, LimitChange, LimitChanges, VolumeLimits, VolumeName};
+use spline_types::{
+    ByteSize, LabelChange, LimitChange, LimitChanges, PoolName, VolumeLimits, VolumeName,
+};
 
 const NO_SIZE: &str = "name a size, such as 10G";
 
@@ -30,7 +33,7 @@ pub(crate) async fn run(
     mds: &[String],
     output: Output,
 ) -> anyhow::Result<()> {
-    if let VolumeCommand::Rm { name, yes: false, .. } = &command
+    if let VolumeCommand::Rm(RemoveFlags { name, yes: false, .. }) = &command
         && !confirmation::can_ask()
     {
         let why = format!(
@@ -44,19 +47,32 @@ pub(crate) async fn run(
     let client = mds_connection::connect(mds, output).await?;
     let changed = |volume: &Volume| format!("{}  {}\n", volume.name, ByteSize(volume.size_bytes));
     match command {
-        VolumeCommand::Create { name, size, size_flag, block_size, on_unavailable, limits: _ } => {
+        VolumeCommand::Create {
+            name,
+            size,
+            size_flag,
+            block_size,
+            on_unavailable,
+            attributes,
+            ..
+        } => {
             let block_size = match block_size {
                 flags::BlockSizeArg::B512 => 512,
                 flags::BlockSizeArg::B4096 => 4096,
             };
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
             let size = size.or(size_flag).context(NO_SIZE)?;
-            let volume = client.create(&name, size, block_size, on_unavailable, limits).await?;
-            warn_of_pool(&client, &name, output).await;
+            let volume = client
+                .create(&name, size, block_size, on_unavailable, limits, &attributes.get())
+                .await?;
+            warn_of_pool(&client, &volume, output).await;
+            warn_of_size(&client, &volume, output).await;
             output.print(&volume, changed)
         }
         VolumeCommand::Transfer(command) => crate::transfer::run(command, client, output).await,
-        VolumeCommand::Ls => list::run(&client, output).await,
+        VolumeCommand::Ls { pool, labels } => {
+            list::run(&client, &Filter { pool, selectors: labels.selectors }, output).await
+        }
         VolumeCommand::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))
         }
@@ -65,40 +81,85 @@ pub(crate) async fn run(
             let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
             let volume = client.resize(&name, size).await?;
             mds_connection::until_followed(&volume).await;
+            warn_of_size(&client, &volume, output).await;
             output.print(&volume, changed)
         }
-        VolumeCommand::Set { name, limits: _ } => {
-            let volume = client.set_limits(&name, &changes).await?;
-            mds_connection::until_followed(&volume).await;
-            output.print(&volume, |volume| format!("{}  limits: {}\n", volume.name, volume.limits))
+        VolumeCommand::Set { name, settings } => {
+            set(&client, &name, &settings, &changes, output).await
+        }
+        VolumeCommand::Label { name, changes } => {
+            let volume = client.label(&name, &changes).await?;
+            output.print(&volume, |volume| format!("{name}  labels: {}", labels(&volume.labels)))
         }
         VolumeCommand::Rename { name, new_name, force } => {
             output.print(&client.rename(&name, &new_name, force).await?, changed)
         }
-        VolumeCommand::Rm { name, yes, force, snapshots } => {
-            remove(&client, &name, yes, force, snapshots, output).await
-        }
+        VolumeCommand::Rm(args) => remove(&client, args, output).await,
     }
 }
 
 /// The limits that a command sets.
 fn changes_of(command: &VolumeCommand) -> Result<LimitChanges, WrongUsage> {
-    let changes: &[LimitChange] = match command {
-        VolumeCommand::Create { limits, .. } | VolumeCommand::Set { limits, .. } => limits,
-        _ => &[],
+    let changes: Vec<LimitChange> = match command {
+        VolumeCommand::Create { limits, .. } => limits.clone(),
+        VolumeCommand::Set { settings, .. } => settings.iter().filter_map(Setting::limit).collect(),
+        _ => Vec::new(),
     };
-    changes.to_vec().try_into().map_err(WrongUsage)
+    changes.try_into().map_err(WrongUsage)
 }
 
-async fn remove(
+/// Says so if a volume could not be filled even in an empty pool.
+async fn warn_of_size(client: &MdsClient, volume: &Volume, output: Output) {
+    // The volume is there, so a failure only costs the warning.
+    let pools = client.pools().await.unwrap_or_default();
+    if let Some(pool) = pools.iter().find(|pool| pool.name == volume.pool && pool.complete)
+        && (1..volume.size_bytes).contains(&pool.usable_bytes)
+    {
+        output.warn(&format!(
+            "the volume is larger than its pool, which can hold {}; see spline df: volume={} pool={}",
+            ByteSize(pool.usable_bytes),
+            volume.name,
+            pool.name
+        ));
+    }
+}
+
+async fn set(
     client: &MdsClient,
     name: &VolumeName,
-    yes: bool,
-    force: bool,
-    snapshots: Option<SnapshotsArg>,
+    settings: &[Setting],
+    limits: &LimitChanges,
     output: Output,
 ) -> anyhow::Result<()> {
-    let volume = client.get(name).await?;
+    let protected = match Vec::from_iter(settings.iter().filter_map(Setting::protected))[..] {
+        [] => None,
+        [protected] => Some(protected),
+        _ => anyhow::bail!(WrongUsage("protected is named twice, name it once".into())),
+    };
+
+    let volume = match protected {
+        Some(protected) if limits.is_empty() => client.protect(name, protected).await?,
+        Some(protected) => {
+            client.set_limits(name, limits).await?;
+            client.protect(name, protected).await.context("only the limits are set")?
+        }
+        None => client.set_limits(name, limits).await?,
+    };
+    mds_connection::until_followed(&volume).await;
+
+    let protection = protected.map(|is| format!("  protected: {is}")).unwrap_or_default();
+    output.print(&volume, |volume| format!("{name}  limits: {}{protection}", volume.limits))
+}
+
+async fn remove(client: &MdsClient, args: RemoveFlags, output: Output) -> anyhow::Result<()> {
+    let RemoveFlags { name, yes, force, snapshots, purge } = args;
+    let volume = client.get(&name).await?;
+    anyhow::ensure!(
+        !volume.protected,
+        "the volume is protected, and can not be deleted; to end that, run spline volume set {name} \
+         protected=false: name={name}"
+    );
+
     let (size, stored) = (ByteSize(volume.size_bytes), ByteSize(volume.bytes_stored));
     let with = match (volume.snapshots, snapshots) {
         (0, _) => "and all its data".to_owned(),
@@ -109,12 +170,22 @@ async fn remove(
              snapshots={count}"
         ),
     };
-    let question = format!("delete volume {name} ({size}, {stored} stored) {with}?");
-    if !yes && !confirmation::confirmed(&question)? {
-        anyhow::bail!("not deleted: volume={name}");
+
+    if !yes {
+        let is_kept = !purge && !client.trash_time().await?.is_zero();
+        let how = if is_kept { ", by way of the trash" } else { "" };
+        let question = format!("delete volume {name} ({size}, {stored} stored) {with}{how}?");
+        anyhow::ensure!(confirmation::confirmed(&question)?, "not deleted: volume={name}");
     }
-    client.delete(name, force, snapshots.map(Into::into)).await?;
-    output.print(&serde_json::json!({ "deleted": name.as_str() }), |_| format!("deleted {name}\n"))
+
+    let expires = client.delete(&name, force, snapshots.map(Into::into), purge).await?;
+    let json = serde_json::json!({ "deleted": name.as_str(), "expires_unix_ms": expires });
+    output.print(&json, |_| match expires {
+        Some(at) => {
+            format!("deleted {name}; until {}, spline trash restore {name} brings it back", utc(at))
+        }
+        None => format!("deleted {name}"),
+    })
 }
 
 fn info(volume: &Volume, now_ms: u64) -> String {
@@ -126,9 +197,12 @@ fn info(volume: &Volume, now_ms: u64) -> String {
             "stored",
             format!("{} in {} segments", ByteSize(volume.bytes_stored), volume.segments_allocated),
         ),
+        ("pool", volume.pool.clone()),
         ("block size", volume.block_size.to_string()),
         ("on-unavailable", volume.on_unavailable.clone()),
         ("limits", volume.limits.to_string()),
+        ("protected", volume.protected.to_string()),
+        ("labels", labels(&volume.labels)),
         ("created", ago(now_ms.saturating_sub(volume.created_unix_ms))),
         ("snapshots", volume.snapshots.to_string()),
     ];
@@ -183,10 +257,20 @@ pub(crate) enum VolumeCommand {
         /// several limits
         #[arg(long = "limit", value_name = "LIMIT=VALUE", value_parser = crate::flags::size::limit)]
         limits: Vec<LimitChange>,
+        #[command(flatten)]
+        attributes: AttributeFlags,
     },
-    /// List all volumes
-    #[command(after_help = "Example:\n  spline volume ls --json")]
-    Ls,
+    /// List volumes
+    #[command(after_help = "Examples:\n  \
+                            spline volume ls --json\n  \
+                            spline volume ls --pool fast --label env=prod")]
+    Ls {
+        /// Only those of this pool
+        #[arg(long, value_name = "NAME")]
+        pool: Option<PoolName>,
+        #[command(flatten)]
+        labels: SelectorFlags,
+    },
     /// Show one volume
     #[command(after_help = "Example:\n  spline volume info disk0")]
     Info {
@@ -215,13 +299,16 @@ pub(crate) enum VolumeCommand {
         )]
         size_flag: Option<NewSize>,
     },
-    /// Limit what a volume's clients may do together. Takes effect within two seconds, also for
-    /// guests that run. Limits that are not named stay as they are
+    /// Limit what a volume's clients may do together, or protect it. Takes effect within two
+    /// seconds, also for guests that run. What is not named stays as it is
     #[command(after_help = "Limits:\n  \
                             iops=COUNT       requests per second\n  \
                             bandwidth=SIZE   data per second\n  \
                             burst=DURATION   a volume that was idle may catch up on this much \
                             time (default: 100ms)\n\n\
+                            Protection:\n  \
+                            protected=true   refuse to delete the volume or to roll it back, until \
+                            protected=false\n\n\
                             Examples:\n  \
                             spline volume set disk0 iops=500 bandwidth=100M burst=10s\n  \
                             spline volume set disk0 iops=none                            remove a \
@@ -230,13 +317,19 @@ pub(crate) enum VolumeCommand {
         /// The volume's name
         #[arg(value_parser = crate::flags::value::limited)]
         name: VolumeName,
-        /// What to limit, such as iops=500 or bandwidth=100M
-        #[arg(
-            required = true,
-            value_name = "LIMIT=VALUE",
-            value_parser = crate::flags::size::limit
-        )]
-        limits: Vec<LimitChange>,
+        /// What to set, such as iops=500, bandwidth=100M or protected=true
+        #[arg(required = true, value_name = "LIMIT=VALUE", value_parser = Setting::parse)]
+        settings: Vec<Setting>,
+    },
+    /// Set and remove labels of a volume
+    #[command(after_help = "Example:\n  spline volume label disk0 env=prod owner=alice ticket-")]
+    Label {
+        /// The volume's name
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+        /// KEY=VALUE sets a label, KEY- removes it
+        #[arg(required = true, value_name = "CHANGE", value_delimiter = ',')]
+        changes: Vec<LabelChange>,
     },
     /// Rename a volume; it must not be exported
     #[command(after_help = "Example:\n  spline volume rename disk0 web-1")]
@@ -252,28 +345,64 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Delete a volume and all its data. Asks for confirmation first. In a script, where nobody can
-    /// answer, it needs --yes; without it, nothing is deleted and the exit status is 2
+    /// Delete a volume and all its data, which stay in the trash for the cluster's trash_time. Asks
+    /// for confirmation first. In a script, where nobody can answer, it needs --yes; without it,
+    /// nothing is deleted and the exit status is 2
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
-    Rm {
-        /// The volume's name
-        #[arg(value_parser = crate::flags::value::volume)]
-        name: VolumeName,
-        /// Do not ask for confirmation
-        #[arg(long, short)]
-        yes: bool,
-        /// Do it even if the gateway that has the volume open does not respond; only if that host
-        /// is gone for good
-        #[arg(long)]
-        force: bool,
-        /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
-        /// clones go on working in any case
-        #[arg(long, value_enum)]
-        snapshots: Option<SnapshotsArg>,
-    },
+    Rm(RemoveFlags),
     /// Commands that copy content.
     #[command(flatten)]
     Transfer(crate::transfer::TransferCommand),
+}
+
+/// The volume to delete.
+#[derive(clap::Args, Debug)]
+pub(crate) struct RemoveFlags {
+    /// The volume's name
+    #[arg(value_parser = crate::flags::value::volume)]
+    name: VolumeName,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+    /// Do it even if the gateway that has the volume open does not respond; only if that host
+    /// is gone for good
+    #[arg(long)]
+    force: bool,
+    /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
+    /// clones go on working in any case
+    #[arg(long, value_enum)]
+    snapshots: Option<SnapshotsArg>,
+    /// Do not keep it in the trash
+    #[arg(long)]
+    purge: bool,
+}
+
+/// One argument of `volume set`.
+#[derive(Clone, Debug)]
+pub(crate) enum Setting {
+    Limit(LimitChange),
+    Protected(bool),
+}
+
+impl Setting {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text.split_once('=').unwrap_or((text, "")) {
+            ("protected", value) => (value.parse().map(Self::Protected))
+                .map_err(|_| "write protected=true or protected=false".into()),
+            ("pool", _) => Err("a volume stays in its pool; copy it to another with spline clone \
+                                --pool and spline flatten"
+                .into()),
+            _ => flags::size::limit(text).map(Self::Limit),
+        }
+    }
+
+    fn limit(&self) -> Option<LimitChange> {
+        if let Self::Limit(limit) = self { Some(*limit) } else { None }
+    }
+
+    fn protected(&self) -> Option<bool> {
+        if let Self::Protected(is) = self { Some(*is) } else { None }
+    }
 }
 
 /// What becomes of the snapshots of a volume that is deleted.

@@ -78,9 +78,14 @@ impl MdsConfig {
 
     /// Adds `listen`, unless the file has it.
     pub(crate) fn listen_on(&mut self, address: IpAddr) {
-        if !self.keys.contains_key("listen") {
-            let listen = SocketAddr::new(address, self.found.listen.port());
-            self.added += &setting("listen", listen.to_string());
+        let listen = SocketAddr::new(address, self.found.listen.port());
+        self.add_unless_set("listen", &listen.to_string());
+    }
+
+    /// Adds a setting, unless the file has it.
+    pub(crate) fn add_unless_set(&mut self, key: &str, value: &str) {
+        if !self.keys.contains_key(key) {
+            self.added += &setting(key, value);
         }
     }
 

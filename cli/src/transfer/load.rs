@@ -18,7 +18,7 @@ use crate::ui::progress::Interrupt;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use spline_admin::snapshots::Snapshot;
-use spline_admin::volumes::{SnapshotDisposal, Volume};
+use spline_admin::volumes::{Attributes, SnapshotDisposal, Volume};
 use spline_client::SnapshotReader;
 use spline_types::limits::VOLUME_BYTES_MIN;
 use spline_types::{BlockSize, ByteSize, VolumeName};
@@ -73,7 +73,7 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
             BlockSizeArg::B512 => BlockSize::B512,
             BlockSizeArg::B4096 => BlockSize::B4096,
         };
-        loader.create(block_size).await?
+        loader.create(block_size, &args.attributes.get()).await?
     };
 
     let (format, image_bytes) = (loader.source.format, loader.source.size());
@@ -98,7 +98,7 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
         ));
     }
     if !exists {
-        crate::volume_names::warn_of_pool(&cluster.mds, name, output).await;
+        crate::volume_names::warn_of_pool(&cluster.mds, &volume, output).await;
     }
 
     let snapshot = to.as_ref().map(ToString::to_string);
@@ -155,14 +155,20 @@ impl Loader<'_> {
     }
 
     /// Makes a volume of a whole image.
-    async fn create(&mut self, block_size: BlockSize) -> anyhow::Result<Outcome> {
+    async fn create(
+        &mut self,
+        block_size: BlockSize,
+        attributes: &Attributes,
+    ) -> anyhow::Result<Outcome> {
         let mds = &self.cluster.mds;
         let provisional: VolumeName =
             format!("loading-{}", unique()).parse().map_err(anyhow::Error::msg)?;
         mds.create_provisional(
             &provisional,
+            self.name,
             volume_size(self.source.size(), block_size),
             block_size,
+            attributes,
         )
         .await?;
         let done = async {
@@ -176,7 +182,7 @@ impl Loader<'_> {
         .await;
         if done.is_err() {
             // If this fails too, the metadata server does it after a lease.
-            let _ = mds.delete(&provisional, true, Some(SnapshotDisposal::Delete)).await;
+            let _ = mds.delete(&provisional, true, Some(SnapshotDisposal::Delete), true).await;
         }
         done
     }

@@ -26,7 +26,7 @@ impl Cluster {
             return self.data.open_snapshot(name).await.map_err(refusal);
         }
         let name = snapshot_of(name, format!("tmp-{}", unique()))?;
-        self.mds.cut(std::slice::from_ref(&name), false).await?;
+        self.mds.cut(std::slice::from_ref(&name), false, &[]).await?;
         let reader = self.data.open_snapshot(&name).await;
         let deleted = self.mds.delete_snapshot(name.as_str()).await;
         deleted.with_context(|| {

@@ -124,6 +124,11 @@ pub(crate) fn list(items: &[impl ToString]) -> String {
     if all.is_empty() { "-".to_owned() } else { all.join(",") }
 }
 
+/// `KEY=VALUE`, separated by commas, or a dash.
+pub(crate) fn labels(labels: &spline_types::Labels) -> String {
+    list(&Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}"))))
+}
+
 /// Formats milliseconds since 1970 as `2026-03-01T14:02:07Z`.
 pub(crate) fn utc(unix_ms: u64) -> String {
     format!(

@@ -6,7 +6,7 @@ use crate::client::SILENCE;
 use crate::error::Result;
 use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
 use crate::tasks::Task;
-use crate::volumes::{Volume, volume};
+use crate::volumes::{Attributes, Volume, volume};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
 use spline_rpc::metadata_leader::{Call, Leader, Repeat};
@@ -129,7 +129,9 @@ impl MdsClient {
         name: &VolumeName,
         lazy: bool,
         size: Option<ByteSize>,
+        attributes: &Attributes,
     ) -> Result<RestoredVolume> {
+        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
         let store = store.unwrap_or_default();
         let size_bytes = size.unwrap_or_default().0;
         let request = pb::RestoreBackupRequest {
@@ -139,6 +141,8 @@ impl MdsClient {
             lazy,
             size_bytes,
             unused: true,
+            pool,
+            labels,
         };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
             to.restore(request).await

@@ -2,9 +2,12 @@
 
 use crate::MdsClient;
 use crate::error::Result;
+use crate::message_macro::plain_list;
+use crate::volumes::pool_name;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
+use spline_types::PoolName;
 
 /// The cluster, as `cluster status` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -50,6 +53,12 @@ pub struct Warning {
     pub text: String,
 }
 
+impl From<pb::Warning> for Warning {
+    fn from(pb::Warning { kind, text }: pb::Warning) -> Self {
+        Self { kind, text }
+    }
+}
+
 /// A chunkserver as the metadata server sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Chunkserver {
@@ -59,6 +68,10 @@ pub struct Chunkserver {
     pub address: String,
     /// Its failure domain.
     pub zone: String,
+    /// The class of its disk; empty if it is not known.
+    pub class: String,
+    /// Its pool; empty if no pool has its class.
+    pub pool: String,
     /// The name of its host, or the IP address if the host has not joined; empty if it is not
     /// known.
     pub host: String,
@@ -96,6 +109,8 @@ pub struct Chunkserver {
 pub struct Copyset {
     /// Its id.
     pub id: u32,
+    /// Its pool.
+    pub pool: String,
     /// Chunkservers that hold a replica.
     pub members: Vec<u32>,
     /// The leader; `None` if it is unknown.
@@ -143,9 +158,7 @@ impl MdsClient {
             chunkservers: reply.chunkservers.into_iter().map(chunkserver).collect(),
             copysets: reply.copysets.into_iter().map(copyset).collect(),
             writes: reply.writes,
-            warnings: (reply.warnings.into_iter())
-                .map(|pb::Warning { kind, text }| Warning { kind, text })
-                .collect(),
+            warnings: plain_list(reply.warnings),
             level: reply.level,
             newest_level: reply.newest_level,
             rebuild: reply.rebuild.map(left),
@@ -162,6 +175,8 @@ fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
         id: pb.id,
         address: pb.address,
         zone: pb.zone,
+        class: pb.class,
+        pool: pb.pool.unwrap_or_else(|| PoolName::DEFAULT.to_owned()),
         host: pb.host,
         state: pb.state,
         health: pb.health,
@@ -184,6 +199,7 @@ fn copyset(pb: pb::CopysetStatus) -> Copyset {
     let reason = Some(pb.reason).filter(|reason| !reason.is_empty());
     Copyset {
         id: pb.id,
+        pool: pool_name(pb.pool),
         members: pb.members,
         leader,
         term: pb.term,

@@ -19,9 +19,11 @@ pub mod join;
 mod message_macro;
 pub mod metadata_backup;
 pub mod metadata_servers;
+pub mod pools;
 pub mod scrub;
 pub mod snapshots;
 pub mod tasks;
+pub mod trash;
 pub mod volume_limits;
 pub mod volumes;
 

@@ -2,11 +2,11 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::volumes::{Volume, volume};
+use crate::volumes::{Attributes, Volume, texts, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::snapshots_client::SnapshotsClient;
-use spline_types::{ByteSize, SnapshotName, VolumeName};
+use spline_types::{ByteSize, LabelChange, LabelSelector, Labels, SnapshotName, VolumeName};
 
 /// Largest list of clones: the longest names of 100,000 volumes.
 const CHILDREN_BYTES_MAX: usize = 32 << 20;
@@ -32,6 +32,8 @@ pub struct Snapshot {
     pub scheduled: bool,
     /// Clones that need it.
     pub children: u32,
+    /// Its labels.
+    pub labels: Labels,
 }
 
 impl Snapshot {
@@ -72,11 +74,14 @@ pub struct NewClone {
 
 impl MdsClient {
     /// Cuts snapshots at one point.
-    pub async fn cut(&self, names: &[VolumeName], force: bool) -> Result<Cut> {
-        let request = pb::CreateSnapshotsRequest {
-            names: names.iter().map(ToString::to_string).collect(),
-            force,
-        };
+    pub async fn cut(
+        &self,
+        names: &[VolumeName],
+        force: bool,
+        labels: &[LabelChange],
+    ) -> Result<Cut> {
+        let (_, labels) = self.understood(None, labels).await?;
+        let request = pb::CreateSnapshotsRequest { names: texts(names), force, labels };
         let reply = self
             .ensure(request, |to, request| async { SnapshotsClient::new(to).create(request).await })
             .await?;
@@ -88,11 +93,27 @@ impl MdsClient {
 
     /// The snapshots of one volume or of all, the oldest of each volume first.
     pub async fn snapshots(&self, of: Option<&VolumeName>, hidden: bool) -> Result<Vec<Snapshot>> {
+        self.snapshots_with(of, hidden, &[]).await
+    }
+
+    /// Those of them that fulfil all selectors.
+    pub async fn snapshots_with(
+        &self,
+        of: Option<&VolumeName>,
+        hidden: bool,
+        selectors: &[LabelSelector],
+    ) -> Result<Vec<Snapshot>> {
+        let (_, selectors) = self.understood(None, selectors).await?;
         let volume = of.map(ToString::to_string).unwrap_or_default();
         let mut all = Vec::new();
         let mut after = None;
         loop {
-            let request = pb::ListSnapshotsRequest { volume: volume.clone(), hidden, after };
+            let request = pb::ListSnapshotsRequest {
+                volume: volume.clone(),
+                hidden,
+                after,
+                selectors: selectors.clone(),
+            };
             let reply = self
                 .look(request, |to, request| async { SnapshotsClient::new(to).list(request).await })
                 .await?;
@@ -113,6 +134,18 @@ impl MdsClient {
         let request =
             pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
         self.ensure(request, |to, request| async { SnapshotsClient::new(to).rename(request).await })
+            .await
+            .map(snapshot)
+    }
+
+    /// Changes the labels of a snapshot.
+    pub async fn label_snapshot(
+        &self,
+        name: &VolumeName,
+        changes: &[LabelChange],
+    ) -> Result<Snapshot> {
+        let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
+        self.ensure(request, |to, request| async { SnapshotsClient::new(to).label(request).await })
             .await
             .map(snapshot)
     }
@@ -146,12 +179,16 @@ impl MdsClient {
         source: &VolumeName,
         name: &VolumeName,
         size: Option<ByteSize>,
+        attributes: &Attributes,
     ) -> Result<NewClone> {
+        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
         let size_bytes = size.map_or(0, |size| size.0);
         let request = pb::CreateCloneRequest {
             source: source.to_string(),
             name: name.to_string(),
             size_bytes,
+            pool,
+            labels,
         };
         let reply = self
             .ensure(request, |to, request| async {
@@ -185,6 +222,7 @@ fn snapshot(pb: pb::Snapshot) -> Snapshot {
         hidden,
         scheduled,
         children,
+        labels,
     } = pb;
     Snapshot {
         volume_id,
@@ -196,5 +234,6 @@ fn snapshot(pb: pb::Snapshot) -> Snapshot {
         hidden,
         scheduled,
         children,
+        labels: labels.into_iter().collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! The calls on volumes: create, list, resize, limit, rename and delete.
+//! The calls on volumes: create, list, resize, limit, label, protect, rename and delete.
 
 use crate::MdsClient;
 use crate::client::LOOK;
@@ -8,7 +8,10 @@ use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::volumes_client::VolumesClient;
 use spline_rpc::metadata_leader::Failure;
-use spline_types::{BlockSize, ByteSize, LimitChanges, OnUnavailable, VolumeLimits, VolumeName};
+use spline_types::{
+    BlockSize, ByteSize, LabelChange, LabelSelector, Labels, LimitChanges, OnUnavailable, PoolName,
+    VolumeLimits, VolumeName,
+};
 use tonic::Code;
 
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
@@ -45,6 +48,30 @@ pub struct Volume {
     pub layers: u32,
     /// Set while it is rolled back.
     pub rollback: Option<Rollback>,
+    /// Its pool.
+    pub pool: String,
+    /// Its labels.
+    pub labels: Labels,
+    /// It can be neither deleted nor rolled back.
+    pub protected: bool,
+}
+
+/// What a new volume gets, however it is made.
+#[derive(Clone, Debug, Default)]
+pub struct Attributes {
+    /// Its pool. Without one that is `default`, or the pool of a clone's source.
+    pub pool: Option<PoolName>,
+    /// Its labels.
+    pub labels: Vec<LabelChange>,
+}
+
+/// Which volumes a list has. The default is all.
+#[derive(Clone, Debug, Default)]
+pub struct Filter {
+    /// Only those of this pool.
+    pub pool: Option<PoolName>,
+    /// Only those that fulfil all of these.
+    pub selectors: Vec<LabelSelector>,
 }
 
 /// What becomes of the snapshots of a volume that is deleted.
@@ -89,14 +116,18 @@ impl MdsClient {
         block_size: u32,
         on_unavailable: OnUnavailable,
         limits: VolumeLimits,
+        attributes: &Attributes,
     ) -> Result<Volume> {
+        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
             block_size,
             on_unavailable: on_unavailable.to_string(),
             limits: limits.to_string(),
-            provisional: false,
+            pool,
+            labels,
+            ..Default::default()
         };
         let volume = volume(
             self.change(request, |to, request| async {
@@ -114,18 +145,25 @@ impl MdsClient {
         Ok(volume)
     }
 
-    /// Creates a volume that the metadata server deletes if it is left alone before it is renamed.
+    /// Creates a volume that the metadata server deletes if it is left alone before it is renamed
+    /// to `final_name`.
     pub async fn create_provisional(
         &self,
         name: &VolumeName,
+        final_name: &VolumeName,
         size: ByteSize,
         block_size: BlockSize,
+        attributes: &Attributes,
     ) -> Result<()> {
+        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
             block_size: block_size.bytes(),
             provisional: true,
+            final_name: final_name.to_string(),
+            pool,
+            labels,
             ..Default::default()
         };
         self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
@@ -133,11 +171,24 @@ impl MdsClient {
             .map(drop)
     }
 
-    /// All volumes.
-    pub async fn list(&self) -> Result<Vec<Volume>> {
+    /// A pool and labels or selectors, as a request has them. Fails for a server of an older build,
+    /// which would ignore them.
+    pub(crate) async fn understood(
+        &self,
+        pool: Option<&PoolName>,
+        labels: &[impl ToString],
+    ) -> Result<(String, Vec<String>)> {
+        if pool.is_some() || !labels.is_empty() {
+            self.quotas().await?;
+        }
+        Ok((pool.map(ToString::to_string).unwrap_or_default(), texts(labels)))
+    }
+
+    /// All volumes that pass the filter.
+    pub async fn list(&self, filter: &Filter) -> Result<Vec<Volume>> {
         let (mut all, mut next) = (Vec::new(), Some(String::new()));
         while let Some(after) = next {
-            let (volumes, more) = self.page(after).await?;
+            let (volumes, more) = self.page(filter, after).await?;
             all.extend(volumes);
             next = more;
         }
@@ -145,11 +196,15 @@ impl MdsClient {
     }
 
     /// Some volumes whose names follow `after`, and `after` for the next page if there is one.
-    pub async fn page(&self, after: String) -> Result<(Vec<Volume>, Option<String>)> {
+    pub async fn page(
+        &self,
+        filter: &Filter,
+        after: String,
+    ) -> Result<(Vec<Volume>, Option<String>)> {
+        let (pool, selectors) = self.understood(filter.pool.as_ref(), &filter.selectors).await?;
+        let request = pb::ListVolumesRequest { after, limit: PAGE_VOLUMES, selectors, pool };
         let reply = self
-            .look(pb::ListVolumesRequest { after, limit: PAGE_VOLUMES }, |to, request| async {
-                VolumesClient::new(to).list(request).await
-            })
+            .look(request, |to, request| async { VolumesClient::new(to).list(request).await })
             .await?;
         Ok((reply.volumes.into_iter().map(volume).collect(), reply.next))
     }
@@ -193,6 +248,22 @@ impl MdsClient {
         .map(volume)
     }
 
+    /// Changes the labels of a volume.
+    pub async fn label(&self, name: &VolumeName, changes: &[LabelChange]) -> Result<Volume> {
+        let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
+        self.ensure(request, |to, request| async { VolumesClient::new(to).label(request).await })
+            .await
+            .map(volume)
+    }
+
+    /// Protects a volume against deletion and rollback, or ends that.
+    pub async fn protect(&self, name: &VolumeName, protected: bool) -> Result<Volume> {
+        let request = pb::ProtectVolumeRequest { name: name.to_string(), protected };
+        self.ensure(request, |to, request| async { VolumesClient::new(to).protect(request).await })
+            .await
+            .map(volume)
+    }
+
     /// Renames a volume; with `force` even if the gateway that has it open does not respond.
     pub async fn rename(
         &self,
@@ -207,24 +278,39 @@ impl MdsClient {
             .map(volume)
     }
 
-    /// Deletes a volume; `force` as in [`rename`](Self::rename).
+    /// Deletes a volume; `force` as in [`rename`](Self::rename). With `purge` it does not go to
+    /// the trash. If it does, returns until when it is kept, milliseconds since 1970.
     pub async fn delete(
         &self,
         name: &VolumeName,
         force: bool,
         snapshots: Option<SnapshotDisposal>,
-    ) -> Result<()> {
+        purge: bool,
+    ) -> Result<Option<u64>> {
         let snapshots = match snapshots {
             None => "",
             Some(SnapshotDisposal::Delete) => "delete",
             Some(SnapshotDisposal::Keep) => "keep",
         };
-        let request =
-            pb::DeleteVolumeRequest { name: name.to_string(), force, snapshots: snapshots.into() };
+        let request = pb::DeleteVolumeRequest {
+            name: name.to_string(),
+            force,
+            snapshots: snapshots.into(),
+            purge,
+        };
         self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
             .await
-            .map(drop)
+            .map(|reply| reply.expires_unix_ms)
     }
+}
+
+pub(crate) fn texts(items: &[impl ToString]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
+}
+
+/// An older build names no pool.
+pub(crate) fn pool_name(told: String) -> String {
+    if told.is_empty() { PoolName::DEFAULT.to_owned() } else { told }
 }
 
 pub(crate) fn volume(pb: pb::Volume) -> Volume {
@@ -241,6 +327,9 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         snapshots: pb.snapshots,
         parent: pb.parent,
         layers: pb.layers,
+        pool: pool_name(pb.pool),
+        labels: pb.labels.into_iter().collect(),
+        protected: pb.protected,
         rollback: pb.rollback.map(rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,

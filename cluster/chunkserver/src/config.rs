@@ -10,8 +10,8 @@ use anyhow::{Error, ensure};
 use memory_limit::Memory;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration, size};
-use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
+use spline_types::{ByteSize, DiskClass};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -51,6 +51,9 @@ pub struct Config {
     /// Failure domain. Replicas of a copyset are in different zones. Empty: the zone with which the
     /// chunkserver registered; for a new one that of the host's other disks, else the host's name.
     pub zone: String,
+    /// The class of the disk, which decides its pool. Empty: `nvme`, `ssd` or `hdd`, as the kernel
+    /// describes it.
+    pub class: String,
     /// Addresses (`host:port`) of the metadata servers, which are tried in turn.
     #[serde(deserialize_with = "address::servers")]
     pub mds: Vec<String>,
@@ -114,6 +117,7 @@ impl Default for Config {
             listen: "127.0.0.1:6800".into(),
             advertise: String::new(),
             zone: String::new(),
+            class: String::new(),
             mds: vec!["127.0.0.1:6700".into()],
             trust_dir: spline_trust::DEFAULT_DIR.into(),
             local_tls: false,
@@ -157,6 +161,7 @@ impl Config {
             "zone must have at most {ZONE_BYTES_MAX} bytes and no control characters"
         );
 
+        self.class()?;
         self.log_segment()?;
         let capacity = self.capacity()?;
         let rate = self.snapshot_rate()?;
@@ -208,6 +213,15 @@ impl Config {
     pub fn metrics_listen(&self) -> anyhow::Result<Option<SocketAddr>> {
         let set = !self.metrics_listen.is_empty();
         set.then(|| address("metrics_listen", &self.metrics_listen)).transpose()
+    }
+
+    /// Returns the configured class, if any.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn class(&self) -> anyhow::Result<Option<DiskClass>> {
+        let class = (!self.class.is_empty()).then(|| DiskClass::of_disk(&self.class));
+        class.transpose().map_err(|error| anyhow::anyhow!("class: {error}"))
     }
 
     /// Returns the bytes that chunks may take; 0 means as much as the filesystem has.
@@ -352,6 +366,7 @@ mod tests {
         refused(|c| c.election_max_ms = u64::MAX, "election_max_ms");
         refused(|c| c.zone = "z".repeat(256), "zone");
         refused(|c| c.zone = "z1\n".into(), "zone");
+        refused(|c| c.class = "SSD".into(), "class");
         refused(|c| c.election_min_ms = 250, "election_min_ms");
     }
 

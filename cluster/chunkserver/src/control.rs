@@ -3,6 +3,7 @@
 
 pub(crate) mod address_book;
 pub(crate) mod disk_activity;
+pub(crate) mod disk_class;
 pub(crate) mod heartbeat;
 mod heartbeat_messages;
 pub(crate) mod orders;

@@ -87,10 +87,14 @@ impl Chunkserver {
         Box::pin(Self::open(config, registry))
     }
 
-    async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+    async fn open(mut config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
         let open_chunks = store::open_file_limit::chunks(config.open_chunks)?;
         let mut data = DataDir::open(&config.data_dir)?;
+        if config.class.is_empty() {
+            let detected = control::disk_class::detect(&config.data_dir);
+            config.class = detected.map(|class| class.to_string()).unwrap_or_default();
+        }
         let listen = config.listen()?;
         let engine = if config.io_uring { Engine::IoUring } else { Engine::Threads };
         let io = IoThread::start("io", engine).context("could not start the IO thread")?;
@@ -210,6 +214,7 @@ impl Chunkserver {
             rejected_peers,
             address: advertise,
             zone: config.zone,
+            class: config.class,
             data_dir: config.data_dir,
             copysets: Arc::clone(&copysets),
             metrics,
@@ -341,7 +346,13 @@ async fn register(
         data.ensure_still_there()?;
         let registered = async {
             let registered = mds
-                .register(&address.to_string(), &config.zone, &data.identity, election_max_ms)
+                .register(
+                    &address.to_string(),
+                    &config.zone,
+                    &config.class,
+                    &data.identity,
+                    election_max_ms,
+                )
                 .await?;
             // Before the id is saved, so that this directory never serves without the cluster's
             // policy.

@@ -32,6 +32,9 @@ struct Flags {
     /// Failure domain of this server
     #[arg(long, value_name = "NAME")]
     zone: Option<String>,
+    /// Class of the disk, which decides its pool (default: nvme, ssd or hdd, as detected)
+    #[arg(long, value_name = "NAME")]
+    class: Option<String>,
     /// Metadata server; may be given several times
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = address::server)]
     mds: Vec<String>,
@@ -65,6 +68,7 @@ impl Flags {
         set(&mut config.listen, &self.listen);
         set(&mut config.advertise, &self.advertise);
         set(&mut config.zone, &self.zone);
+        set(&mut config.class, &self.class);
         set(&mut config.capacity, &self.capacity);
         set(&mut config.metrics_listen, &self.metrics_listen);
         if !self.mds.is_empty() {

@@ -44,7 +44,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 49] = [
+    pub(crate) const KINDS: [&'static str; 53] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -94,6 +94,10 @@ impl Warning {
         "slow_disk",
         "bad_network",
         "relayed",
+        "pool_nearly_full",
+        "trash_purged",
+        "no_pool",
+        "outside_pool",
     ];
 }
 

@@ -26,6 +26,8 @@ const CHUNKSERVERS_MAX: u32 = 10_000;
 /// Highest value of `lease`, `heartbeat` and `down_after`: after a day of silence, a process must
 /// not count as alive. `rebuild_after` has no limit, so that rebuilding can be turned off.
 const SILENCE_MAX: Duration = Duration::from_hours(24);
+/// Highest value of `trash_time`. What is kept longer belongs in a backup.
+const TRASH_TIME_MAX: Duration = Duration::from_hours(365 * 24);
 
 /// The configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +97,9 @@ pub struct Config {
     /// doubles with each relapse.
     #[serde(with = "duration")]
     pub demote_for: Duration,
+    /// For so long a deleted volume stays in the trash. 0: there is no trash.
+    #[serde(with = "duration")]
+    pub trash_time: Duration,
     /// Address on which metrics are served over HTTP. Absent or empty: no metrics.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
@@ -131,6 +136,7 @@ impl Default for Config {
             slow_factor,
             loss_percent,
             demote_for: Duration::from_secs(30),
+            trash_time: Duration::ZERO,
             metrics_listen: None,
             makes_authority: true,
         }
@@ -188,6 +194,12 @@ impl Config {
         }
         if self.demote_for > QUIET_MAX {
             return Err(format!("demote_for must be at most 1h: demote_for={:?}", self.demote_for));
+        }
+        if self.trash_time > TRASH_TIME_MAX {
+            return Err(format!(
+                "trash_time must be at most 365d: trash_time={:?}",
+                self.trash_time
+            ));
         }
 
         if self.down_after < self.heartbeat * 2 {

@@ -5,6 +5,7 @@
 
 pub(crate) mod heartbeats;
 pub(crate) mod hosts;
+pub(crate) mod pools;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
 
@@ -81,6 +82,8 @@ pub(crate) struct Metrics {
     pub heartbeats: HeartbeatMetrics,
     /// Snapshots and clones.
     pub snapshots: snapshots::SnapshotMetrics,
+    /// Pools and the trash.
+    pub pools: pools::PoolMetrics,
     /// Hosts and their certificates.
     pub hosts: hosts::HostMetrics,
     /// Tasks, workers and schedules.
@@ -120,6 +123,10 @@ pub(crate) struct Levels {
     pub volumes: usize,
     /// Deleted volumes whose chunks are not all removed yet.
     pub deletions: usize,
+    /// Volumes in the trash.
+    pub trash: usize,
+    /// The pools whose figures are known.
+    pub pools: Vec<pools::PoolLevels>,
     /// Sessions with a valid lease.
     pub sessions: usize,
     /// Leases of gateways that wait for a volume.
@@ -145,6 +152,7 @@ impl Metrics {
             unaudited: Counter::default(),
             heartbeats: HeartbeatMetrics::new(registry),
             snapshots: snapshots::SnapshotMetrics::new(registry),
+            pools: pools::PoolMetrics::new(registry),
             tasks: tasks::TaskMetrics::new(registry),
             hosts: hosts::HostMetrics::new(registry),
             requests: Family::default(),
@@ -238,6 +246,7 @@ impl Metrics {
     pub(crate) fn set(&self, levels: &Levels) {
         self.volumes.set(levels.volumes as i64);
         self.deletions.set(levels.deletions as i64);
+        self.pools.set(&levels.pools, levels.trash);
         self.sessions.set(levels.sessions as i64);
         self.waiters.set(levels.waiters as i64);
         self.operators.set(levels.operators as i64);

@@ -8,11 +8,13 @@ pub(crate) mod context;
 pub(crate) mod health;
 pub(crate) mod hosts;
 pub(crate) mod leadership;
+pub(crate) mod quotas;
 pub(crate) mod recovery;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod soft_state;
 pub(crate) mod tasks;
+pub(crate) mod trash;
 pub(crate) mod trust_plan;
 pub(crate) mod volume;
 

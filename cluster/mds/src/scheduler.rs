@@ -11,6 +11,9 @@
 //! `projected_load` counts what each chunkserver holds, `failure_domains` keeps replicas apart.
 //! [`obstacle`] tells why a change has no place, [`removal_safety`] whether chunkservers can be
 //! spared. [`change_progress`] adds to the view what a leader remembers of earlier rounds.
+//!
+//! They run once for each pool, on a view of that pool alone. [`pool_space`] sums up its space, and
+//! [`trash_purge`] makes room in it.
 
 mod cancellation;
 pub(crate) mod change_progress;
@@ -20,6 +23,7 @@ pub(crate) mod copyset_members;
 mod failure_domains;
 pub(crate) mod leader_balance;
 pub(crate) mod obstacle;
+pub(crate) mod pool_space;
 mod projected_load;
 mod rebuild;
 pub(crate) mod removal_safety;
@@ -29,9 +33,11 @@ mod round;
 pub(crate) mod segment_allocation;
 pub(crate) mod segment_copysets;
 pub(crate) mod topology;
+pub(crate) mod trash_purge;
 
 use crate::config::Config;
 use crate::state::record::Reason;
+use crate::state::record::pools::Pool;
 pub(crate) use cancellation::Cause;
 pub(crate) use cluster_view::{CopysetView, ServerView, View};
 use rand::Rng;
@@ -95,6 +101,21 @@ impl From<&Config> for Limits {
             copysets: config.copysets as usize,
             initial_chunkservers: config.chunkservers_needed(),
         }
+    }
+}
+
+impl Limits {
+    /// The settings for one pool. `copysets` and `initial_chunkservers` describe `default`. Any
+    /// other pool begins small, and grows with its disks.
+    pub(crate) fn of(config: &Config, pool: &Pool) -> Self {
+        let all = Self::from(config);
+        pool.replicas.map_or(all, |replicas| Self {
+            replicas: replicas as usize,
+            scatter_width: all.scatter_width.max(replicas as usize - 1),
+            copysets: all.copysets.min(copyset_growth::REPLICAS_MAX),
+            initial_chunkservers: replicas as usize,
+            ..all
+        })
     }
 }
 

@@ -16,22 +16,26 @@ mod disks;
 mod hosts;
 pub(crate) mod listener;
 mod members;
+mod pools;
 mod recovery;
 pub(crate) mod restore_server;
 mod sessions;
 mod snapshots;
 mod tasks;
+mod trash;
 mod volumes;
 mod workers;
 
 use crate::node::members::Members;
 use crate::ops::hosts::Hosts;
 use crate::ops::leadership::{Leadership, Leaderships};
+use crate::ops::volume::AskedAttributes;
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, ClusterService, Refused};
 use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::{mds as pb, metadata_leader};
 use spline_types::VolumeName;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::service::Routes;
@@ -40,6 +44,9 @@ use tonic::{Response, Status};
 /// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its
 /// sender leads.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
+
+/// Most changes of labels, or selectors, in one request: enough to replace all labels.
+const LABEL_LIST_MAX: usize = 64;
 
 /// Serves all services.
 #[derive(Clone)]
@@ -98,6 +105,9 @@ impl Service {
             .max_decoding_message_size(activity::REPORT_BYTES_MAX);
         let hosts = pb::hosts_server::HostsServer::new(self.clone());
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
+        let trash = pb::trash_server::TrashServer::new(self.clone());
+        let pools = pb::pools_server::PoolsServer::new(self.clone());
+        let quotas = pb::quotas_server::QuotasServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let snapshots = pb::snapshots_server::SnapshotsServer::new(self.clone());
@@ -115,6 +125,9 @@ impl Service {
             .add_service(layers.around(members))
             .add_service(layers.around(activity))
             .add_service(layers.around(volumes))
+            .add_service(layers.around(trash))
+            .add_service(layers.around(pools))
+            .add_service(layers.around(quotas))
             .add_service(layers.around(hosts))
             .add_service(layers.around(recovery))
             .add_service(layers.around(disks))
@@ -171,7 +184,31 @@ impl Layers<'_> {
 }
 
 fn name(text: &str) -> Result<VolumeName, Refusal> {
+    parsed(text)
+}
+
+fn parsed<T: FromStr<Err = String>>(text: &str) -> Result<T, Refusal> {
     text.parse().map_err(Refusal::invalid)
+}
+
+/// `None` for an empty text.
+fn optional<T: FromStr<Err = String>>(text: &str) -> Result<Option<T>, Refusal> {
+    (!text.is_empty()).then(|| parsed(text)).transpose()
+}
+
+/// Reads changes of labels, or selectors.
+fn label_list<T: FromStr<Err = String>>(texts: &[String]) -> Result<Vec<T>, Refusal> {
+    if texts.len() > LABEL_LIST_MAX {
+        return Err(Refusal::invalid(format!(
+            "name at most {LABEL_LIST_MAX} labels at once: count={}",
+            texts.len()
+        )));
+    }
+    texts.iter().map(|text| parsed(text)).collect()
+}
+
+fn attributes(pool: &str, labels: &[String]) -> Result<AskedAttributes, Refusal> {
+    Ok(AskedAttributes { pool: optional(pool)?, labels: label_list(labels)? })
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -15,6 +15,8 @@ mod copysets;
 pub(crate) mod hosts;
 pub(crate) mod json_encoding;
 pub(crate) mod members;
+pub(crate) mod pools;
+mod quotas;
 pub mod record;
 pub(crate) mod recovery;
 pub(crate) mod refusal;
@@ -25,13 +27,16 @@ pub(crate) mod schedule_rule;
 pub(crate) mod segment;
 pub(crate) mod snapshots;
 pub(crate) mod task_table;
+pub(crate) mod trash;
 mod volumes;
 
+use command::snapshots::NewVolume;
 use command::{Answer, Command, Outcome};
+use record::snapshots::Lineage;
 use record::{Chunkserver, Copyset, Counters, Deletion, Segment, Volume};
 use refusal::Refusal;
 use row_key::Key;
-use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{ChunkserverId, CopysetId, Level, PoolId, SegmentIndex, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many ids, epochs and numbers are skipped after a restore, because they may have been
@@ -47,6 +52,9 @@ pub struct MetaState {
     counters: Counters,
     volumes: BTreeMap<VolumeId, Volume>,
     names: BTreeMap<VolumeName, VolumeId>,
+    trash: BTreeMap<VolumeId, Volume>,
+    pools: pools::PoolTable,
+    quotas: quotas::Quotas,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
     /// The deletions by copyset.
@@ -84,6 +92,9 @@ impl MetaState {
             Command::Members(command) => self.change_members(command),
             Command::Snapshots(command) => self.change_snapshots(command),
             Command::TaskTable(command, now_ms) => self.change_task_table(command, *now_ms),
+            Command::Pools(command) => self.change_pools(command),
+            Command::Trash(command) => self.change_trash(command),
+            Command::Attributes(command) => self.change_attributes(command),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),
@@ -91,8 +102,26 @@ impl MetaState {
                 self.restore(*now_ms);
                 Ok(Answer::Done)
             }
-            Command::CreateVolume { name, size, block_size, on_unavailable, limits, now_ms } => {
-                self.create_volume(name, *size, *block_size, *on_unavailable, *limits, *now_ms)
+            &Command::CreateVolume {
+                ref name,
+                size,
+                block_size,
+                on_unavailable,
+                limits,
+                ref attributes,
+                now_ms,
+            } => {
+                let (name, attributes) = (name.clone(), attributes.clone());
+                let new = NewVolume {
+                    name,
+                    size,
+                    block_size,
+                    on_unavailable,
+                    limits,
+                    attributes,
+                    now_ms,
+                };
+                self.add_volume(&new, Lineage::default()).map(Answer::Volume)
             }
             Command::ResizeVolume { volume, size } => self.resize_volume(*volume, *size),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
@@ -124,7 +153,7 @@ impl MetaState {
             Command::MoveChunkserver { chunkserver, address } => {
                 self.move_chunkserver(*chunkserver, address)
             }
-            Command::CreateCopysets { copysets } => self.add_copysets(0, copysets),
+            Command::CreateCopysets { copysets } => self.add_copysets(PoolId::DEFAULT, 0, copysets),
             Command::CopysetsReported { reports } => self.copysets_reported(reports),
             Command::StartReplace { copyset, add, remove } => {
                 self.start_replace(*copyset, *add, *remove)
@@ -157,14 +186,17 @@ impl MetaState {
     /// # Errors
     /// `Precondition`, with the remedy.
     pub fn require_managed(&self, what: &str) -> Result<(), Refusal> {
-        if self.format_level() >= Level::MANAGED {
+        self.require_format(Level::MANAGED, what)
+    }
+
+    fn require_format(&self, needed: Level, what: &str) -> Result<(), Refusal> {
+        if self.format_level() >= needed {
             Ok(())
         } else {
             Err(Refusal::precondition(format!(
                 "{what} needs a newer level of the cluster: when all servers and gateways run \
-                 this build, run `spline cluster upgrade`, then try again: level={} needed={}",
-                self.level(),
-                Level::MANAGED
+                 this build, run `spline cluster upgrade`, then try again: level={} needed={needed}",
+                self.level()
             )))
         }
     }

@@ -39,6 +39,10 @@ id! {
     VolumeId(u64)
 }
 id! {
+    /// A pool. Never reused. The default is the pool `default`.
+    PoolId(u32)
+}
+id! {
     /// A raft group that holds the replicas of chunks.
     CopysetId(u32)
 }
@@ -138,6 +142,11 @@ id! {
 impl Era {
     /// The era of a volume that was never cut.
     pub const FIRST: Self = Self(1);
+}
+
+impl PoolId {
+    /// The pool that every cluster has.
+    pub const DEFAULT: Self = Self(0);
 }
 
 impl CopysetId {

@@ -26,8 +26,10 @@ impl Level {
     pub const SNAPSHOTS: Self = Self(3);
     /// Workers have a role of their own, and stores and schedules have more settings.
     pub const WORKERS: Self = Self(4);
+    /// There are pools, quotas, labels and a trash.
+    pub const POOLS: Self = Self(5);
     /// This build's own.
-    const OWN: Self = Self::WORKERS;
+    const OWN: Self = Self::POOLS;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {
@@ -206,7 +208,7 @@ mod tests {
             assert_eq!(known.ensure_known(), Ok(()));
         }
         let refused = Level::new(9).ensure_known().expect_err("newer");
-        assert!(refused.ends_with("level=9 known=0-4") && refused.contains("install"), "{refused}");
+        assert!(refused.ends_with("level=9 known=0-5") && refused.contains("install"), "{refused}");
         assert_eq!(Level::NAMED.ensure_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.ensure_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");

@@ -13,9 +13,11 @@ pub mod duration;
 mod fault;
 pub mod geometry;
 mod ids;
+mod labels;
 mod level;
 pub mod limits;
 mod number_with_unit;
+mod pool;
 mod range;
 mod request;
 mod size;
@@ -28,10 +30,12 @@ pub use clone_bitmap::CloneBitmap;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
 pub use ids::{
-    ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, ReplicaId, RequestId, SegmentIndex, Seq,
-    VolumeId,
+    ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, PoolId, ReplicaId, RequestId, SegmentIndex,
+    Seq, VolumeId,
 };
+pub use labels::{LabelChange, LabelSelector, Labels};
 pub use level::{ClusterLevel, Level, Versions};
+pub use pool::{DiskClass, PoolName};
 pub use range::{ByteRange, ChunkRange, Extent};
 pub use request::{BlockOp, BlockRequest, Completion};
 pub use size::ByteSize;

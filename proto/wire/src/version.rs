@@ -32,6 +32,8 @@ pub enum Version {
     V4 = 4,
     /// Chunkservers relay connections, and answer heartbeats with their health.
     V5 = 5,
+    /// The frames of version 5. It belongs to a level that only changes the metadata.
+    V6 = 6,
 }
 
 /// The version that belongs to a level.
@@ -79,19 +81,19 @@ mod tests {
 
     #[test]
     fn golden_preface() {
-        assert_eq!(preface(), *b"SPLW\x01\x00\x05\x00");
+        assert_eq!(preface(), *b"SPLW\x01\x00\x06\x00");
     }
 
     #[test]
     fn the_highest_common_version_wins_and_none_is_refused() {
-        let newest = Version::V5 as u16;
+        let newest = Version::V6 as u16;
         assert_eq!(choose(preface()).expect("own"), newest);
         assert_eq!(choose(preface_of(1, 900)).expect("newer peer"), newest);
-        assert_eq!(level_of(newest), Level::WORKERS);
+        assert_eq!(level_of(newest), Level::POOLS);
         assert_eq!(choose(preface_of(1, 4)).expect("previous build"), 4);
         assert_eq!(choose(preface_of(1, 1)).expect("older peer"), 1);
-        let text = choose(preface_of(7, 9)).expect_err("too new").to_string();
-        assert!(text.contains("7 to 9"), "{text}");
+        let text = choose(preface_of(8, 9)).expect_err("too new").to_string();
+        assert!(text.contains("8 to 9"), "{text}");
         assert!(choose(preface_of(0, 0)).is_err());
         assert!(choose(preface_of(2, 1)).is_err());
         assert!(matches!(choose(*b"GET / HT"), Err(WireError::NotSpline { .. })));

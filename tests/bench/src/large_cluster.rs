@@ -60,6 +60,7 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
             vec![("memory, MB", server.memory_mb()?), ("of it for segments, MB", segments)],
             allocations(&mut opener)?,
             server.listing(volumes)?,
+            server.space_and_labels(volumes)?,
             server.backup(dir.path())?,
         ];
         all.push(parts.concat());
@@ -218,6 +219,22 @@ impl Server {
             "volumes or their usage are missing: listed={listed}"
         );
         Ok(vec![("`spline volume ls`, first page, ms", first), ("all pages, ms", ms_since(begun))])
+    }
+
+    fn space_and_labels(&self, volumes: usize) -> anyhow::Result<Rows> {
+        let timed = |arguments: &[&str]| {
+            let (mut command, begun) = (self.spline(arguments)?, Instant::now());
+            anyhow::Ok((tool::run(&mut command)?, ms_since(begun)))
+        };
+        let (space, df) = timed(&["df", "--json"])?;
+        ensure!(space.contains(&format!("\"volumes\": {volumes}")), "volumes are missing: {space}");
+
+        let (listed, filter) = timed(&["volume", "ls", "--label", "env=prod,owner=team7"])?;
+        ensure!(listed.lines().count() == 1 + volumes / tables::OWNERS as usize, "{listed}");
+        Ok(vec![
+            ("`spline df`, ms", df),
+            ("`spline volume ls --label`, a thousandth of all, ms", filter),
+        ])
     }
 
     fn backup(&self, dir: &Path) -> anyhow::Result<Rows> {

@@ -31,6 +31,9 @@ pub(crate) mod files {
     pub(crate) const METADATA: &str = "/meta.redb";
 }
 
+/// The class of the last three disks, in a plan with two classes.
+pub(crate) const SECOND_CLASS: &str = "hdd";
+
 const MDS_PORT: u16 = 6700;
 const CHUNKSERVER_PORT: u16 = 6800;
 const WORKER_PORT: u16 = 6720;
@@ -314,13 +317,17 @@ impl Cluster {
             lease: LEASE,
             makes_authority: false,
             rebuild_after: self.plan.rebuild_after,
+            trash_time: self.plan.trash_time,
             demote_for: Duration::from_secs(3),
             ..Default::default()
         }
     }
 
     fn chunkserver_config(&self, node: &Node) -> spline_chunkserver::Config {
+        let is_second = self.with_role(Role::Chunkserver).skip(3).any(|it| it.host == node.host);
+        let class = if is_second { SECOND_CLASS } else { "ssd" };
         spline_chunkserver::Config {
+            class: if self.plan.has_two_classes { class } else { "" }.into(),
             data_dir: DATA_DIR.into(),
             listen: node.address().to_string(),
             zone: node.name.clone(),

@@ -26,6 +26,8 @@ const PATHS: &[(&str, &str)] = &[
     ("path.copy_on_write", "spline_chunkserver_copied_on_write_bytes_total"),
     ("path.seal", "spline_chunkserver_seals_total"),
     ("path.copy_up", "spline_chunkserver_requests_total{op=\"fill\",outcome=\"done\""),
+    ("path.trash_expired", "spline_mds_trash_purged_total{cause=\"time\""),
+    ("path.trash_purged_for_space", "spline_mds_trash_purged_total{cause=\"space\""),
     ("path.checksum_fold", "spline_chunkserver_checksum_page_writes_total"),
 ];
 
@@ -50,6 +52,7 @@ const OWN: &[&str] = &[
     "request.no_space",
     "fault.crash_at_members",
     "fault.crash_at_stall",
+    "step.PurgeTrash",
     "step.Trim",
     "fault.drift",
     "fault.unsynced_page.Nothing",

@@ -4,8 +4,10 @@
 mod backups;
 mod ballast;
 mod calls;
+mod pools;
 mod servers;
 mod snapshots;
+mod trash;
 mod volumes;
 
 use crate::cluster::Cluster;
@@ -19,6 +21,7 @@ use spline_types::Level;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use trash::Trash;
 use volumes::Volumes;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +48,10 @@ pub(crate) enum Step {
     SetReplicas,
     /// Another volume takes all space for a while.
     RunOutOfSpace,
+    ChangePools,
+    FillQuota,
+    DeleteToTrash,
+    RestoreFromTrash,
 }
 
 impl Step {
@@ -63,10 +70,12 @@ impl Step {
         Self::RestoreMetadata,
     ];
     pub(crate) const ON_SERVERS: &[Self] = &[Self::Drain, Self::LoseDisk, Self::Scrub];
+    pub(crate) const OF_POOLS: &[Self] =
+        &[Self::ChangePools, Self::FillQuota, Self::DeleteToTrash, Self::RestoreFromTrash];
 
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let others = [Self::RaiseLevel, Self::SetReplicas, Self::RunOutOfSpace];
-        [Self::ON_VOLUMES, Self::ON_SERVERS, &others].concat().into_iter()
+        [Self::ON_VOLUMES, Self::ON_SERVERS, Self::OF_POOLS, &others].concat().into_iter()
     }
 
     pub(crate) fn counter(self) -> String {
@@ -80,6 +89,7 @@ impl Step {
             Drain | LoseDisk | RestoreMetadata | SetReplicas => Level::MANAGED,
             Migrate | Snapshot | ReadSnapshot | DeleteSnapshot | RollBack | Clone | Flatten
             | BackUp => Level::SNAPSHOTS,
+            ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
         }
     }
 
@@ -103,6 +113,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     let calls = Rc::new(Calls::connect(cluster, progress).await);
     let servers = Servers::new(&calls);
     let (mut volumes, mut snapshots) = (Volumes::new(&calls), Snapshots::new(&calls));
+    let mut trash = Trash::new(&calls);
     servers.wait_until_healthy().await;
     volumes.create().await;
     begin_faults();
@@ -132,7 +143,15 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             Step::BackUp => {
                 backups::back_up_and_restore(&calls, &mut snapshots, &mut volumes).await
             }
-            Step::RestoreMetadata => servers.restore_metadata().await,
+            Step::RestoreMetadata => {
+                servers.restore_metadata().await;
+                trash.restore_all(&mut volumes, &mut snapshots).await;
+                true
+            }
+            Step::ChangePools => pools::create_or_remove(&calls).await,
+            Step::FillQuota => pools::fill_quota(&calls, &volumes).await,
+            Step::DeleteToTrash => trash.add_any(&mut volumes, &mut snapshots).await,
+            Step::RestoreFromTrash => trash.take_any(&mut volumes, &mut snapshots).await,
             Step::RunOutOfSpace => ballast::take_all_space(&calls, &volumes).await,
             _ => servers.raise_level().await,
         }
@@ -146,9 +165,13 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     futures_util::future::join(work_on_volumes, work_on_servers).await;
 
     trace::event("final checks");
+    trash.restore_all(&mut volumes, &mut snapshots).await;
     volumes.replace_lost_guests();
     snapshots.read_all().await;
     volumes.end_all(Order::Close).await;
+    if plan.has_two_classes {
+        pools::wait_until_placed(&calls).await;
+    }
     servers.wait_until_healthy().await;
     servers.compare_replicas().await;
     if calls.cluster.nodes().iter().any(|node| node.has_been_full.get()) {

@@ -116,6 +116,9 @@ pub(crate) struct Plan {
     pub(crate) whole_blocks: bool,
     /// Guests discard all their data at the end, unless there were snapshots.
     pub(crate) trims: bool,
+    pub(crate) trash_time: Duration,
+    /// Half of the disks have another class, so there can be two pools.
+    pub(crate) has_two_classes: bool,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -123,7 +126,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn draw() -> Self {
+    pub(crate) fn draw(seed: u64) -> Self {
         let (secs, millis) = (Duration::from_secs, Duration::from_millis);
         let spares_majority = chance(0.2);
         let oldest = if spares_majority { Level::MANAGED } else { Level::oldest() };
@@ -169,15 +172,40 @@ impl Plan {
             defeats_checksums,
             whole_blocks,
             trims: chance(0.1),
+            trash_time: Duration::ZERO,
+            has_two_classes: false,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
         match draw(0..100) {
+            // By its number, so that all other seeds keep their plans.
+            _ if seed % 10 == 5 => plan.with_trash(),
             0..20 => plan,
             20..25 => plan.focused(Focus::Members),
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
+        }
+    }
+
+    /// A run with a trash, and with either pools and quotas, or too little space.
+    fn with_trash(self) -> Self {
+        use Step::*;
+        let trash_time = Duration::from_secs(one_of(&[5, 30, 90]));
+        let plan = Self { level: Level::POOLS.get(), trash_time, trims: false, ..self };
+        if chance(0.25) {
+            let volume_steps =
+                vec![Create, DeleteToTrash, RestoreFromTrash, RunOutOfSpace, Snapshot];
+            return Self { volume_steps, ..plan.focused(Focus::NoSpace) };
+        }
+
+        let own = [Step::OF_POOLS, &[Create, Create, DeleteToTrash, Clone]].concat();
+        Self {
+            chunkservers: 6,
+            has_two_classes: true,
+            step_pause_max: Duration::from_millis(500),
+            volume_steps: [own.clone(), own, plan.volume_steps.clone()].concat(),
+            ..plan
         }
     }
 

@@ -34,7 +34,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
     trace::install(seed, detail);
 
     kernel::run(seed, move || {
-        let cluster = set_up();
+        let cluster = set_up(seed);
         let progress = Rc::<Progress>::default();
         let (watched, seen) = (Rc::clone(&cluster), Rc::clone(&progress));
         direct(move || watch(&watched, &seen));
@@ -52,8 +52,8 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
     unreachable!("the watchdog never ends")
 }
 
-fn set_up() -> Rc<Cluster> {
-    let plan = Plan::draw();
+fn set_up(seed: u64) -> Rc<Cluster> {
+    let plan = Plan::draw(seed);
     trace::event(format_args!("{plan:?}"));
 
     let micros = |choices| Duration::from_micros(one_of(choices));

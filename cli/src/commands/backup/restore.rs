@@ -3,13 +3,15 @@
 use super::backup_id;
 use super::list::is_sound;
 use crate::commands::task::{self, WaitFlags};
+use crate::flags::attributes::AttributeFlags;
 use crate::flags::value;
-use crate::ui::output::{Output, WrongUsage, ago, unix_ms};
+use crate::ui::output::{Output, WrongUsage, ago, list, unix_ms};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail};
 use spline_admin::MdsClient;
 use spline_admin::backups::{RestoredVolume, VolumeBackup};
+use spline_admin::volumes::Attributes;
 use spline_types::{ByteSize, VolumeName};
 
 /// What to restore.
@@ -52,6 +54,8 @@ pub(crate) struct RestoreFlags {
     /// Make the volume larger than the backup
     #[arg(long, value_parser = crate::flags::size::total)]
     size: Option<ByteSize>,
+    #[command(flatten)]
+    pub(super) attributes: AttributeFlags,
     /// Copy nothing. The volume needs a worker and the store until `spline flatten`
     #[arg(long)]
     pub(super) lazy: bool,
@@ -98,7 +102,9 @@ pub(super) async fn run(
     };
 
     let RestoreFlags { store, size, lazy, wait, progress, .. } = &args;
-    let mut restored = client.restore_backup(id, store.clone(), name, *lazy, *size).await?;
+    let mut restored = client
+        .restore_backup(id, store.clone(), name, *lazy, *size, &args.attributes.get())
+        .await?;
     warn_of_store(&restored, id, output);
     if let Some(task) = restored.task {
         let waiting = WaitFlags { no_wait: !wait, progress: *progress };
@@ -151,7 +157,10 @@ fn advice(
         );
     };
 
+    let Attributes { pool, labels } = args.attributes.get();
     let flags = [
+        pool.map(|pool| format!(" --pool {pool}")),
+        (!labels.is_empty()).then(|| format!(" --label {}", quoted(&list(&labels)))),
         args.store.as_ref().map(|store| format!(" --store {}", quoted(store))),
         args.size.map(|size| format!(" --size {}", size.0)),
         args.lazy.then(|| " --lazy".to_owned()),

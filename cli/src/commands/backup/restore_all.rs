@@ -153,7 +153,9 @@ async fn restore(
                 None,
             ));
         }
-        let restored = client.restore_backup(&id, Some(store), &name, args.lazy, None).await?;
+        let restored = client
+            .restore_backup(&id, Some(store), &name, args.lazy, None, &args.attributes.get())
+            .await?;
         warn_of_store(&restored, &id, output);
         Ok((if restored.existed { "exists" } else { "restored" }, restored.task))
     };

@@ -9,6 +9,7 @@ use anyhow::ensure;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
 use spline_types::ByteSize;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Time between two calls while waiting for the cluster.
@@ -118,6 +119,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
         level(status),
         effect_on_guests(status)
     );
+    text += &pools(status);
     for warning in &status.warnings {
         text += &format!("! {}\n", warning.text);
     }
@@ -126,7 +128,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
     text += &table(
         &[
             "id", "state", "zone", "host", "address", "used", "capacity", "replicas", "leads",
-            "heard", "build",
+            "heard", "build", "class", "pool",
         ],
         &[0, 5, 6, 7, 8, 9],
         status.chunkservers.iter().map(|server| {
@@ -142,6 +144,8 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
                 server.leaders.to_string(),
                 ago(server.last_heartbeat_ms),
                 build(server, status),
+                or_dash(&server.class),
+                or_dash(&server.pool),
             ]
         }),
     );
@@ -168,6 +172,26 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
         );
     }
     text
+}
+
+/// A line for each pool, if there are several.
+fn pools(status: &ClusterStatus) -> String {
+    let mut pools = BTreeMap::<&str, Vec<&Copyset>>::new();
+    for copyset in &status.copysets {
+        pools.entry(&copyset.pool).or_default().push(copyset);
+    }
+
+    let line = |(name, copysets): (&&str, &Vec<&Copyset>)| {
+        let count = |state| grouped(copysets.iter().filter(|it| it.state == state).count());
+        let (healthy, all, unavailable) =
+            (count("healthy"), grouped(copysets.len()), count("unavailable"));
+        format!("pool {name}: {healthy} of {all} copysets healthy, {unavailable} unavailable\n")
+    };
+    pools.iter().filter(|_| pools.len() > 1).map(line).collect()
+}
+
+fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.to_owned()
 }
 
 /// Everything that is special about a chunkserver, or `up`.
@@ -261,6 +285,7 @@ mod tests {
             unproven: false,
             state: state.into(),
             reason: (state != "healthy").then(|| "chunkserver 3 is down".into()),
+            pool: Default::default(),
         };
         ClusterStatus {
             cluster_id: "c".into(),

@@ -20,7 +20,7 @@ use serde_json::json;
 use spline_chunkserver::Config;
 use spline_process::config::{self, path};
 use spline_trust::{HostDir, Role};
-use spline_types::ByteSize;
+use spline_types::{ByteSize, DiskClass};
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::ops::Range;
@@ -59,6 +59,10 @@ pub(crate) struct AddFlags {
     /// The failure domain, such as a rack (default: that of the host's other disks, or the host)
     #[arg(long, value_name = "NAME")]
     zone: Option<String>,
+    /// The class of the disk, which decides its pool (default: nvme, ssd or hdd, as the kernel
+    /// describes it)
+    #[arg(long, value_name = "NAME", value_parser = DiskClass::of_disk)]
+    class: Option<DiskClass>,
     /// Listen on this address of the host (default: the one from which it calls the metadata
     /// servers)
     #[arg(long, value_name = "IP")]
@@ -290,6 +294,7 @@ fn files_of(
         let mut text = setting("data_dir", data_dir.to_string_lossy());
         text += &setting("listen", listen.to_string());
         text.extend(args.zone.as_deref().map(|zone| setting("zone", zone)));
+        text.extend(args.class.as_ref().map(|class| setting("class", class.as_str())));
         text.extend(capacity.map(|bytes| setting("capacity", format!("{}M", bytes.0 >> 20))));
         config::parse::<Config>(&text).map_err(anyhow::Error::msg)?.check()?;
         files.push((instance.config(), text));
@@ -304,6 +309,7 @@ fn ensure_as_asked(
     capacity: Option<ByteSize>,
 ) -> anyhow::Result<()> {
     let is_same = args.zone.as_ref().is_none_or(|zone| *zone == config.zone)
+        && args.class.as_ref().is_none_or(|class| class.as_str() == config.class)
         && args.address.is_none_or(|ip| config.listen().is_ok_and(|listen| listen.ip() == ip))
         && (args.capacity.is_none() || capacity == Some(ByteSize(config.capacity()?)));
     ensure!(

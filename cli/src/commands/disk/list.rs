@@ -81,11 +81,20 @@ fn describe(entries: &[DiskEntry]) -> String {
                 [&first[..], &[server.unit_state.clone(), server.address.clone()]].concat();
             row.extend(server.status.iter().flat_map(|it| {
                 let [used, capacity] = [it.used_bytes, it.capacity_bytes].map(ByteSize);
-                [it.id.to_string(), it.state.clone(), used.to_string(), capacity.to_string()]
+                [
+                    it.id.to_string(),
+                    it.state.clone(),
+                    used.to_string(),
+                    capacity.to_string(),
+                    it.class.clone(),
+                    it.pool.clone(),
+                ]
             }));
             rows.push(row);
         }
     }
-    let titles = ["disk", "source", "service", "address", "id", "state", "used", "capacity"];
+    let titles = [
+        "disk", "source", "service", "address", "id", "state", "used", "capacity", "class", "pool",
+    ];
     table(&titles, &[4, 6, 7], rows)
 }

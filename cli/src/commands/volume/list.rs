@@ -3,24 +3,40 @@
 //! Called by [`super::run`]. People see each page when it arrives. Programs get one array, or
 //! nothing if a page fails.
 
-use crate::ui::output::{Output, table, write_part};
+use crate::ui::output::{Output, labels, table, write, write_part};
 use spline_admin::MdsClient;
-use spline_admin::volumes::Volume;
+use spline_admin::volumes::{Filter, Volume};
 use spline_types::ByteSize;
 
-const TITLES: [&str; 8] =
-    ["name", "size", "stored", "block", "on-unavailable", "open by", "snapshots", "parent"];
+const TITLES: [&str; 10] = [
+    "name",
+    "size",
+    "stored",
+    "block",
+    "on-unavailable",
+    "open by",
+    "snapshots",
+    "parent",
+    "pool",
+    "labels",
+];
 /// Columns that are aligned to the right.
 const RIGHT: [usize; 4] = [1, 2, 3, 6];
 
-pub(super) async fn run(client: &MdsClient, output: Output) -> anyhow::Result<()> {
+pub(super) async fn run(client: &MdsClient, filter: &Filter, output: Output) -> anyhow::Result<()> {
     if output.json {
-        return output.print(&client.list().await?, |_| String::new());
+        return output.print(&client.list(filter).await?, |_| String::new());
     }
     let mut pages = Pages::default();
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let (volumes, more) = client.page(after).await?;
+        let (volumes, more) = client.page(filter, after).await?;
+        if volumes.is_empty()
+            && !pages.has_begun
+            && (filter.pool.is_some() || !filter.selectors.is_empty())
+        {
+            return write(b"no volumes match\n");
+        }
         let is_read = write_part(pages.text(&volumes).as_bytes())?;
         next = more.filter(|_| is_read);
     }
@@ -64,5 +80,7 @@ fn row(volume: &Volume) -> Vec<String> {
         volume.session.as_ref().map_or_else(|| "-".into(), |session| session.gateway.clone()),
         volume.snapshots.to_string(),
         if volume.parent.is_empty() { "-".into() } else { volume.parent.clone() },
+        volume.pool.clone(),
+        labels(&volume.labels),
     ]
 }

@@ -123,7 +123,7 @@ impl<'a> Target<'a> {
     /// Makes a snapshot of what was written.
     pub(super) async fn cut(&mut self, snapshot: &SnapshotName) -> anyhow::Result<()> {
         let name = snapshot_of(self.name, snapshot)?;
-        let cut = self.cluster.mds.cut(std::slice::from_ref(&name), false).await?;
+        let cut = self.cluster.mds.cut(std::slice::from_ref(&name), false, &[]).await?;
         ensure!(
             !cut.existed,
             "{name} has appeared during the load, and may lack a part of it; delete it first"

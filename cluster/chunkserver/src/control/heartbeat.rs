@@ -48,6 +48,8 @@ pub(crate) struct Heartbeat {
     pub address: SocketAddr,
     /// The configured failure domain; empty means the one with which it registered.
     pub zone: String,
+    /// The class of its disk; empty if that is unknown.
+    pub class: String,
     /// The data directory.
     pub data_dir: PathBuf,
     /// The replicas.
@@ -208,6 +210,7 @@ impl Heartbeat {
             refusals: self.rejected_peers.lately(Instant::now()),
             address: self.address.to_string(),
             zone: self.zone.clone(),
+            class: self.class.clone(),
             digests: orders.digests,
             is_first: !process.was_answered,
             running,
@@ -264,7 +267,8 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
             report.members = ids(status.voters);
             report.learners = ids(status.learners);
         }
-        report.usage = Usage::whole(shared.store.usage());
+        let stored = shared.store.stored_bytes();
+        (report.usage, report.snapshot_bytes) = (Usage::whole(stored.volumes), stored.snapshots);
         report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());
         report.copied = copyset.group().copied_bytes();
         report.orders_done = orders.applied_era_orders(id);

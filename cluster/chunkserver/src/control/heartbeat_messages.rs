@@ -25,6 +25,8 @@ pub(crate) struct Report {
     pub address: String,
     /// Its failure domain; empty means the one with which it registered.
     pub zone: String,
+    /// The class of its disk; empty if that is unknown.
+    pub class: String,
     /// Bytes that chunks may take.
     pub capacity: u64,
     /// Bytes that they take now.
@@ -92,6 +94,8 @@ pub(crate) struct CopysetReport {
     pub learners: Vec<ReplicaId>,
     /// Bytes of chunks by volume.
     pub usage: Usage,
+    /// The part of them that only snapshots hold.
+    pub snapshot_bytes: u64,
     /// Replicas that the log can not bring up to date.
     pub awaiting_snapshot: Vec<ReplicaId>,
     /// Bytes of replica transfers that this replica has sent.

@@ -6,33 +6,33 @@
 use super::Config;
 use crate::state::MetaState;
 use crate::state::record::members::Settings;
+use crate::state::record::pools::Pool;
 use serde_json::Value;
-use spline_types::Level;
+use spline_types::{Level, PoolId};
 
-/// The keys.
-const KEYS: [&str; 14] = [
-    "copysets",
-    "replicas",
-    "scatter_width",
-    "initial_chunkservers",
-    "lease",
-    "heartbeat",
-    "down_after",
-    "rebuild_after",
-    "operators_max",
-    "stall_after",
-    "slow_above",
-    "slow_factor",
-    "loss_percent",
-    "demote_for",
+/// The keys, each with the level from which it may be stored. A build fails to lead if one is stored
+/// that it does not know.
+const KEYS: [(&str, Level); 15] = [
+    ("copysets", Level::FIRST),
+    ("replicas", Level::FIRST),
+    ("scatter_width", Level::FIRST),
+    ("initial_chunkservers", Level::FIRST),
+    ("lease", Level::FIRST),
+    ("heartbeat", Level::FIRST),
+    ("down_after", Level::FIRST),
+    ("rebuild_after", Level::FIRST),
+    ("operators_max", Level::FIRST),
+    ("stall_after", Level::WORKERS),
+    ("slow_above", Level::WORKERS),
+    ("slow_factor", Level::WORKERS),
+    ("loss_percent", Level::WORKERS),
+    ("demote_for", Level::WORKERS),
+    ("trash_time", Level::POOLS),
 ];
-/// So many of them are known before level 4. A build fails to lead if one is stored that it does
-/// not know.
-const OLDER_KEYS: usize = 9;
 
 /// Whether a setting may be stored in a cluster of this level.
 pub(crate) fn may_be_stored(key: &str, level: Level) -> bool {
-    level >= Level::WORKERS || KEYS[..OLDER_KEYS].contains(&key)
+    KEYS.iter().any(|(known, since)| *known == key && *since <= level)
 }
 
 impl Config {
@@ -40,7 +40,7 @@ impl Config {
     pub fn settings(&self) -> Settings {
         let all = serde_json::to_value(self).unwrap_or_default();
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        KEYS.iter().map(|key| ((*key).to_owned(), text(&all[key]))).collect()
+        KEYS.iter().map(|(key, _)| ((*key).to_owned(), text(&all[key]))).collect()
     }
 
     /// This configuration with other settings. They may not fit together, see [`Config::check`].
@@ -52,10 +52,10 @@ impl Config {
         let own = self.settings();
         let mut others = settings.iter().filter(|(key, text)| own.get(*key) != Some(text));
         others.try_fold(self.clone(), |config, (key, text)| {
-            if !KEYS.contains(&key.as_str()) {
+            if !own.contains_key(key) {
                 return Err(format!(
                     "no such setting, use one of {}: key={key:?}",
-                    KEYS.join(", ")
+                    KEYS.map(|(key, _)| key).join(", ")
                 ));
             }
             let mut all = serde_json::to_value(config).map_err(|error| error.to_string())?;
@@ -76,8 +76,9 @@ impl Config {
     /// # Errors
     /// Why not, and the remedy.
     pub fn may_follow(&self, before: &Self, state: &MetaState) -> Result<(), String> {
+        let own = state.chunkservers().filter(|it| state.pools().has(PoolId::DEFAULT, it));
         let zones: std::collections::BTreeSet<_> =
-            state.chunkservers().filter(|server| !server.gone).map(|server| &server.zone).collect();
+            own.filter(|server| !server.gone).map(|server| &server.zone).collect();
         let (replicas, zones) = (self.replicas, zones.len());
         if state.copyset_count() > 0 && replicas > before.replicas && replicas as usize > zones {
             Err(format!(
@@ -89,6 +90,11 @@ impl Config {
         }
     }
 
+    /// The members that each copyset of a pool should have.
+    pub(crate) fn replicas_of(&self, pool: &Pool) -> u32 {
+        pool.replicas.unwrap_or(self.replicas)
+    }
+
     /// The configuration that holds in a cluster with this state.
     ///
     /// # Errors
@@ -96,7 +102,8 @@ impl Config {
     pub fn in_effect(&self, state: &MetaState) -> Result<Self, String> {
         // A changed file must not add or remove replicas. A copyset whose members are being changed
         // may have more than it should.
-        let replicas = state.copysets().map(|(_, copyset)| copyset.servers().len() as u32).min();
+        let own = state.copysets().filter(|(_, copyset)| copyset.pool == PoolId::DEFAULT);
+        let replicas = own.map(|(_, copyset)| copyset.servers().len() as u32).min();
         Self { replicas: replicas.unwrap_or(self.replicas), ..self.clone() }.with(state.settings())
     }
 }

@@ -1,7 +1,7 @@
 //! The metrics of tasks, workers and schedules. Registered by [`crate::metrics`].
 
+use crate::state::MetaState;
 use crate::state::record::tasks::Stage;
-use crate::state::task_table::TaskTable;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 
@@ -53,7 +53,8 @@ impl TaskMetrics {
             .inc();
     }
 
-    pub(crate) fn set(&self, task_table: &TaskTable, workers: usize, now_ms: u64) {
+    pub(crate) fn set(&self, state: &MetaState, workers: usize, now_ms: u64) {
+        let task_table = state.task_table();
         for kind in ["flatten", "backup", "sweep", "verify"] {
             for stage in [Stage::Waiting, Stage::Running] {
                 let count = task_table
@@ -67,11 +68,8 @@ impl TaskMetrics {
             }
         }
 
-        let delay_ms = task_table
-            .schedules
-            .values()
-            .map(|schedule| now_ms.saturating_sub(schedule.due_ms()))
-            .max();
+        let delay_ms =
+            state.active_schedules().map(|schedule| now_ms.saturating_sub(schedule.due_ms())).max();
         self.delay.set((delay_ms.unwrap_or(0) / 1000) as i64);
 
         self.workers.set(workers as i64);
@@ -85,6 +83,6 @@ impl TaskMetrics {
 
     /// Takes back what only the leader knows.
     pub(crate) fn clear(&self) {
-        self.set(&TaskTable::default(), 0, 0);
+        self.set(&MetaState::default(), 0, 0);
     }
 }

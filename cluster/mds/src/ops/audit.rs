@@ -37,8 +37,19 @@ pub(crate) async fn scheduled<T>(
     details: &[(&str, &str)],
     work: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
-    // The brackets tell it from a user of that name.
-    let who = Origin { user: Some("(schedule)".into()), ..Origin::default() };
+    unasked(context, "(schedule)", action, details, work).await
+}
+
+/// Does and records what no user has ordered. `cause` stands for the user, in brackets that tell it
+/// from one of that name.
+pub(crate) async fn unasked<T>(
+    context: &Context,
+    cause: &str,
+    action: &str,
+    details: &[(&str, &str)],
+    work: impl Future<Output = Result<T, Refusal>>,
+) -> Result<T, Refusal> {
+    let who = Origin { user: Some(cause.into()), ..Origin::default() };
     let call = Call::new(&who, action, details.iter().copied().collect());
     let result = call.run(work).await;
     if !end(&call, result.as_ref().err().map(|refusal| refusal.message.as_str()), Some(context))

@@ -1,5 +1,5 @@
 //! The loops that work unasked whenever this server leads: the schedulers, the cleanup of
-//! snapshots, and the jobs of tasks and schedules.
+//! snapshots and of the trash, and the jobs of tasks and schedules.
 //!
 //! Spawned by [`crate::Mds`]. Each finds the present leadership and calls its operations.
 
@@ -19,7 +19,10 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(crate::ops::TICK).await;
         match leaderships.current().await {
-            Ok(leadership) => leadership.snapshots.tidy().await,
+            Ok(leadership) => {
+                leadership.trash.tidy().await;
+                leadership.snapshots.tidy().await
+            }
             Err(_) => leaderships.metrics.snapshots.set(Tally::default(), 0),
         }
     }

@@ -8,12 +8,13 @@
 //!
 //! Parts: [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers
 //! heartbeats, [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all
-//! disks, [`status`] makes the status, [`crate::metrics::heartbeats`] has the metrics of
-//! heartbeats.
+//! disks, [`pools`] changes pools, [`status`] makes the status, [`crate::metrics::heartbeats`] has
+//! the metrics of heartbeats.
 
 pub(crate) mod cluster_level;
 pub(crate) mod disks;
 pub(crate) mod heartbeat_reply;
+pub(crate) mod pools;
 pub(crate) mod registration;
 mod scheduler_tick;
 pub(crate) mod scrub;
@@ -26,6 +27,7 @@ use crate::ops::volume::no_such_volume;
 use crate::scheduler::copyset_members::{Shape, plan_copysets};
 use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use crate::state::MetaState;
+use crate::state::command::pools::PoolCommand;
 use crate::state::command::{Answer, Command, LeaderReport, Members};
 use crate::state::record::{Chunkserver, Copyset};
 use crate::state::refusal::{Refusal, RefusalKind};
@@ -36,7 +38,7 @@ use registration::{
     kept_zone,
 };
 use scrub::{RATE_MIN, Report, Scrubs, Stage};
-use spline_types::{ChunkserverId, CopysetId, Level, VolumeId, VolumeName};
+use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, VolumeId, VolumeName};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -51,6 +53,8 @@ pub(crate) struct Reporter {
     pub address: String,
     /// Its failure zone; empty if it is unchanged.
     pub zone: String,
+    /// The class of its disk, if it knows one.
+    pub class: Option<DiskClass>,
     /// The host from which it calls.
     pub caller: Caller,
     /// The newest state of the metadata that it has seen.
@@ -89,6 +93,7 @@ impl Cluster {
     pub(crate) async fn register(
         &self,
         asked: Registration,
+        class: Option<&DiskClass>,
         caller: Caller,
     ) -> Result<ChunkserverId, Refusal> {
         self.context.may_admit().await?;
@@ -123,6 +128,8 @@ impl Cluster {
         };
 
         tracing::info!(%id, address, zone, "chunkserver registered");
+        // Before it counts as up, so that it gets no replica of another pool.
+        self.update_class(id, class).await?;
         self.context.topology().registered(id, newest_level, Instant::now());
         self.context.has_reported();
         Ok(id)
@@ -144,6 +151,7 @@ impl Cluster {
 
         let known = self.authenticate(&from).await?;
         self.update_address(&from, &known).await?;
+        self.update_class(from.id, from.class.as_ref()).await?;
         self.update_zone(&from, known, &heartbeat).await?;
         let leading = self.record_report(&from, heartbeat);
 
@@ -227,6 +235,23 @@ impl Cluster {
         Ok(())
     }
 
+    /// Logs a new class, if the metadata may have classes.
+    async fn update_class(
+        &self,
+        id: ChunkserverId,
+        class: Option<&DiskClass>,
+    ) -> Result<(), Refusal> {
+        let is_new = |state: &MetaState| {
+            state.has_pools() && state.chunkserver(id).is_some_and(|it| it.class.as_ref() != class)
+        };
+        if let Some(class) = class.filter(|_| self.context.meta_log.peek(is_new)) {
+            let command = PoolCommand::Classify(id, class.clone());
+            self.context.meta_log.propose(Command::Pools(command)).await?;
+            tracing::info!(%id, %class, "chunkserver has told its class");
+        }
+        Ok(())
+    }
+
     /// Logs a new zone, or that a chunkserver which was removed is back.
     async fn update_zone(
         &self,
@@ -286,7 +311,11 @@ impl Cluster {
         }
 
         self.context.topology().report(id, heartbeat, Instant::now());
-        self.context.topology().judge_health(id, &self.context.config, Instant::now());
+        self.context.meta_log.peek(|state| {
+            let pool = |id| Some(state.pools().of(state.chunkserver(id)?)?.id);
+            let (config, is_peer) = (&self.context.config, |other| pool(other) == pool(id));
+            self.context.topology().judge_health(id, is_peer, config, Instant::now());
+        });
         self.context.has_reported();
         leading
     }

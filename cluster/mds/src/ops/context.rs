@@ -136,6 +136,15 @@ impl Context {
         }
     }
 
+    /// Like [`Context::may_decide`], for a change that needs the level of pools.
+    ///
+    /// # Errors
+    /// Also as [`crate::state::MetaState::require_pools`].
+    pub(crate) async fn may_use_pools(&self, what: &str) -> Result<(), Refusal> {
+        self.may_decide().await?;
+        self.meta_log.read(|state| state.require_pools(what)).await?
+    }
+
     /// Like [`Context::may_decide`], for a chunkserver that registers. It may be the first one to
     /// report.
     ///

@@ -8,12 +8,13 @@
 //! warnings of that, with the help of `phrases`; [`rebuild_estimate`] reckons the time that copies
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
-//! links.
+//! links, `pool_warnings` of pools.
 
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
 mod phrases;
+mod pool_warnings;
 pub(crate) mod rebuild_estimate;
 mod security_warnings;
 mod server_warnings;
@@ -30,7 +31,7 @@ use rebuild_estimate::Speeds;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 /// Everything that is known at one moment.
@@ -117,6 +118,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
     server_warnings::warn_of_absent(&mut condition, scene, survey);
     server_warnings::warn_of_disks(&mut condition, scene, survey);
+    pool_warnings::warn(&mut condition, scene, survey);
     copyset_warnings::warn_of_places(&mut condition, scene, survey);
     server_warnings::warn_of_foreign_callers(&mut condition, scene);
     server_warnings::warn_of_builds(&mut condition, scene, past.mixed_since);
@@ -127,6 +129,15 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
 /// reach only themselves. False for names.
 pub(crate) fn is_unspecified(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
+}
+
+/// Whether the cluster is a trial on one machine, which no other host can join.
+pub(crate) fn is_trial(state: &MetaState) -> bool {
+    let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
+    let lasting = lasting.filter(|(server, _)| !server.gone && !server.draining);
+    let hosts = BTreeSet::from_iter(lasting.map(|(_, host)| host));
+    hosts.len() == 1
+        && hosts.iter().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
 }
 
 /// The chunkservers that may hold the first copysets: they are up, and others can reach them at

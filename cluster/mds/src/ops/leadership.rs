@@ -11,6 +11,7 @@ use crate::ops::context::{Context, Freshness};
 use crate::ops::session::Sessions;
 use crate::ops::snapshot::Snapshots;
 use crate::ops::tasks::Tasks;
+use crate::ops::trash::Trash;
 use crate::ops::volume::Volumes;
 use crate::state::MetaState;
 use crate::state::command::Command;
@@ -31,6 +32,8 @@ pub(crate) struct Leadership {
     pub context: Arc<Context>,
     /// Operations on volumes.
     pub volumes: Volumes,
+    /// Operations on the trash.
+    pub trash: Trash,
     /// Operations on sessions.
     pub sessions: Sessions,
     /// Operations on snapshots and clones.
@@ -46,6 +49,7 @@ impl Leadership {
         let snapshots = Snapshots::new(Arc::clone(&context));
         Self {
             volumes: Volumes::new(Arc::clone(&context)),
+            trash: Trash::new(Arc::clone(&context)),
             sessions: Sessions::new(Arc::clone(&context)),
             tasks: Tasks::new(Arc::clone(&context), snapshots.clone()),
             snapshots,

@@ -323,11 +323,19 @@ impl Sessions {
             restored::may_allocate(&self.context.recovery, state, (id, epoch), index)
         })?;
         let now = Instant::now();
-        let needed = self.context.config.chunkservers_needed();
         let placed = self.context.meta_log.read(|state| match state.segment(id, index) {
             // Log the command even if the segment is allocated, because `apply` checks the epoch.
             Some(_) => Ok(Vec::new()),
-            None => self.allocator.place(state, &self.context.topology(), needed, now),
+            None => {
+                let pool = state.owner(id).map(|it| it.attributes.pool).unwrap_or_default();
+                self.allocator.place(
+                    state,
+                    &self.context.topology(),
+                    &self.context.config,
+                    pool,
+                    now,
+                )
+            }
         });
         let copysets = placed.await??;
         match self

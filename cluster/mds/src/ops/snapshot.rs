@@ -25,12 +25,13 @@ use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, Volumes, require_unused};
 use crate::state::MetaState;
 use crate::state::command::Command;
+use crate::state::command::pools::AttributeCommand;
 use crate::state::command::snapshots::SnapshotCommand;
 use crate::state::record::Volume;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::{Refusal, RefusalKind};
 use reader_leases::Readers;
-use spline_types::{SnapshotName, VolumeName};
+use spline_types::{LabelChange, SnapshotName, VolumeName};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -86,6 +87,20 @@ impl Snapshots {
         self.get(id).await
     }
 
+    /// Changes the labels of a snapshot.
+    ///
+    /// # Errors
+    /// `NotFound`; `Invalid` for too many labels; `Precondition` for the level.
+    pub(crate) async fn label(
+        &self,
+        id: SnapshotId,
+        changes: &[LabelChange],
+    ) -> Result<(), Refusal> {
+        self.context.may_use_pools("a label").await?;
+        let command = AttributeCommand::LabelSnapshot(id, changes.to_vec());
+        self.context.meta_log.propose(Command::Attributes(command)).await.map(drop)
+    }
+
     /// Deletes a snapshot. Returns some of what keeps its space, or `None` if it did not exist.
     ///
     /// # Errors
@@ -123,6 +138,7 @@ impl Snapshots {
                 "the snapshot's volume was deleted, clone the snapshot instead: name={name}"
             ))
         })?;
+        info.volume.require_unprotected("rolled back")?;
         require_unused(&info, force)?;
         self.context.meta_log.peek(|state| require_heard(state, &info.volume, force))?;
         let is_counted = |state: &MetaState| {

@@ -3,6 +3,7 @@
 //! [`Context`](crate::ops::context::Context) holds these types, and the operations use them. Must
 //! never know: the operations, generated types.
 
+mod found_pools;
 pub(crate) mod host_reports;
 pub(crate) mod inventory;
 pub(crate) mod leases;

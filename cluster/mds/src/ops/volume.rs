@@ -1,4 +1,4 @@
-//! Operations on volumes for operators and orchestrators: create, list, resize, rename, delete.
+//! Operations on volumes for operators and orchestrators: create, list, change, delete.
 //!
 //! Called by [`crate::service`]. Requests are checked before they are logged. `apply` checks names
 //! and epochs again, because only it knows the newest state. Must never know: generated types.
@@ -6,19 +6,22 @@
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::command::pools::{AttributeCommand, TrashCommand};
 use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
-use crate::state::command::{Answer, Command};
 use crate::state::record::Volume;
+use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::PendingOrder;
 use crate::state::refusal::Refusal;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{
-    BlockSize, Level, LimitChanges, OnUnavailable, VolumeId, VolumeLimits, VolumeName,
+    BlockSize, LabelChange, LabelSelector, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId,
+    VolumeName,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most volumes of a cluster. Their state is kept in memory.
+/// Most volumes of a cluster, with those in the trash. Their state is kept in memory.
 pub(crate) const VOLUMES_MAX: usize = 100_000;
 
 /// Gateways take a volume name with this prefix for the path of a local file.
@@ -32,11 +35,47 @@ pub(crate) struct Volumes {
     context: Arc<Context>,
 }
 
+/// The pool and the labels that a caller asks for a new volume.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AskedAttributes {
+    /// Without one, the volume gets the usual pool.
+    pub pool: Option<PoolName>,
+    /// Its labels.
+    pub labels: Vec<LabelChange>,
+}
+
+impl AskedAttributes {
+    /// What the row gets.
+    ///
+    /// # Errors
+    /// `NotFound` for the pool, `Invalid` for too many labels, `Precondition` for the level.
+    pub(crate) fn resolve(&self, state: &MetaState, usual: PoolId) -> Result<Attributes, Refusal> {
+        if self.pool.is_some() {
+            state.require_recovered()?;
+        }
+        let pool = self.pool.as_ref().map(|name| state.pools().named(name)).transpose()?;
+        let labels = LabelChange::apply(&self.labels, Labels::new()).map_err(Refusal::invalid)?;
+        if !labels.is_empty() {
+            state.require_pools("a label")?;
+        }
+        Ok(Attributes { pool: pool.map_or(usual, |pool| pool.id), labels, protected: false })
+    }
+
+    /// Whether a volume that an earlier call may have made is in the pool that is asked for.
+    pub(crate) fn fit(&self, state: &MetaState, volume: &Volume) -> bool {
+        self.pool
+            .as_ref()
+            .is_none_or(|name| state.pools().get(volume.attributes.pool).name == *name)
+    }
+}
+
 /// A volume with the information that is shown to users.
 #[derive(Clone, Debug)]
 pub(crate) struct VolumeInfo {
     /// The stored row.
     pub volume: Volume,
+    /// The name of its pool.
+    pub pool: PoolName,
     /// Allocated segments.
     pub segments: u32,
     /// Rest of its session's lease.
@@ -60,6 +99,7 @@ impl VolumeInfo {
     pub(crate) fn of(state: &MetaState, volume: &Volume) -> Self {
         Self {
             volume: volume.clone(),
+            pool: state.pools().get(volume.attributes.pool).name.clone(),
             segments: state.segment_count(volume.id),
             lease_left: Duration::ZERO,
             waiter: None,
@@ -86,16 +126,14 @@ impl Volumes {
     ///
     /// # Errors
     /// `Invalid` for a bad name, size or block size, `Exists` if the name is in use, `Precondition`
-    /// for limits at level 0.
+    /// for limits at level 0, `NoSpace` for a quota.
     pub(crate) async fn create(
         &self,
-        name: VolumeName,
-        size: u64,
-        block_size: BlockSize,
-        on_unavailable: OnUnavailable,
-        limits: VolumeLimits,
+        new: NewVolume,
         provisional: bool,
     ) -> Result<VolumeInfo, Refusal> {
+        let NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms } =
+            new.clone();
         check_name(&name)?;
         check_size(size, block_size)?;
         self.context.may_decide().await?;
@@ -105,19 +143,18 @@ impl Volumes {
         }
         self.context.meta_log.read(check_count).await??;
 
-        let now_ms = unix_ms();
         let command = if provisional {
             self.context.meta_log.peek(|state| state.require_snapshots("an import"))?;
-            let new =
-                NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
             Command::Snapshots(SnapshotCommand::CreateProvisional(new))
         } else {
+            let name = name.clone();
             Command::CreateVolume {
-                name: name.clone(),
+                name,
                 size,
                 block_size,
                 on_unavailable,
                 limits,
+                attributes,
                 now_ms,
             }
         };
@@ -128,19 +165,28 @@ impl Volumes {
     }
 
     /// At most `limit` volumes whose names follow `after`, in order, and whether there are more.
+    /// Only those count that are in `pool`, and fulfil all `selectors`.
     ///
     /// # Errors
-    /// `Unavailable`.
+    /// `NotFound` for the pool.
     pub(crate) async fn list(
         &self,
         after: Option<&VolumeName>,
         limit: usize,
+        pool: Option<&PoolName>,
+        selectors: &[LabelSelector],
     ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
         let page = self.context.meta_log.read(|state| {
-            let mut rows = state.volumes_after(after).map(|volume| VolumeInfo::of(state, volume));
-            (rows.by_ref().take(limit).collect(), rows.next().is_some())
+            let pool = pool.map(|name| state.pools().named(name)).transpose()?;
+            let is_wanted = |Volume { attributes, .. }: &&Volume| {
+                pool.is_none_or(|pool| pool.id == attributes.pool)
+                    && selectors.iter().all(|selector| selector.matches(&attributes.labels))
+            };
+            let wanted = state.volumes_after(after).filter(is_wanted);
+            let mut rows = wanted.map(|volume| VolumeInfo::of(state, volume));
+            Ok::<_, Refusal>((rows.by_ref().take(limit).collect(), rows.next().is_some()))
         });
-        let (rows, has_more) = page.await?;
+        let (rows, has_more) = page.await??;
         Ok((self.complete(rows), has_more))
     }
 
@@ -211,6 +257,22 @@ impl Volumes {
         self.get(name).await
     }
 
+    /// Changes the labels or the protection of a volume. `what` is for a refusal.
+    ///
+    /// # Errors
+    /// `NotFound`; `Invalid` for too many labels; `Precondition` for the level.
+    pub(crate) async fn set_attributes(
+        &self,
+        name: &VolumeName,
+        what: &str,
+        command: impl FnOnce(VolumeId) -> AttributeCommand,
+    ) -> Result<VolumeInfo, Refusal> {
+        self.context.may_use_pools(what).await?;
+        let id = self.get(name).await?.volume.id;
+        self.context.meta_log.propose(Command::Attributes(command(id))).await?;
+        self.get_by_id(id).await
+    }
+
     /// Refuses while the cluster may have gateways that do not keep limits.
     async fn may_limit(&self) -> Result<(), Refusal> {
         let level = self.context.meta_log.read(MetaState::level).await?;
@@ -250,40 +312,55 @@ impl Volumes {
         self.get(&new_name).await
     }
 
-    /// Deletes a volume. Its space is freed in the background.
+    /// For how long a volume stays in the trash that is deleted now.
+    pub(crate) fn trash_time(&self) -> Duration {
+        let has_trash = self.context.meta_log.peek(MetaState::has_pools);
+        if has_trash { self.context.config.trash_time } else { Duration::ZERO }
+    }
+
+    /// Deletes a volume. Its space is freed in the background. Unless it is to be purged, it first
+    /// goes to the trash if there is one; then the time of its expiry is returned.
     ///
     /// # Errors
     /// `InUse` while it is open, see [`require_unused`]; or if it has snapshots, and they have no
-    /// `fate`.
+    /// `fate`. `Precondition` if it is protected.
     pub(crate) async fn delete(
         &self,
         name: &VolumeName,
         force: bool,
         fate: Option<SnapshotDisposal>,
-    ) -> Result<(), Refusal> {
+        purge: bool,
+    ) -> Result<Option<u64>, Refusal> {
         self.context.may_decide().await?;
         let info = self.get(name).await?;
+        info.volume.require_unprotected("deleted")?;
         require_unused(&info, force)?;
-        let volume = info.volume;
+
+        let Volume { id: volume, epoch, lineage, .. } = info.volume;
+        let (now_ms, kept_ms) = (unix_ms(), self.trash_time().as_millis() as u64);
+        let expires_ms = (kept_ms > 0 && !purge && !lineage.provisional).then(|| now_ms + kept_ms);
         // Before that level there are no snapshots, and an older build may have to read the
         // command.
-        let command = match fate
-            .filter(|_| self.context.meta_log.peek(MetaState::level) >= Level::SNAPSHOTS)
-        {
-            Some(fate) => {
-                Command::Snapshots(SnapshotCommand::DeleteVolume(volume.id, volume.epoch, fate))
+        let snapshots =
+            fate.filter(|_| self.context.meta_log.peek(MetaState::level) >= Level::SNAPSHOTS);
+        let command = match (expires_ms, snapshots) {
+            (Some(expires_ms), _) => {
+                Command::Trash(TrashCommand::Add { volume, epoch, snapshots, now_ms, expires_ms })
             }
-            None => Command::DeleteVolume { volume: volume.id, epoch: volume.epoch },
+            (None, Some(fate)) => {
+                Command::Snapshots(SnapshotCommand::DeleteVolume(volume, epoch, fate))
+            }
+            (None, None) => Command::DeleteVolume { volume, epoch },
         };
-        let answer = self.context.meta_log.propose(command).await?;
-        debug_assert_eq!(answer, Answer::Done);
-        self.context.leases().forget(volume.id, volume.epoch);
-        tracing::info!(%name, id = %volume.id, "volume deleted");
-        Ok(())
+
+        self.context.meta_log.propose(command).await?;
+        self.context.leases().forget(volume, epoch);
+        tracing::info!(%name, id = %volume, trash = expires_ms.is_some(), "volume deleted");
+        Ok(expires_ms)
     }
 
     /// Adds the information that only soft state has.
-    fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
+    pub(super) fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
         let topology = self.context.topology();
         let leases = self.context.leases();
@@ -305,10 +382,13 @@ pub(crate) fn no_such_volume(name: &VolumeName) -> Refusal {
 
 /// Checks that the cluster may have another volume.
 pub(crate) fn check_count(state: &MetaState) -> Result<(), Refusal> {
-    if state.volume_count() < VOLUMES_MAX {
+    if state.volume_count() + state.trash_count() < VOLUMES_MAX {
         Ok(())
     } else {
-        Err(Refusal::no_space(format!("too many volumes, delete some: limit={VOLUMES_MAX}")))
+        Err(Refusal::no_space(format!(
+            "too many volumes, delete some, or purge the trash: limit={VOLUMES_MAX} trash={}",
+            state.trash_count()
+        )))
     }
 }
 

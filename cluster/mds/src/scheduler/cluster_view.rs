@@ -4,8 +4,10 @@ use super::projected_load::REPLICA_BYTES;
 use crate::scheduler::topology::{ServerState, Topology};
 use crate::state::MetaState;
 use crate::state::record::{Chunkserver, Copyset, Reason};
-use spline_types::{ChunkserverId, CopysetId, Level};
-use std::collections::BTreeMap;
+use crate::state::refusal::Refusal;
+use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The cluster at one moment.
@@ -23,6 +25,8 @@ pub(crate) struct View {
     pub is_complete: bool,
     /// An operator waits for leadership to be even.
     pub is_rapid: bool,
+    /// The number of copysets that it leaves out, because they are in other pools.
+    pub other_copysets: usize,
 }
 
 /// A chunkserver at one moment.
@@ -30,6 +34,8 @@ pub(crate) struct View {
 pub(crate) struct ServerView {
     /// Its failure zone.
     pub zone: String,
+    /// Its pool, if it has one.
+    pub pool: Option<PoolId>,
     /// Up, down or gone. One whose disk hangs counts as down.
     pub state: ServerState,
     /// Time since its last message, or since its disk began to hang.
@@ -63,6 +69,8 @@ pub(crate) struct ServerView {
 pub(crate) struct CopysetView {
     /// The copyset.
     pub id: CopysetId,
+    /// Its pool.
+    pub pool: PoolId,
     /// Bytes that a replica takes.
     pub bytes: u64,
     /// The raft voters.
@@ -120,6 +128,7 @@ impl ServerView {
     fn of(
         server: &Chunkserver,
         host: &str,
+        pool: Option<PoolId>,
         topology: &Topology,
         now: Instant,
         now_ms: u64,
@@ -139,6 +148,7 @@ impl ServerView {
 
         Self {
             zone: server.zone.clone(),
+            pool,
             host: host.to_owned(),
             state: server_state(server.gone, topology.can_store(id, now)),
             silent_for: hangs_for.unwrap_or(topology.silent_for(id, now).max(logged)),
@@ -180,6 +190,7 @@ impl CopysetView {
         };
         Self {
             id,
+            pool: copyset.pool,
             bytes: topology.bytes_of(id),
             out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
             suspected: those(&|member| topology.is_suspected(&members, member, now)),
@@ -217,7 +228,8 @@ impl View {
                 .chunkservers()
                 .zip(state.hosts_by_chunkserver().into_values())
                 .map(|(server, host)| {
-                    (server.id, ServerView::of(server, host, topology, now, now_ms))
+                    let pool = state.pools().of(server).map(|pool| pool.id);
+                    (server.id, ServerView::of(server, host, pool, topology, now, now_ms))
                 })
                 .collect(),
             copysets: state
@@ -228,6 +240,46 @@ impl View {
             is_complete: are_heard || !topology.is_starting(now),
             ..Self::default()
         }
+    }
+
+    /// One pool as if it were the whole cluster. A chunkserver outside of it that still holds some
+    /// of its replicas counts as draining.
+    pub(crate) fn of_pool(&self, pool: PoolId) -> Cow<'_, Self> {
+        let is_own = |server: &ServerView| server.pool == Some(pool);
+        if self.servers.values().all(is_own) && self.copysets.iter().all(|it| it.pool == pool) {
+            return Cow::Borrowed(self);
+        }
+
+        let copysets = Vec::from_iter(self.copysets.iter().filter(|it| it.pool == pool).cloned());
+        let holders = BTreeSet::from_iter(copysets.iter().flat_map(|copyset| {
+            copyset.members.iter().chain(copyset.change.iter().flat_map(|change| &change.add))
+        }));
+        let servers = (self.servers.iter())
+            .filter(|(id, server)| is_own(server) || holders.contains(id))
+            .map(|(id, server)| {
+                let is_draining = server.is_draining || !is_own(server);
+                (*id, ServerView { is_draining, ..server.clone() })
+            })
+            .collect();
+        let mut transfers = self.transfers.clone();
+        transfers.retain(|id, _| self.copyset(*id).is_some_and(|copyset| copyset.pool == pool));
+
+        let other_copysets = self.copysets.len() - copysets.len();
+        Cow::Owned(Self { servers, copysets, transfers, other_copysets, ..*self })
+    }
+
+    /// Refuses what must not be decided before all chunkservers have had the time to report.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub(crate) fn require_complete(&self) -> Result<(), Refusal> {
+        if self.is_complete {
+            return Ok(());
+        }
+        Err(Refusal::unavailable(
+            "this metadata server has just begun to lead, and has not heard from all chunkservers: \
+             try again in some seconds",
+        ))
     }
 
     /// A copyset by its id.

@@ -4,9 +4,10 @@
 use super::Operator;
 use super::round::Round;
 use crate::config::COPYSETS_MAX;
-use crate::scheduler::copyset_members::{Shape, Site, has_enough, plan_more_copysets};
+use crate::scheduler::copyset_members::{
+    Shape, Site, has_enough, plan_more_copysets, usable_weight,
+};
 use rand::Rng;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Copysets are created when no chunkserver has joined for this long, so that disks that are added
@@ -24,7 +25,7 @@ const MEDIAN: usize = 16;
 
 /// Growth gives a chunkserver of median size at most so many replicas. A higher `copysets` was
 /// chosen for the whole cluster.
-const REPLICAS_MAX: usize = 100;
+pub(super) const REPLICAS_MAX: usize = 100;
 
 /// Creates the missing copysets, if these are a fifth of all that are due.
 pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
@@ -83,7 +84,8 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
         }
         weight = weight.min(usable_weight(hosts, &weights, limits.replicas));
     }
-    let most = (REPLICAS_MAX * weight / MEDIAN / limits.replicas).min(COPYSETS_MAX as usize);
+    let room = (COPYSETS_MAX as usize).saturating_sub(view.other_copysets);
+    let most = (REPLICAS_MAX * weight / MEDIAN / limits.replicas).min(room);
     let due = (limits.copysets * weight / first).min(most);
     let missing = due.saturating_sub(view.copysets.len());
     if missing == 0 || 5 * missing < due {
@@ -96,22 +98,4 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
     round.operators.extend(
         plan_more_copysets(&sites, &weights, existing, shape, random).map(Operator::Create),
     );
-}
-
-/// The sum of the weights, without what a zone or host can not use because it holds only one
-/// replica of each copyset.
-fn usable_weight<'a>(
-    domains: impl Iterator<Item = &'a str>,
-    weights: &[usize],
-    replicas: usize,
-) -> usize {
-    let mut sums = BTreeMap::<&str, usize>::new();
-    for (domain, weight) in domains.zip(weights) {
-        *sums.entry(domain).or_default() += weight;
-    }
-    let mut sums: Vec<usize> = sums.into_values().collect();
-    sums.sort_unstable();
-    let without_largest =
-        |count: usize| sums.iter().rev().skip(count).sum::<usize>() * replicas / (replicas - count);
-    (0..replicas).map(without_largest).min().unwrap_or(0)
 }

@@ -24,6 +24,25 @@ pub(crate) fn has_enough<'a>(hosts: impl Iterator<Item = &'a str>, replicas: usi
     hosts.filter(|host| !host.is_empty()).collect::<BTreeSet<_>>().len() >= replicas
 }
 
+/// The sum of the weights, without what a zone or host can not use because it holds only one
+/// replica of each copyset.
+pub(crate) fn usable_weight<'a>(
+    domains: impl Iterator<Item = &'a str>,
+    weights: &[usize],
+    replicas: usize,
+) -> usize {
+    let mut sums = BTreeMap::<&str, usize>::new();
+    for (domain, weight) in domains.zip(weights) {
+        *sums.entry(domain).or_default() += weight;
+    }
+    let mut sums: Vec<usize> = sums.into_values().collect();
+    sums.sort_unstable();
+    let without_largest = |count: usize| {
+        sums.iter().rev().skip(count).sum::<usize>().saturating_mul(replicas) / (replicas - count)
+    };
+    (0..replicas).map(without_largest).min().unwrap_or(0)
+}
+
 /// The requested copysets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {

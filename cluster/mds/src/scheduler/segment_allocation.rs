@@ -4,6 +4,7 @@
 //! cluster keeps a list of the emptiest ones for several segments. It is soft state, and is made
 //! again at once when a chunkserver or a copyset changes. Must never know: volumes, the log.
 
+use crate::config::Config;
 use crate::scheduler::segment_copysets::{Candidate, place_chunks};
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
@@ -11,7 +12,7 @@ use crate::state::record::{Chunkserver, Copyset, Segment};
 use crate::state::refusal::Refusal;
 use crate::state::segment::SEGMENT_COPYSETS;
 use spline_types::limits::SEGMENT_CHUNKS;
-use spline_types::{ChunkserverId, CopysetId};
+use spline_types::{ChunkserverId, CopysetId, PoolId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Places segments.
 #[derive(Default)]
-pub(crate) struct Allocator(Mutex<Option<Shortlist>>);
+pub(crate) struct Allocator(Mutex<BTreeMap<PoolId, Shortlist>>);
 
 /// The emptiest copysets, and what they were chosen by.
 struct Shortlist {
@@ -46,6 +47,7 @@ type Disks = BTreeMap<ChunkserverId, Disk>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Disk {
     is_full: bool,
+    /// It is drained, or belongs to another pool.
     is_draining: bool,
     is_up: bool,
     /// It has had no time to report, so it may lead copysets that seem to have no leader.
@@ -53,8 +55,7 @@ struct Disk {
 }
 
 impl Allocator {
-    /// The copysets of a new segment, as its command contains them. The first copysets wait for
-    /// `needed` chunkservers.
+    /// The copysets of a new segment, in a pool, as its command contains them.
     ///
     /// # Errors
     /// `Unavailable` if there are no copysets yet, `NoSpace` if each has a full member.
@@ -62,16 +63,19 @@ impl Allocator {
         &self,
         state: &MetaState,
         topology: &Topology,
-        needed: usize,
+        config: &Config,
+        pool: PoolId,
         now: Instant,
     ) -> Result<Vec<CopysetId>, Refusal> {
-        let disks: Disks =
-            state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
+        let disks = disks(state, topology, pool, now);
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.take_if(|list| !list.holds(state, &disks, now));
+        kept.retain(|of, list| list.is_fresh(now) && (*of != pool || list.holds(state, &disks)));
+
         let uses = state.copyset_count().div_ceil(COPYSETS_PER_USE);
-        kept.get_or_insert_with(|| Shortlist::new(state, topology, disks, uses, now))
-            .place(state, needed)
+        let new = || {
+            Shortlist::new(candidates(state, topology, config, pool, now), state, disks, uses, now)
+        };
+        kept.entry(pool).or_insert_with(new).place(state, config, pool)
     }
 }
 
@@ -84,22 +88,28 @@ pub(crate) fn place_many(
     state: &MetaState,
     topology: &Topology,
     count: usize,
-    needed: usize,
+    config: &Config,
+    pool: PoolId,
     now: Instant,
 ) -> Result<Vec<Vec<CopysetId>>, Refusal> {
-    let disks = state.chunkservers().map(|row| (row.id, Disk::of(row, topology, now))).collect();
-    let mut list = Shortlist::new(state, topology, disks, count, now);
-    (0..count).map(|_| list.place(state, needed)).collect()
+    let candidates = candidates(state, topology, config, pool, now);
+    let mut list = Shortlist::new(candidates, state, Disks::new(), count, now);
+    (0..count).map(|_| list.place(state, config, pool)).collect()
+}
+
+fn disks(state: &MetaState, topology: &Topology, pool: PoolId, now: Instant) -> Disks {
+    let disk = |row| Disk::of(row, state.pools().has(pool, row), topology, now);
+    state.chunkservers().map(|row| (row.id, disk(row))).collect()
 }
 
 impl Disk {
-    fn of(row: &Chunkserver, topology: &Topology, now: Instant) -> Self {
+    fn of(row: &Chunkserver, is_in_pool: bool, topology: &Topology, now: Instant) -> Self {
         let report = topology.last_report(row.id);
         let is_awaited =
             report.is_none() && topology.is_starting(now) && !row.gone && row.silent_since_ms == 0;
         Self {
             is_full: report.map_or(row.full, |report| report.full) && !row.gone,
-            is_draining: row.draining,
+            is_draining: row.draining || !is_in_pool,
             is_up: topology.can_store(row.id, now),
             is_awaited,
         }
@@ -108,13 +118,12 @@ impl Disk {
 
 impl Shortlist {
     fn new(
+        mut candidates: Vec<Candidate>,
         state: &MetaState,
-        topology: &Topology,
         disks: Disks,
         uses_left: usize,
         now: Instant,
     ) -> Self {
-        let mut candidates = candidates(state, topology, &disks, now);
         // The emptiest first, and equal ones at random.
         candidates.sort_by_cached_key(|candidate| {
             (
@@ -126,24 +135,34 @@ impl Shortlist {
         Self { candidates, uses_left, made: now, placement: state.placement_version(), disks }
     }
 
-    fn holds(&self, state: &MetaState, disks: &Disks, now: Instant) -> bool {
-        self.uses_left > 0
-            && now < self.made + AGE_MAX
-            && self.placement == state.placement_version()
-            && self.disks == *disks
+    fn is_fresh(&self, now: Instant) -> bool {
+        self.uses_left > 0 && now < self.made + AGE_MAX
     }
 
-    fn place(&mut self, state: &MetaState, needed: usize) -> Result<Vec<CopysetId>, Refusal> {
-        match (self.take(), state.copyset_count()) {
-            (Some(segment), _) => Ok(segment.written(state.format_level())),
-            (None, 0) => Err(Refusal::unavailable(format!(
-                "the cluster has no copysets yet, start chunkservers in distinct zones: \
-                 needed={needed}"
-            ))),
-            (None, count) => Err(Refusal::no_space(format!(
-                "every copyset has a full member, add space: copysets={count}"
-            ))),
+    fn holds(&self, state: &MetaState, disks: &Disks) -> bool {
+        self.placement == state.placement_version() && self.disks == *disks
+    }
+
+    fn place(
+        &mut self,
+        state: &MetaState,
+        config: &Config,
+        pool: PoolId,
+    ) -> Result<Vec<CopysetId>, Refusal> {
+        if let Some(segment) = self.take() {
+            return Ok(segment.written(state.format_level()));
         }
+
+        Err(match state.copysets().filter(|(_, row)| row.pool == pool).count() {
+            0 => Refusal::unavailable(format!(
+                "the cluster has no copysets yet, start chunkservers in distinct zones: needed={}",
+                config.chunkservers_needed()
+            )),
+            count => Refusal::no_space(format!(
+                "every copyset has a full member, add space: copysets={count} pool={}",
+                state.pools().get(pool).name
+            )),
+        })
     }
 
     /// Places a segment, and counts its chunks at once: the next one may come before its command is
@@ -174,15 +193,16 @@ enum Serves {
     Reported,
 }
 
-/// The copysets without a full member that serve most surely. Of these, those without a draining
-/// member if there are enough.
+/// The copysets of a pool without a full member that serve most surely. Of these, those without a
+/// draining member if there are enough.
 fn candidates(
     state: &MetaState,
     topology: &Topology,
-    disks: &Disks,
+    config: &Config,
+    pool: PoolId,
     now: Instant,
 ) -> Vec<Candidate> {
-    let shares = shares(state, topology);
+    let (disks, shares) = (disks(state, topology, pool, now), shares(state, topology));
     let judge = |(copyset, row): (CopysetId, &Copyset)| {
         let servers = || row.replicas.iter().map(|replica| replica.chunkserver());
         let members = || servers().filter_map(|id| disks.get(&id));
@@ -204,7 +224,13 @@ fn candidates(
         ))
     };
 
-    let mut judged: Vec<_> = state.copysets().filter_map(judge).collect();
+    // A copyset of a removed pool gets no data before it has as many members as the others.
+    let mut own = Vec::from_iter(state.copysets().filter(|(_, row)| row.pool == pool));
+    let wanted = config.replicas_of(state.pools().get(pool)) as usize;
+    let fewest = own.first().map_or(0, |(_, first)| first.replicas.len().min(wanted));
+    own.retain(|(_, row)| row.chunks > 0 || row.replicas.len() >= fewest);
+
+    let mut judged: Vec<_> = own.into_iter().filter_map(judge).collect();
     let best = judged.iter().map(|(serves, ..)| *serves).max();
     judged.retain(|(serves, ..)| Some(*serves) == best);
 
@@ -288,7 +314,7 @@ mod tests {
 
         fn place(&self) -> Result<Vec<CopysetId>, RefusalKind> {
             self.allocator
-                .place(&self.state, &self.topology, 1, self.now)
+                .place(&self.state, &self.topology, &Config::default(), PoolId::DEFAULT, self.now)
                 .map_err(|refusal| refusal.kind)
         }
 

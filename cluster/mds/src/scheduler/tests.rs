@@ -6,6 +6,7 @@ use super::*;
 use crate::scheduler::topology::ServerState::{Down, Gone, Up};
 use Reason::{Balance, Drain, Repair, Replicas, Zone};
 use rand::SeedableRng;
+use spline_types::PoolId;
 use std::time::Instant;
 
 pub(super) const GIB: u64 = 1 << 30;
@@ -32,6 +33,7 @@ pub(super) fn server(zone: &str) -> ServerView {
         is_maintained: false,
         is_old: false,
         is_demoted: false,
+        pool: Some(PoolId::DEFAULT),
     }
 }
 
@@ -489,4 +491,24 @@ fn a_chunkserver_can_stop_when_it_leads_nothing_and_the_others_are_there() {
     assert_eq!(dependent(&view), 1, "it may have been stopped a moment ago");
     (view.at(3).silent_for, view.copysets[0].lagging) = (Duration::ZERO, ids(&[3]));
     assert_eq!(dependent(&view), 1);
+}
+
+#[test]
+fn replicas_stay_in_their_pool_and_leave_disks_outside_of_it() {
+    let (other, mut all) = (PoolId::new(1), view("abcde", 1));
+    let planned = |all: &View, pool| all.of_pool(pool).planned();
+    let to_fifth =
+        |reason| Operator::Change { copyset: FIRST, add: ids(&[5]), remove: Some(id(3)), reason };
+
+    (all.at(4).pool, all.at(4).capacity) = (Some(other), 1000);
+    all.at(3).state = Gone;
+    assert_eq!(
+        (planned(&all, PoolId::DEFAULT), planned(&all, other)),
+        (vec![to_fifth(Repair)], vec![])
+    );
+
+    (all.at(3).state, all.at(3).pool) = (Up, Some(other));
+    assert_eq!(planned(&all, PoolId::DEFAULT), [to_fifth(Drain)]);
+    all.at(5).pool = None;
+    all.of_pool(PoolId::DEFAULT).is_held_up("a zone of its own");
 }

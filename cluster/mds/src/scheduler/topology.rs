@@ -167,8 +167,15 @@ impl Topology {
         }
     }
 
-    /// Judges the disk and the network of a chunkserver by its last report.
-    pub(crate) fn judge_health(&mut self, id: ChunkserverId, config: &Config, now: Instant) {
+    /// Judges the disk and the network of a chunkserver by its last report. Its disk is compared
+    /// with those for which `is_peer` holds.
+    pub(crate) fn judge_health(
+        &mut self,
+        id: ChunkserverId,
+        is_peer: impl Fn(ChunkserverId) -> bool,
+        config: &Config,
+        now: Instant,
+    ) {
         let mut own = self.last_report(id).and_then(|report| report.health).unwrap_or_default();
         // One that hears nothing from its peers can not learn how they judge it.
         own.symptom = own.symptom.or(self.is_most_missed(id, now).then_some(Symptom::Network));
@@ -178,6 +185,7 @@ impl Topology {
             .filter(|(other, server)| **other != id && now < server.last_seen + self.down_after);
         let peers = || {
             others
+                .filter(|(other, _)| is_peer(**other))
                 .filter_map(|(_, server)| Some(server.report.as_ref()?.health?.service_time))
                 .collect()
         };
@@ -438,6 +446,21 @@ impl Topology {
     /// Stored bytes of a copyset, in one replica.
     pub(crate) fn bytes_of(&self, copyset: CopysetId) -> u64 {
         self.usage.of_copyset(copyset)
+    }
+
+    /// The part of them that only snapshots hold.
+    pub(crate) fn snapshot_bytes_of(&self, copyset: CopysetId) -> u64 {
+        self.usage.of_snapshots(copyset)
+    }
+
+    /// Stored bytes of each volume in a copyset.
+    pub(crate) fn volumes_in(&self, copyset: CopysetId) -> &[(VolumeId, u64)] {
+        self.usage.pairs(copyset)
+    }
+
+    /// Whether a leader of the copyset has told all of them.
+    pub(crate) fn knows_usage(&self, copyset: CopysetId) -> bool {
+        self.usage.is_known(copyset)
     }
 
     /// The leader of a copyset, if it is known and up.

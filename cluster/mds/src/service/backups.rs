@@ -121,8 +121,11 @@ impl pb::backups_server::Backups for Service {
             if asked.unused {
                 leadership.tasks.require_unused(&asked.id, &name).await?;
             }
-            let Restored { existed, unpinned, archived, task } =
-                leadership.tasks.restore(&asked.store, &asked.id, &name, size, asked.lazy).await?;
+            let attributes = super::attributes(&asked.pool, &asked.labels)?;
+            let Restored { existed, unpinned, archived, task } = leadership
+                .tasks
+                .restore(&asked.store, &asked.id, &name, size, asked.lazy, &attributes)
+                .await?;
             let volume = Some(super::volumes::volume(&leadership.volumes.get(&name).await?));
             Ok(pb::RestoreBackupReply {
                 volume,

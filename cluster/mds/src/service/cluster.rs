@@ -18,7 +18,7 @@ use crate::storage::meta_log::Revision;
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
-use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
@@ -44,6 +44,7 @@ impl pb::cluster_server::Cluster for Service {
     ) -> Result<Response<pb::RegisterReply>, Status> {
         let caller = self.caller(&Origin::of(&request));
         let (who, asked) = (Origin::of(&request), request.into_inner());
+        let class = DiskClass::of_disk(&asked.class).ok();
         let asked = Registration {
             store_uuid: asked.store_uuid,
             address: asked.address,
@@ -70,7 +71,7 @@ impl pb::cluster_server::Cluster for Service {
             named
                 .into_iter()
                 .try_for_each(|id| hosts::check_owner(&leadership.context, &who, id))?;
-            let id = leadership.cluster.register(asked, caller).await?;
+            let id = leadership.cluster.register(asked, class.as_ref(), caller).await?;
             hosts::claim(&leadership.context, &who, id).await?;
             leadership.cluster.form_copysets().await;
             let (cluster_id, level) = leadership
@@ -125,6 +126,7 @@ impl pb::cluster_server::Cluster for Service {
                 store_uuid: asked.store_uuid,
                 address: asked.address,
                 zone: asked.zone,
+                class: DiskClass::of_disk(&asked.class).ok(),
                 caller,
                 scrub: asked.scrub.map(scrub_report),
                 has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
@@ -366,6 +368,7 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         usage_from: report.usage_from,
         usage_to: report.usage_to,
         stored: report.stored_bytes,
+        snapshot_bytes: report.snapshot_bytes,
         awaiting_snapshot: ids(report.awaiting_snapshot),
         copied: report.copied_bytes,
     }

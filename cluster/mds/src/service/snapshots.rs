@@ -2,11 +2,12 @@
 //! orchestrators.
 
 use super::volumes::volume;
-use super::{Service, name};
+use super::{Service, attributes, label_list, name, optional};
 use crate::ops::snapshot::{Origin, SnapshotInfo};
 use crate::state::record::snapshots::{SnapshotId, Stage};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_types::PoolId;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -19,9 +20,16 @@ impl pb::snapshots_server::Snapshots for Service {
         let leadership = self.leadership().await?;
         self.serve("snapshots.create", async {
             let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
+            // Checked before anything is cut.
+            let wanted = attributes("", &asked.labels)?;
+            leadership.context.meta_log.peek(|state| wanted.resolve(state, PoolId::DEFAULT))?;
+
             let cut = leadership.snapshots.cut(&names, Origin::Manual, asked.force).await?;
             let mut snapshots = Vec::new();
             for id in cut.ids {
+                if !wanted.labels.is_empty() {
+                    leadership.snapshots.label(id, &wanted.labels).await?;
+                }
                 snapshots.push(snapshot(leadership.snapshots.get(id).await?));
             }
             Ok(pb::CreateSnapshotsReply { snapshots, existed: cut.existed })
@@ -36,9 +44,10 @@ impl pb::snapshots_server::Snapshots for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("snapshots.list", async {
-            let of = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
+            let of = optional(&asked.volume)?;
+            let (selectors, after) = (label_list(&asked.selectors)?, asked.after.map(id));
             let (page, next) =
-                leadership.snapshots.list(of.as_ref(), asked.hidden, asked.after.map(id)).await?;
+                leadership.snapshots.list(of.as_ref(), asked.hidden, &selectors, after).await?;
             let next =
                 next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
             Ok(pb::ListSnapshotsReply { snapshots: page.into_iter().map(snapshot).collect(), next })
@@ -55,6 +64,20 @@ impl pb::snapshots_server::Snapshots for Service {
         self.serve("snapshots.rename", async {
             let new_name = asked.new_name.parse().map_err(Refusal::invalid)?;
             leadership.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
+        })
+        .await
+    }
+
+    async fn label(
+        &self,
+        request: Request<pb::LabelRequest>,
+    ) -> Result<Response<pb::Snapshot>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("snapshots.label", async {
+            let id = leadership.snapshots.id_of(&name(&asked.name)?).await?;
+            leadership.snapshots.label(id, &label_list(&asked.changes)?).await?;
+            leadership.snapshots.get(id).await.map(snapshot)
         })
         .await
     }
@@ -95,9 +118,10 @@ impl pb::snapshots_server::Snapshots for Service {
         let leadership = self.leadership().await?;
         self.serve("snapshots.create_clone", async {
             let size = Some(asked.size_bytes).filter(|size| *size > 0);
+            let attributes = attributes(&asked.pool, &asked.labels)?;
             let (clone, existed) = leadership
                 .snapshots
-                .create_clone(&name(&asked.source)?, &name(&asked.name)?, size)
+                .create_clone(&name(&asked.source)?, &name(&asked.name)?, size, &attributes)
                 .await?;
             Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
         })
@@ -133,5 +157,6 @@ pub(super) fn snapshot(SnapshotInfo { id, volume, row, children }: SnapshotInfo)
         hidden: row.stage != Stage::Listed,
         scheduled: row.scheduled,
         children,
+        labels: row.labels.into_iter().collect(),
     }
 }

@@ -1,12 +1,14 @@
-//! The service `Volumes`: create, list, resize, rename and delete volumes. For the command line and
+//! The service `Volumes`: create, list, change and delete volumes. For the command line and
 //! orchestrators.
 
-use super::{Service, name};
+use super::{Service, attributes, label_list, name, optional};
+use crate::clock::unix_ms;
 use crate::ops::volume::VolumeInfo;
-use crate::state::command::snapshots::SnapshotDisposal;
+use crate::state::command::pools::AttributeCommand;
+use crate::state::command::snapshots::{NewVolume, SnapshotDisposal};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
+use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeLimits};
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -30,12 +32,17 @@ impl pb::volumes_server::Volumes for Service {
             };
             let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
             let (name, size) = (name(&asked.name)?, asked.size_bytes);
-            Ok(volume(
-                &leadership
-                    .volumes
-                    .create(name, size, block_size, on_unavailable, limits, asked.provisional)
-                    .await?,
-            ))
+            let (wanted, final_name) =
+                (attributes(&asked.pool, &asked.labels)?, optional(&asked.final_name)?);
+            let attributes = leadership.context.meta_log.peek(|state| {
+                final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
+                wanted.resolve(state, PoolId::DEFAULT)
+            })?;
+
+            let now_ms = unix_ms();
+            let new =
+                NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms };
+            Ok(volume(&leadership.volumes.create(new, asked.provisional).await?))
         })
         .await
     }
@@ -47,9 +54,11 @@ impl pb::volumes_server::Volumes for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("volumes.list", async {
-            let after = (!asked.after.is_empty()).then(|| name(&asked.after)).transpose()?;
+            let after = optional(&asked.after)?;
+            let (pool, selectors) = (optional(&asked.pool)?, label_list(&asked.selectors)?);
             let limit = if asked.limit == 0 { usize::MAX } else { asked.limit as usize };
-            let (page, has_more) = leadership.volumes.list(after.as_ref(), limit).await?;
+            let (page, has_more) =
+                leadership.volumes.list(after.as_ref(), limit, pool.as_ref(), &selectors).await?;
             let next = page.last().filter(|_| has_more).map(|last| last.volume.name.to_string());
             Ok(pb::ListVolumesReply { volumes: page.iter().map(volume).collect(), next })
         })
@@ -106,6 +115,34 @@ impl pb::volumes_server::Volumes for Service {
         .await
     }
 
+    async fn label(
+        &self,
+        request: Request<pb::LabelRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("volumes.label", async {
+            let (name, changes) = (name(&asked.name)?, label_list(&asked.changes)?);
+            let command = |id| AttributeCommand::LabelVolume(id, changes);
+            Ok(volume(&leadership.volumes.set_attributes(&name, "a label", command).await?))
+        })
+        .await
+    }
+
+    async fn protect(
+        &self,
+        request: Request<pb::ProtectVolumeRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("volumes.protect", async {
+            let (name, command) =
+                (name(&asked.name)?, |id| AttributeCommand::Protect(id, asked.protected));
+            Ok(volume(&leadership.volumes.set_attributes(&name, "protection", command).await?))
+        })
+        .await
+    }
+
     async fn delete(
         &self,
         request: Request<pb::DeleteVolumeRequest>,
@@ -123,8 +160,9 @@ impl pb::volumes_server::Volumes for Service {
                     )));
                 }
             };
-            leadership.volumes.delete(&name(&asked.name)?, asked.force, fate).await?;
-            Ok(pb::DeleteVolumeReply {})
+            let name = name(&asked.name)?;
+            let deleted = leadership.volumes.delete(&name, asked.force, fate, asked.purge);
+            Ok(pb::DeleteVolumeReply { expires_unix_ms: deleted.await? })
         })
         .await
     }
@@ -153,6 +191,9 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         snapshots: info.snapshots,
         parent: info.parent.clone().unwrap_or_default(),
         layers: info.layers,
+        pool: info.pool.to_string(),
+        labels: volume.attributes.labels.clone().into_iter().collect(),
+        protected: volume.attributes.protected,
         rollback: info.rollback.as_ref().map(|(snapshot, pending_order)| pb::Rollback {
             snapshot: snapshot.clone(),
             copysets: pending_order.copysets,

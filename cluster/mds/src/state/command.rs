@@ -4,14 +4,16 @@
 //! that depend on time, load or chance are made before the command is logged, and are part of it,
 //! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
+pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod replicas;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
 
 use crate::state::json_encoding::{block_size, id, ids, text};
-use crate::state::record::Gateway;
 use crate::state::record::members::{MemberId, Settings};
+use crate::state::record::pools::Attributes;
+use crate::state::record::{Gateway, is_zero};
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::{
@@ -22,6 +24,8 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
+    // Pools, quotas, labels, protection and the trash.
+    (8, Level::POOLS),
     // Hosts may have the role of a worker. Stores and schedules have more settings.
     (7, Level::WORKERS),
     // Snapshots, clones, tasks, backups and schedules.
@@ -69,6 +73,12 @@ pub enum Command {
     /// before version 6.
     #[serde(rename = "agenda")]
     TaskTable(Box<crate::state::command::tasks::TaskCommand>, u64),
+    /// Changes pools. This and the next two: not before version 8.
+    Pools(pools::PoolCommand),
+    /// Changes the trash.
+    Trash(pools::TrashCommand),
+    /// Changes labels, protection or quotas.
+    Attributes(pools::AttributeCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -111,6 +121,9 @@ pub enum Command {
         /// What its clients may do together. Always none before version 4.
         #[serde(default, with = "text", skip_serializing_if = "VolumeLimits::is_none")]
         limits: VolumeLimits,
+        /// Its pool and labels. Always the default before version 8.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        attributes: Attributes,
         /// Wall clock, milliseconds since 1970.
         now_ms: u64,
     },
@@ -379,6 +392,9 @@ impl Command {
             Self::Hosts(_) => "hosts",
             Self::Snapshots(command) => command.name(),
             Self::TaskTable(command, _) => command.name(),
+            Self::Pools(_) => "pools",
+            Self::Trash(_) => "trash",
+            Self::Attributes(_) => "attributes",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

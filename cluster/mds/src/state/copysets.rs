@@ -6,7 +6,7 @@ use super::replicas::forgotten;
 use super::row_key::Key;
 use crate::state::command::{Answer, LeaderReport, Members, Outcome};
 use crate::state::refusal::Refusal;
-use spline_types::{ChunkserverId, CopysetId, ReplicaId};
+use spline_types::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 
 impl MetaState {
     pub(super) fn register_chunkserver(
@@ -138,7 +138,12 @@ impl MetaState {
         }
     }
 
-    pub(super) fn add_copysets(&mut self, existing: usize, copysets: &[Members]) -> Outcome {
+    pub(super) fn add_copysets(
+        &mut self,
+        pool: PoolId,
+        existing: usize,
+        copysets: &[Members],
+    ) -> Outcome {
         if self.copysets.len() != existing {
             return Err(Refusal::conflict(format!(
                 "copysets exist already: count={}",
@@ -155,7 +160,10 @@ impl MetaState {
         let last = last.max(self.counters.copyset_floor);
         for (number, Members(members)) in (last + 1..).zip(copysets) {
             let replicas = members.iter().map(|member| ReplicaId::new(*member, 0)).collect();
-            self.put_copyset(CopysetId::new(number), Copyset { replicas, ..Copyset::default() });
+            self.put_copyset(
+                CopysetId::new(number),
+                Copyset { replicas, pool, ..Copyset::default() },
+            );
         }
         Ok(Answer::Done)
     }

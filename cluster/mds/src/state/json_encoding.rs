@@ -30,7 +30,7 @@ macro_rules! ids {
 }
 
 ids!(VolumeId: u64, CopysetId: u32, ChunkserverId: u32, SegmentIndex: u32);
-ids!(Epoch: u64, Era: u64, Level: u32);
+ids!(Epoch: u64, Era: u64, Level: u32, PoolId: u32);
 
 impl Id for spline_types::ReplicaId {
     type Raw = u64;
@@ -118,6 +118,26 @@ pub(crate) mod optional_text {
         Option::<String>::deserialize(from)?
             .map(|text| text.parse().map_err(D::Error::custom))
             .transpose()
+    }
+}
+
+/// Like [`text`], an array of them.
+pub(crate) mod texts {
+    use super::*;
+    use std::str::FromStr;
+
+    pub(crate) fn serialize<T: ToString, S: Serializer>(
+        all: &[T],
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        to.collect_seq(all.iter().map(T::to_string))
+    }
+
+    pub(crate) fn deserialize<'a, T: FromStr<Err = String>, D: Deserializer<'a>>(
+        from: D,
+    ) -> Result<Vec<T>, D::Error> {
+        let all = Vec::<String>::deserialize(from)?;
+        all.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
     }
 }
 

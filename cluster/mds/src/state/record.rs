@@ -5,15 +5,16 @@
 
 pub(crate) mod audit;
 pub(crate) mod members;
+pub mod pools;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
 
 pub use super::segment::Segment;
-use crate::state::json_encoding::{block_size, id, ids, text};
+use crate::state::json_encoding::{block_size, id, ids, optional_text, text};
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, ReplicaId, VolumeId,
-    VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, CopysetId, DiskClass, Epoch, Level, OnUnavailable, PoolId, ReplicaId,
+    VolumeId, VolumeLimits, VolumeName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +70,7 @@ fn is_first(level: &Level) -> bool {
     *level == Level::FIRST
 }
 
-fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
+pub(super) fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
     *number == N::default()
 }
 
@@ -110,6 +111,12 @@ pub struct Volume {
     /// Its era, and what it was cloned from. Not before format 6.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lineage: super::record::snapshots::Lineage,
+    /// Its pool, labels and protection. This field and the next are not set before format 8.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub attributes: pools::Attributes,
+    /// Set while it is in the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trashed: Option<pools::Trashed>,
 }
 
 impl Volume {
@@ -212,6 +219,9 @@ pub struct Chunkserver {
     /// again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forgotten: bool,
+    /// The class of its disk, if it has told one. Not before format 8.
+    #[serde(default, with = "optional_text", skip_serializing_if = "Option::is_none")]
+    pub class: Option<DiskClass>,
 }
 
 /// A copyset.
@@ -237,6 +247,9 @@ pub struct Copyset {
     /// Takes the place of `replacing` from format 5 on. [`Copyset::change`] reads both.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changing: Option<super::record::Change>,
+    /// Its pool. Always `default` before format 8.
+    #[serde(default, with = "id", skip_serializing_if = "is_zero")]
+    pub pool: PoolId,
     /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted
     /// when the state is loaded.
     #[serde(skip)]
@@ -269,6 +282,10 @@ pub struct Restored {
     /// The last volume id that the backup knew. A volume with a lower id and without a row was
     /// deleted.
     pub last_volume: u64,
+    /// The last copyset id that the backup knew; 0 if an older build has restored it. Readers that
+    /// do not know it ignore it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub last_copyset: u32,
     /// Copysets for which no inventory waits any more.
     #[serde(with = "ids")]
     pub given_up: BTreeSet<CopysetId>,

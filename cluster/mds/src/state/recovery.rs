@@ -27,11 +27,14 @@ impl MetaState {
     /// Turns a backup into the first state of a new history. It has a log of its own, so this is no
     /// command.
     pub fn begin_recovery(&mut self, now_ms: u64) {
+        self.restore_whole_trash(now_ms);
         let unfinished = self.counters.restored.take().filter(|restored| restored.recovering);
-        let last_volume =
-            unfinished.map_or(self.counters.last_volume, |restored| restored.last_volume);
+        let known =
+            (self.counters.last_volume, self.copysets.keys().last().map_or(0, |id| id.get()));
+        let (last_volume, last_copyset) =
+            unfinished.map_or(known, |restored| (restored.last_volume, restored.last_copyset));
         self.counters.restored =
-            Some(Restored { recovering: true, last_volume, ..Restored::default() });
+            Some(Restored { recovering: true, last_volume, last_copyset, ..Restored::default() });
         self.counters.founded_at = self.counters.founded_at.max(Level::MANAGED);
 
         for volume in self.volumes.values_mut() {
@@ -152,6 +155,7 @@ impl MetaState {
             Step::Deleted(volumes) => volumes.iter().for_each(|id| self.erase_volume(*id)),
             Step::Pasts(pasts) => pasts.iter().for_each(|past| self.recover_past(past, now_ms)),
             Step::Covers(covers) => covers.iter().for_each(|covers| self.recover_covers(covers)),
+            Step::Pools(found) => self.recover_pools(found),
             Step::GiveUp(copysets) => {
                 self.counters.restored.get_or_insert_default().given_up.extend(copysets)
             }
@@ -313,11 +317,13 @@ impl MetaState {
             run: None,
             writer: None,
             lineage: Default::default(),
+            attributes: Default::default(),
+            trashed: None,
         })
     }
 
     /// `found-ID`, with a further number if another volume has that name.
-    fn found_name(&self, id: VolumeId) -> Result<VolumeName, Refusal> {
+    pub(super) fn found_name(&self, id: VolumeId) -> Result<VolumeName, Refusal> {
         let further = (2..=self.volumes.len() + 1).map(|number| format!("found-{id}-{number}"));
         let mut names = std::iter::once(format!("found-{id}"))
             .chain(further)

@@ -12,7 +12,7 @@ use crate::state::command::replicas::Decision;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::{Change, Reason};
 use crate::state::refusal::Refusal;
-use spline_types::{ChunkserverId, CopysetId, ReplicaId};
+use spline_types::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Which chunkserver holds which copysets. Not stored.
@@ -104,7 +104,7 @@ impl MetaState {
                 }
             }
             Decision::AddCopysets { existing, copysets } => {
-                return self.add_copysets(*existing, copysets);
+                return self.add_copysets(PoolId::DEFAULT, *existing, copysets);
             }
             Decision::NextFounder(id) => {
                 if let Some(mut row) =

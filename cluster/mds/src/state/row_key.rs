@@ -13,6 +13,10 @@ pub enum Key {
     Counters,
     /// The only row of hosts and authorities.
     Hosts,
+    /// The only row of pools.
+    Pools,
+    /// The only row of quotas.
+    Quotas,
     /// A volume.
     Volume(#[serde(with = "id")] VolumeId),
     /// A segment of a volume.

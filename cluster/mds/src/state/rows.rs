@@ -43,6 +43,8 @@ impl MetaState {
             .flat_map(|(volume, of)| of.keys().map(|index| Key::Segment(*volume, *index)));
         std::iter::once(Key::Counters)
             .chain(self.register.exists().then_some(Key::Hosts))
+            .chain(self.pools.exists().then_some(Key::Pools))
+            .chain((!self.quotas.is_empty()).then_some(Key::Quotas))
             .chain(self.owners().map(|volume| Key::Volume(volume.id)))
             .chain(segments)
             .chain(self.deletions.keys().copied().map(Key::Deletion))
@@ -59,6 +61,8 @@ impl MetaState {
         match key {
             Key::Counters => Some(write(&self.counters)),
             Key::Hosts => self.register.exists().then(|| write(&self.register)),
+            Key::Pools => self.pools.exists().then(|| write(&self.pools)),
+            Key::Quotas => (!self.quotas.is_empty()).then(|| write(&self.quotas)),
             Key::Volume(id) => self.owner(id).map(write),
             Key::Snapshot(id) => self.snapshots.get(id).map(write),
             Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
@@ -88,6 +92,8 @@ impl MetaState {
         match key {
             Key::Counters => self.counters = read::<Counters>(key, row)?,
             Key::Hosts => self.register = read(key, row)?,
+            Key::Pools => self.pools = read(key, row)?,
+            Key::Quotas => self.quotas = read(key, row)?,
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
             Key::PendingOrders(id) => self.snapshots.put_pending_orders(id, read(key, row)?),
@@ -115,6 +121,7 @@ impl MetaState {
 
     fn derive(&mut self) -> Result<(), String> {
         self.index_placement();
+        self.count_promises();
         for volume in self.volumes.values() {
             // Counters of format 1 do not contain it.
             self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());

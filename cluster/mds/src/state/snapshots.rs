@@ -22,7 +22,7 @@ use crate::state::command::snapshots::SnapshotCommand;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::snapshots::{Lineage, PendingOrder, Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
-use spline_types::{CopysetId, Level, VolumeId, VolumeName};
+use spline_types::{CopysetId, LabelChange, Level, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
 
@@ -80,7 +80,8 @@ impl MetaState {
             }
             SnapshotCommand::Clone(clone) => return self.create_clone(clone).map(Answer::Volume),
             SnapshotCommand::DeleteVolume(volume, epoch, fate) => {
-                self.delete_with(*volume, *epoch, *fate)?
+                self.may_delete(*volume, *epoch, Some(*fate))?;
+                self.dispose(*volume, *fate);
             }
             SnapshotCommand::CreateProvisional(new) => {
                 return self
@@ -111,17 +112,17 @@ impl MetaState {
         }
     }
 
-    /// A volume, even if it was deleted and only its snapshots live.
+    /// A volume, even if it is in the trash, or was deleted and only its snapshots live.
     pub fn owner(&self, id: VolumeId) -> Option<&Volume> {
-        self.volumes.get(&id).or_else(|| self.snapshots.retired.get(&id))
+        [&self.volumes, &self.trash, &self.snapshots.retired].iter().find_map(|all| all.get(&id))
     }
 
-    /// All volumes, and the deleted ones whose snapshots live.
+    /// All volumes, those in the trash, and the deleted ones whose snapshots live.
     pub fn owners(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().chain(self.snapshots.retired.values())
+        self.volumes.values().chain(self.trash.values()).chain(self.snapshots.retired.values())
     }
 
-    /// Those of them that have this name.
+    /// Those of them whose snapshots are found under this name.
     pub fn owners_named(&self, name: &VolumeName) -> BTreeSet<VolumeId> {
         let retired =
             self.snapshots.retired_names.range(with_any_volume(name.clone()..=name.clone()));
@@ -133,14 +134,17 @@ impl MetaState {
         self.snapshots.provisional.iter().filter_map(|id| self.volume(*id))
     }
 
-    /// Adds or replaces the row of a volume. Needed for every change of its name, its layer, or
-    /// whether it is provisional or deleted.
+    /// Adds or replaces the row of a volume. Needed for every change of its name, size, pool or
+    /// layer, or whether it is provisional, in the trash or deleted.
     pub(super) fn put_volume(&mut self, volume: Volume) {
         self.take_volume(volume.id);
         self.snapshots.index(&volume, true);
         if volume.lineage.deleted {
             self.snapshots.retired.insert(volume.id, volume);
+        } else if volume.trashed.is_some() {
+            self.trash.insert(volume.id, volume);
         } else {
+            self.count_promise(&volume, true);
             self.names.insert(volume.name.clone(), volume.id);
             self.volumes.insert(volume.id, volume);
         }
@@ -149,8 +153,10 @@ impl MetaState {
     /// Removes the row of a volume, and nothing else.
     fn take_volume(&mut self, id: VolumeId) -> Option<Volume> {
         self.changed.insert(Key::Volume(id));
-        let volume = self.volumes.remove(&id).or_else(|| self.snapshots.retired.remove(&id))?;
-        if !volume.lineage.deleted {
+        let tables = [&mut self.volumes, &mut self.trash, &mut self.snapshots.retired];
+        let volume = tables.into_iter().find_map(|all| all.remove(&id))?;
+        if !volume.lineage.deleted && volume.trashed.is_none() {
+            self.count_promise(&volume, false);
             self.names.remove(&volume.name);
         }
         self.snapshots.index(&volume, false);
@@ -210,6 +216,11 @@ impl SnapshotTable {
         self.loose.iter().copied()
     }
 
+    /// Whether a volume has any of those.
+    pub fn has_loose(&self, volume: VolumeId) -> bool {
+        self.loose.range(SnapshotId::all_of(volume)).next().is_some()
+    }
+
     /// The figures for gauges.
     pub fn tally(&self) -> Tally {
         let SnapshotTable { rows, listed, children, owed, .. } = self;
@@ -244,6 +255,13 @@ impl SnapshotTable {
         }
     }
 
+    pub(super) fn label(&mut self, id: SnapshotId, changes: &[LabelChange]) -> Result<(), Refusal> {
+        let row = self.listed(id)?.clone();
+        let labels = LabelChange::apply(changes, row.labels).map_err(Refusal::invalid)?;
+        self.put(id, Snapshot { labels, ..row });
+        Ok(())
+    }
+
     fn ids_of(&self, volume: VolumeId) -> Vec<SnapshotId> {
         self.of_volume(volume).map(|(id, _)| id).collect()
     }
@@ -261,9 +279,10 @@ impl SnapshotTable {
     }
 
     fn index(&mut self, volume: &Volume, exists: bool) {
-        let Volume { id, name, lineage, .. } = volume;
+        let Volume { id, name, lineage, trashed, .. } = volume;
+        let keeps_name = lineage.deleted || trashed.is_some_and(|it| it.keeps_snapshots);
         mark(&mut self.provisional, *id, exists && lineage.provisional);
-        mark(&mut self.retired_names, (name.clone(), *id), exists && lineage.deleted);
+        mark(&mut self.retired_names, (name.clone(), *id), exists && keeps_name);
         if let Some(layer) = &lineage.layer {
             mark(&mut self.children, (layer.id, *id), exists);
             self.judge(layer.id);

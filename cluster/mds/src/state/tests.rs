@@ -34,6 +34,7 @@ fn create(name: u8, segments: u64) -> Command {
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         now_ms: 1,
+        attributes: Default::default(),
     }
 }
 
@@ -578,6 +579,7 @@ fn the_level_waits_for_gateways_that_have_volumes() {
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         now_ms: 1,
+        attributes: Default::default(),
     };
     let volume = match state.apply(&create) {
         Ok(Answer::Volume(id)) => id,

@@ -1,6 +1,7 @@
 //! Applies commands about volumes, sessions and segments.
 
 use super::MetaState;
+use super::command::pools::AttributeCommand;
 use super::command::snapshots::NewVolume;
 use super::record::snapshots::Lineage;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
@@ -9,8 +10,7 @@ use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    BlockSize, CopysetId, Epoch, Geometry, LimitChanges, OnUnavailable, SegmentIndex, VolumeId,
-    VolumeLimits, VolumeName,
+    CopysetId, Epoch, Geometry, LabelChange, LimitChanges, SegmentIndex, VolumeId, VolumeName,
 };
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -22,27 +22,24 @@ impl MetaState {
             .filter_map(|(_, id)| self.volumes.get(id))
     }
 
-    pub(super) fn create_volume(
-        &mut self,
-        name: &VolumeName,
-        size: u64,
-        block_size: BlockSize,
-        on_unavailable: OnUnavailable,
-        limits: VolumeLimits,
-        now_ms: u64,
-    ) -> Outcome {
-        let new =
-            NewVolume { name: name.clone(), size, block_size, on_unavailable, limits, now_ms };
-        self.add_volume(&new, Lineage::default()).map(Answer::Volume)
-    }
-
     pub(super) fn add_volume(
         &mut self,
         new: &NewVolume,
         lineage: Lineage,
     ) -> Result<VolumeId, Refusal> {
-        let NewVolume { ref name, size, block_size, on_unavailable, limits, now_ms } = *new;
+        let NewVolume {
+            ref name,
+            size,
+            block_size,
+            on_unavailable,
+            limits,
+            ref attributes,
+            now_ms,
+        } = *new;
         self.ensure_name_is_free(name)?;
+        self.pools.get_mut(attributes.pool)?;
+        self.may_promise(name, size, None)?;
+
         let id = VolumeId::new(self.counters.last_volume + 1);
         self.counters.last_volume = id.get();
         let epoch = before_first(self.counters.last_epoch);
@@ -60,6 +57,8 @@ impl MetaState {
             run: None,
             writer: None,
             lineage,
+            attributes: attributes.clone(),
+            trashed: None,
         });
         self.changed.insert(Key::Counters);
         Ok(id)
@@ -67,22 +66,26 @@ impl MetaState {
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size: u64) -> Outcome {
         self.may_grow(id, size)?;
-        let volume = self.volume_mut(id)?;
+        let volume = self.existing(id)?;
         if size < volume.size {
             return Err(Refusal::precondition(format!(
                 "a volume can not shrink: name={} size={} asked={size}",
                 volume.name, volume.size
             )));
         }
-        volume.size = size;
+        self.may_promise(&volume.name, size, Some(volume))?;
+
+        self.change_volume(id, |volume| volume.size = size);
         self.grow_lost_layer(id);
         Ok(Answer::Done)
     }
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
-        if self.existing(id)?.name != *name {
+        let volume = self.existing(id)?;
+        if volume.name != *name {
             self.ensure_name_is_free(name)?;
             self.may_rename(id, name)?;
+            self.may_promise(name, volume.size, Some(volume))?;
         }
         self.change_volume(id, |volume| {
             (volume.name, volume.lineage.provisional) = (name.clone(), false)
@@ -93,6 +96,22 @@ impl MetaState {
     pub(super) fn set_limits(&mut self, id: VolumeId, changes: &LimitChanges) -> Outcome {
         let limits = self.existing(id)?.limits.with(changes).map_err(Refusal::invalid)?;
         self.volume_mut(id)?.limits = limits;
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn change_attributes(&mut self, command: &AttributeCommand) -> Outcome {
+        self.require_pools("this change")?;
+        match command {
+            AttributeCommand::LabelVolume(id, changes) => {
+                let labels = &mut self.volume_mut(*id)?.attributes.labels;
+                *labels = LabelChange::apply(changes, labels.clone()).map_err(Refusal::invalid)?;
+            }
+            AttributeCommand::LabelSnapshot(id, changes) => self.snapshots.label(*id, changes)?,
+            AttributeCommand::Protect(id, protected) => {
+                self.volume_mut(*id)?.attributes.protected = *protected
+            }
+            AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
+        }
         Ok(Answer::Done)
     }
 
@@ -263,7 +282,7 @@ impl MetaState {
         self.volumes.get(&id).ok_or_else(|| Refusal::not_found(format!("no such volume: id={id}")))
     }
 
-    /// The volume, for a change.
+    /// The volume, for a change that no index follows.
     fn volume_mut(&mut self, id: VolumeId) -> Result<&mut Volume, Refusal> {
         let volume = self
             .volumes
@@ -281,6 +300,23 @@ impl MetaState {
         } else {
             Ok(())
         }
+    }
+}
+
+impl Volume {
+    /// Refuses `what`, such as "deleted", if the volume is protected.
+    ///
+    /// # Errors
+    /// `Precondition`, with the remedy.
+    pub fn require_unprotected(&self, what: &str) -> Result<(), Refusal> {
+        if !self.attributes.protected {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "the volume is protected, and can not be {what}; to end that, run spline volume set \
+             {0} protected=false: name={0}",
+            self.name
+        )))
     }
 }
 

@@ -130,7 +130,7 @@ fn concludes(action: &str, command: &Command) -> bool {
             | ("volume.resize", Command::ResizeVolume { .. })
             | ("volume.rename", Command::RenameVolume { .. })
             | ("volume.limit", Command::SetLimits { .. })
-            | ("volume.delete", Command::DeleteVolume { .. })
+            | ("volume.delete", Command::DeleteVolume { .. } | Command::Trash(_))
             | ("volume.force_open" | "volume.take_over", Command::OpenSession { .. })
     )
 }

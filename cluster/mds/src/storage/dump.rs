@@ -114,6 +114,8 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::TaskTable(_) => (8, None, None),
         Key::Hosts => (9, None, None),
         Key::Audit(_) => (10, None, None),
+        Key::Pools => (11, None, None),
+        Key::Quotas => (12, None, None),
     };
 
     dump.put_u8(kind);
@@ -147,6 +149,8 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         8 => Key::TaskTable(RowId(rest.try_get_u64_le()?)),
         9 => Key::Hosts,
         10 => Key::Audit(rest.try_get_u64_le()?),
+        11 => Key::Pools,
+        12 => Key::Quotas,
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

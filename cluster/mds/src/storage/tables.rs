@@ -23,6 +23,9 @@ use std::path::Path;
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed
 /// rows are written in the format of the cluster's level.
 const FORMATS: Versions = Versions::new(&[
+    // There are rows for pools and quotas. Chunkservers have classes, copysets and volumes have
+    // pools, volumes and snapshots have labels. A volume may be protected, or in the trash.
+    (8, Level::POOLS),
     // Hosts may have the role of a worker. The rows of stores and schedules have more settings.
     (7, Level::WORKERS),
     // There are tables for snapshots and tasks. The row of a volume has its lineage, and may be
@@ -63,6 +66,8 @@ const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 const FORMAT: &str = "format";
 const COUNTERS: &str = "counters";
 const HOSTS: &str = "hosts";
+const POOLS: &str = "pools";
+const QUOTAS: &str = "quotas";
 const APPLIED: &str = "applied";
 const CHECKPOINT: &str = "checkpoint";
 
@@ -207,7 +212,9 @@ impl Store {
     pub fn replace(&self, state: &MetaState, applied: Option<LogPosition>) -> io::Result<()> {
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
-            write.open_table(META)?.remove(HOSTS)?;
+            for name in [HOSTS, POOLS, QUOTAS] {
+                write.open_table(META)?.remove(name)?;
+            }
             write.delete_table(VOLUMES)?;
             write.delete_table(SEGMENTS)?;
             write.delete_table(DELETIONS)?;
@@ -249,7 +256,12 @@ impl Reading {
         &self,
         mut visit: impl FnMut(Key, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        for (key, name) in [(Key::Counters, COUNTERS), (Key::Hosts, HOSTS)] {
+        for (key, name) in [
+            (Key::Counters, COUNTERS),
+            (Key::Hosts, HOSTS),
+            (Key::Pools, POOLS),
+            (Key::Quotas, QUOTAS),
+        ] {
             if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
                 visit(key, row.value())?;
             }
@@ -322,6 +334,8 @@ fn put(
                 }
             }
             Key::Hosts => put_row(&mut write.open_table(META)?, HOSTS, row)?,
+            Key::Pools => put_row(&mut write.open_table(META)?, POOLS, row)?,
+            Key::Quotas => put_row(&mut write.open_table(META)?, QUOTAS, row)?,
             Key::Volume(id) => put_row(&mut volumes, id.get(), row)?,
             Key::Segment(id, index) => put_row(&mut segments, (id.get(), index.get()), row)?,
             Key::Deletion(id) => put_row(&mut deletions, id.get(), row)?,

@@ -16,8 +16,12 @@ async fn a_session_is_exclusive_while_its_lease_is_alive() {
     assert!(!lab.renew("g1", volume, 2).await.lost);
     assert!(lab.renew("g2", volume, 2).await.lost, "another gateway's session");
 
-    let delete =
-        pb::DeleteVolumeRequest { name: "a".into(), force: false, snapshots: String::new() };
+    let delete = pb::DeleteVolumeRequest {
+        name: "a".into(),
+        force: false,
+        snapshots: String::new(),
+        ..Default::default()
+    };
     assert_eq!(
         lab.volumes.delete(delete.clone()).await.expect_err("in use").code(),
         Code::FailedPrecondition
@@ -158,6 +162,7 @@ async fn a_session_is_resumed_unless_another_gateway_had_the_volume_since() {
             name: "a".into(),
             force: false,
             snapshots: String::new(),
+            ..Default::default()
         })
         .await
         .expect("deleted");

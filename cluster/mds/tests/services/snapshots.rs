@@ -143,6 +143,7 @@ impl Lab {
                 name: name.into(),
                 force: false,
                 snapshots: snapshots.into(),
+                ..Default::default()
             })
             .await
             .map(drop)
@@ -188,7 +189,7 @@ impl Lab {
             (self.snapshots(), names.split_whitespace().map(Into::into).collect());
         tokio::spawn(async move {
             client
-                .create(pb::CreateSnapshotsRequest { names, force })
+                .create(pb::CreateSnapshotsRequest { names, force, ..Default::default() })
                 .await
                 .map(Response::into_inner)
         })
@@ -200,7 +201,12 @@ impl Lab {
 
     /// Each snapshot with its era.
     async fn list(&self, volume: &str, hidden: bool) -> String {
-        let request = pb::ListSnapshotsRequest { volume: volume.into(), hidden, after: None };
+        let request = pb::ListSnapshotsRequest {
+            volume: volume.into(),
+            hidden,
+            after: None,
+            ..Default::default()
+        };
         let all = self.snapshots().list(request).await.unwrap().into_inner().snapshots;
         all.iter()
             .map(|one| format!("{}@{}:{}", one.volume, one.name, one.era))
@@ -217,8 +223,12 @@ impl Lab {
     }
 
     async fn clone_of(&self, source: &str, name: &str, size_bytes: u64) -> Result<bool, Status> {
-        let request =
-            pb::CreateCloneRequest { source: source.into(), name: name.into(), size_bytes };
+        let request = pb::CreateCloneRequest {
+            source: source.into(),
+            name: name.into(),
+            size_bytes,
+            ..Default::default()
+        };
         Ok(self.snapshots().create_clone(request).await?.into_inner().existed)
     }
 }

@@ -44,6 +44,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
             name: "b".into(),
             force: false,
             snapshots: String::new(),
+            ..Default::default()
         })
         .await
         .expect("deleted");
@@ -61,7 +62,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     for (after, limit, names, next) in
         [("", 0, "bc", None), ("", 1, "b", Some("b")), ("b", 1, "c", None), ("a", 9, "bc", None)]
     {
-        let request = pb::ListVolumesRequest { after: after.into(), limit };
+        let request = pb::ListVolumesRequest { after: after.into(), limit, ..Default::default() };
         let page = lab.volumes.list(request).await.expect("lists").into_inner();
         let listed: String = page.volumes.into_iter().map(|volume| volume.name).collect();
         assert_eq!((listed.as_str(), page.next.as_deref()), (names, next));
@@ -100,6 +101,7 @@ async fn a_volume_whose_gateway_is_silent_is_deleted_and_renamed_by_force_only()
         name: name.into(),
         force,
         snapshots: String::new(),
+        ..Default::default()
     };
     for refused in [
         lab.volumes.rename(rename(false)).await.expect_err("a guest may write"),
@@ -145,6 +147,7 @@ async fn segments_are_allocated_once_and_their_space_comes_back() {
             name: "a".into(),
             force: false,
             snapshots: String::new(),
+            ..Default::default()
         })
         .await
         .expect("deleted");

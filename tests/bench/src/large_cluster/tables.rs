@@ -4,6 +4,7 @@
 use spline_mds::state::MetaState;
 use spline_mds::state::command::{Answer, Command, Members};
 use spline_mds::state::record::Gateway;
+use spline_mds::state::record::pools::Attributes;
 use spline_mds::storage::tables::Store;
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex, VolumeLimits,
@@ -17,6 +18,8 @@ pub(super) const ZONES: u32 = 5;
 const COPYSETS: u32 = 100;
 /// For each chunkserver.
 const VOLUMES: u32 = 1000;
+/// Volumes take turns in so many values of the label `owner`.
+pub(super) const OWNERS: u32 = 1000;
 
 /// The name of a volume, as long as those that orchestrators give.
 pub(super) fn name(number: u32) -> String {
@@ -74,6 +77,12 @@ fn add_volume(
     copysets: &mut impl Iterator<Item = CopysetId>,
 ) -> anyhow::Result<()> {
     let name = name(number).parse().map_err(anyhow::Error::msg)?;
+    let labels = [
+        ("env", "prod".into()),
+        ("owner", format!("team{}", number % OWNERS)),
+        ("tier", "db".into()),
+    ];
+    let labels = labels.map(|(key, value): (_, String)| (key.to_owned(), value));
     let create = Command::CreateVolume {
         name,
         size: 10 << 30,
@@ -81,6 +90,7 @@ fn add_volume(
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         now_ms: 1,
+        attributes: Attributes { labels: labels.into(), ..Attributes::default() },
     };
     let Answer::Volume(volume) = state.apply(&create)? else {
         anyhow::bail!("volume {number} got no id")

@@ -142,7 +142,7 @@ fn add_fields(path: &str, value: &Value, names: &mut Names) {
                 let path = format!("{path}.{key}");
                 names.insert(format!("json {path}"));
                 // These come and go.
-                if !matches!(key.as_str(), "warnings" | "rebuild" | "drain") {
+                if !matches!(key.as_str(), "labels" | "warnings" | "rebuild" | "drain") {
                     add_fields(&path, inner, names);
                 }
             }
@@ -157,6 +157,7 @@ fn json_fields_stay() -> Result<()> {
     let (dev, mut names) = (Dev::start(&dir.path().join("dev"))?, Names::new());
     let store = dir.path().join("store");
     fs::create_dir(&store)?;
+    dev.spline(&["cluster", "set", "trash_time=1d"])?;
     wait_until("a worker", START_LIMIT, || {
         Ok(dev.spline(&["task", "ls"])?["workers"].get(0).map(drop))
     })?;
@@ -167,6 +168,12 @@ fn json_fields_stay() -> Result<()> {
         ("volume resize", "a 128M"),
         ("volume set", "a iops=1000"),
         ("volume rename", "a b"),
+        ("volume label", "b env=prod"),
+        ("quota set", "b --size 1G"),
+        ("quota ls", ""),
+        ("quota rm", "b"),
+        ("pool ls", ""),
+        ("df", ""),
         ("snapshot create", "b@one"),
         ("snapshot rename", "b@one two"),
         ("clone", "b@two c"),
@@ -189,6 +196,10 @@ fn json_fields_stay() -> Result<()> {
         ("vhost ls", ""),
         ("vhost rm", "c"),
         ("volume rm", "c --yes"),
+        ("trash ls", ""),
+        ("trash restore", "c"),
+        ("volume rm", "c --yes"),
+        ("trash purge", "c --yes"),
         ("snapshot rm", "b@two --yes"),
         ("cluster status", ""),
         ("cluster scrub", "b"),

@@ -38,7 +38,9 @@ pub(super) async fn back_up_and_restore(
     }
 
     let (name, is_lazy) = (calls.new_name("restored"), chance(0.5));
-    let restore = async || mds.restore_backup(&backup.id, None, &name, is_lazy, None).await;
+    let attributes = super::pools::any_attributes(calls);
+    let restore =
+        async || mds.restore_backup(&backup.id, None, &name, is_lazy, None, &attributes).await;
     calls.persist(&format!("restore {} as {name}", backup.id), restore).await;
     volumes.add(name, Some(content));
     true

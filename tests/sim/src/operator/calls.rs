@@ -17,6 +17,8 @@ pub(super) struct Calls {
     pub(super) cluster: Rc<Cluster>,
     pub(super) mds: MdsClient,
     pub(super) progress: Rc<Progress>,
+    /// There is another pool than `default`.
+    pub(super) has_second_pool: Cell<bool>,
     names: Cell<u32>,
 }
 
@@ -56,7 +58,7 @@ impl Calls {
             .await;
         let mds =
             persist(&progress, "connect", async || MdsClient::connect(&all, None).await).await;
-        Self { cluster, mds, progress, names: Cell::new(0) }
+        Self { cluster, mds, progress, has_second_pool: Cell::new(false), names: Cell::new(0) }
     }
 
     /// Repeats `attempt` until it succeeds, and traces that.

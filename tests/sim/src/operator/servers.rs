@@ -127,7 +127,7 @@ impl Servers {
     }
 
     /// Loses all metadata servers, and restores one from a backup.
-    pub(super) async fn restore_metadata(&self) -> bool {
+    pub(super) async fn restore_metadata(&self) {
         let _alone = self.disaster.lock().await;
         let Calls { cluster, mds, .. } = &*self.calls;
         let (backup, _) =
@@ -150,7 +150,6 @@ impl Servers {
             Ok(())
         };
         self.calls.persist("restore the metadata", has_recovered).await;
-        true
     }
 
     pub(super) async fn begin_scrub(&self) -> bool {

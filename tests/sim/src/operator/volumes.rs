@@ -8,7 +8,7 @@ use crate::plan::any;
 use crate::sectors::{VOLUME_BYTES, Value};
 use crate::volume::Volume;
 use spline_admin::Error;
-use spline_admin::volumes::SnapshotDisposal;
+use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal};
 use spline_gateway::OpenMode;
 use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
 use std::rc::Rc;
@@ -54,7 +54,11 @@ impl Volumes {
 
     /// Notes a volume that has been made, and starts a guest on it.
     pub(super) fn add(&mut self, name: VolumeName, content: Option<Vec<Value>>) {
-        let volume = Rc::new(Volume::new(name, content));
+        self.resume(Rc::new(Volume::new(name, content)));
+    }
+
+    /// Likewise for one that may have a history.
+    pub(super) fn resume(&mut self, volume: Rc<Volume>) {
         let guest = self.start_guest(&volume, OpenMode::Alone, None);
         self.all.push((volume, guest));
     }
@@ -99,15 +103,22 @@ impl Volumes {
 
     pub(super) async fn create_empty(&self, prefix: &str) -> VolumeName {
         let (calls, name) = (&self.calls, self.calls.new_name(prefix));
-        let create = async || {
-            let (size, policy) = (ByteSize(VOLUME_BYTES), OnUnavailable::Wait);
-            match calls.mds.create(&name, size, 512, policy, VolumeLimits::NONE).await {
-                Err(Error::AlreadyExists(_)) => Ok(()),
-                made => made.map(drop),
-            }
-        };
+        let attributes = super::pools::any_attributes(calls);
+        let create = async || self.try_create(&name, &attributes).await;
         calls.persist(&format!("create {name}"), create).await;
         name
+    }
+
+    pub(super) async fn try_create(
+        &self,
+        name: &VolumeName,
+        attributes: &Attributes,
+    ) -> Result<(), Error> {
+        let (size, policy) = (ByteSize(VOLUME_BYTES), OnUnavailable::Wait);
+        match self.calls.mds.create(name, size, 512, policy, VolumeLimits::NONE, attributes).await {
+            Err(Error::AlreadyExists(_)) => Ok(()),
+            made => made.map(drop),
+        }
     }
 
     /// A volume that may be deleted, because it is not the last one.
@@ -125,16 +136,16 @@ impl Volumes {
     }
 
     pub(super) async fn remove(&self, name: &VolumeName) -> Result<(), Error> {
-        match self.calls.mds.delete(name, true, Some(SnapshotDisposal::Delete)).await {
+        match self.calls.mds.delete(name, true, Some(SnapshotDisposal::Delete), false).await {
             Err(Error::NotFound(_)) => Ok(()),
-            deleted => deleted,
+            deleted => deleted.map(drop),
         }
     }
 
     /// Deletes whatever the cluster has. A call that was given up may have made more than is known.
     pub(super) async fn delete_all(&self) {
         let delete = async || {
-            for volume in self.calls.mds.list().await? {
+            for volume in self.calls.mds.list(&Filter::default()).await? {
                 self.remove(&volume.name.parse().expect("a valid name")).await?;
             }
             Ok::<_, Error>(())

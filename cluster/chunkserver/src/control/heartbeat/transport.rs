@@ -110,6 +110,7 @@ impl MdsClient {
         &mut self,
         address: &str,
         zone: &str,
+        class: &str,
         identity: &Identity,
         election_max_ms: u64,
     ) -> Result<Registration, MdsError> {
@@ -121,6 +122,7 @@ impl MdsClient {
             replaces_store: identity.replaces.clone(),
             election_max_ms,
             keeps_zone: zone.is_empty(),
+            class: class.to_owned(),
         };
 
         let send =
@@ -193,6 +195,7 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         reclaimed_volumes: Vec::new(),
         version: spline_process::VERSION.to_owned(),
         zone: report.zone,
+        class: report.class,
         lost_peers: report.lost_peers.into_iter().map(ChunkserverId::get).collect(),
         store_uuid: report.store_uuid,
         refusals: report.refusals,
@@ -256,6 +259,7 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
         awaiting_snapshot: ids(report.awaiting_snapshot),
         copied_bytes: report.leader.then_some(report.copied),
         stored_bytes: report.leader.then_some(report.usage.stored),
+        snapshot_bytes: report.snapshot_bytes,
         usage_from: report.usage.from,
         usage_to: report.usage.to,
         usage: (report.usage.pairs.into_iter())

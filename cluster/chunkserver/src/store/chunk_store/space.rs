@@ -31,19 +31,33 @@ pub(super) struct SlotCount {
     slots: u64,
 }
 
+/// The bytes that the chunks of a copyset take on disk.
+pub struct StoredBytes {
+    /// By volume, with those of its snapshots.
+    pub volumes: Vec<(VolumeId, u64)>,
+    /// Of all volumes, what only snapshots hold.
+    pub snapshots: u64,
+}
+
 impl ChunkStore {
     /// Returns the bytes on disk by volume, with those of its snapshots.
     pub fn usage(&self) -> Vec<(VolumeId, u64)> {
-        let all: Vec<_> = self.shared().values().cloned().collect();
+        self.stored_bytes().volumes
+    }
+
+    /// Counts the bytes on disk.
+    pub fn stored_bytes(&self) -> StoredBytes {
+        let all: Vec<_> = self.shared().iter().map(|(id, chunk)| (*id, chunk.clone())).collect();
         let mut counted = self.counted.lock().expect("no panic under the lock");
         let mut before = std::mem::take(&mut *counted);
-        let mut usage = BTreeMap::<VolumeId, u64>::new();
-        for chunks in all.chunk_by(|one, next| one.id() == next.id()) {
-            let id = chunks[0].id();
-            let slots = if let [only] = chunks {
+        let (mut usage, mut snapshots) = (BTreeMap::<VolumeId, u64>::new(), 0);
+
+        for chunks in all.chunk_by(|(one, _), (next, _)| one.chunk == next.chunk) {
+            let id = chunks[0].0.chunk;
+            let slots: u64 = if let [(_, only)] = chunks {
                 only.parts().into()
             } else {
-                let maps: Vec<_> = chunks.iter().map(|chunk| chunk.map()).collect();
+                let maps: Vec<_> = chunks.iter().map(|(_, chunk)| chunk.map()).collect();
                 let is_same = |known: &SlotCount| {
                     known.maps.iter().map(Weak::as_ptr).eq(maps.iter().map(Arc::as_ptr))
                 };
@@ -51,8 +65,14 @@ impl ChunkStore {
                 counted.entry(id).or_insert(known).slots
             };
             *usage.entry(id.volume).or_default() += slots * SLOT_BYTES;
+
+            let living = chunks.last().filter(|(map, _)| !map.is_kept());
+            let living = living.map_or(0, |(_, chunk)| chunk.parts().into());
+            snapshots += slots.saturating_sub(living) * SLOT_BYTES;
         }
-        usage.into_iter().filter(|(_, bytes)| *bytes > 0).collect()
+
+        let volumes = usage.into_iter().filter(|(_, bytes)| *bytes > 0).collect();
+        StoredBytes { volumes, snapshots }
     }
 
     /// Returns what a change would need if it were applied now.

@@ -97,7 +97,7 @@ impl Members {
                 .peek(|state| self.leaderships.config.in_effect(state))
                 .map_err(Refusal::internal)?;
             let (mut settings, level) =
-                (config.settings(), context.meta_log.peek(MetaState::level));
+                (config.settings(), context.meta_log.peek(MetaState::format_level));
             settings.retain(|key, _| may_be_stored(key, level));
             log(context, MemberCommand::Set(settings)).await?;
             log(context, MemberCommand::Join(self.identity.store.clone(), self.address)).await?;
@@ -153,7 +153,7 @@ impl Members {
             .map_err(Refusal::internal)?;
         let config = before.with(&changes).map_err(Refusal::invalid)?;
         config.check().map_err(Refusal::invalid)?;
-        let level = context.meta_log.peek(MetaState::level);
+        let level = context.meta_log.peek(MetaState::format_level);
         if let Some(key) = changes.keys().find(|key| !may_be_stored(key, level)) {
             return Err(Refusal::precondition(format!(
                 "this setting needs a newer level of the cluster: when all servers and gateways \

@@ -5,11 +5,13 @@
 
 use super::Cluster;
 use crate::clock::unix_ms;
+use crate::config::Config;
 use crate::scheduler::topology::{ServerState, Topology};
 use crate::scheduler::{Limits, View, leader_balance, removal_safety};
 use crate::state::MetaState;
 use crate::state::command::replicas::Decision;
 use crate::state::command::{Command, Members};
+use crate::state::pools::PoolTable;
 use crate::state::record::Chunkserver;
 use crate::state::refusal::Refusal;
 use spline_types::ChunkserverId;
@@ -123,12 +125,8 @@ impl Cluster {
             if action != DiskAction::Lose {
                 state.require_managed("this command")?;
             }
-            commands(
-                action,
-                &ids,
-                &self.view(state, Instant::now()),
-                Limits::from(&self.context.config),
-            )
+            let view = self.view(state, Instant::now());
+            commands(action, &ids, &view, state.pools(), &self.context.config)
         })?;
 
         if action == DiskAction::Forget
@@ -163,9 +161,13 @@ impl Cluster {
     pub(crate) async fn balance_leaders(&self) -> Result<bool, Refusal> {
         self.context.may_decide().await?;
         let now = Instant::now();
-        let view = self.context.meta_log.read(|state| self.view(state, now)).await?;
-        let is_even =
-            view.is_complete && leader_balance::are_even(&view, Limits::from(&self.context.config));
+        let look = |state: &MetaState| (self.view(state, now), state.pools().clone());
+        let (view, pools) = self.context.meta_log.read(look).await?;
+        let is_even = view.is_complete
+            && pools.iter().all(|pool| {
+                let limits = Limits::of(&self.context.config, pool);
+                leader_balance::are_even(&view.of_pool(pool.id), limits)
+            });
         self.plans.memory().rapid_since = (!is_even).then_some(now);
         Ok(is_even)
     }
@@ -189,7 +191,8 @@ fn commands(
     action: DiskAction,
     ids: &[ChunkserverId],
     view: &View,
-    limits: Limits,
+    pools: &PoolTable,
+    config: &Config,
 ) -> Result<Vec<Command>, Refusal> {
     let chunkservers = Members(ids.to_vec());
     let decision = match action {
@@ -198,17 +201,16 @@ fn commands(
         {
             return Ok(Vec::new());
         }
-        DiskAction::Drain | DiskAction::Lose if !view.is_complete => {
-            return Err(Refusal::unavailable(
-                "this metadata server has just begun to lead, and has not heard from all \
-                 chunkservers: try again in some seconds",
-            ));
-        }
         DiskAction::Drain => {
-            removal_safety::may_drain(view, ids, limits).map_err(Refusal::precondition)?;
+            view.require_complete()?;
+            for pool in pools.iter() {
+                removal_safety::may_drain(&view.of_pool(pool.id), ids, Limits::of(config, pool))
+                    .map_err(|why| Refusal::precondition(pools.about(pool, why)))?;
+            }
             Decision::Drain(chunkservers)
         }
         DiskAction::Lose => {
+            view.require_complete()?;
             return match ids.iter().find(|id| view.is_up(**id)) {
                 Some(id) => Err(Refusal::precondition(format!(
                     "chunkserver {id} is up, so its disk is not lost: drain it, or name only the \

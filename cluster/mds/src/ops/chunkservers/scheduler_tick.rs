@@ -8,11 +8,13 @@ use crate::scheduler::change_progress::Memory;
 use crate::scheduler::topology::ServerState;
 use crate::scheduler::{self, Limits, Operator, View};
 use crate::state::MetaState;
+use crate::state::command::pools::PoolCommand;
 use crate::state::command::replicas::{Decision, Observation};
 use crate::state::command::{Command, Members};
+use crate::state::pools::PoolTable;
 use crate::state::record::Reason;
 use futures_util::future::join_all;
-use spline_types::{ChunkserverId, CopysetId};
+use spline_types::{ChunkserverId, CopysetId, PoolId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -43,10 +45,11 @@ impl Cluster {
         }
         let _deciding = self.plans.deciding.lock().await;
         let now = Instant::now();
-        let view = self.context.meta_log.peek(|state| self.view(state, now));
+        let (view, pools) =
+            self.context.meta_log.peek(|it| (self.view(it, now), it.pools().clone()));
         // Without any report this server may be cut off, or run on an old copy.
         if view.servers.keys().any(|id| view.is_up(*id)) {
-            self.schedule(&view, now).await;
+            self.schedule(&view, &pools, now).await;
         }
     }
 
@@ -58,9 +61,16 @@ impl Cluster {
         view
     }
 
-    async fn schedule(&self, view: &View, now: Instant) {
-        let plan = scheduler::plan(view, Limits::from(&self.context.config), &mut rand::rng());
-        let obstacles = if view.is_complete { plan.obstacles } else { Vec::new() };
+    async fn schedule(&self, view: &View, pools: &PoolTable, now: Instant) {
+        let (mut operators, mut obstacles) = (Vec::new(), Vec::new());
+        for pool in pools.iter() {
+            let limits = Limits::of(&self.context.config, pool);
+            let plan = scheduler::plan(&view.of_pool(pool.id), limits, &mut rand::rng());
+            operators.extend(plan.operators.into_iter().map(|operator| (pool.id, operator)));
+            let told = plan.obstacles.into_iter().filter(|_| view.is_complete);
+            obstacles.extend(told.map(|text| pools.about(pool, text)));
+        }
+
         self.context.topology().set_obstacles(obstacles.clone());
         self.plans.memory().obstacles = obstacles;
         let observations = self.context.meta_log.peek(|state| observations(state, view, unix_ms()));
@@ -73,11 +83,12 @@ impl Cluster {
             );
         }
         // Together, so that they share a round of the log.
-        join_all(plan.operators.iter().map(|operator| self.start(operator, view, now))).await;
+        join_all(operators.iter().map(|(pool, operator)| self.start(*pool, operator, view, now)))
+            .await;
     }
 
-    async fn start(&self, operator: &Operator, view: &View, now: Instant) {
-        if let Some(command) = command(operator, view)
+    async fn start(&self, pool: PoolId, operator: &Operator, view: &View, now: Instant) {
+        if let Some(command) = command(pool, operator, view)
             && let Err(refusal) = self.context.meta_log.propose(command).await
         {
             return tracing::warn!(
@@ -113,7 +124,7 @@ const fn method(operator: &Operator) -> &'static str {
 
 /// What the log must have of an operator. While the previous build must be able to read it, there
 /// are only repairs.
-fn command(operator: &Operator, view: &View) -> Option<Command> {
+fn command(pool: PoolId, operator: &Operator, view: &View) -> Option<Command> {
     let decision = match operator.clone() {
         Operator::Transfer { .. } => return None,
         Operator::Change { copyset, add, remove, .. } if !view.is_managed => {
@@ -136,10 +147,14 @@ fn command(operator: &Operator, view: &View) -> Option<Command> {
             }
         }
         Operator::Cancel(copyset, _) => Decision::CancelChange(copyset),
-        Operator::Create(copysets) => Decision::AddCopysets {
-            existing: view.copysets.len(),
-            copysets: copysets.into_iter().map(Members).collect(),
-        },
+        Operator::Create(copysets) => {
+            let (existing, copysets) =
+                (view.copysets.len(), copysets.into_iter().map(Members).collect());
+            if pool != PoolId::DEFAULT {
+                return Some(Command::Pools(PoolCommand::AddCopysets { pool, existing, copysets }));
+            }
+            Decision::AddCopysets { existing, copysets }
+        }
         Operator::NextFounder(copyset) => Decision::NextFounder(copyset),
     };
     Some(Command::Place(decision))

@@ -8,14 +8,17 @@ use super::Cluster;
 use crate::clock::unix_ms;
 use crate::condition::Condition;
 use crate::metrics::Levels;
+use crate::metrics::pools::PoolLevels;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
 use crate::ops::health::copyset_survey::{Health, Share, Survey};
 use crate::ops::health::rebuild_estimate::Goal;
 use crate::ops::health::{Past, Scene, condition};
 use crate::ops::trust_plan::View;
 use crate::scheduler::cluster_view::server_state;
+use crate::scheduler::pool_space::Space;
 use crate::scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
 use crate::state::MetaState;
+use crate::state::pools::PoolTable;
 use crate::state::record::Chunkserver;
 use crate::state::refusal::Refusal;
 use spline_types::Level;
@@ -48,6 +51,8 @@ pub(crate) struct Status {
     pub servers: Vec<ServerStatus>,
     /// All copysets.
     pub copysets: Vec<Health>,
+    /// Their pools.
+    pub pools: PoolTable,
     /// Set while replicas are due to be rebuilt.
     pub rebuild: Option<RemainingCopy>,
 }
@@ -113,6 +118,8 @@ impl Cluster {
             let levels = Levels {
                 volumes: state.volume_count(),
                 deletions: state.deletions().count(),
+                trash: state.trash_count(),
+                pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
                 sessions,
                 waiters,
                 operators: survey.changing + transfers,
@@ -184,6 +191,7 @@ impl Cluster {
             condition,
             servers,
             copysets: survey.copysets,
+            pools: state.pools().clone(),
             rebuild,
         }
     }
@@ -217,6 +225,19 @@ impl Cluster {
     fn watched(&self) -> MutexGuard<'_, Watch> {
         self.watch.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn pool_levels(space: &Space) -> PoolLevels {
+    let bytes = [
+        ("raw", space.raw),
+        ("usable", space.usable),
+        ("used", space.used),
+        ("available", space.available),
+        ("promised", space.pool.promised.bytes),
+        ("snapshots", space.snapshots),
+        ("trash", space.trash),
+    ];
+    PoolLevels { name: space.pool.name.to_string(), bytes }
 }
 
 fn state_of(scene: &Scene, server: &Chunkserver) -> ServerState {

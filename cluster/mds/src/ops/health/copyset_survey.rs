@@ -7,9 +7,10 @@
 use super::Scene;
 use super::rebuild_estimate::Goal;
 use crate::scheduler::cluster_view::server_state;
+use crate::scheduler::pool_space::Space;
 use crate::scheduler::topology::ServerState;
 use crate::state::record::Copyset;
-use spline_types::{ChunkserverId, CopysetId, Level};
+use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most members that the reason of one copyset names. With 10,000 copysets the status must stay
@@ -60,6 +61,8 @@ impl Trouble {
 pub(crate) struct Health {
     /// The copyset.
     pub id: CopysetId,
+    /// Its pool.
+    pub pool: PoolId,
     /// `healthy` (a leader, and every member takes part and keeps up), `degraded` (a leader and a
     /// majority, but not that) or `unavailable` (no leader or no majority, whatever a leader has
     /// reported).
@@ -105,7 +108,7 @@ impl Health {
 
         // Before this level a copyset keeps its number of members, whatever is configured.
         let wanted = if state.format_level() >= Level::MANAGED {
-            members.len().max(scene.config.replicas as usize)
+            members.len().max(scene.config.replicas_of(state.pools().get(copyset.pool)) as usize)
         } else {
             members.len()
         };
@@ -125,6 +128,7 @@ impl Health {
 
         Self {
             id,
+            pool: copyset.pool,
             state,
             is_unproven: members.iter().any(|member| topology.may_lag(id, *member)),
             members,
@@ -203,6 +207,8 @@ pub(crate) struct Share {
 pub(crate) struct Survey {
     /// The health of each, by id.
     pub copysets: Vec<Health>,
+    /// The space of each pool.
+    pub pools: Vec<Space>,
     /// The chunkservers that have members.
     pub shares: BTreeMap<ChunkserverId, Share>,
     /// Bytes that are still to be copied.
@@ -217,6 +223,10 @@ pub(crate) struct Survey {
     pub(super) on_one_host: usize,
     /// The hosts of those members.
     pub(super) crowded: BTreeSet<String>,
+    /// The pool of the last of those copysets.
+    pub(super) crowded_pool: PoolId,
+    /// Copysets with a member outside of their pool.
+    pub(super) outside_pool: usize,
     troubled: BTreeMap<Trouble, BTreeSet<ChunkserverId>>,
 }
 
@@ -231,7 +241,7 @@ impl Survey {
             survey.count_copies(scene, &health, copyset);
             survey.copysets.push(health);
         }
-        survey
+        Self { pools: Space::of_all(scene.state, scene.topology, scene.config), ..survey }
     }
 
     /// How many copysets are so.
@@ -262,11 +272,11 @@ impl Survey {
                 self.troubled.entry(Trouble::OutOfReach).or_default().insert(newcomer);
             }
         }
-        let zones: Vec<_> = health
-            .members
-            .iter()
-            .filter_map(|id| Some(&scene.state.chunkserver(*id)?.zone))
-            .collect();
+
+        let servers = || health.members.iter().filter_map(|id| scene.state.chunkserver(*id));
+        let is_outside = |it: &_| !scene.state.pools().has(health.pool, it);
+        self.outside_pool += usize::from(servers().any(is_outside));
+        let zones = Vec::from_iter(servers().map(|server| &server.zone));
         self.in_one_zone +=
             usize::from((1..zones.len()).any(|at| zones[..at].contains(&zones[at])));
     }
@@ -278,6 +288,7 @@ impl Survey {
             known.filter_map(|id| hosts.get(id).copied()).filter(|host| !host.is_empty()).collect();
         if let Some(at) = (1..hosts.len()).find(|at| hosts[..*at].contains(&hosts[*at])) {
             self.on_one_host += 1;
+            self.crowded_pool = health.pool;
             self.crowded.insert(hosts[at].to_owned());
         }
     }

@@ -2,17 +2,16 @@
 //!
 //! Called by [`super::condition`].
 
-use super::Scene;
 use super::copyset_survey::{Health, Survey, Trouble};
 use super::phrases::{LINES_MAX, NAMED_MAX, are, have, span};
 use super::rebuild_estimate::{Goal, Speeds};
+use super::{Scene, is_trial};
 use crate::condition::{Condition, Writes};
 use crate::ops::trust_plan::named;
 use crate::scheduler::copyset_members::has_enough;
 use crate::state::MetaState;
 use spline_types::{ByteSize, CopysetId, Level};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 /// Warns about copysets in which writes wait or are refused.
 pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &Survey) {
@@ -145,21 +144,19 @@ pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &
 }
 
 fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Survey) {
-    let (state, replicas) = (scene.state, scene.config.replicas as usize);
-    if survey.on_one_host == 0 {
+    let state = scene.state;
+    if survey.on_one_host == 0 || is_trial(state) {
         return;
     }
+    let pool = state.pools().get(survey.crowded_pool);
+    let replicas = scene.config.replicas_of(pool) as usize;
     let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
     let hosts: BTreeSet<&str> = lasting
-        .filter(|(server, _)| !server.gone && !server.draining)
+        .filter(|(server, _)| {
+            !server.gone && !server.draining && state.pools().has(pool.id, server)
+        })
         .map(|(_, host)| host)
         .collect();
-    // A trial on one machine, which no other host can join.
-    if hosts.len() == 1
-        && hosts.iter().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
-    {
-        return;
-    }
 
     let remedy =
         match (has_enough(hosts.into_iter(), replicas), state.format_level() >= Level::MANAGED) {
@@ -173,7 +170,7 @@ fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Surve
         survey.copysets.len(),
         named(&Vec::from_iter(&survey.crowded))
     );
-    condition.warn(Writes::GoOn, "one_host", text);
+    condition.warn(Writes::GoOn, "one_host", state.pools().about(pool, text));
 }
 
 impl Condition {

@@ -153,7 +153,7 @@ impl Condition {
     }
 
     fn warn_of_no_worker(&mut self, state: &MetaState) {
-        let TaskTable { open, schedules, pins, .. } = state.task_table();
+        let TaskTable { open, pins, .. } = state.task_table();
         let mut restored = pins.values().filter_map(|pin| state.user_of(pin));
         if let Some(first) = restored.next() {
             let text = format!(
@@ -163,7 +163,8 @@ impl Condition {
             );
             self.warn(Writes::GoOn, "backup_unserved", text);
         }
-        let scheduled = schedules.values().filter(|schedule| schedule.store.is_some()).count();
+        let scheduled =
+            state.active_schedules().filter(|schedule| schedule.store.is_some()).count();
         if open.len() + scheduled > 0 {
             let text = format!(
                 "no worker runs, so tasks ({}) and schedules for backups ({scheduled}) wait: \

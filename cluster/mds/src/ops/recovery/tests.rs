@@ -460,3 +460,17 @@ fn golden_steps_and_rows() {
         assert!(row.contains(part), "{row}");
     }
 }
+
+#[test]
+fn the_trash_of_a_backup_comes_back_because_it_may_be_in_use() {
+    let trashed = |id, name: &str| {
+        let row = format!(
+            r#"{{"id":{id},"name":"{name}","size":1048576,"block_size":512,"on_unavailable":"wait","created_ms":1,"epoch":5,
+            "trashed":{{"deleted_ms":{id},"expires_ms":9,"keeps_snapshots":false,"was_flattening":false}}}}"#
+        );
+        (Key::Volume(VolumeId::new(id)), row)
+    };
+    let rig = Rig::with(&[trashed(3, "a"), trashed(4, "b"), trashed(5, "b")]);
+
+    assert_eq!((rig.names(), rig.state.trash_count()), (vec!["a", "b", "found-3", "found-4"], 0));
+}

@@ -2,13 +2,16 @@
 
 use super::{Origin, Reader, Snapshots};
 use crate::clock::unix_ms;
-use crate::ops::volume::{VolumeInfo, check_count, check_name, check_size, no_such_volume};
+use crate::ops::volume::{
+    AskedAttributes, VolumeInfo, check_count, check_name, check_size, no_such_volume,
+};
 use crate::state::MetaState;
 use crate::state::command::snapshots::{NewClone, SnapshotCommand, Stripe};
 use crate::state::record::Volume;
+use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::{SegmentSet, SnapshotId, Source};
 use crate::state::refusal::{Refusal, RefusalKind};
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{PoolId, VolumeId, VolumeName};
 use std::time::Instant;
 
 /// Most places that are chosen for a clone. Further segments repeat them, so the largest clone is
@@ -22,11 +25,12 @@ struct CloneRequest<'a> {
     parent: Volume,
     name: &'a VolumeName,
     size: Option<u64>,
+    attributes: &'a AskedAttributes,
 }
 
 impl Snapshots {
-    /// Clones a snapshot or a volume, by default in its size. Also tells whether that clone
-    /// existed.
+    /// Clones a snapshot or a volume, by default in its size and pool. Also tells whether that
+    /// clone existed.
     ///
     /// # Errors
     /// `Exists` if the name belongs to something else; `Precondition` for too many layers;
@@ -36,13 +40,14 @@ impl Snapshots {
         of: &VolumeName,
         name: &VolumeName,
         size: Option<u64>,
+        attributes: &AskedAttributes,
     ) -> Result<(VolumeInfo, bool), Refusal> {
         check_name(name)?;
         self.may_change("a clone").await?;
         let meta_log = &self.context.meta_log;
         let (source, parent) = meta_log.peek(|state| source(state, of))?;
         size.iter().try_for_each(|size| check_size(*size, parent.block_size))?;
-        let asked = CloneRequest { source, parent, name, size };
+        let asked = CloneRequest { source, parent, name, size, attributes };
         let existed = meta_log.peek(|state| existing(state, &asked))?.is_some()
             || match self.add_clone(&asked).await {
                 // The same request may have come twice at once.
@@ -56,9 +61,12 @@ impl Snapshots {
     }
 
     async fn add_clone(&self, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
-        self.context.meta_log.peek(check_count)?;
+        let attributes = self.context.meta_log.peek(|state| {
+            check_count(state)?;
+            asked.attributes.resolve(state, asked.parent.attributes.pool)
+        })?;
         if let Source::Snapshot(id) = asked.source {
-            return self.add_over(id, asked).await;
+            return self.add_over(id, asked, attributes).await;
         }
         let name = &asked.parent.name;
         let cut = self.cut(std::slice::from_ref(name), Origin::Hidden, false).await?;
@@ -68,12 +76,17 @@ impl Snapshots {
                 "another volume got the name meanwhile, try again: name={name}"
             ))
         })?;
-        let added = self.add_over(id, asked).await;
+        let added = self.add_over(id, asked, attributes).await;
         self.release(id, Reader::Cutter);
         added
     }
 
-    async fn add_over(&self, id: SnapshotId, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
+    async fn add_over(
+        &self,
+        id: SnapshotId,
+        asked: &CloneRequest<'_>,
+        attributes: Attributes,
+    ) -> Result<(), Refusal> {
         let layer = self.context.meta_log.peek(|state| state.as_layer(id))?;
         let clone = NewClone {
             name: asked.name.clone(),
@@ -81,7 +94,8 @@ impl Snapshots {
             block_size: asked.parent.block_size,
             on_unavailable: asked.parent.on_unavailable,
             source: asked.source.clone(),
-            places: self.place(&layer.segments)?,
+            places: self.place(&layer.segments, attributes.pool)?,
+            attributes,
             layer,
             now_ms: unix_ms(),
         };
@@ -93,15 +107,19 @@ impl Snapshots {
     ///
     /// # Errors
     /// As for any new segment.
-    pub(crate) fn place(&self, segments: &SegmentSet) -> Result<Vec<Stripe>, Refusal> {
-        let (count, needed) =
-            (segments.iter().take(PLACES_MAX).count(), self.context.config.chunkservers_needed());
+    pub(crate) fn place(
+        &self,
+        segments: &SegmentSet,
+        pool: PoolId,
+    ) -> Result<Vec<Stripe>, Refusal> {
+        let count = segments.iter().take(PLACES_MAX).count();
         let placed = self.context.meta_log.peek(|state| {
             crate::scheduler::segment_allocation::place_many(
                 state,
                 &self.context.topology(),
                 count,
-                needed,
+                &self.context.config,
+                pool,
                 Instant::now(),
             )
         });
@@ -123,7 +141,7 @@ fn source(state: &MetaState, name: &VolumeName) -> Result<(Source, Volume), Refu
 /// The clone, if it exists as asked.
 fn existing(
     state: &MetaState,
-    CloneRequest { source, name, size, .. }: &CloneRequest<'_>,
+    CloneRequest { source, name, size, attributes, .. }: &CloneRequest<'_>,
 ) -> Result<Option<VolumeId>, Refusal> {
     match state.volume_named(name) {
         Some(volume) if volume.lineage.source.as_ref() != Some(source) => {
@@ -139,6 +157,9 @@ fn existing(
                 volume.size
             )))
         }
+        Some(volume) if !attributes.fit(state, volume) => Err(Refusal::exists(format!(
+            "this clone exists in another pool, choose another name: name={name}"
+        ))),
         found => Ok(found.map(|volume| volume.id)),
     }
 }

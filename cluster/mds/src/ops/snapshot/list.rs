@@ -5,7 +5,7 @@ use crate::ops::volume::no_such_volume;
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{LabelSelector, VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -61,6 +61,7 @@ impl Snapshots {
         &self,
         volume: Option<&VolumeName>,
         hidden: bool,
+        selectors: &[LabelSelector],
         after: Option<SnapshotId>,
     ) -> Result<(Vec<SnapshotInfo>, Option<SnapshotId>), Refusal> {
         let page = |state: &MetaState| {
@@ -77,8 +78,10 @@ impl Snapshots {
                     all.filter(|(id, _)| Some(*id) > after).take(PAGE_ROWS).collect()
                 }
             };
-            let shown = rows.iter().filter(|(_, row)| {
-                row.stage == Stage::Listed || (hidden && row.stage == Stage::Hidden)
+            let shown = rows.iter().filter(|(id, row)| {
+                (row.stage == Stage::Listed || (hidden && row.stage == Stage::Hidden))
+                    && state.in_trash(id.volume).is_none_or(|(_, it)| it.keeps_snapshots)
+                    && selectors.iter().all(|selector| selector.matches(&row.labels))
             });
             Ok((
                 shown.map(|(id, row)| SnapshotInfo::of(state, *id, row)).collect(),

@@ -4,11 +4,12 @@
 //! Called by [`crate::ops::recovery_progress`]. Pure, and soft state: a new leader counts again.
 //! Must never know: the log, clocks, generated types.
 
+use super::found_pools;
 use crate::config::REPLICAS_MAX;
 use crate::ops::address_book::PeerAddress;
 use crate::state::MetaState;
 use crate::state::command::Command;
-use crate::state::command::recovery::{Covers, Group, Past, Step, VolumeData};
+use crate::state::command::recovery::{Covers, FoundPool, Group, Past, Step, VolumeData};
 use crate::state::record::{Chunkserver, Volume, Writer};
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
@@ -112,9 +113,8 @@ pub(crate) struct Inventory {
     /// Copysets whose leaders have answered, and their numbers of voters.
     answered: BTreeMap<CopysetId, usize>,
     last_number: u32,
-    most_voters: Option<u32>,
-    /// Whether some copyset has a single voter.
-    has_single: bool,
+    /// The same for those whose voters are not the old and the new ones of a change.
+    settled: BTreeMap<CopysetId, u32>,
     volumes: BTreeMap<VolumeId, Stored>,
     deleted: BTreeSet<VolumeId>,
     pasts: BTreeMap<VolumeId, Past>,
@@ -207,9 +207,9 @@ impl Inventory {
                 }
             }
             if is_complete {
-                self.has_single |= group.members.len() == 1;
-                self.most_voters =
-                    self.most_voters.max((!is_joint).then_some(group.members.len() as u32));
+                if !is_joint {
+                    self.settled.insert(group.copyset, group.members.len() as u32);
+                }
                 self.answered.insert(group.copyset, group.members.len());
             }
         }
@@ -240,12 +240,16 @@ impl Inventory {
             && self.volumes.get(&volume).is_none_or(|stored| stored.epoch <= epoch)
     }
 
-    /// The most replicas that a copyset has, if the schedulers must use that in place of `wanted`.
-    /// A stored setting is only raised, because copysets may still be on their way to it.
-    fn replicas(&self, state: &MetaState, wanted: u32) -> Option<u32> {
-        let most = self.most_voters?.clamp(1, REPLICAS_MAX);
+    /// The most replicas that a copyset of the pool `default` has, if the schedulers must use that
+    /// in place of `wanted`. A stored setting is only raised, because copysets may still be on their
+    /// way to it.
+    fn replicas(&self, state: &MetaState, others: &[FoundPool], wanted: u32) -> Option<u32> {
+        let others = BTreeSet::from_iter(others.iter().flat_map(|pool| &pool.copysets));
+        let own = self.settled.iter().filter(|(id, _)| !others.contains(id));
+        let voters = BTreeSet::from_iter(own.map(|(_, voters)| *voters));
+        let most = (*voters.last()?).clamp(1, REPLICAS_MAX);
         // An only replica moves by way of two voters.
-        let most = if most == 2 && self.has_single && wanted != 2 { 1 } else { most };
+        let most = if most == 2 && voters.contains(&1) && wanted != 2 { 1 } else { most };
         (most > wanted || (most < wanted && !state.settings().contains_key("replicas")))
             .then_some(most)
     }
@@ -305,12 +309,15 @@ impl Inventory {
             let covers: Vec<_> =
                 self.covers.iter().map(|(id, told)| covers(state, *id, told)).collect();
             steps.extend(covers.chunks(STEP_ITEMS).map(|some| Step::Covers(some.to_vec())));
-            steps.push(self.end(state, replicas));
+            let pools = found_pools::of(state, &self.settled);
+            let end = self.end(state, self.replicas(state, &pools, replicas));
+            steps.extend((!pools.is_empty()).then_some(Step::Pools(pools)));
+            steps.push(end);
         }
         steps
     }
 
-    fn end(&self, state: &MetaState, replicas: u32) -> Step {
+    fn end(&self, state: &MetaState, replicas: Option<u32>) -> Step {
         let members: BTreeSet<_> = state.copysets().flat_map(|(_, row)| row.servers()).collect();
         let is_known = |id: &ChunkserverId| {
             self.named.contains(id) || self.heard.contains_key(id) || members.contains(id)
@@ -319,7 +326,7 @@ impl Inventory {
             last_volume: self.volumes.keys().chain(&self.deleted).max().map_or(0, |id| id.get()),
             last_copyset: self.held.keys().max().map_or(0, |id| id.get()),
             last_number: self.last_number,
-            replicas: self.replicas(state, replicas),
+            replicas,
             retired: state
                 .chunkservers()
                 .map(|server| server.id)

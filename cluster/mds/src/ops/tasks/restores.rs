@@ -5,15 +5,16 @@ use super::Tasks;
 use super::store_queries::random_id;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
-use crate::ops::volume::{check_count, check_name, check_size};
+use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::command::snapshots::NewClone;
 use crate::state::command::tasks::TaskCommand;
+use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::{Layer, SegmentSet, SnapshotId, Source};
 use crate::state::record::tasks::RowId;
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_types::limits::SEGMENT_BYTES;
-use spline_types::{BlockSize, Level, OnUnavailable, VolumeName};
+use spline_types::{BlockSize, Level, OnUnavailable, PoolId, VolumeName};
 
 /// A volume that was made from a backup.
 pub(crate) struct Restored {
@@ -40,14 +41,18 @@ impl Tasks {
         name: &VolumeName,
         size: Option<u64>,
         lazy: bool,
+        asked: &AskedAttributes,
     ) -> Result<Restored, Refusal> {
         check_name(name)?;
         self.may_change("a restore").await?;
 
-        let mut existed = self.is_restored(id, name, size).await?;
+        let mut existed = self.is_restored(id, name, size, asked).await?;
         let (mut unpinned, mut archived) = (false, false);
         if !existed {
-            self.context.meta_log.peek(check_count)?;
+            let attributes = self.context.meta_log.peek(|state| {
+                check_count(state)?;
+                asked.resolve(state, PoolId::DEFAULT)
+            })?;
             let backup = self.existing(store, id).await?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(
@@ -56,14 +61,17 @@ impl Tasks {
                     backup.damaged_objects
                 )));
             }
-            match self.pin_and_clone(&backup, new_clone(&backup, name, size)?, lazy).await {
+            match self
+                .pin_and_clone(&backup, new_clone(&backup, name, size, attributes)?, lazy)
+                .await
+            {
                 Ok(has_no_pin) => {
                     (unpinned, archived) = (has_no_pin, backup.archived);
                     tracing::info!(%name, backup = id, lazy, unpinned, "volume restored");
                 }
                 Err(refusal)
                     if refusal.kind == RefusalKind::Exists
-                        && self.is_restored(id, name, size).await? =>
+                        && self.is_restored(id, name, size, asked).await? =>
                 {
                     existed = true
                 }
@@ -104,21 +112,23 @@ impl Tasks {
         id: &str,
         name: &VolumeName,
         size: Option<u64>,
+        asked: &AskedAttributes,
     ) -> Result<bool, Refusal> {
-        let Some(volume) =
-            self.context.meta_log.read(|state| state.volume_named(name).cloned()).await?
-        else {
+        let look = |state: &MetaState| {
+            state.volume_named(name).map(|volume| (volume.clone(), asked.fit(state, volume)))
+        };
+        let Some((volume, is_in_pool)) = self.context.meta_log.read(look).await? else {
             return Ok(false);
         };
         match volume.lineage.source {
             Some(Source::Backup(source))
-                if source == id && size.is_none_or(|size| size == volume.size) =>
+                if source == id && is_in_pool && size.is_none_or(|size| size == volume.size) =>
             {
                 Ok(true)
             }
             _ => Err(Refusal::exists(format!(
-                "a volume of this name exists, with another source or size; choose another name: \
-                 name={name}"
+                "a volume of this name exists, with another source, size or pool; choose another \
+                 name: name={name}"
             ))),
         }
     }
@@ -149,7 +159,7 @@ impl Tasks {
                 .into_iter()
                 .filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size)
                 .collect();
-            clone.places = self.snapshots.place(&clone.layer.segments)?;
+            clone.places = self.snapshots.place(&clone.layer.segments, clone.attributes.pool)?;
             self.log(TaskCommand::Restore { pin, clone, lazy })
                 .await
                 .map(|_| !unwritable.is_empty())
@@ -199,6 +209,7 @@ fn new_clone(
     backup: &StoredBackup,
     name: &VolumeName,
     size: Option<u64>,
+    attributes: Attributes,
 ) -> Result<NewClone, Refusal> {
     let id = backup.address.id.clone();
     let Some(block_size) = BlockSize::from_bytes(backup.block_size) else {
@@ -222,6 +233,7 @@ fn new_clone(
         source: Source::Backup(id),
         layer,
         places: Vec::new(),
+        attributes,
         now_ms: unix_ms(),
     })
 }

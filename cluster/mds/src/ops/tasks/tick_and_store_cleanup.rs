@@ -41,9 +41,7 @@ impl Tasks {
     pub(in crate::ops) async fn tick(&self) -> Result<Vec<Job>, Refusal> {
         let (context, now) = (&self.context, Instant::now());
         let workers = context.worker_registry().living(now).count();
-        context
-            .meta_log
-            .peek(|state| context.metrics.tasks.set(state.task_table(), workers, unix_ms()));
+        context.meta_log.peek(|state| context.metrics.tasks.set(state, workers, unix_ms()));
         if !self.may_act().await {
             return Ok(Vec::new());
         }
@@ -62,11 +60,13 @@ impl Tasks {
                 .chain(unpruned(task_table).map(|(_, store)| store))
                 .filter(|store| workers > 0 && !task_table.is_read_only(store))
                 .collect();
+            let mut due = task_table.due(unix_ms());
+            due.retain(|id| state.in_trash(task_table.schedules[id].volume).is_none());
             stores
                 .into_iter()
                 .cloned()
                 .map(Job::Tidy)
-                .chain(task_table.due(unix_ms()).into_iter().map(Job::Run))
+                .chain(due.into_iter().map(Job::Run))
                 .collect()
         }))
     }

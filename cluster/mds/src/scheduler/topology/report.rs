@@ -106,8 +106,10 @@ pub(crate) struct ReplicaReport {
     pub usage_from: u64,
     /// The version that results.
     pub usage_to: u64,
-    /// Stored bytes of all volumes. Only from leaders of newer builds, like the next two.
+    /// Stored bytes of all volumes. Only from leaders of newer builds, like the next three.
     pub stored: Option<u64>,
+    /// The part of them that only snapshots hold.
+    pub snapshot_bytes: u64,
     /// Replicas that the log can not bring up to date.
     pub awaiting_snapshot: Vec<ReplicaId>,
     /// Bytes of snapshots that it has sent.

@@ -171,3 +171,25 @@ fn nothing_relies_on_an_unproven_member_or_on_a_leader_that_has_lost_its_replica
     topology.report(id(1), Heartbeat { replicas: vec![lost], ..Heartbeat::default() }, now);
     assert_eq!(topology.leader(COPYSET, now), None);
 }
+
+#[test]
+fn a_disk_is_slow_only_beside_those_of_its_pool() {
+    // Disks 1 and 2 have become equally slow, and the others have not.
+    for (peers, cause) in [(1..=2, None), (1..=5, Some(Cause::SlowDisk))] {
+        let start = Instant::now();
+        let mut topology = Topology::new(DOWN_AFTER, start);
+        let later = start + Duration::from_secs(1);
+
+        for (now, raw) in
+            [start, later].into_iter().flat_map(|now| (1..=5).rev().map(move |raw| (now, raw)))
+        {
+            let usual = Duration::from_micros(100);
+            let service_time = if raw <= 2 { Duration::from_millis(500) } else { usual };
+            let health =
+                Some(HealthReport { service_time, usual, is_busy: true, ..Default::default() });
+            topology.report(id(raw), Heartbeat { health, ..Heartbeat::default() }, now);
+            topology.judge_health(id(raw), |it| peers.contains(&it.get()), &Config::default(), now);
+        }
+        assert_eq!(topology.demotion(id(1), later).map(|demotion| demotion.cause), cause);
+    }
+}

@@ -17,6 +17,7 @@ pub(super) struct Usage {
 #[derive(Debug, Default)]
 struct Stored {
     bytes: u64,
+    snapshot_bytes: u64,
     /// The leader's term and its number for `pairs`; `None` while the whole is wanted.
     version: Option<(u64, u64)>,
     /// Sorted. A map would take twice the memory, and a large cluster has millions of pairs.
@@ -31,6 +32,7 @@ impl Usage {
         stored.bytes = report
             .stored
             .unwrap_or_else(|| pairs.iter().map(|pair| pair.1).fold(0, u64::saturating_add));
+        stored.snapshot_bytes = report.snapshot_bytes;
         let is_whole = report.usage_from == 0;
         let fits = is_whole || stored.version == Some((report.term, report.usage_from));
         stored.version = fits.then_some((report.term, report.usage_to));
@@ -56,6 +58,18 @@ impl Usage {
 
     pub(super) fn of_copyset(&self, copyset: CopysetId) -> u64 {
         self.copysets.get(&copyset).map_or(0, |stored| stored.bytes)
+    }
+
+    pub(super) fn is_known(&self, copyset: CopysetId) -> bool {
+        self.copysets.get(&copyset).is_some_and(|stored| stored.version.is_some())
+    }
+
+    pub(super) fn of_snapshots(&self, copyset: CopysetId) -> u64 {
+        self.copysets.get(&copyset).map_or(0, |stored| stored.snapshot_bytes)
+    }
+
+    pub(super) fn pairs(&self, copyset: CopysetId) -> &[(VolumeId, u64)] {
+        self.copysets.get(&copyset).map_or(&[], |stored| &stored.pairs)
     }
 
     pub(super) fn of_volume(&self, volume: VolumeId) -> u64 {

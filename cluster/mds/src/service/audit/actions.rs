@@ -36,18 +36,28 @@ macro_rules! actions {
 }
 
 const ACTIONS: &[Action] = actions! {
-    "Volumes/Create" => "volume.create", CreateVolumeRequest { name, size_bytes, limits };
+    "Volumes/Create" => "volume.create", CreateVolumeRequest { name, size_bytes, limits, pool };
     "Volumes/Resize" => "volume.resize", ResizeVolumeRequest { name, size_bytes };
     "Volumes/Rename" => "volume.rename", RenameVolumeRequest { name, new_name, force };
     "Volumes/SetLimits" => "volume.limit", SetLimitsRequest { name, changes };
-    "Volumes/Delete" => "volume.delete", DeleteVolumeRequest { name, force, snapshots };
+    "Volumes/Delete" => "volume.delete", DeleteVolumeRequest { name, force, snapshots, purge };
+    "Volumes/Label" => "volume.label", LabelRequest { name, changes };
+    "Volumes/Protect" => "volume.protect", ProtectVolumeRequest { name, protected };
+    "Trash/Restore" => "trash.restore", RestoreTrashRequest { id, name };
+    "Trash/Purge" => "trash.purge", PurgeTrashRequest {};
+    "Pools/Create" => "pool.create", PoolRequest { name, class, replicas };
+    "Pools/Set" => "pool.set", PoolRequest { name, class, replicas, new_name };
+    "Pools/Remove" => "pool.remove", RemovePoolRequest { name };
+    "Quotas/Set" => "quota.set", SetQuotaRequest { prefix, max_bytes, max_volumes };
     "Sessions/Open" => "volume.force_open", OpenSessionRequest { volume, gateway } if force;
     "Sessions/TakeOver" => "volume.take_over", OpenSessionRequest { volume, gateway };
     "Snapshots/Create" => "snapshot.create", CreateSnapshotsRequest { force, names };
     "Snapshots/Rename" => "snapshot.rename", RenameSnapshotRequest { name, new_name };
+    "Snapshots/Label" => "snapshot.label", LabelRequest { name, changes };
     "Snapshots/Delete" => "snapshot.delete", SnapshotRequest { name };
     "Snapshots/Rollback" => "snapshot.rollback", RollbackRequest { name, force };
-    "Snapshots/CreateClone" => "volume.clone", CreateCloneRequest { source, name, size_bytes };
+    "Snapshots/CreateClone" => "volume.clone",
+        CreateCloneRequest { source, name, size_bytes, pool };
     "Cluster/Remove" => "disk.lose", RemoveChunkserverRequest { chunkserver_id };
     "Cluster/Upgrade" => "cluster.upgrade", UpgradeClusterRequest { force };
     "Cluster/Scrub" => "cluster.scrub", ScrubRequest { volume, bytes_per_second };
@@ -68,7 +78,7 @@ const ACTIONS: &[Action] = actions! {
     "Backups/Sweep" => "store.sweep", SweepStoreRequest { store, all_clusters };
     "Backups/Create" => "backup.create", CreateBackupRequest { source, store, name, full };
     "Backups/Delete" => "backup.delete", DeleteBackupRequest { id, store, pin };
-    "Backups/Restore" => "backup.restore", RestoreBackupRequest { id, store, volume, lazy };
+    "Backups/Restore" => "backup.restore", RestoreBackupRequest { id, store, volume, lazy, pool };
     "Backups/Verify" => "backup.verify", VerifyBackupsRequest { id, store, percent };
     "Schedules/Set" => "schedule.set", SetScheduleRequest { volume, backups, store, rule };
     "Hosts/Add" => "host.add", AddHostsRequest { all, roles, names };

@@ -5,6 +5,7 @@ use crate::ops::chunkservers::status::{RemainingCopy, ServerStatus, Status};
 use crate::ops::health::copyset_survey::Health;
 use crate::scheduler::topology::Cause;
 use crate::service::millis;
+use crate::state::pools::PoolTable;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, Level};
 
@@ -12,8 +13,8 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
     let warnings = status.condition.warnings.into_iter();
     pb::StatusReply {
         cluster_id: status.cluster,
-        chunkservers: status.servers.into_iter().map(chunkserver).collect(),
-        copysets: status.copysets.iter().map(copyset).collect(),
+        chunkservers: status.servers.into_iter().map(|it| chunkserver(it, &status.pools)).collect(),
+        copysets: status.copysets.iter().map(|it| copyset(it, &status.pools)).collect(),
         volumes: status.volumes as u32,
         version: spline_process::VERSION.to_owned(),
         writes: status.condition.writes.name().to_owned(),
@@ -26,7 +27,7 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
     }
 }
 
-fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
+fn chunkserver(server: ServerStatus, pools: &PoolTable) -> pb::ChunkserverStatus {
     let ServerStatus {
         row,
         host,
@@ -40,6 +41,8 @@ fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
     } = server;
     pb::ChunkserverStatus {
         id: row.id.get(),
+        pool: Some(pools.of(&row).map(|pool| pool.name.to_string()).unwrap_or_default()),
+        class: row.class.map(|class| class.to_string()).unwrap_or_default(),
         address: row.address.unwrap_or_default(),
         zone: row.zone,
         host,
@@ -59,9 +62,10 @@ fn chunkserver(server: ServerStatus) -> pb::ChunkserverStatus {
     }
 }
 
-fn copyset(health: &Health) -> pb::CopysetStatus {
+fn copyset(health: &Health, pools: &PoolTable) -> pb::CopysetStatus {
     pb::CopysetStatus {
         id: health.id.get(),
+        pool: pools.get(health.pool).name.to_string(),
         members: raw(&health.members),
         leader: health.leader.map_or(0, ChunkserverId::get),
         term: health.term,

@@ -9,7 +9,7 @@ use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::{Chunkserver, Gateway};
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, OnUnavailable, ReplicaId, VolumeId,
+    BlockSize, ChunkserverId, CopysetId, DiskClass, Epoch, Era, OnUnavailable, ReplicaId, VolumeId,
     VolumeLimits, VolumeName,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,8 @@ pub enum Step {
     Pasts(Vec<Past>),
     /// Likewise, of clones. It comes when it is known which layers live.
     Covers(Vec<Covers>),
+    /// The pools of copysets and volumes that are newer than the backup. Not before version 8.
+    Pools(Vec<FoundPool>),
     /// An operator has accepted that these copysets do not answer.
     GiveUp(#[serde(with = "ids")] Vec<CopysetId>),
     /// The rows are up to date.
@@ -48,6 +50,20 @@ pub enum Step {
         #[serde(with = "ids")]
         retired: Vec<ChunkserverId>,
     },
+}
+
+/// The copysets of a pool other than `default`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundPool {
+    /// The class of their disks. A pool is created for it if there is none.
+    #[serde(with = "text")]
+    pub class: DiskClass,
+    /// Their members. The pool's replicas are only raised, because copysets may still be on their
+    /// way to them.
+    pub replicas: u32,
+    /// The copysets.
+    #[serde(with = "ids")]
+    pub copysets: Vec<CopysetId>,
 }
 
 /// The members of a copyset at one entry of its log.

@@ -1,6 +1,8 @@
 //! The commands about snapshots and clones. None is written before version 6.
 
 use crate::state::json_encoding::{block_size, id, ids, optional_text, text};
+use crate::state::record::is_zero;
+use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::{Layer, Order, SnapshotId, Source};
 use serde::{Deserialize, Serialize};
 use spline_types::{
@@ -123,6 +125,9 @@ pub struct NewVolume {
     /// What its clients may do together.
     #[serde(with = "text")]
     pub limits: VolumeLimits,
+    /// Its pool and labels. Always the default before version 8.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub attributes: Attributes,
     /// Wall clock, milliseconds since 1970.
     pub now_ms: u64,
 }
@@ -147,6 +152,9 @@ pub struct NewClone {
     pub layer: Layer,
     /// Places for a segment wherever the layer has one. If there are fewer, they repeat.
     pub places: Vec<Stripe>,
+    /// Its pool and labels. Always the default before version 8.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub attributes: Attributes,
     /// Wall clock, milliseconds since 1970.
     pub now_ms: u64,
 }

@@ -26,6 +26,7 @@ fn golden() -> Vec<(Command, &'static str)> {
                 on_unavailable: OnUnavailable::FailAfter(std::time::Duration::from_secs(30)),
                 limits: VolumeLimits::NONE,
                 now_ms: 1_700_000_000_000,
+                attributes: Default::default(),
             },
             r#"{"v":3,"command":{"create_volume":{"name":"vm/root","size":1073741824,"block_size":4096,"on_unavailable":"fail-after:30","now_ms":1700000000000}}}"#,
         ),
@@ -180,6 +181,7 @@ fn limits_are_written_since_version_4() {
         on_unavailable: OnUnavailable::Wait,
         limits: "iops=500 burst=10s".parse().expect("limits"),
         now_ms: 5,
+        attributes: Default::default(),
     };
     for (command, text) in [
         (

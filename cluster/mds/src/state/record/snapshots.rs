@@ -2,7 +2,7 @@
 
 use crate::state::json_encoding::{id, ids, optional_text};
 use serde::{Deserialize, Serialize};
-use spline_types::{CopysetId, Epoch, Era, SegmentIndex, SnapshotName, VolumeId};
+use spline_types::{CopysetId, Epoch, Era, Labels, SegmentIndex, SnapshotName, VolumeId};
 use std::collections::BTreeSet;
 use std::ops::{Not, RangeInclusive};
 
@@ -47,6 +47,9 @@ pub struct Snapshot {
     /// It reads through to its volume's layer.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub layered: bool,
+    /// Its labels. None before format 8.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// The stages of a snapshot, in their order.

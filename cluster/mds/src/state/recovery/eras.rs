@@ -8,7 +8,7 @@ use crate::state::command::recovery::{Past, Rollback};
 use crate::state::record::snapshots::{Order, Snapshot, SnapshotId, Stage};
 use crate::state::{MetaState, RESTORE_GAP};
 use spline_types::limits::VOLUME_SNAPSHOTS_MAX;
-use spline_types::{Era, Level, VolumeId};
+use spline_types::{Era, Labels, Level, VolumeId};
 
 impl Past {
     /// Adds what another copyset knows. The order does not matter.
@@ -86,6 +86,7 @@ impl MetaState {
                     created_ms: now_ms,
                     scheduled: false,
                     layered,
+                    labels: Labels::new(),
                 },
             );
         }

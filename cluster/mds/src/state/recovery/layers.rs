@@ -11,7 +11,11 @@ use crate::state::record::{Segment, Volume, Writer};
 use crate::state::refusal::Refusal;
 use crate::state::segment::SEGMENT_COPYSETS;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
-use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Level, PoolId, SegmentIndex, VolumeId};
+use std::collections::BTreeMap;
+
+/// The copysets of each pool, which take turns.
+type Places = BTreeMap<PoolId, std::iter::Cycle<std::vec::IntoIter<CopysetId>>>;
 
 impl ReportedLayer {
     fn is_backup(&self) -> bool {
@@ -223,7 +227,7 @@ impl MetaState {
 
     /// Marks dead layers as lost, after eras were skipped, and gives all layers their places.
     pub(super) fn end_layers(&mut self, all: &[VolumeId]) {
-        let mut places = self.usable_copysets().into_iter().cycle();
+        let mut places = self.usable_copysets();
         for id in all.iter().copied() {
             self.settle(id);
             let Some(lineage) = self.owner(id).map(|volume| &volume.lineage) else { continue };
@@ -268,7 +272,7 @@ impl MetaState {
         layer.segments =
             (0..layer.size.div_ceil(SEGMENT_BYTES) as u32).map(SegmentIndex::new).collect();
 
-        let mut places = self.usable_copysets().into_iter().cycle();
+        let mut places = self.usable_copysets();
         self.place_layer(id, &layer, &mut places);
         self.change_volume(id, |volume| volume.lineage.layer = Some(layer));
         self.order_list(id);
@@ -280,25 +284,22 @@ impl MetaState {
             && volume.lineage.layer.as_ref().is_some_and(|layer| layer.size < size)
     }
 
-    fn usable_copysets(&self) -> Vec<CopysetId> {
-        self.copysets()
-            .filter(|(id, row)| row.led && !self.is_given_up(*id))
-            .map(|(id, _)| id)
-            .collect()
+    fn usable_copysets(&self) -> Places {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (id, row) in self.copysets().filter(|(id, row)| row.led && !self.is_given_up(*id)) {
+            all.entry(row.pool).or_default().push(id);
+        }
+        all.into_iter().map(|(pool, copysets)| (pool, copysets.into_iter().cycle())).collect()
     }
 
     /// Places the segments of a clone and of its layer that no copyset has named because they have
     /// no data.
-    fn place_layer(
-        &mut self,
-        clone: VolumeId,
-        layer: &Layer,
-        places: &mut impl Iterator<Item = CopysetId>,
-    ) {
+    fn place_layer(&mut self, clone: VolumeId, layer: &Layer, places: &mut Places) {
         for (volume, index) in
             layer.segments.iter().flat_map(|index| [(clone, index), (layer.id.volume, index)])
         {
-            if self.owner(volume).is_some()
+            if let Some(places) =
+                self.owner(volume).and_then(|it| places.get_mut(&it.attributes.pool))
                 && self.segment(volume, index).is_none()
                 && let Some(segment) =
                     Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))

@@ -2,6 +2,7 @@
 //! spelling in them may change.
 
 use super::*;
+use crate::state::command::pools::{AttributeCommand, PoolCommand, TrashCommand};
 use crate::state::command::recovery::Step;
 use crate::state::command::replicas::Decision;
 use crate::state::command::snapshots::SnapshotCommand;
@@ -62,5 +63,8 @@ fn each_kind_has_a_sample() {
     assert_complete::<HostCommand>(COMMANDS);
     assert_complete::<MemberCommand>(COMMANDS);
     assert_complete::<SnapshotCommand>(COMMANDS);
+    assert_complete::<PoolCommand>(COMMANDS);
+    assert_complete::<TrashCommand>(COMMANDS);
+    assert_complete::<AttributeCommand>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
 }

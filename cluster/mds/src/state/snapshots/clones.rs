@@ -83,8 +83,17 @@ impl MetaState {
 
     pub(in crate::state) fn create_clone(&mut self, clone: &NewClone) -> Result<VolumeId, Refusal> {
         self.may_clone(clone)?;
-        let NewClone { name, size, block_size, on_unavailable, source, layer, places, now_ms } =
-            clone.clone();
+        let NewClone {
+            name,
+            size,
+            block_size,
+            on_unavailable,
+            source,
+            layer,
+            places,
+            attributes,
+            now_ms,
+        } = clone.clone();
         let known = |Stripe(stripe): &Stripe| {
             Segment::new(stripe).filter(|_| stripe.iter().all(|id| self.copysets.contains_key(id)))
         };
@@ -100,6 +109,7 @@ impl MetaState {
             block_size,
             on_unavailable,
             limits: VolumeLimits::NONE,
+            attributes,
             now_ms,
         };
         let lineage = Lineage {

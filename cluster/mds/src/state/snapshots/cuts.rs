@@ -8,7 +8,7 @@ use crate::state::record::Volume;
 use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
 use spline_types::limits::{VOLUME_NAME_BYTES_MAX, VOLUME_SNAPSHOTS_MAX};
-use spline_types::{Epoch, Era, SnapshotName, VolumeId, VolumeName};
+use spline_types::{Epoch, Era, Labels, SnapshotName, VolumeId, VolumeName};
 
 /// Most snapshots of a cluster. Their rows are kept in memory.
 pub(super) const SNAPSHOTS_MAX: usize = 1_000_000;
@@ -123,6 +123,7 @@ impl MetaState {
                 // Judged now: the last copy-ups of a flatten that ends during the cut may miss the
                 // snapshot.
                 layered: volume.lineage.layered,
+                labels: Labels::new(),
             });
         }
 

@@ -15,7 +15,9 @@ impl MetaState {
     pub fn needs(&self, id: SnapshotId) -> impl Iterator<Item = String> {
         let clones =
             self.snapshots.children(id..=id).filter_map(|clone| self.owner(clone)).map(|clone| {
-                if clone.lineage.layered {
+                if clone.trashed.is_some() {
+                    format!("clone {} in the trash", clone.name)
+                } else if clone.lineage.layered {
                     format!("clone {}", clone.name)
                 } else {
                     format!("snapshots of clone {}", clone.name)
@@ -38,7 +40,7 @@ impl MetaState {
             }
         }
         for id in volumes {
-            if self.volume(id).is_none() && self.snapshots.of_volume(id).next().is_none() {
+            if !self.has_content(id) && self.snapshots.of_volume(id).next().is_none() {
                 self.erase_volume(id);
             } else {
                 self.settle(id);
@@ -48,24 +50,32 @@ impl MetaState {
     }
 
     pub(in crate::state) fn delete_volume(&mut self, id: VolumeId, epoch: Epoch) -> Outcome {
-        let name = &self.at_epoch(id, epoch)?.name;
-        if let count @ 1.. = self.snapshots.listed_of(id).count() {
-            return Err(Refusal::in_use(format!(
-                "the volume has snapshots, say what becomes of them with --snapshots delete or \
-                 --snapshots keep: name={name} snapshots={count}"
-            )));
-        }
+        self.may_delete(id, epoch, None)?;
         self.retire(id);
         Ok(Answer::Done)
     }
 
-    pub(super) fn delete_with(
-        &mut self,
+    pub(in crate::state) fn may_delete(
+        &self,
         id: VolumeId,
         epoch: Epoch,
-        fate: SnapshotDisposal,
+        fate: Option<SnapshotDisposal>,
     ) -> Result<(), Refusal> {
-        self.at_epoch(id, epoch)?;
+        let volume = self.at_epoch(id, epoch)?;
+        volume.require_unprotected("deleted")?;
+
+        if let (None, count @ 1..) = (fate, self.snapshots.listed_of(id).count()) {
+            return Err(Refusal::in_use(format!(
+                "the volume has snapshots, say what becomes of them with --snapshots delete or \
+                 --snapshots keep: name={} snapshots={count}",
+                volume.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Deletes a volume, and its snapshots if that is their fate.
+    pub(in crate::state) fn dispose(&mut self, id: VolumeId, fate: SnapshotDisposal) {
         if fate == SnapshotDisposal::Delete {
             self.snapshots
                 .ids_of(id)
@@ -73,12 +83,13 @@ impl MetaState {
                 .for_each(|snapshot| self.snapshots.mark_deleted(snapshot));
         }
         self.retire(id);
-        Ok(())
     }
 
     pub(super) fn abandon(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
         if self.snapshots.provisional.contains(&id) {
-            self.delete_with(id, epoch, SnapshotDisposal::Delete)
+            self.at_epoch(id, epoch)?;
+            self.dispose(id, SnapshotDisposal::Delete);
+            Ok(())
         } else {
             Err(Refusal::conflict(format!("the volume is not provisional any more: id={id}")))
         }
@@ -90,7 +101,8 @@ impl MetaState {
             return self.erase_volume(id);
         }
         self.change_volume(id, |volume| {
-            (volume.lineage.deleted, volume.lineage.provisional) = (true, false)
+            (volume.lineage.deleted, volume.lineage.provisional) = (true, false);
+            volume.trashed = None;
         });
         self.order_rollback(SnapshotId { volume: id, era: Era::new(0) });
     }

@@ -115,7 +115,7 @@ impl MetaState {
             return Ok(());
         }
         self.require_no_rollback(to.volume).map_err(Refusal::in_use)?;
-        self.at_epoch(to.volume, epoch)?;
+        self.at_epoch(to.volume, epoch)?.require_unprotected("rolled back")?;
         self.order_rollback(to);
         Ok(())
     }

@@ -84,6 +84,7 @@ impl Lab {
             on_unavailable,
             limits,
             now_ms: 1,
+            attributes: Default::default(),
         }))
     }
 
@@ -146,6 +147,7 @@ impl Lab {
             layer,
             places: vec![Stripe(COPYSETS[1..].to_vec())],
             now_ms: 1,
+            attributes: Default::default(),
         }))
     }
 

@@ -88,6 +88,11 @@ impl TaskTable {
 }
 
 impl MetaState {
+    /// The schedules that do not rest because their volume is in the trash.
+    pub fn active_schedules(&self) -> impl Iterator<Item = &Schedule> {
+        self.task_table.schedules.values().filter(|row| self.in_trash(row.volume).is_none())
+    }
+
     /// The command that sets a schedule.
     ///
     /// # Errors

@@ -181,6 +181,9 @@ impl MetaState {
         let pins = pins.values().filter(move |pin| pin.backup.store == name).map(|pin| match self
             .user_of(pin)
         {
+            Some(user) if user.trashed.is_some() => {
+                format!("the restored volume {} in the trash, purge it", user.name)
+            }
             Some(user) if user.lineage.layered => {
                 format!("the restored volume {}, flatten or delete it", user.name)
             }
@@ -194,7 +197,14 @@ impl MetaState {
             .values()
             .filter(move |schedule| schedule.store.as_deref() == Some(name)))
         .filter_map(|schedule| {
-            Some(format!("the schedule of {}, turn it off", self.volume(schedule.volume)?.name))
+            Some(match self.in_trash(schedule.volume) {
+                Some((volume, _)) => {
+                    format!("the schedule of {} in the trash, purge it", volume.name)
+                }
+                None => {
+                    format!("the schedule of {}, turn it off", self.volume(schedule.volume)?.name)
+                }
+            })
         });
         let tasks = open.iter().filter(move |(_, task)| task.work.store() == Some(name));
         pins.chain(schedules)

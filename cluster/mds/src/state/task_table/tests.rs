@@ -45,6 +45,7 @@ fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
         layer,
         places,
         now_ms: 1,
+        attributes: Default::default(),
     }
 }
 

@@ -7,6 +7,7 @@ use super::stores::NO_LAYER;
 use super::{Row, TaskTable};
 use crate::state::MetaState;
 use crate::state::record::tasks::{Pin, RowId, Stage, Store, Task, Work};
+use spline_types::VolumeId;
 
 pub(super) const SWEEP_EVERY_MS: u64 = 24 * 3600 * 1000;
 /// A restore that has made no volume by then was broken off. No worker still writes its pin.
@@ -59,8 +60,7 @@ impl MetaState {
             let (stage, why) = self.moot(*id, task)?;
             Some((*id, Step::End(Task { stage, error: why.to_owned(), ..task.clone() }.into())))
         });
-        let orphans =
-            schedules.iter().filter(|(_, schedule)| self.volume(schedule.volume).is_none());
+        let orphans = schedules.iter().filter(|(_, schedule)| !self.has_content(schedule.volume));
         let is_spent = move |pin: &Pin| match pin.layer {
             NO_LAYER => now_ms.abs_diff(pin.created_ms) >= RESTORE_LIMIT_MS,
             _ => self.user_of(pin).is_none(),
@@ -75,6 +75,15 @@ impl MetaState {
                     .map(|(id, _)| (*id, Step::Release)),
             )
             .chain(unswept.map(|(id, store)| (*id, Step::Sweep(store.clone()))))
+    }
+
+    /// Goes on with the flatten of a volume that was in the trash.
+    pub(in crate::state) fn resume_flatten(&mut self, id: VolumeId, now_ms: u64) {
+        if self.volume(id).is_some_and(|clone| clone.lineage.layered)
+            && self.task_table.flatten_of(id).is_none()
+        {
+            self.add_task(Work::Flatten(id), now_ms);
+        }
     }
 
     pub(super) fn keep_up(&mut self, now_ms: u64) {

@@ -24,6 +24,7 @@ fn create(name: &str) -> LogCommand {
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         now_ms: 1,
+        attributes: Default::default(),
     };
     LogCommand::new(command.encode(Level::FIRST).into(), Bytes::new())
 }

@@ -2,6 +2,8 @@
 //! twice and in any sequence.
 
 use super::*;
+use crate::state::command::pools::{AttributeCommand, TrashCommand};
+use crate::state::record::pools::Quota;
 use rand::prelude::*;
 
 struct World {
@@ -11,6 +13,9 @@ struct World {
     volumes: BTreeMap<VolumeId, Vec<SnapshotId>>,
     /// The same for each snapshot that was not deleted.
     listed: BTreeMap<SnapshotId, Vec<SnapshotId>>,
+    /// The volumes in the trash, each with whether its snapshots keep their names. They stay in
+    /// `volumes` and `listed`.
+    trash: BTreeMap<VolumeId, bool>,
     begun: Vec<(Cut, Vec<SnapshotId>)>,
     sent: Vec<Done>,
     /// What each copyset has dropped.
@@ -20,12 +25,14 @@ struct World {
 impl World {
     /// `None` if the step was refused, or had nothing to work on.
     fn step(&mut self) -> Option<()> {
-        let Self { lab, random, volumes, listed, .. } = self;
+        let Self { lab, random, volumes, listed, trash, .. } = self;
         let text = format!("n{}", random.random_range(0..12));
-        let (volume, snapshot) =
-            (volumes.keys().choose(random).copied(), listed.keys().choose(random).copied());
+        let volume = volumes.keys().filter(|id| !trash.contains_key(id)).choose(random).copied();
+        let named = listed.keys().filter(|id| trash.get(&id.volume) != Some(&false));
+        let (snapshot, trashed) =
+            (named.choose(random).copied(), trash.keys().choose(random).copied());
 
-        match random.random_range(0..25) {
+        match random.random_range(0..28) {
             0 => drop(volumes.insert(lab.create(&text).ok()?, Vec::new())),
             1..=2 => drop(lab.allocate(volume?, random.random_range(0..3)).ok()?),
             3..=6 => {
@@ -71,9 +78,31 @@ impl World {
                     .filter(|_| random.random_bool(0.5));
                 lab.run(GarbageCollect(some.collect())).unwrap();
             }
+            22 => {
+                let (volume, keeps) = (volume?, random.random());
+                let snapshots =
+                    Some(if keeps { SnapshotDisposal::Keep } else { SnapshotDisposal::Delete });
+                let epoch = lab.epoch(volume);
+                let add = TrashCommand::Add { volume, epoch, snapshots, now_ms: 1, expires_ms: 3 };
+                lab.apply(Command::Trash(add)).ok()?;
+                lab.apply(Command::Trash(TrashCommand::Expire(vec![volume], 2))).unwrap();
+                trash.insert(volume, keeps);
+            }
+            23 => {
+                lab.apply(Command::Trash(TrashCommand::Restore(trashed?, name(&text), 2))).ok()?;
+                trash.remove(&trashed?);
+            }
+            24 if random.random() => self.purge(trashed?),
             _ => self.deliver(0.5),
         }
         Some(())
+    }
+
+    fn purge(&mut self, volume: VolumeId) {
+        self.lab.apply(Command::Trash(TrashCommand::Expire(vec![volume], 3))).unwrap();
+        let keeps = self.trash.remove(&volume).unwrap();
+        self.volumes.remove(&volume);
+        self.listed.retain(|id, _| keeps || id.volume != volume);
     }
 
     fn deliver(&mut self, share: f64) {
@@ -115,13 +144,15 @@ impl World {
 
         for (id, layers) in &self.volumes {
             assert!(
-                state.layers(state.volume(*id).unwrap()).map(|layer| &layer.id).eq(layers),
+                state.has_content(*id)
+                    && state.layers(state.owner(*id).unwrap()).map(|layer| &layer.id).eq(layers),
                 "{id}"
             );
         }
 
         for (id, layers) in &self.listed {
-            assert_eq!(state.snapshot_named(&name(&state.title(*id))).unwrap().0, *id);
+            let found = state.snapshot_named(&name(&state.title(*id))).ok().map(|(id, _)| id);
+            assert_eq!(found == Some(*id), self.trash.get(&id.volume) != Some(&false));
             assert!(
                 state
                     .chain(state.as_layer(*id).ok().as_ref())
@@ -169,16 +200,26 @@ fn nothing_needed_dies_and_everything_else_goes() {
 
     for seed in 0..20 * rounds {
         println!("seed {seed}");
-        let (volumes, listed, begun, sent, dropped) = Default::default();
+        let (volumes, listed, trash, begun, sent, dropped) = Default::default();
         let mut world = World {
             lab: Lab::new(),
             random: StdRng::seed_from_u64(seed),
             volumes,
             listed,
+            trash,
             begun,
             sent,
             dropped,
         };
+        // Before that level the trash is refused. Reloading the rows counts the quota anew.
+        if seed % 2 == 1 {
+            let quota = Quota { max_volumes: Some(2), ..Quota::default() };
+            world.lab.apply(Command::FoundAt { level: Level::POOLS }).unwrap();
+            world
+                .lab
+                .apply(Command::Attributes(AttributeCommand::SetQuota("n1".into(), quota)))
+                .unwrap();
+        }
         for _ in 0..300 {
             if world.step().is_some() {
                 world.nothing_needed_is_dead();
@@ -187,6 +228,7 @@ fn nothing_needed_dies_and_everything_else_goes() {
         }
         deepest = world.volumes.values().map(Vec::len).fold(deepest, usize::max);
         world.the_rest_goes();
+        Vec::from_iter(world.trash.keys().copied()).into_iter().for_each(|id| world.purge(id));
         while let Some((id, _)) = world.listed.pop_first() {
             world.lab.run(MarkDeleted(id)).unwrap();
         }

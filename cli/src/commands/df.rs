@@ -1,0 +1,64 @@
+//! `spline df`
+
+use crate::mds_connection;
+use crate::ui::output::{Output, table};
+use spline_admin::pools::Pool;
+use spline_types::ByteSize;
+
+/// Prints the space of each pool.
+///
+/// # Errors
+/// What the metadata server says, or that it does not answer.
+pub(crate) async fn run(mds: &[String], output: Output) -> anyhow::Result<()> {
+    let pools = mds_connection::connect(mds, output).await?.pools().await?;
+    output.print(&pools, |pools| describe(pools))
+}
+
+fn describe(pools: &[Pool]) -> String {
+    let titles = [
+        "pool",
+        "class",
+        "replicas",
+        "raw",
+        "usable",
+        "used",
+        "available",
+        "promised",
+        "snapshots",
+        "trash",
+    ];
+    let row = |pool: &Pool| {
+        let bytes = [
+            pool.raw_bytes,
+            pool.usable_bytes,
+            pool.used_bytes,
+            pool.available_bytes,
+            pool.promised_bytes,
+            pool.snapshot_bytes,
+            pool.trash_bytes,
+        ];
+        let first = [pool.name.clone(), pool.class.clone(), pool.replicas.to_string()];
+        first.into_iter().chain(bytes.map(|bytes| ByteSize(bytes).to_string())).collect()
+    };
+
+    let text = table(&titles, &[2, 3, 4, 5, 6, 7, 8, 9], pools.iter().map(row));
+    pools.iter().flat_map(remarks).fold(text, |text, remark| format!("{text}! {remark}\n"))
+}
+
+fn remarks(pool: &Pool) -> Vec<String> {
+    let Pool { name, usable_bytes, promised_bytes, .. } = pool;
+    let mut remarks = Vec::from_iter(pool.warnings.iter().map(|warning| warning.text.clone()));
+
+    if !pool.complete {
+        remarks.push(format!(
+            "pool {name} has disks or copysets that have not reported, so its figures are too low; \
+             see spline cluster status"
+        ));
+    } else if promised_bytes > usable_bytes {
+        remarks.push(format!(
+            "pool {name} has promised {} more than it can hold: add disks before its volumes fill up",
+            ByteSize(promised_bytes - usable_bytes)
+        ));
+    }
+    remarks
+}

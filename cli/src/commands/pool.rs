@@ -1,0 +1,138 @@
+//! `spline pool …`
+
+use crate::mds_connection;
+use crate::ui::output::{Output, WrongUsage, table};
+use anyhow::ensure;
+use spline_admin::MdsClient;
+use spline_admin::pools::Pool;
+use spline_types::{DiskClass, PoolName};
+use std::collections::BTreeMap;
+
+/// Commands on pools.
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum PoolCommand {
+    /// Make a pool of all disks of a class. Replicas of the pool default move away from them
+    #[command(after_help = "Examples:\n  \
+                            spline pool create fast --class nvme\n  \
+                            spline pool create archive --class hdd --replicas 2")]
+    Create {
+        /// The pool's name
+        name: PoolName,
+        /// nvme, ssd, hdd, or a class that disks were given; spline cluster status shows them
+        #[arg(long, value_parser = DiskClass::of_disk)]
+        class: DiskClass,
+        /// Copies of its data, each on another host (default: as in the pool default)
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=7))]
+        replicas: Option<u32>,
+    },
+    /// List the pools; spline df shows their space
+    #[command(after_help = "Example:\n  spline pool ls")]
+    Ls,
+    /// Change the replicas of a pool, or the class of the pool default
+    #[command(
+        group = clap::ArgGroup::new("change").required(true),
+        after_help = "Examples:\n  \
+                      spline pool set archive --replicas 3\n  \
+                      spline pool set default --class ssd"
+    )]
+    Set {
+        /// The pool
+        name: PoolName,
+        /// Let the pool default use only disks of this class; or any: all that no other pool has
+        #[arg(long, group = "change")]
+        class: Option<DiskClass>,
+        /// Copies of its data, each on another host
+        #[arg(
+            long,
+            group = "change",
+            value_name = "COUNT",
+            value_parser = clap::value_parser!(u32).range(1..=7)
+        )]
+        replicas: Option<u32>,
+        /// Also lower the number of replicas, which deletes copies of the pool's data
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Rename a pool
+    #[command(after_help = "Example:\n  spline pool rename archive cold")]
+    Rename {
+        /// The pool
+        name: PoolName,
+        /// Its new name
+        new_name: PoolName,
+    },
+    /// Remove a pool that holds no volume. Its disks go back to the pool default
+    #[command(after_help = "Example:\n  spline pool rm archive")]
+    Rm {
+        /// The pool
+        name: PoolName,
+    },
+}
+
+/// Executes one command on pools.
+///
+/// # Errors
+/// What the metadata server says, or that it does not answer.
+pub(crate) async fn run(
+    command: PoolCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
+    let client = mds_connection::connect(mds, output).await?;
+    let pool = match command {
+        PoolCommand::Ls => return output.print(&client.pools().await?, |pools| list(pools)),
+        PoolCommand::Rm { name } => {
+            let existed = client.remove_pool(&name).await?;
+            let text = if existed { "is removed" } else { "does not exist" };
+            let json = serde_json::json!({ "name": name.as_str(), "existed": existed });
+            return output.print(&json, |_| format!("pool {name} {text}"));
+        }
+        PoolCommand::Create { name, class, replicas } => {
+            client.create_pool(&name, &class, replicas).await?
+        }
+        PoolCommand::Set { name, replicas: Some(replicas), yes, .. } => {
+            set_replicas(&client, &name, replicas, yes).await?
+        }
+        PoolCommand::Set { name, class, .. } => {
+            client.set_pool(&name, class.as_ref(), None).await?
+        }
+        PoolCommand::Rename { name, new_name } => client.rename_pool(&name, &new_name).await?,
+    };
+    output.print(&pool, |pool| list(std::slice::from_ref(pool)))
+}
+
+async fn set_replicas(
+    client: &MdsClient,
+    name: &PoolName,
+    replicas: u32,
+    yes: bool,
+) -> anyhow::Result<Pool> {
+    let old = client.pools().await?.into_iter().find(|pool| pool.name == name.as_str());
+    if let Some(Pool { replicas: now, .. }) = old {
+        let why = format!(
+            "this deletes copies of the pool's data, add --yes if you want that: \
+             replicas={replicas} now={now}"
+        );
+        ensure!(yes || replicas >= now, WrongUsage(why));
+    }
+
+    match old {
+        Some(old) if old.name == PoolName::DEFAULT => {
+            client.settings(BTreeMap::from([("replicas".into(), replicas.to_string())])).await?;
+            Ok(client.pools().await?.into_iter().next().unwrap_or(old))
+        }
+        _ => Ok(client.set_pool(name, None, Some(replicas)).await?),
+    }
+}
+
+fn list(pools: &[Pool]) -> String {
+    let row = |pool: &Pool| {
+        let counts = [pool.replicas, pool.hosts, pool.chunkservers, pool.copysets, pool.volumes];
+        [pool.name.clone(), pool.class.clone()]
+            .into_iter()
+            .chain(counts.map(|it| it.to_string()))
+            .collect()
+    };
+    let titles = ["pool", "class", "replicas", "hosts", "chunkservers", "copysets", "volumes"];
+    table(&titles, &[2, 3, 4, 5, 6], pools.iter().map(row))
+}

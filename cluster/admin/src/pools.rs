@@ -1,0 +1,176 @@
+//! The calls on pools and on quotas.
+
+use crate::MdsClient;
+use crate::cluster::Warning;
+use crate::error::Result;
+use crate::message_macro::{plain_list, plain_message};
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::pools_client::PoolsClient;
+use spline_rpc::mds::quotas_client::QuotasClient;
+use spline_types::{DiskClass, PoolName};
+
+/// A pool and its space, as `spline df` shows it. All bytes but the raw ones are those of one
+/// replica.
+#[derive(Clone, Debug, Serialize)]
+pub struct Pool {
+    /// Its name.
+    pub name: String,
+    /// The class of its disks, or `any` for all that no other pool has.
+    pub class: String,
+    /// Copies of its data.
+    pub replicas: u32,
+    /// Its disks.
+    pub chunkservers: u32,
+    /// Their hosts.
+    pub hosts: u32,
+    /// Its copysets.
+    pub copysets: u32,
+    /// Its volumes, without those in the trash.
+    pub volumes: u32,
+    /// The capacity of its disks.
+    pub raw_bytes: u64,
+    /// What they can hold, with each replica in a failure domain of its own.
+    pub usable_bytes: u64,
+    /// What they hold, with snapshots and the trash.
+    pub used_bytes: u64,
+    /// What can still be written.
+    pub available_bytes: u64,
+    /// The sizes of its volumes.
+    pub promised_bytes: u64,
+    /// What only snapshots hold.
+    pub snapshot_bytes: u64,
+    /// What volumes in the trash hold, with their snapshots.
+    pub trash_bytes: u64,
+    /// The number of those.
+    pub trash_volumes: u32,
+    /// All its disks and copysets have reported. Otherwise the figures are too low.
+    pub complete: bool,
+    /// Problems with its space.
+    pub warnings: Vec<Warning>,
+}
+
+plain_message!(Quota {
+    prefix: String,
+    max_bytes: Option<u64>,
+    max_volumes: Option<u64>,
+    promised_bytes: u64,
+    volumes: u64
+});
+
+/// A limit of a quota. `None` is no limit.
+pub type QuotaLimit = Option<u64>;
+
+impl MdsClient {
+    /// All pools, `default` first.
+    pub async fn pools(&self) -> Result<Vec<Pool>> {
+        let asked = self.look(pb::ListPoolsRequest {}, |to, request| async {
+            PoolsClient::new(to).list(request).await
+        });
+        Ok(asked.await?.pools.into_iter().map(pool).collect())
+    }
+
+    /// Creates a pool, by default with as many replicas as `default` has.
+    pub async fn create_pool(
+        &self,
+        name: &PoolName,
+        class: &DiskClass,
+        replicas: Option<u32>,
+    ) -> Result<Pool> {
+        let request = pool_request(name, Some(class), replicas);
+        self.ensure(request, |to, request| async { PoolsClient::new(to).create(request).await })
+            .await
+            .map(pool)
+    }
+
+    /// Changes what is given.
+    pub async fn set_pool(
+        &self,
+        name: &PoolName,
+        class: Option<&DiskClass>,
+        replicas: Option<u32>,
+    ) -> Result<Pool> {
+        let request = pool_request(name, class, replicas);
+        self.ensure(request, |to, request| async { PoolsClient::new(to).set(request).await })
+            .await
+            .map(pool)
+    }
+
+    /// Renames a pool.
+    pub async fn rename_pool(&self, name: &PoolName, new_name: &PoolName) -> Result<Pool> {
+        let request =
+            pb::PoolRequest { new_name: new_name.to_string(), ..pool_request(name, None, None) };
+        self.change(request, |to, request| async { PoolsClient::new(to).set(request).await })
+            .await
+            .map(pool)
+    }
+
+    /// Removes an empty pool. Returns whether it existed.
+    pub async fn remove_pool(&self, name: &PoolName) -> Result<bool> {
+        let request = pb::RemovePoolRequest { name: name.to_string() };
+        let asked = self
+            .ensure(request, |to, request| async { PoolsClient::new(to).remove(request).await });
+        Ok(asked.await?.existed)
+    }
+
+    /// All quotas, by prefix.
+    pub async fn quotas(&self) -> Result<Vec<Quota>> {
+        let asked = self.look(pb::ListQuotasRequest {}, |to, request| async {
+            QuotasClient::new(to).list(request).await
+        });
+        Ok(plain_list(asked.await?.quotas))
+    }
+
+    /// Changes the limits that are given. A quota without limits is removed.
+    pub async fn set_quota(
+        &self,
+        prefix: &str,
+        bytes: Option<QuotaLimit>,
+        volumes: Option<QuotaLimit>,
+    ) -> Result<Quota> {
+        let text = |limit: QuotaLimit| limit.map_or_else(|| "none".into(), |it| it.to_string());
+        let request = pb::SetQuotaRequest {
+            prefix: prefix.to_owned(),
+            max_bytes: bytes.map(text).unwrap_or_default(),
+            max_volumes: volumes.map(text).unwrap_or_default(),
+        };
+        self.ensure(request, |to, request| async { QuotasClient::new(to).set(request).await })
+            .await
+            .map(Quota::from)
+    }
+}
+
+fn pool_request(
+    name: &PoolName,
+    class: Option<&DiskClass>,
+    replicas: Option<u32>,
+) -> pb::PoolRequest {
+    pb::PoolRequest {
+        name: name.to_string(),
+        class: class.map(ToString::to_string).unwrap_or_default(),
+        replicas: replicas.unwrap_or(0),
+        new_name: String::new(),
+    }
+}
+
+fn pool(pb: pb::Pool) -> Pool {
+    Pool {
+        name: pb.name,
+        class: pb.class,
+        replicas: pb.replicas,
+        chunkservers: pb.chunkservers,
+        hosts: pb.hosts,
+        copysets: pb.copysets,
+        volumes: pb.volumes,
+        raw_bytes: pb.raw_bytes,
+        usable_bytes: pb.usable_bytes,
+        used_bytes: pb.used_bytes,
+        available_bytes: pb.available_bytes,
+        promised_bytes: pb.promised_bytes,
+        snapshot_bytes: pb.snapshot_bytes,
+        trash_bytes: pb.trash_bytes,
+        trash_volumes: pb.trash_volumes,
+        complete: pb.complete,
+        warnings: plain_list(pb.warnings),
+    }
+}

@@ -1,0 +1,75 @@
+//! The calls on the trash, where deleted volumes stay for a while.
+
+use crate::MdsClient;
+use crate::error::{Error, Result};
+use crate::volumes::{Volume, volume};
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::trash_client::TrashClient;
+use spline_types::VolumeName;
+use std::time::Duration;
+
+/// Most volumes that one call purges.
+const PURGED_MAX: usize = 1000;
+
+/// A volume in the trash.
+#[derive(Clone, Debug, Serialize)]
+pub struct TrashEntry {
+    /// The volume, with the name that it had.
+    #[serde(flatten)]
+    pub volume: Volume,
+    /// When it was deleted, milliseconds since 1970.
+    pub deleted_unix_ms: u64,
+    /// When it is purged, unless its pool needs the space before.
+    pub expires_unix_ms: u64,
+}
+
+impl MdsClient {
+    /// The volumes in the trash that had this name, or all; by id.
+    pub async fn trash(&self, name: Option<&VolumeName>) -> Result<Vec<TrashEntry>> {
+        let name = name.map(ToString::to_string).unwrap_or_default();
+        let (mut all, mut next) = (Vec::new(), Some(0));
+        while let Some(after) = next {
+            let page = self.trash_page(name.clone(), after).await?;
+            all.extend(page.entries.into_iter().map(|entry| TrashEntry {
+                volume: volume(entry.volume.unwrap_or_default()),
+                deleted_unix_ms: entry.deleted_unix_ms,
+                expires_unix_ms: entry.expires_unix_ms,
+            }));
+            next = page.next;
+        }
+        Ok(all)
+    }
+
+    /// For how long a volume is kept that is deleted now.
+    pub async fn trash_time(&self) -> Result<Duration> {
+        match self.trash_page(String::new(), u64::MAX).await {
+            Err(Error::Unsupported { .. }) => Ok(Duration::ZERO),
+            page => Ok(Duration::from_millis(page?.trash_time_ms)),
+        }
+    }
+
+    async fn trash_page(&self, name: String, after: u64) -> Result<pb::ListTrashReply> {
+        let request = pb::ListTrashRequest { name, after };
+        self.look(request, |to, request| async { TrashClient::new(to).list(request).await }).await
+    }
+
+    /// Takes a volume out of the trash, by default under the name that it had.
+    pub async fn restore_from_trash(&self, id: u64, name: Option<&VolumeName>) -> Result<Volume> {
+        let name = name.map(ToString::to_string).unwrap_or_default();
+        let request = pb::RestoreTrashRequest { id, name };
+        self.ensure(request, |to, request| async { TrashClient::new(to).restore(request).await })
+            .await
+            .map(volume)
+    }
+
+    /// Deletes those of these volumes for good that are in the trash.
+    pub async fn purge(&self, ids: &[u64]) -> Result<()> {
+        for some in ids.chunks(PURGED_MAX) {
+            let request = pb::PurgeTrashRequest { ids: some.to_vec() };
+            self.ensure(request, |to, request| async { TrashClient::new(to).purge(request).await })
+                .await?;
+        }
+        Ok(())
+    }
+}

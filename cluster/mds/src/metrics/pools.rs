@@ -1,0 +1,62 @@
+//! Metrics of pools and of the trash. Registered by [`crate::metrics`].
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The figures of one pool.
+#[derive(Clone, Debug)]
+pub(crate) struct PoolLevels {
+    /// Its name.
+    pub name: String,
+    /// Its bytes, by kind.
+    pub bytes: [(&'static str, u64); 7],
+}
+
+/// The metrics. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PoolMetrics {
+    bytes: Family<[(&'static str, String); 2], Gauge>,
+    /// The pools that `bytes` has.
+    shown: Arc<Mutex<Vec<String>>>,
+    trash: Gauge,
+    purged: Family<[(&'static str, &'static str); 1], Counter>,
+}
+
+impl PoolMetrics {
+    /// Registers them.
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let Self { bytes, trash, purged, .. } = metrics.clone();
+        registry.register("spline_mds_pool_bytes", "Space of each pool, by kind", bytes);
+        registry.register("spline_mds_trash_volumes", "Volumes in the trash", trash);
+        registry.register("spline_mds_trash_purged", "Volumes purged, by cause", purged);
+        ["operator", "time", "space"].into_iter().for_each(|cause| metrics.purged(cause, 0));
+        metrics
+    }
+
+    pub(crate) fn purged(&self, cause: &'static str, count: usize) {
+        self.purged.get_or_create(&[("cause", cause)]).inc_by(count as u64);
+    }
+
+    /// A pool that is missing loses its series.
+    pub(crate) fn set(&self, pools: &[PoolLevels], trash: usize) {
+        self.trash.set(trash as i64);
+
+        let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone()));
+        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        if *shown != names {
+            self.bytes.clear();
+            *shown = names;
+        }
+
+        for PoolLevels { name, bytes } in pools {
+            for (kind, bytes) in *bytes {
+                let labels = [("pool", name.clone()), ("kind", kind.to_owned())];
+                self.bytes.get_or_create(&labels).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+            }
+        }
+    }
+}

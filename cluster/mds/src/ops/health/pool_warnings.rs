@@ -1,0 +1,82 @@
+//! Warnings about the space of pools, and about disks and replicas outside of theirs.
+//!
+//! Called by [`super::condition`], and for `spline df`.
+
+use super::Scene;
+use super::copyset_survey::Survey;
+use super::phrases::{have, names, span};
+use crate::condition::{Condition, Writes};
+use crate::scheduler::pool_space::Space;
+use crate::scheduler::trash_purge::PURGE_PERCENT;
+use crate::state::record::pools::EarlyPurge;
+use spline_types::ByteSize;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Above this, there is still time to order disks.
+const NEARLY_FULL_PERCENT: u64 = 80;
+/// How long the status tells of an early purge: until somebody has come to work.
+const PURGE_SHOWN_FOR: Duration = Duration::from_hours(24);
+
+impl Condition {
+    /// Warns about a pool that fills up, or has had to purge its trash.
+    pub(crate) fn warn_of_space(&mut self, space: &Space, now_ms: u64) {
+        let Space { pool, usable, available, trash, .. } = space;
+        let percent = (u128::from(usable.saturating_sub(*available)) * 100)
+            .checked_div(u128::from(*usable))
+            .unwrap_or(0);
+        if space.is_complete && percent >= NEARLY_FULL_PERCENT.into() {
+            let remedy = match trash {
+                0 => "add disks, or delete volumes or snapshots".to_owned(),
+                _ => format!(
+                    "add disks, or purge its trash ({}), which happens unasked at {PURGE_PERCENT} \
+                     % of a disk",
+                    ByteSize(*trash)
+                ),
+            };
+            let (name, left) = (&pool.name, ByteSize(*available));
+            let text = format!("pool {name} is {percent} % full, {left} are left: {remedy}");
+            self.warn_about("pool_nearly_full", name.to_string(), text);
+        }
+
+        if let Some(EarlyPurge { name, at_ms }) = &pool.purged
+            && let ago = Duration::from_millis(now_ms.saturating_sub(*at_ms))
+            && ago < PURGE_SHOWN_FOR
+        {
+            let text = format!(
+                "pool {} was nearly full, so volumes in its trash were purged before their time, \
+                 last {name}, {} ago: add disks; spline audit --action trash.purge lists them",
+                pool.name,
+                span(ago)
+            );
+            self.warn_about("trash_purged", pool.name.to_string(), text);
+        }
+    }
+}
+
+/// Adds all warnings about pools.
+pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    survey.pools.iter().for_each(|space| condition.warn_of_space(space, scene.now_ms));
+
+    let state = scene.state;
+    let idle = state.chunkservers().filter(|it| !it.gone && state.pools().of(it).is_none());
+    let idle = BTreeSet::from_iter(idle.map(|server| server.id));
+    if !idle.is_empty() {
+        let text = format!(
+            "{} a class that no pool has, and will hold no data: make one with spline pool create, \
+             or set class in the configuration there",
+            have(&idle)
+        );
+        condition.warn_about("no_pool", names(&idle), text);
+    }
+
+    if survey.outside_pool > 0 {
+        let text = format!(
+            "{} of {} copysets have a replica on a disk outside of their pool, and are being \
+             moved; if that lasts, see the other warnings",
+            survey.outside_pool,
+            survey.copysets.len()
+        );
+        condition.warn(Writes::GoOn, "outside_pool", text);
+    }
+}

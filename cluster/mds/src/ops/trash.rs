@@ -1,0 +1,175 @@
+//! Operations on the trash: list, restore, purge, and the purges that nobody asks for.
+//!
+//! Called by [`crate::service`] and [`crate::ops::background`]. Must never know: generated types.
+
+use crate::clock::unix_ms;
+use crate::ops::audit;
+use crate::ops::context::Context;
+use crate::ops::volume::{VolumeInfo, Volumes, check_name};
+use crate::scheduler::trash_purge::{self, PURGE_PERCENT};
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::command::pools::TrashCommand;
+use crate::state::refusal::Refusal;
+use crate::state::trash::not_in_trash;
+use crate::storage::audited_call;
+use spline_types::{VolumeId, VolumeName};
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Most volumes of a page or a command.
+const BATCH_MAX: usize = 1000;
+/// Most early purges of one tick. Each has an entry in the audit log.
+const EARLY_MAX: usize = 64;
+
+/// The operations on the trash.
+#[derive(Clone)]
+pub(crate) struct Trash {
+    context: Arc<Context>,
+    volumes: Volumes,
+}
+
+impl Trash {
+    /// Uses the shared context.
+    pub(crate) fn new(context: Arc<Context>) -> Self {
+        Self { volumes: Volumes::new(Arc::clone(&context)), context }
+    }
+
+    /// Some volumes with higher ids than `after`, of all or of those that had a name; and whether
+    /// there are more.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub(crate) async fn list(
+        &self,
+        name: Option<&VolumeName>,
+        after: VolumeId,
+    ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
+        let page = self.context.meta_log.read(|state| {
+            let mut rows = (state.trash_after(after))
+                .filter(|(volume, _)| name.is_none_or(|name| volume.name == *name))
+                .map(|(volume, _)| VolumeInfo::of(state, volume));
+            (rows.by_ref().take(BATCH_MAX).collect(), rows.next().is_some())
+        });
+        let (rows, has_more) = page.await?;
+        Ok((self.volumes.complete(rows), has_more))
+    }
+
+    /// Takes a volume out, by default under the name that it had. Succeeds also if an earlier call
+    /// has done that.
+    ///
+    /// # Errors
+    /// `NotFound`; `Exists` if the name is taken; `NoSpace` for a quota.
+    pub(crate) async fn restore(
+        &self,
+        id: VolumeId,
+        name: Option<VolumeName>,
+    ) -> Result<VolumeInfo, Refusal> {
+        name.iter().try_for_each(check_name)?;
+        self.context.may_use_pools("the trash").await?;
+
+        let due = |state: &MetaState| match (state.in_trash(id), state.volume(id)) {
+            (Some((volume, _)), _) => Ok(Some(name.clone().unwrap_or(volume.name.clone()))),
+            (_, Some(volume)) if name.as_ref().is_none_or(|it| *it == volume.name) => Ok(None),
+            _ => Err(not_in_trash(id)),
+        };
+        if let Some(name) = self.context.meta_log.peek(due)? {
+            self.log(TrashCommand::Restore(id, name.clone(), unix_ms())).await?;
+            tracing::info!(%name, %id, "volume restored from the trash");
+        }
+        self.volumes.get_by_id(id).await
+    }
+
+    /// Deletes those of these volumes for good that are in the trash.
+    ///
+    /// # Errors
+    /// `Invalid` for too many. `Precondition` if one was restored meanwhile.
+    pub(crate) async fn purge(&self, ids: Vec<VolumeId>) -> Result<(), Refusal> {
+        if ids.len() > BATCH_MAX {
+            return Err(Refusal::invalid(format!(
+                "purge at most {BATCH_MAX} volumes with one call: count={}",
+                ids.len()
+            )));
+        }
+        self.context.may_use_pools("the trash").await?;
+
+        let restored =
+            |state: &MetaState| ids.iter().find_map(|id| Some(state.volume(*id)?.name.clone()));
+        if let Some(name) = self.context.meta_log.peek(restored) {
+            return Err(Refusal::precondition(format!(
+                "the volume is not in the trash, so nothing was purged: name={name}"
+            )));
+        }
+        let names = self.names_of(&ids);
+        names.iter().for_each(|(_, name)| audited_call::note("name", name));
+        self.log(TrashCommand::Purge(ids)).await?;
+        self.note("operator", &names);
+        Ok(())
+    }
+
+    /// Purges what has expired, and what a pool needs. If that fails, the next tick tries again.
+    pub(in crate::ops) async fn tidy(&self) {
+        if self.context.meta_log.peek(MetaState::trash_count) == 0
+            || self.context.may_use_pools("the trash").await.is_err()
+        {
+            return;
+        }
+
+        if let Err(refusal) = self.expire().await.and(self.make_room().await) {
+            tracing::warn!(%refusal, "could not purge the trash");
+        }
+    }
+
+    async fn expire(&self) -> Result<(), Refusal> {
+        let now_ms = unix_ms();
+        let due: Vec<_> = self.context.meta_log.peek(|state| {
+            let due = state.trash().filter(|(_, trashed)| trashed.expires_ms <= now_ms);
+            due.map(|(volume, _)| volume.id).take(BATCH_MAX).collect()
+        });
+
+        if !due.is_empty() {
+            let names = self.names_of(&due);
+            self.log(TrashCommand::Expire(due, now_ms)).await?;
+            self.note("time", &names);
+        }
+        Ok(())
+    }
+
+    async fn make_room(&self) -> Result<(), Refusal> {
+        let context = &self.context;
+        let choose = |state: &_| trash_purge::victims(state, &context.topology(), Instant::now());
+        let mut victims = context.meta_log.peek(choose);
+        victims.truncate(EARLY_MAX);
+
+        for (id, name) in self.names_of(&victims) {
+            let details = [("name", name.as_str()), ("id", &id.to_string())];
+            let purge = self.log(TrashCommand::PurgeEarly(id, unix_ms()));
+            audit::unasked(context, "(space)", "trash.purge", &details, purge).await?;
+            context.metrics.pools.purged("space", 1);
+            tracing::warn!(
+                %name,
+                %id,
+                "volume purged from the trash before its time: a disk of its pool is more than \
+                 {PURGE_PERCENT} % full"
+            );
+        }
+        Ok(())
+    }
+
+    fn names_of(&self, ids: &[VolumeId]) -> Vec<(VolumeId, VolumeName)> {
+        self.context.meta_log.peek(|state| {
+            ids.iter().filter_map(|id| Some((*id, state.in_trash(*id)?.0.name.clone()))).collect()
+        })
+    }
+
+    fn note(&self, cause: &'static str, purged: &[(VolumeId, VolumeName)]) {
+        self.context.metrics.pools.purged(cause, purged.len());
+        for (id, name) in purged {
+            tracing::info!(%name, %id, cause, "volume purged from the trash");
+        }
+    }
+
+    async fn log(&self, command: TrashCommand) -> Result<(), Refusal> {
+        self.context.meta_log.propose(Command::Trash(command)).await.map(drop)
+    }
+}

@@ -1,0 +1,68 @@
+//! The service `Trash`. For the command line and orchestrators.
+
+use super::volumes::volume;
+use super::{Service, millis, optional};
+use crate::ops::volume::VolumeInfo;
+use crate::storage::audited_call;
+use spline_rpc::mds as pb;
+use spline_types::VolumeId;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl pb::trash_server::Trash for Service {
+    async fn list(
+        &self,
+        request: Request<pb::ListTrashRequest>,
+    ) -> Result<Response<pb::ListTrashReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("trash.list", async {
+            let (name, after) = (optional(&asked.name)?, VolumeId::new(asked.after));
+            let (page, has_more) = leadership.trash.list(name.as_ref(), after).await?;
+            Ok(pb::ListTrashReply {
+                entries: page.iter().filter_map(entry).collect(),
+                next: page.last().filter(|_| has_more).map(|last| last.volume.id.get()),
+                trash_time_ms: millis(leadership.volumes.trash_time()),
+            })
+        })
+        .await
+    }
+
+    async fn restore(
+        &self,
+        request: Request<pb::RestoreTrashRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("trash.restore", async {
+            let (id, name) = (VolumeId::new(asked.id), optional(&asked.name)?);
+            let restored = leadership.trash.restore(id, name).await?;
+            if asked.name.is_empty() {
+                audited_call::note("name", &restored.volume.name);
+            }
+            Ok(volume(&restored))
+        })
+        .await
+    }
+
+    async fn purge(
+        &self,
+        request: Request<pb::PurgeTrashRequest>,
+    ) -> Result<Response<pb::PurgeTrashReply>, Status> {
+        let ids = request.into_inner().ids.into_iter().map(VolumeId::new).collect();
+        let leadership = self.leadership().await?;
+        self.serve("trash.purge", async {
+            leadership.trash.purge(ids).await.map(|()| pb::PurgeTrashReply {})
+        })
+        .await
+    }
+}
+
+fn entry(info: &VolumeInfo) -> Option<pb::TrashEntry> {
+    let trashed = info.volume.trashed?;
+    Some(pb::TrashEntry {
+        volume: Some(volume(info)),
+        deleted_unix_ms: trashed.deleted_ms,
+        expires_unix_ms: trashed.expires_ms,
+    })
+}

@@ -1,0 +1,108 @@
+//! The commands about pools, the trash, quotas and labels. None is written before version 8.
+
+use crate::state::command::Members;
+use crate::state::command::snapshots::SnapshotDisposal;
+use crate::state::json_encoding::{id, ids, optional_text, text, texts};
+use crate::state::record::pools::Quota;
+use crate::state::record::snapshots::SnapshotId;
+use serde::{Deserialize, Serialize};
+use spline_types::{
+    ChunkserverId, DiskClass, Epoch, LabelChange, PoolId, PoolName, VolumeId, VolumeName,
+};
+
+/// A change of pools. Returns `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PoolCommand {
+    /// Records the class of a chunkserver's disk.
+    Classify(#[serde(with = "id")] ChunkserverId, #[serde(with = "text")] DiskClass),
+    /// Creates a pool with its first copysets.
+    Create {
+        /// Its name.
+        #[serde(with = "text")]
+        name: PoolName,
+        /// The class of its disks.
+        #[serde(with = "text")]
+        class: DiskClass,
+        /// Members of each copyset.
+        replicas: u32,
+        /// Those of the first ones.
+        copysets: Vec<Members>,
+    },
+    /// Replaces the settings of a pool.
+    Set {
+        /// The pool.
+        #[serde(with = "id")]
+        pool: PoolId,
+        /// Its name.
+        #[serde(with = "text")]
+        name: PoolName,
+        /// See [`crate::state::record::pools::Pool::class`].
+        #[serde(with = "optional_text")]
+        class: Option<DiskClass>,
+        /// See [`crate::state::record::pools::Pool::replicas`].
+        replicas: Option<u32>,
+    },
+    /// Creates further copysets in a pool other than `default`.
+    AddCopysets {
+        /// The pool.
+        #[serde(with = "id")]
+        pool: PoolId,
+        /// The number of all copysets on which the decision was based. Refused if it has changed.
+        existing: usize,
+        /// The members of each.
+        copysets: Vec<Members>,
+    },
+    /// Removes a pool without volumes. Its copysets go to `default`.
+    Remove {
+        /// The pool.
+        #[serde(with = "id")]
+        pool: PoolId,
+        /// The replicas that `default` has. They become a stored setting, because they could no
+        /// longer be told from its copysets.
+        default_replicas: u32,
+    },
+}
+
+/// A change of the trash. Returns `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrashCommand {
+    /// Frees the name of a volume, and keeps the rest.
+    Add {
+        /// The volume.
+        #[serde(with = "id")]
+        volume: VolumeId,
+        /// The epoch at which it was not in use. Refused if a session was opened since.
+        #[serde(with = "id")]
+        epoch: Epoch,
+        /// Without it, a volume with snapshots is refused.
+        snapshots: Option<SnapshotDisposal>,
+        /// Wall clock, milliseconds since 1970.
+        now_ms: u64,
+        /// When it is purged, likewise.
+        expires_ms: u64,
+    },
+    /// Gives a volume a name again, at this time.
+    Restore(#[serde(with = "id")] VolumeId, #[serde(with = "text")] VolumeName, u64),
+    /// Deletes those of these volumes that are in the trash.
+    Purge(#[serde(with = "ids")] Vec<VolumeId>),
+    /// Likewise, if they have expired by this time. One may have been restored and deleted again.
+    Expire(#[serde(with = "ids")] Vec<VolumeId>, u64),
+    /// Deletes a volume because its pool needs space, and notes that with this time.
+    PurgeEarly(#[serde(with = "id")] VolumeId, u64),
+}
+
+/// A change of what users say about volumes and snapshots. Returns `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AttributeCommand {
+    /// Changes the labels of a volume.
+    LabelVolume(#[serde(with = "id")] VolumeId, #[serde(with = "texts")] Vec<LabelChange>),
+    /// Changes those of a snapshot.
+    LabelSnapshot(SnapshotId, #[serde(with = "texts")] Vec<LabelChange>),
+    /// Protects a volume, or ends that.
+    Protect(#[serde(with = "id")] VolumeId, bool),
+    /// Sets the quota of a prefix. One without limits is removed.
+    SetQuota(String, Quota),
+}

@@ -1,0 +1,107 @@
+//! Quotas, and the sums of promised bytes that they and the pools have.
+//!
+//! The sums follow each change of a volume's row, so a check costs the same with any number of
+//! volumes.
+
+use super::MetaState;
+use super::record::Volume;
+use super::record::pools::{Promised, Quota};
+use super::row_key::Key;
+use crate::state::refusal::Refusal;
+use spline_types::{ByteSize, VolumeName};
+use std::collections::BTreeMap;
+
+/// Most quotas. One row has all of them.
+const QUOTAS_MAX: usize = 2000;
+
+/// The quotas by their prefixes.
+pub(crate) type Quotas = BTreeMap<String, Quota>;
+
+/// All beginnings of a name, and the name itself.
+fn prefixes(name: &VolumeName) -> impl Iterator<Item = &str> {
+    (1..=name.as_str().len()).filter_map(|end| name.as_str().get(..end))
+}
+
+impl MetaState {
+    /// The quotas.
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
+    }
+
+    /// Checks that a volume of this name and size fits into its quotas, in place of `old`. What
+    /// does not add to a quota passes even if that is exceeded already.
+    ///
+    /// # Errors
+    /// `NoSpace`, with the quota.
+    pub fn may_promise(
+        &self,
+        name: &VolumeName,
+        size: u64,
+        old: Option<&Volume>,
+    ) -> Result<(), Refusal> {
+        for (prefix, quota) in prefixes(name).filter_map(|it| self.quotas.get_key_value(it)) {
+            let counted = old.filter(|old| old.name.as_str().starts_with(prefix));
+            let more = size.saturating_sub(counted.map_or(0, |old| old.size));
+            let Promised { bytes, volumes } = quota.promised;
+
+            if let Some(max) = quota.max_volumes.filter(|max| counted.is_none() && volumes >= *max)
+            {
+                return Err(Refusal::no_space(format!(
+                    "the quota of {prefix} allows no more volumes; delete one, or raise it with \
+                     spline quota set: name={name} volumes={volumes} limit={max}"
+                )));
+            }
+            if let Some(max) = quota.max_bytes.filter(|max| more > 0 && bytes + more > *max) {
+                return Err(Refusal::no_space(format!(
+                    "the quota of {prefix} has {} of {} left, and {} are needed; delete volumes, or \
+                     raise it with spline quota set: name={name}",
+                    ByteSize(max.saturating_sub(bytes)),
+                    ByteSize(max),
+                    ByteSize(more)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_quota(&mut self, prefix: &str, mut quota: Quota) -> Result<(), Refusal> {
+        if quota.max_bytes.is_none() && quota.max_volumes.is_none() {
+            self.quotas.remove(prefix);
+        } else if self.quotas.len() >= QUOTAS_MAX && !self.quotas.contains_key(prefix) {
+            return Err(Refusal::no_space(format!(
+                "the cluster has too many quotas, remove some: limit={QUOTAS_MAX}"
+            )));
+        } else {
+            quota.promised = Promised::default();
+            for volume in self.volumes.values().filter(|it| it.name.as_str().starts_with(prefix)) {
+                quota.promised.count(volume.size, true);
+            }
+            self.quotas.insert(prefix.to_owned(), quota);
+        }
+
+        self.changed.insert(Key::Quotas);
+        Ok(())
+    }
+
+    /// Adds a volume to the sums of its pool and its quotas, or takes it out.
+    pub(super) fn count_promise(&mut self, volume: &Volume, exists: bool) {
+        if let Ok(pool) = self.pools.get_mut(volume.attributes.pool) {
+            pool.promised.count(volume.size, exists);
+        }
+        for prefix in prefixes(&volume.name) {
+            if let Some(quota) = self.quotas.get_mut(prefix) {
+                quota.promised.count(volume.size, exists);
+            }
+        }
+    }
+
+    /// Computes all sums from the rows.
+    pub(super) fn count_promises(&mut self) {
+        self.pools.iter_mut().for_each(|pool| pool.promised = Promised::default());
+        self.quotas.values_mut().for_each(|quota| quota.promised = Promised::default());
+
+        let volumes = std::mem::take(&mut self.volumes);
+        volumes.values().for_each(|volume| self.count_promise(volume, true));
+        self.volumes = volumes;
+    }
+}

@@ -1,0 +1,96 @@
+//! The rows of pools and quotas, and what the row of a volume has for pools, labels and the trash.
+//! None is written before format 8.
+
+use super::is_zero;
+use crate::state::json_encoding::{id, optional_text, text};
+use serde::{Deserialize, Serialize};
+use spline_types::{DiskClass, Labels, PoolId, PoolName};
+use std::ops::Not;
+
+/// A pool: the disks of one class, and the copysets on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    /// Its id.
+    #[serde(with = "id")]
+    pub id: PoolId,
+    /// Its name.
+    #[serde(with = "text")]
+    pub name: PoolName,
+    /// No other pool has it. `None`, only for `default`: all disks that no other pool has.
+    #[serde(with = "optional_text")]
+    pub class: Option<DiskClass>,
+    /// Members of each copyset. `None` for `default`, which follows the cluster's setting.
+    pub replicas: Option<u32>,
+    /// The last volume that was purged from the trash because the pool needed space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub purged: Option<EarlyPurge>,
+    /// Its volumes. Not stored, but counted when the state is loaded.
+    #[serde(skip)]
+    pub promised: Promised,
+}
+
+/// A purge before its time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlyPurge {
+    /// The name that the volume had.
+    pub name: String,
+    /// Wall clock, milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+/// The limits of all volumes whose names have some prefix.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quota {
+    /// Of the sum of their sizes.
+    pub max_bytes: Option<u64>,
+    /// Of their number.
+    pub max_volumes: Option<u64>,
+    /// Those volumes. Not stored, but counted when the state is loaded.
+    #[serde(skip)]
+    pub promised: Promised,
+}
+
+/// Some volumes, none of which is in the trash.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Promised {
+    /// The sum of their sizes.
+    pub bytes: u64,
+    /// Their number.
+    pub volumes: u64,
+}
+
+impl Promised {
+    /// Counts a volume of this size, or takes that back.
+    pub(in crate::state) fn count(&mut self, size: u64, exists: bool) {
+        let step = if exists { u64::wrapping_add } else { u64::wrapping_sub };
+        (self.bytes, self.volumes) = (step(self.bytes, size), step(self.volumes, 1));
+    }
+}
+
+/// What users say about a volume, beside its name, size and limits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Attributes {
+    /// Where its segments are placed. Never changes.
+    #[serde(with = "id", skip_serializing_if = "is_zero")]
+    pub pool: PoolId,
+    /// Its labels.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
+    /// It is neither deleted nor rolled back.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub protected: bool,
+}
+
+/// How a volume has come into the trash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trashed {
+    /// When it was deleted. Wall clock, milliseconds since 1970.
+    pub deleted_ms: u64,
+    /// When it is purged, likewise.
+    pub expires_ms: u64,
+    /// Its snapshots keep their names, and outlive it. Otherwise they are in the trash with it.
+    pub keeps_snapshots: bool,
+    /// It was being flattened, which goes on if it is restored.
+    pub was_flattening: bool,
+}

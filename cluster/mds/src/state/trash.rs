@@ -1,0 +1,129 @@
+//! The trash. A volume there has lost its name and its session, and keeps all else. Copysets hear
+//! of its deletion only when it is purged.
+
+use super::MetaState;
+use super::record::Volume;
+use super::record::pools::{EarlyPurge, Trashed};
+use super::row_key::Key;
+use crate::state::command::pools::TrashCommand;
+use crate::state::command::snapshots::SnapshotDisposal;
+use crate::state::command::{Answer, Outcome};
+use crate::state::refusal::Refusal;
+use spline_types::{VolumeId, VolumeName};
+use std::cmp::Reverse;
+use std::ops::Bound::{Excluded, Unbounded};
+
+impl MetaState {
+    /// The volumes in the trash, by id.
+    pub fn trash(&self) -> impl Iterator<Item = (&Volume, Trashed)> {
+        self.trash_after(VolumeId::default())
+    }
+
+    /// Those of them with a higher id.
+    pub fn trash_after(&self, id: VolumeId) -> impl Iterator<Item = (&Volume, Trashed)> {
+        let later = self.trash.range((Excluded(id), Unbounded));
+        later.filter_map(|(_, volume)| Some((volume, volume.trashed?)))
+    }
+
+    /// A volume in the trash.
+    pub fn in_trash(&self, id: VolumeId) -> Option<(&Volume, Trashed)> {
+        self.trash.get(&id).and_then(|volume| Some((volume, volume.trashed?)))
+    }
+
+    /// Number of volumes in the trash.
+    pub fn trash_count(&self) -> usize {
+        self.trash.len()
+    }
+
+    /// Whether a volume exists, or can be restored from the trash.
+    pub fn has_content(&self, id: VolumeId) -> bool {
+        self.volumes.contains_key(&id) || self.trash.contains_key(&id)
+    }
+
+    pub(super) fn change_trash(&mut self, command: &TrashCommand) -> Outcome {
+        self.require_pools("the trash")?;
+        match *command {
+            TrashCommand::Add { volume, epoch, snapshots, now_ms, expires_ms } => {
+                self.may_delete(volume, epoch, snapshots)?;
+                let trashed = Trashed {
+                    deleted_ms: now_ms,
+                    expires_ms,
+                    keeps_snapshots: snapshots == Some(SnapshotDisposal::Keep),
+                    was_flattening: self.task_table.flatten_of(volume).is_some(),
+                };
+                self.change_volume(volume, |volume| {
+                    // After a forced deletion, its gateway may still write.
+                    volume.lineage.taken |= volume.session.take().is_some();
+                    volume.trashed = Some(trashed);
+                });
+            }
+            TrashCommand::Restore(id, ref name, now_ms) => {
+                let (volume, _) = self.in_trash(id).ok_or_else(|| not_in_trash(id))?;
+                self.may_take_name(id, name)?;
+                self.may_promise(name, volume.size, None)?;
+                self.take_out(id, name.clone(), now_ms);
+            }
+            TrashCommand::Purge(ref ids) => ids.iter().for_each(|id| self.purge(*id)),
+            TrashCommand::Expire(ref ids, now_ms) => {
+                for id in ids {
+                    if self.in_trash(*id).is_some_and(|(_, it)| it.expires_ms <= now_ms) {
+                        self.purge(*id);
+                    }
+                }
+            }
+            TrashCommand::PurgeEarly(id, at_ms) => {
+                let (volume, _) = self.in_trash(id).ok_or_else(|| not_in_trash(id))?;
+                let (pool, name) = (volume.attributes.pool, volume.name.to_string());
+                self.pools.get_mut(pool)?.purged = Some(EarlyPurge { name, at_ms });
+                self.changed.insert(Key::Pools);
+                self.purge(id);
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    fn may_take_name(&self, id: VolumeId, name: &VolumeName) -> Result<(), Refusal> {
+        if self.names.contains_key(name) {
+            return Err(Refusal::exists(format!(
+                "a volume of this name exists; rename that one, or restore this one under another \
+                 name with --as: name={name}"
+            )));
+        }
+        self.may_rename(id, name)
+    }
+
+    fn take_out(&mut self, id: VolumeId, name: VolumeName, now_ms: u64) {
+        let was_flattening = self.in_trash(id).is_some_and(|(_, it)| it.was_flattening);
+        self.change_volume(id, |volume| (volume.name, volume.trashed) = (name, None));
+        if was_flattening {
+            self.resume_flatten(id, now_ms);
+        }
+    }
+
+    fn purge(&mut self, id: VolumeId) {
+        if let Some((_, Trashed { keeps_snapshots, .. })) = self.in_trash(id) {
+            let fate =
+                if keeps_snapshots { SnapshotDisposal::Keep } else { SnapshotDisposal::Delete };
+            self.dispose(id, fate);
+        }
+    }
+
+    /// Takes all volumes out of the trash of a restored backup. Any of them may have been taken out
+    /// after the backup was made, and nobody could tell.
+    pub(super) fn restore_whole_trash(&mut self, now_ms: u64) {
+        let mut all = Vec::from_iter(self.trash().map(|(volume, it)| (it, volume.clone())));
+        all.sort_by_key(|(trashed, _)| Reverse(trashed.deleted_ms));
+
+        for (_, Volume { id, name, .. }) in all {
+            let own = self.may_take_name(id, &name).map(|()| name);
+            if let Ok(name) = own.or_else(|_| self.found_name(id)) {
+                self.take_out(id, name, now_ms);
+            }
+        }
+    }
+}
+
+/// The refusal for an id that the trash does not have.
+pub(crate) fn not_in_trash(id: VolumeId) -> Refusal {
+    Refusal::not_found(format!("the trash has no such volume, see spline trash ls: id={id}"))
+}
