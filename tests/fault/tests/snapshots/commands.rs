@@ -61,6 +61,15 @@ impl Shell {
             .with_context(|| line.to_owned())
     }
 
+    /// Repeats a line until it succeeds with such an answer.
+    pub(crate) fn until(&self, line: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
+        wait_until(line, RECOVERY_LIMIT, || {
+            let said = self.json(line)?;
+            ensure!(holds(&said), "{said}");
+            Ok(Some(()))
+        })
+    }
+
     /// The names in a list.
     pub(crate) fn names(&self, line: &str) -> anyhow::Result<String> {
         Ok(list(&self.json(line)?)

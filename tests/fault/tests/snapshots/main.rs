@@ -1,4 +1,4 @@
-//! Snapshots, clones and backups, with real processes. One file for each aspect.
+//! Snapshots, clones, backups, pools and the trash, with real processes. One file for each aspect.
 
 mod backup_fixture;
 mod backups;
@@ -8,9 +8,11 @@ mod exports;
 mod history;
 mod lost_cluster;
 mod old_metadata;
+mod pools;
 mod replicas;
 mod schedules;
 mod system;
 mod tasks;
 mod transfer;
+mod trash;
 mod volume_io;

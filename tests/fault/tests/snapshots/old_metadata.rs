@@ -11,7 +11,7 @@ use std::path::Path;
 
 const SIZE: usize = 1 << 20;
 
-fn restore(cluster: &mut Cluster, source: &Path) -> anyhow::Result<()> {
+pub(crate) fn restore(cluster: &mut Cluster, source: &Path) -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     fs::remove_dir_all(cluster.metadata_dir(0))?;
     tool::run(cluster.mds.command().arg("restore").arg(source))?;

@@ -42,14 +42,6 @@ fn end(mut child: Child, signal: Signal) -> anyhow::Result<Output> {
     Ok(child.wait_with_output()?)
 }
 
-fn until(sh: &Shell, line: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
-    wait_until(line, RECOVERY_LIMIT, || {
-        let said = sh.json(line)?;
-        ensure!(holds(&said), "{said}");
-        Ok(Some(()))
-    })
-}
-
 #[test]
 fn raw_images_come_back_as_they_were() -> anyhow::Result<()> {
     let sh = Shell(volume_io::start()?);
@@ -182,7 +174,7 @@ fn habits(sh: &Shell) -> anyhow::Result<()> {
     let said = sh.script(
         "spline volume create pool/a --size 2M 2>&1; spline volume create pool/b 1M 2>&1",
     )?;
-    assert_eq!(said.matches("there are no pools").count(), 1, "{said}");
+    assert_eq!(said.matches("--pool chooses a pool").count(), 1, "{said}");
     sh.json("snap create pool/a@x")?;
     assert_eq!(sh.json("volume resize pool/a +3M")?["size_bytes"], 5 << 20);
     sh.refuses("volume resize pool/a -1M", 2, "can not shrink")?;
@@ -210,9 +202,7 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
 
     for signal in [Signal::INT, Signal::KILL] {
         let load = begin(&sh, "volume load - half", &vec![7; 2 << 20])?;
-        until(&sh, "volume ls", |all| {
-            all[0]["name"] != "vm1" && all[0]["segments_allocated"] == 1
-        })?;
+        sh.until("volume ls", |all| all[0]["name"] != "vm1" && all[0]["segments_allocated"] == 1)?;
         ensure!(sh.names("volume ls")?.starts_with("loading-"));
         let mut save = begin(&sh, "volume save vm1 -", &[])?;
         save.stdout.as_mut().context("a pipe")?.read_exact(&mut [0])?;
@@ -222,14 +212,14 @@ fn interrupted_commands_leave_nothing() -> anyhow::Result<()> {
             assert_eq!(sh.names("volume ls")?, "vm1");
         }
     }
-    until(&sh, "volume ls", |all| all[0]["name"] == "vm1")?;
-    until(&sh, "snap ls --all", |all| *all == json!([]))?;
+    sh.until("volume ls", |all| all[0]["name"] == "vm1")?;
+    sh.until("snap ls --all", |all| *all == json!([]))?;
 
     // Without chunkservers a save waits.
     sh.0.chunkservers.iter().try_for_each(|it| it.stop())?;
     sh.script("echo old > out")?;
     let save = begin(&sh, "volume save vm1 out --overwrite", &[])?;
-    let waits = until(&sh, "snap ls --all", |all| all[0]["hidden"] == true);
+    let waits = sh.until("snap ls --all", |all| all[0]["hidden"] == true);
     ensure_refusal(&end(save, Signal::TERM)?, 1, "no file was written").and(waits)?;
     assert_eq!(sh.script("test ! -e *.partial; cat out")?, "old\n");
     Ok(())

@@ -1,6 +1,6 @@
 //! Diffs: those made here record by record, and those that Ceph's own `rbd` writes and reads.
 
-use super::{begin, compare, end, until};
+use super::{begin, compare, end};
 use crate::commands::{Shell, ensure_refusal};
 use crate::volume_io;
 use anyhow::ensure;
@@ -129,7 +129,7 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
             "spline volume save vm1 now --overwrite; cmp -n {} now model",
             quarters * 340_000
         );
-        until(sh, "volume info vm1", |volume| !volume["session"].is_null())?;
+        sh.until("volume info vm1", |volume| !volume["session"].is_null())?;
         wait_until("a part to be written", RECOVERY_LIMIT, || sh.script(&arrived).map(Some))?;
         if signal == Signal::INT {
             sh.refuses("volume load diff vm1", 5, "by=load:")?;
