@@ -62,7 +62,7 @@ impl Snapshots {
         let attempt = async || {
             // A cut waits for the gateway of a host that has died, until another has the volume.
             volumes.replace_lost_guests();
-            self.calls.mds.cut(&names, false).await
+            self.calls.mds.cut(&names, false, &[]).await
         };
         self.calls.persist(&what, attempt).await;
 
@@ -145,12 +145,19 @@ impl Snapshots {
         }
     }
 
-    /// Reads the snapshots of a volume for the last time.
-    pub(super) async fn forget(&mut self, volume: &Volume) {
+    /// Reads the snapshots of a volume before it is deleted, and returns them.
+    pub(super) async fn forget(&mut self, volume: &Volume) -> Vec<Snapshot> {
+        let mut forgotten = Vec::new();
         while let Some(at) = self.all.iter().position(|it| it.volume.name == volume.name) {
             self.read(at).await;
-            self.all.remove(at);
+            forgotten.push(self.all.remove(at));
         }
+        forgotten
+    }
+
+    /// Notes snapshots that are back from the trash.
+    pub(super) fn remember(&mut self, snapshots: Vec<Snapshot>) {
+        self.all.extend(snapshots);
     }
 
     pub(super) async fn delete_any(&mut self) -> bool {
@@ -197,7 +204,8 @@ impl Snapshots {
 
         let (Snapshot { name: source, .. }, content) = self.read_any(volumes).await;
         let name = self.calls.new_name("clone");
-        let clone = async || self.calls.mds.create_clone(&source, &name, None).await;
+        let attributes = super::pools::any_attributes(&self.calls);
+        let clone = async || self.calls.mds.create_clone(&source, &name, None, &attributes).await;
         self.calls.persist(&format!("clone {source} as {name}"), clone).await;
         volumes.add(name, Some(content));
         true
