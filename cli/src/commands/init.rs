@@ -14,6 +14,7 @@ use crate::ui::output::{Output, list};
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use spline_trust::{Credentials, HostDir, HostName};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// Longest wait for the host's certificate, which takes a second.
@@ -69,6 +70,16 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
 
     let mut report = Report::default();
     let connect = || mds_connection::connect_as(global, output);
+    if disks::all()?.is_empty() {
+        // A file does not go along when the metadata is restored on another host.
+        let store = async {
+            let client = connect().await?;
+            let mut settings = client.settings(BTreeMap::new()).await?;
+            settings.retain(|key, value| key == "trash_time" && value != "0s");
+            anyhow::Ok(client.settings(settings).await?)
+        };
+        steps.take("store trash_time in the metadata".into(), store).await?;
+    }
     if !names.is_empty() {
         let invite = async { invitation::for_start(&connect().await?, &names, false).await };
         let what = format!("invite those of {} that have not joined", list(&names));

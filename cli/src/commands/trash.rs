@@ -106,10 +106,7 @@ pub(crate) async fn run(
             output.print(&entries, |entries| list(entries, is_off, unix_ms()))
         }
         TrashCommand::Restore { entry, new_name } => {
-            let id = match entry.id {
-                Some(id) => id,
-                None => entry.find(&client).await?[0].volume.id,
-            };
+            let id = entry.find(&client).await?[0].volume.id;
             let volume = client.restore_from_trash(id, new_name.as_ref()).await?;
             output.print(&volume, |volume| format!("restored {}", volume.name))
         }

@@ -440,6 +440,7 @@ mod tests {
             segments_allocated: 2,
             bytes_stored: 3 << 19,
             limits: Limits::read("iops=500"),
+            pool: "fast".into(),
             ..Volume::default()
         }
     }
@@ -458,11 +459,11 @@ mod tests {
         let mut pages = list::Pages::default();
         let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
         let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  \
-                        SNAPSHOTS  PARENT\n\
+                        SNAPSHOTS  PARENT  POOL  LABELS\n\
                         a-longer-name  10 GiB  1.5 MiB   4096  wait            -                \
-                        2  a@b\n\
+                        2  a@b     fast  -\n\
                         disk0          10 GiB  1.5 MiB   4096  wait            -                \
-                        0  -\n";
+                        0  -       fast  -\n";
         assert_eq!(text, expected);
     }
 

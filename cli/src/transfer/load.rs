@@ -60,6 +60,11 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
     let mut loader = Loader { cluster, name, source, interrupt: Interrupt::catch()? };
 
     let exists = exists(cluster, name, [&from, &to]).await?;
+    let attributes = args.attributes.get();
+    if let Some(pool) = attributes.pool.as_ref().filter(|_| exists) {
+        ensure!(cluster.mds.get(name).await?.pool == pool.as_str(), differs(name));
+    }
+
     let result = to.as_ref().or(from.is_none().then_some(name)).filter(|_| exists);
     let outcome = if let Some(result) = result
         && let Some(reader) = if_found(cluster.open(result).await)?
@@ -73,13 +78,16 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
             BlockSizeArg::B512 => BlockSize::B512,
             BlockSizeArg::B4096 => BlockSize::B4096,
         };
-        loader.create(block_size, &args.attributes.get()).await?
+        loader.create(block_size, &attributes).await?
     };
 
     let (format, image_bytes) = (loader.source.format, loader.source.size());
     // Clears the line of its progress.
     drop(loader);
-    let volume = cluster.mds.get(name).await?;
+    let volume = match &attributes.labels[..] {
+        labels @ [_, ..] if exists => cluster.mds.label(name, labels).await?,
+        _ => cluster.mds.get(name).await?,
+    };
     let shown = to.as_ref().unwrap_or(name);
     let (written_bytes, existed, line) = match outcome {
         Outcome::Existed => (0, true, format!("{shown} has this content already")),

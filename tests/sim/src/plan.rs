@@ -191,7 +191,7 @@ impl Plan {
     /// A run with a trash, and with either pools and quotas, or too little space.
     fn with_trash(self) -> Self {
         use Step::*;
-        let trash_time = Duration::from_secs(one_of(&[5, 30, 90]));
+        let trash_time = Duration::from_secs(one_of(&[15, 30, 90]));
         let plan = Self { level: Level::POOLS.get(), trash_time, trims: false, ..self };
         if chance(0.25) {
             let volume_steps =

@@ -10,8 +10,8 @@ use crate::state::record::pools::Pool;
 use serde_json::Value;
 use spline_types::{Level, PoolId};
 
-/// The keys, each with the level from which it may be stored. A build fails to lead if one is stored
-/// that it does not know.
+/// The keys, each with the level from which it may be stored. A build fails to lead if one is
+/// stored that it does not know.
 const KEYS: [(&str, Level); 15] = [
     ("copysets", Level::FIRST),
     ("replicas", Level::FIRST),

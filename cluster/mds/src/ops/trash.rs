@@ -16,23 +16,29 @@ use crate::storage::audited_call;
 use spline_types::{VolumeId, VolumeName};
 use std::sync::Arc;
 use std::time::Instant;
+use tokio::sync::Mutex;
 
 /// Most volumes of a page or a command.
 const BATCH_MAX: usize = 1000;
 /// Most early purges of one tick. Each has an entry in the audit log.
 const EARLY_MAX: usize = 64;
+/// Looking for full disks holds up heartbeats, so it gets only one part in so many of the time.
+const LOOK_SHARE: u32 = 50;
 
 /// The operations on the trash.
 #[derive(Clone)]
 pub(crate) struct Trash {
     context: Arc<Context>,
     volumes: Volumes,
+    /// When to look for full disks again.
+    next_look: Arc<Mutex<Instant>>,
 }
 
 impl Trash {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        Self { volumes: Volumes::new(Arc::clone(&context)), context }
+        let next_look = Arc::new(Mutex::new(Instant::now()));
+        Self { volumes: Volumes::new(Arc::clone(&context)), context, next_look }
     }
 
     /// Some volumes with higher ids than `after`, of all or of those that had a name; and whether
@@ -136,9 +142,15 @@ impl Trash {
     }
 
     async fn make_room(&self) -> Result<(), Refusal> {
-        let context = &self.context;
-        let choose = |state: &_| trash_purge::victims(state, &context.topology(), Instant::now());
+        let (context, now) = (&self.context, Instant::now());
+        let mut next_look = self.next_look.lock().await;
+        if now < *next_look {
+            return Ok(());
+        }
+
+        let choose = |state: &_| trash_purge::victims(state, &context.topology(), now);
         let mut victims = context.meta_log.peek(choose);
+        *next_look = now + now.elapsed() * LOOK_SHARE;
         victims.truncate(EARLY_MAX);
 
         for (id, name) in self.names_of(&victims) {
@@ -149,7 +161,7 @@ impl Trash {
             tracing::warn!(
                 %name,
                 %id,
-                "volume purged from the trash before its time: a disk of its pool is more than \
+                "volume purged from the trash before its time: a disk of its pool is full, or more than \
                  {PURGE_PERCENT} % full"
             );
         }

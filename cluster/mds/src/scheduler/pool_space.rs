@@ -120,12 +120,9 @@ mod tests {
 
     /// GiB that fit on disks of these zones, hosts and GiB.
     fn usable(replicas: usize, all: &[(&str, &str, u64)]) -> u64 {
-        let disk = |((zone, host, _), id): (&(_, _, _), u32)| Disk {
-            id: ChunkserverId::new(id),
-            zone,
-            host,
-        };
-        let disks = Vec::from_iter(all.iter().zip(0..).map(disk));
+        let ids = (0..).map(ChunkserverId::new);
+        let disks = all.iter().zip(ids).map(|(&(zone, host, _), id)| Disk { id, zone, host });
+        let disks = Vec::from_iter(disks);
         replicated(&disks, replicas, |id| all[id.get() as usize].2 << 30) >> 30
     }
 

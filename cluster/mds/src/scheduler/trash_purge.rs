@@ -1,15 +1,15 @@
 //! Chooses what leaves the trash before its time. Pure.
 //!
 //! A disk refuses writes when it is full, whatever room its pool has elsewhere. So the rule is
-//! about disks: while one is more than [`PURGE_PERCENT`] full, the volume with data there that was
-//! deleted first is purged. Data that is on its way out does not count, so no more is purged than
-//! is needed, however long the space takes to come back.
+//! about disks: while one is full, or more than [`PURGE_PERCENT`] full, the volume with data there
+//! that was deleted first is purged. Data that is on its way out does not count, so no more is
+//! purged than is needed, however long the space takes to come back.
 
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
 use spline_types::limits::CHUNK_BYTES;
-use spline_types::{ChunkserverId, VolumeId};
-use std::collections::BTreeMap;
+use spline_types::{ChunkserverId, CopysetId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 /// How full a disk may be while the trash has data there.
@@ -21,22 +21,30 @@ pub(crate) fn victims(state: &MetaState, topology: &Topology, now: Instant) -> V
     // By the time of deletion, what each volume has on each of those disks.
     let mut candidates = BTreeMap::<(u64, VolumeId), BTreeMap<ChunkserverId, u64>>::new();
 
+    let stored = state.trash().filter(|(volume, _)| topology.bytes_of_volume(volume.id) > 0);
+    let pools = BTreeSet::from_iter(stored.map(|(volume, _)| volume.attributes.pool));
+    let mut contents = BTreeMap::new();
+
     for id in state.chunkservers().map(|it| it.id).filter(|id| topology.is_up(*id, now)) {
         let Some(report) = topology.last_report(id) else { continue };
-        // A small disk is full earlier, when it has no room for another chunk.
-        let limit = (report.capacity / 100 * PURGE_PERCENT)
-            .min(report.capacity.saturating_sub(CHUNK_BYTES.into()));
-        if report.used <= limit {
+        let mut limit = report.capacity / 100 * PURGE_PERCENT;
+        if report.full {
+            // Its spare space may be more than the rest.
+            limit = limit.min(report.used.saturating_sub(CHUNK_BYTES.into()));
+        }
+        let held = || state.copysets_of(id).filter(|(_, row)| row.servers().contains(&id));
+        if report.used <= limit || !held().any(|(_, row)| pools.contains(&row.pool)) {
             continue;
         }
 
         let mut staying = 0u64;
-        let held = state.copysets_of(id).filter(|(_, row)| row.servers().contains(&id));
-        for (volume, bytes) in held.flat_map(|(copyset, _)| topology.volumes_in(copyset)) {
-            staying = staying.saturating_add(if is_leaving(state, *volume) { 0 } else { *bytes });
-            if let Some((_, trashed)) = state.in_trash(*volume) {
-                let there = candidates.entry((trashed.deleted_ms, *volume)).or_default();
-                there.insert(id, bytes.saturating_add(there.get(&id).copied().unwrap_or(0)));
+        for (copyset, _) in held() {
+            let content =
+                contents.entry(copyset).or_insert_with(|| Content::of(copyset, state, topology));
+            staying = staying.saturating_add(content.staying);
+            for (key, bytes) in &content.trash {
+                let there = candidates.entry(*key).or_default().entry(id).or_default();
+                *there = there.saturating_add(*bytes);
             }
         }
         excess.insert(id, staying.saturating_sub(limit));
@@ -52,6 +60,30 @@ pub(crate) fn victims(state: &MetaState, topology: &Topology, now: Instant) -> V
         }
     }
     victims
+}
+
+/// What a copyset holds.
+#[derive(Default)]
+struct Content {
+    /// Bytes that are not on their way out.
+    staying: u64,
+    /// The bytes of each volume in the trash, with the time of its deletion.
+    trash: Vec<((u64, VolumeId), u64)>,
+}
+
+impl Content {
+    fn of(copyset: CopysetId, state: &MetaState, topology: &Topology) -> Self {
+        let mut content = Self::default();
+        for (volume, bytes) in topology.volumes_in(copyset) {
+            if !is_leaving(state, *volume) {
+                content.staying = content.staying.saturating_add(*bytes);
+            }
+            if let Some((_, trashed)) = state.in_trash(*volume) {
+                content.trash.push(((trashed.deleted_ms, *volume), *bytes));
+            }
+        }
+        content
+    }
 }
 
 /// Whether a volume is deleted, and copysets may yet free some of its data.

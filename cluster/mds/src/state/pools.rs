@@ -184,6 +184,11 @@ impl MetaState {
         self.changed.insert(Key::Chunkserver(id));
     }
 
+    /// Whether any chunk is assigned to a copyset of this pool.
+    pub fn has_chunks_in(&self, pool: PoolId) -> bool {
+        self.copysets.values().any(|row| row.pool == pool && row.chunks > 0)
+    }
+
     fn remove_pool(&mut self, id: PoolId, default_replicas: u32) -> Result<(), Refusal> {
         let name = self.pools.get_mut(id)?.name.clone();
         if let Some(volume) = self.owners().find(|volume| volume.attributes.pool == id) {
@@ -197,6 +202,14 @@ impl MetaState {
             return Err(Refusal::in_use(format!(
                 "the pool holds {remedy} first: pool={name} volume={}",
                 volume.name
+            )));
+        }
+
+        // Copysets with chunks get new data at once, although they may have too few members.
+        if self.has_chunks_in(id) {
+            return Err(Refusal::in_use(format!(
+                "the pool still frees the space of deleted volumes; try again later, and see spline \
+                 cluster status if that lasts: pool={name}"
             )));
         }
 

@@ -51,7 +51,9 @@ impl MetaState {
                      spline quota set: name={name} volumes={volumes} limit={max}"
                 )));
             }
-            if let Some(max) = quota.max_bytes.filter(|max| more > 0 && bytes + more > *max) {
+            if let Some(max) =
+                quota.max_bytes.filter(|max| more > 0 && bytes.saturating_add(more) > *max)
+            {
                 return Err(Refusal::no_space(format!(
                     "the quota of {prefix} has {} of {} left, and {} are needed; delete volumes, or \
                      raise it with spline quota set: name={name}",

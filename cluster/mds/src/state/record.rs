@@ -282,8 +282,7 @@ pub struct Restored {
     /// The last volume id that the backup knew. A volume with a lower id and without a row was
     /// deleted.
     pub last_volume: u64,
-    /// The last copyset id that the backup knew; 0 if an older build has restored it. Readers that
-    /// do not know it ignore it.
+    /// The last copyset id that the backup knew; 0 below the level of pools.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub last_copyset: u32,
     /// Copysets for which no inventory waits any more.

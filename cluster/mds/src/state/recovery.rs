@@ -29,8 +29,8 @@ impl MetaState {
     pub fn begin_recovery(&mut self, now_ms: u64) {
         self.restore_whole_trash(now_ms);
         let unfinished = self.counters.restored.take().filter(|restored| restored.recovering);
-        let known =
-            (self.counters.last_volume, self.copysets.keys().last().map_or(0, |id| id.get()));
+        let last_copyset = self.copysets.keys().last().filter(|_| self.has_pools());
+        let known = (self.counters.last_volume, last_copyset.map_or(0, |id| id.get()));
         let (last_volume, last_copyset) =
             unfinished.map_or(known, |restored| (restored.last_volume, restored.last_copyset));
         self.counters.restored =

@@ -61,7 +61,8 @@ pub struct TaskTable {
     /// The last ones that have.
     pub ended: BTreeMap<RowId, Task>,
     stores: BTreeMap<RowId, Store>,
-    /// The schedules. That of a volume in the trash rests. For a moment, one may outlive its volume.
+    /// The schedules. That of a volume in the trash rests. For a moment, one may outlive its
+    /// volume.
     pub schedules: BTreeMap<RowId, Schedule>,
     /// The pins.
     pub pins: BTreeMap<RowId, Pin>,

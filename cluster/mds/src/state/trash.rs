@@ -10,8 +10,10 @@ use crate::state::command::snapshots::SnapshotDisposal;
 use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::{VolumeId, VolumeName};
-use std::cmp::Reverse;
 use std::ops::Bound::{Excluded, Unbounded};
+
+/// The label for the name of a volume that a restore of the metadata has taken out.
+const DELETED_AS: &str = "deleted-as";
 
 impl MetaState {
     /// The volumes in the trash, by id.
@@ -109,15 +111,15 @@ impl MetaState {
     }
 
     /// Takes all volumes out of the trash of a restored backup. Any of them may have been taken out
-    /// after the backup was made, and nobody could tell.
+    /// after the backup was made, and nobody could tell. Or a newer volume may have taken its name,
+    /// whose guest must not get the old data: so that name goes into a label.
     pub(super) fn restore_whole_trash(&mut self, now_ms: u64) {
-        let mut all = Vec::from_iter(self.trash().map(|(volume, it)| (it, volume.clone())));
-        all.sort_by_key(|(trashed, _)| Reverse(trashed.deleted_ms));
-
-        for (_, Volume { id, name, .. }) in all {
-            let own = self.may_take_name(id, &name).map(|()| name);
-            if let Ok(name) = own.or_else(|_| self.found_name(id)) {
+        for (id, old) in Vec::from_iter(self.trash().map(|(it, _)| (it.id, it.name.to_string()))) {
+            if let Ok(name) = self.found_name(id) {
                 self.take_out(id, name, now_ms);
+                self.change_volume(id, |volume| {
+                    volume.attributes.labels.insert(DELETED_AS.into(), old);
+                });
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Deleted volumes come back from the trash, until their time is over or their pool needs the space.
-//! Protection, quotas and labels.
+//! Deleted volumes come back from the trash, until their time is over or their pool needs the
+//! space. Protection, quotas and labels.
 
 use crate::commands::Shell;
 use crate::volume_io::{content, write};
@@ -86,18 +86,18 @@ fn expiry(sh: &Shell) -> anyhow::Result<()> {
 
 #[test]
 fn a_nearly_full_pool_purges_the_oldest_and_no_more() -> anyhow::Result<()> {
-    // The limit is a chunk below that.
+    // Half of that is spare, so the guest's last write fills the disks.
     let sh = start("capacity = \"64M\"\n")?;
-    for (name, mib) in [("empty", 0), ("oldest", 16), ("newer", 16)] {
+    for (name, mib) in [("empty", 0), ("oldest", 16), ("newer", 8)] {
         sh.0.create_volume(name, "16M")?;
         write(&sh.0, name, 0, &vec![1; mib * MIB])?;
         sh.json(&format!("volume rm {name} --yes"))?;
     }
     sh.0.create_volume("guest", "20M")?;
-    write(&sh.0, "guest", 0, &vec![2; 16 * MIB + 4096])?;
+    write(&sh.0, "guest", 0, &vec![2; 8 * MIB + 4096])?;
 
     sh.until("df", |pools| {
-        pools[0]["trash_bytes"] == 16 * MIB && pools[0]["used_bytes"].as_u64() < Some(40 << 20)
+        pools[0]["trash_bytes"] == 8 * MIB && pools[0]["used_bytes"].as_u64() < Some(20 << 20)
     })?;
     assert_eq!(sh.names("trash ls")?, "empty newer");
     let said = sh.script("spline df; spline audit --action trash.purge")?;

@@ -229,7 +229,22 @@ fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> 
         "the level has changed by itself"
     );
 
+    let of_level_5 = [
+        "quota set a --size 1G",
+        "volume label base a=b",
+        "volume set base protected=true",
+        "volume create new 1M --label a=b",
+        "cluster set trash_time=1d",
+    ];
+    let run = |cluster: &Cluster, line: &str| cluster.spline(&Vec::from_iter(line.split(' ')));
+    for line in of_level_5 {
+        let said = format!("{:#}", run(&cluster, line).expect_err(line));
+        ensure!(said.contains("spline cluster upgrade"), "{said}");
+    }
+    ensure!(run(&cluster, "df")?[0]["name"] == "default");
+
     let cluster = cluster.upgraded()?;
+    of_level_5.iter().try_for_each(|line| run(&cluster, line).map(drop))?;
     let schedules = cluster.spline(&["snapshot", "schedule"])?;
     ensure!(
         schedules[0]["rule"] == "every day at 03:00 keep 2 daily" && schedules[0]["stale"] == false

@@ -85,6 +85,11 @@ impl Trash {
         let (calls, name) = (&self.calls, entry.volume.name.clone());
         let restore = async || match calls.mds.restore_from_trash(entry.id, None).await {
             Err(Error::NotFound(_)) => Ok(false),
+            Ok(found) if found.name != name.as_str() => {
+                // A restore of the metadata has taken it out.
+                let found = found.name.parse().expect("a name");
+                calls.mds.rename(&found, &name, true).await.map(|_| true)
+            }
             restored => restored.map(|_| true),
         };
 

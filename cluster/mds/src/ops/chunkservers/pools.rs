@@ -17,7 +17,10 @@ use crate::state::record::pools::Pool;
 use crate::state::refusal::Refusal;
 use spline_types::{DiskClass, PoolId, PoolName};
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// How long the removal of a pool waits for the chunks of volumes that were just deleted.
+const FREEING_LIMIT: Duration = Duration::from_secs(6);
 
 /// What is to change of a pool.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +104,11 @@ impl Cluster {
                 sites(state, view, class, replicas)?;
             }
             if new.class.is_some() && new.class != old.class {
-                self.may_leave_default(state, view, |server| server.class != new.class)?;
+                let mut view = view.clone();
+                for server in state.chunkservers().filter(|it| it.class == new.class) {
+                    view.servers.entry(server.id).and_modify(|it| it.pool = Some(old.id));
+                }
+                self.may_leave_default(state, &view, |server| server.class != new.class)?;
             }
             let Pool { id: pool, name, class, replicas, .. } = new;
             Ok(Some(PoolCommand::Set { pool, name, class, replicas }))
@@ -115,6 +122,17 @@ impl Cluster {
     /// # Errors
     /// `InUse` while it holds a volume; `Invalid` for `default`.
     pub(crate) async fn remove_pool(&self, name: &PoolName) -> Result<bool, Refusal> {
+        let is_freeing = |state: &MetaState| {
+            let pool = state.pools().named(name).ok().map(|pool| pool.id);
+            pool.is_some_and(|id| {
+                state.has_chunks_in(id) && state.owners().all(|it| it.attributes.pool != id)
+            })
+        };
+        let begun = Instant::now();
+        while begun.elapsed() < FREEING_LIMIT && self.context.meta_log.peek(is_freeing) {
+            tokio::time::sleep(crate::ops::TICK).await;
+        }
+
         let default_replicas = self.context.config.replicas;
         self.change_pools(|state, _| match state.pools().named(name).map(|pool| pool.id) {
             Ok(PoolId::DEFAULT) => Err(Refusal::invalid("the pool default can not be removed")),

@@ -472,5 +472,10 @@ fn the_trash_of_a_backup_comes_back_because_it_may_be_in_use() {
     };
     let rig = Rig::with(&[trashed(3, "a"), trashed(4, "b"), trashed(5, "b")]);
 
-    assert_eq!((rig.names(), rig.state.trash_count()), (vec!["a", "b", "found-3", "found-4"], 0));
+    assert_eq!(
+        (rig.names(), rig.state.trash_count()),
+        (vec!["a", "found-3", "found-4", "found-5"], 0)
+    );
+    let found = rig.state.volume(VolumeId::new(5)).expect("exists");
+    assert_eq!(found.attributes.labels["deleted-as"], "b");
 }

@@ -1,8 +1,8 @@
 //! Tells the pools of copysets that are newer than a restored backup. Pure.
 //!
 //! Chunkservers do not know pools, but they report their classes. A new copyset whose members all
-//! have one class belongs to the pool of that class. If the backup has no such pool, one was created
-//! later, unless other copysets use those disks too.
+//! have one class belongs to the pool of that class. If the backup has no such pool, one was
+//! created later, unless other copysets use those disks too.
 
 use crate::config::REPLICAS_MAX;
 use crate::state::MetaState;
@@ -22,6 +22,7 @@ pub(super) fn of(state: &MetaState, voters: &BTreeMap<CopysetId, u32>) -> Vec<Fo
     };
 
     let (mut pools, mut shared) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    let mut default_has_copysets = false;
     for (id, row) in state.copysets() {
         let (classes, is_new) = (classes(row), (1..id.get()).contains(&restored.last_copyset));
         let class = match row.pool {
@@ -30,13 +31,16 @@ pub(super) fn of(state: &MetaState, voters: &BTreeMap<CopysetId, u32>) -> Vec<Fo
         };
         match class {
             Some(class) => pools.entry(class).or_default().push(id),
-            None => shared.extend(classes),
+            None => {
+                default_has_copysets = true;
+                shared.extend(classes);
+            }
         }
     }
 
     pools.retain(|class, _| match state.pools().with_class(class) {
         Some(pool) => pool.id != PoolId::DEFAULT,
-        None => !shared.is_empty() && !shared.contains(class),
+        None => default_has_copysets && !shared.contains(class),
     });
     let pool = |(class, copysets): (&DiskClass, Vec<CopysetId>)| {
         let members = |id| Some(state.copyset(id)?.servers().len() as u32);

@@ -241,8 +241,8 @@ impl Inventory {
     }
 
     /// The most replicas that a copyset of the pool `default` has, if the schedulers must use that
-    /// in place of `wanted`. A stored setting is only raised, because copysets may still be on their
-    /// way to it.
+    /// in place of `wanted`. A stored setting is only raised, because copysets may still be on
+    /// their way to it.
     fn replicas(&self, state: &MetaState, others: &[FoundPool], wanted: u32) -> Option<u32> {
         let others = BTreeSet::from_iter(others.iter().flat_map(|pool| &pool.copysets));
         let own = self.settled.iter().filter(|(id, _)| !others.contains(id));

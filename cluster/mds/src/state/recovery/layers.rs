@@ -15,7 +15,7 @@ use spline_types::{CopysetId, Level, PoolId, SegmentIndex, VolumeId};
 use std::collections::BTreeMap;
 
 /// The copysets of each pool, which take turns.
-type Places = BTreeMap<PoolId, std::iter::Cycle<std::vec::IntoIter<CopysetId>>>;
+type Locations = BTreeMap<PoolId, std::iter::Cycle<std::vec::IntoIter<CopysetId>>>;
 
 impl ReportedLayer {
     fn is_backup(&self) -> bool {
@@ -284,7 +284,7 @@ impl MetaState {
             && volume.lineage.layer.as_ref().is_some_and(|layer| layer.size < size)
     }
 
-    fn usable_copysets(&self) -> Places {
+    fn usable_copysets(&self) -> Locations {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for (id, row) in self.copysets().filter(|(id, row)| row.led && !self.is_given_up(*id)) {
             all.entry(row.pool).or_default().push(id);
@@ -294,7 +294,7 @@ impl MetaState {
 
     /// Places the segments of a clone and of its layer that no copyset has named because they have
     /// no data.
-    fn place_layer(&mut self, clone: VolumeId, layer: &Layer, places: &mut Places) {
+    fn place_layer(&mut self, clone: VolumeId, layer: &Layer, places: &mut Locations) {
         for (volume, index) in
             layer.segments.iter().flat_map(|index| [(clone, index), (layer.id.volume, index)])
         {

@@ -2,13 +2,16 @@
 
 mod hosts;
 mod mistakes;
+mod reconnecting_disk;
 
 use super::host::{self, LIMIT};
 use super::load::Load;
 use anyhow::{Context, ensure};
 use hosts::{Host, Hosts, Interruptions};
-use spline_conformance::disk::nbd::NbdDisk;
+use reconnecting_disk::ReconnectingDisk;
 use spline_harness::wait_until;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, Sender};
 
 /// Runs the README's commands until there is a volume. `between` runs before the disks are added.
 ///
@@ -46,42 +49,37 @@ fn follow_readme(
         Ok((first.sh("spline mds status")?.matches("follower").count() == 2).then_some(()))
     })?;
     ensure!(first.json("host ls")?["plain"]["closed"] == true);
+    ensure!(first.sh("spline cluster set")?.contains("86400s"), "the trash keeps a day");
     let status = first.json("status")?;
     ensure!(status["level"] == status["newest_level"], "{status}");
     Ok(())
 }
 
-/// Exports the README's volume for good, and uses it.
-fn load_on(host: &Host) -> anyhow::Result<(Load, String)> {
+/// Exports the README's volume for good, and uses it. The client connects again if it is sent the
+/// socket's new path.
+fn load_on(host: &Host) -> anyhow::Result<(Load, String, Sender<PathBuf>)> {
     let socket = host.sh("spline export start disk0 --at-boot")?.trim().to_owned();
-    let path = host.machine.path(&socket);
-    Ok((Load::start("nbd", move || Ok(Box::new(NbdDisk::open(&path, "", 2)?)))?, socket))
-}
-
-fn checksum(host: &Host, socket: &str) -> anyhow::Result<String> {
-    let read = format!(
-        "nbdinfo --size 'nbd+unix:///?socket={socket}' && \
-         {{ nbdcopy 'nbd+unix:///?socket={socket}' - || true; }} | head -c 32M | tee /tmp/start | \
-         md5sum && ! cmp --silent --bytes=32M /tmp/start /dev/zero && test $(wc -c </tmp/start) = $((32 << 20))"
-    );
-    wait_until("the volume to be read", LIMIT, || host.sh(&read).map(Some))
+    let (next, paths) = mpsc::channel();
+    next.send(host.machine.path(&socket))?;
+    let load = Load::start("nbd", move || Ok(Box::new(ReconnectingDisk::open(paths)?)))?;
+    Ok((load, socket, next))
 }
 
 fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
-    let (mut load, socket) = load_on(&hosts.all[0])?;
-    hosts.all[1..].iter_mut().try_for_each(|host| host.machine.power_off())?;
-    hosts.all[1..].iter_mut().try_for_each(Host::boot)?;
+    let (mut load, socket, next) = load_on(&hosts.all[0])?;
+    hosts.all.iter_mut().try_for_each(|host| host.machine.power_off())?;
+    hosts.all.iter_mut().try_for_each(Host::boot)?;
+
+    let first = &hosts.all[0];
+    let size = format!("nbdinfo --size 'nbd+unix:///?socket={socket}'");
+    wait_until("the export to be back", LIMIT, || first.sh(&size).map(Some))?;
+    next.send(first.machine.path(&socket))?;
+    drop(next);
     load.wait_for_beats(3)?;
     load.finish()?;
 
-    let before = checksum(&hosts.all[0], &socket)?;
-    hosts.all[0].machine.power_off()?;
-    hosts.all[0].boot()?;
-    ensure!(checksum(&hosts.all[0], &socket)? == before, "the export is back, with its data");
-    hosts.all[0].sh("spline status --wait 2min")?;
-    hosts.all[0]
-        .sh("spline export stop disk0 && test -z \"$(find /etc -name '*disk0.nbd*')\"")
-        .map(drop)
+    first.sh("spline status --wait 2min")?;
+    first.sh("spline export stop disk0 && test -z \"$(find /etc -name '*disk0.nbd*')\"").map(drop)
 }
 
 #[test]
@@ -103,7 +101,7 @@ mod soak {
     {
         let mut hosts = Hosts::boot(4)?;
         follow_readme(&hosts, Interruptions::AtEachStep, || Ok(()))?;
-        let (mut load, _) = load_on(&hosts.all[0])?;
+        let (mut load, ..) = load_on(&hosts.all[0])?;
 
         add_and_remove_disks(&hosts.all[1])?;
         load.wait_for_beats(3)?;
