@@ -106,9 +106,13 @@ pub(crate) async fn run(
             output.print(&entries, |entries| list(entries, is_off, unix_ms()))
         }
         TrashCommand::Restore { entry, new_name } => {
-            let id = entry.find(&client).await?[0].volume.id;
+            // By its id it is also found when the command is repeated.
+            let (id, text) = match (entry.find(&client).await, entry.id) {
+                (Err(_), Some(id)) => (id, "not in the trash, but a volume already:"),
+                (found, _) => (found?[0].volume.id, "restored"),
+            };
             let volume = client.restore_from_trash(id, new_name.as_ref()).await?;
-            output.print(&volume, |volume| format!("restored {}", volume.name))
+            output.print(&volume, |volume| format!("{text} {}", volume.name))
         }
         TrashCommand::Purge { entry, yes, .. } => {
             purge(&client, &entry.find(&client).await?, yes, output).await

@@ -19,6 +19,8 @@ use std::path::{Path, PathBuf};
 
 /// The newest level that the released build knows.
 const RELEASED_LEVEL: u64 = 3;
+/// That of this build.
+const NEWEST_LEVEL: u64 = 5;
 /// So little log that new replicas need a snapshot.
 const CONFIG: &str = "checkpoint_log = \"256K\"\n";
 /// After so many answers, the logs have lost their beginnings.
@@ -144,7 +146,7 @@ impl Rehearsal<'_> {
         ensure_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
         self.reload_gateway(self.new)?;
         let told = insist(&self.cluster, &UPGRADE)?;
-        ensure!(told["from"] == from && told["level"] == RELEASED_LEVEL + 1, "{told}");
+        ensure!(told["from"] == from && told["level"] == NEWEST_LEVEL, "{told}");
 
         println!("  the old build is refused");
         let builds = (self.old, self.new);
