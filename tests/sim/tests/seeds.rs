@@ -36,6 +36,11 @@ fn an_idle_copyset_frees_what_was_discarded() {
     reach(570, &["step.Trim"]);
 }
 
+#[test]
+fn pools_quotas_and_the_trash_hold_under_faults() {
+    reach(15, &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
+}
+
 /// `damage-sent`
 #[test]
 fn damage_reaches_no_peer() {

@@ -110,7 +110,7 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.wait_for_metadata_group()?;
 
     ensure_too_old(&mut cluster.mds, "start the newer binary")?;
-    ensure_too_old(&mut cluster.chunkservers[0], "level=7 known=0-6")?;
+    ensure_too_old(&mut cluster.chunkservers[0], "level=6 known=0-5")?;
     wait_until_healthy(cluster)?;
     // It has made checkpoints when it stopped.
     let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;

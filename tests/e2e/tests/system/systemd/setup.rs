@@ -68,7 +68,8 @@ fn load_on(host: &Host) -> anyhow::Result<(Load, String, Sender<PathBuf>)> {
 fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
     let (mut load, socket, next) = load_on(&hosts.all[0])?;
     hosts.all.iter_mut().try_for_each(|host| host.machine.power_off())?;
-    hosts.all.iter_mut().try_for_each(Host::boot)?;
+    // The first host has booted when its export serves, which needs the others.
+    hosts.all.iter_mut().rev().try_for_each(Host::boot)?;
 
     let first = &hosts.all[0];
     let size = format!("nbdinfo --size 'nbd+unix:///?socket={socket}'");
