@@ -143,8 +143,8 @@ pub(crate) enum Command {
     /// Limit the size and the number of volumes whose names have a prefix
     #[command(subcommand, after_help = "Example:\n  spline quota set team-a/ --size 10T")]
     Quota(crate::commands::quota::QuotaCommand),
-    /// Found a cluster, and start this host's metadata server, gateway and worker. May be repeated,
-    /// and then goes on where it was interrupted. Needs root
+    /// Found a cluster, and start this host's metadata server, gateway, worker and console. May be
+    /// repeated, and then goes on where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \
                             spline init host2 host3\n  \
                             spline init --address 10.0.0.1 --dry-run\n  \
@@ -174,6 +174,21 @@ pub(crate) enum Command {
     /// Show and replace the authority that signs the certificates of hosts
     #[command(subcommand, after_help = "Example:\n  spline authority show")]
     Authority(crate::commands::authority::AuthorityCommand),
+    /// Print a link that logs a browser in to the web console: as an admin for root and the group
+    /// spline-admin, as a viewer for others
+    #[command(after_help = "Examples:\n  \
+                            spline console\n  \
+                            spline console --url https://host1:6780 --valid 10min")]
+    Console(crate::commands::console::Console),
+    /// Add, list and remove the tokens of the HTTP API
+    #[command(
+        subcommand,
+        after_help = format!(
+            "Example:\n  spline token add grafana --role viewer\n\n{}",
+            crate::ui::exit_status::HELP
+        )
+    )]
+    Token(crate::commands::token::TokenCommand),
     /// Show who has done what, when, from where, and with what outcome
     #[command(after_help = "Examples:\n  \
                             spline audit disk0\n  \

@@ -123,6 +123,8 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Trash(command) => block_on(commands::trash::run(command, &mds()?, output)),
         args::Command::Pool(command) => block_on(commands::pool::run(command, &mds()?, output)),
         args::Command::Quota(command) => block_on(commands::quota::run(command, &mds()?, output)),
+        args::Command::Token(command) => block_on(commands::token::run(command, &mds()?, output)),
+        args::Command::Console(args) => block_on(commands::console::run(args, &mds()?, output)),
         args::Command::Df => block_on(commands::df::run(&mds()?, output)),
         args::Command::Snapshot(command) => {
             block_on(commands::snapshot::run(command, &mds()?, output))

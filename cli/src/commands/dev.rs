@@ -1,5 +1,5 @@
-//! `spline dev`: metadata server, three chunkservers, a gateway and a worker in this process, and a
-//! nebd process per export.
+//! `spline dev`: metadata server, three chunkservers, a gateway, a worker and the console in this
+//! process, and a nebd process per export.
 //!
 //! Called by `main`. Modules in the order of a start: [`directory`] (the directory and what is
 //! remembered) → [`servers`] (what runs in this process) → [`exports`] (nebd processes, kept alive)
@@ -36,6 +36,8 @@ const FIRST_VOLUME: (&str, ByteSize) = ("disk0", ByteSize(10 << 30));
 const CHECK_VOLUME: (&str, ByteSize) = ("check", ByteSize(1 << 30));
 /// The default of `spline volume create`.
 const BLOCK_BYTES: u32 = 512;
+/// How long the link to the console waits: somebody may be away during the build.
+const LINK_SECONDS: u32 = 3600;
 /// Longest wait for all parts to serve. Usually they need a second, but a busy machine must not
 /// fail a demonstration.
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -94,14 +96,22 @@ fn serve(
     let outcome = if args.check {
         read_back_check::run(dir, &spec, &address, left, output)
     } else {
+        let console = runtime.block_on(console_link(dir, servers));
         output.print(
-            &instructions::facts(dir, servers, &spec, next_volume, began.elapsed()),
+            &instructions::facts(dir, servers, &spec, next_volume, console, began.elapsed()),
             instructions::human,
         )?;
         runtime.block_on(until_stopped(stop, servers))
     };
     exports.stop();
     outcome
+}
+
+/// A link that logs in, unless the cluster is of an older level.
+async fn console_link(dir: &DevDir, servers: &Servers) -> Option<String> {
+    let mds = mds_connection::connect_to_any(&[dir.state().mds.to_string()]).await.ok()?;
+    let link = super::console::link(&mds, servers.api_url(), LINK_SECONDS).await;
+    link.inspect_err(|error| tracing::warn!(%error, "no link to the console")).ok().map(|it| it.url)
 }
 
 /// Waits for Ctrl-C.

@@ -67,6 +67,7 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
     }
     services::enable_target(&mut steps).await?;
     services::start_clients(had.as_ref().map(Credentials::host), &mut steps).await?;
+    steps.enable_and_start(services::API).await?;
 
     let mut report = Report::default();
     let connect = || mds_connection::connect_as(global, output);
@@ -95,7 +96,7 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
     };
     let text = format!(
         "this host has founded cluster {}\n{next}add each host's disks with: sudo spline \
-         disk add DEVICE",
+         disk add DEVICE\nopen the web console with: sudo spline console",
         report.cluster_id
     );
     steps.finish(report, &text)

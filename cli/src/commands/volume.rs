@@ -71,7 +71,12 @@ pub(crate) async fn run(
         }
         VolumeCommand::Transfer(command) => crate::transfer::run(command, client, output).await,
         VolumeCommand::Ls { pool, labels } => {
-            list::run(&client, &Filter { pool, selectors: labels.selectors }, output).await
+            list::run(
+                &client,
+                &Filter { pool, selectors: labels.selectors, ..Filter::default() },
+                output,
+            )
+            .await
         }
         VolumeCommand::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))

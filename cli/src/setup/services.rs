@@ -17,6 +17,7 @@ pub(crate) const TARGET: &str = "spline.target";
 pub(crate) const MDS: &str = "spline-mds.service";
 pub(crate) const GATEWAY: &str = "spline-gateway.service";
 pub(crate) const WORKER: &str = "spline-worker.service";
+pub(crate) const API: &str = "spline-api.service";
 /// Role and unit of the cluster's clients, and how each reads its settings again.
 const CLIENTS: [(Role, &str, &str); 2] =
     [(Role::Gateway, GATEWAY, "reload"), (Role::Worker, WORKER, "restart")];

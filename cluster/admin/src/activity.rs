@@ -5,6 +5,7 @@ use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::activity_client::ActivityClient;
+use utoipa::ToSchema;
 
 /// Largest answer, bytes: ten thousand volumes with the longest names.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -21,7 +22,7 @@ pub enum VolumeOrder {
 }
 
 /// What the cluster does, as `spline top` shows it.
-#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
 pub struct Activity {
     /// All processes have had the time to report since somebody began to watch.
     #[serde(skip)]
@@ -34,6 +35,8 @@ pub struct Activity {
     pub read_bytes_per_second: u64,
     /// The data that they write.
     pub write_bytes_per_second: u64,
+    /// The mean time of their requests; `None` if none has ended.
+    pub latency_us: Option<u64>,
     /// The first of them.
     pub volumes: Vec<Volume>,
     /// All chunkservers.
@@ -43,7 +46,8 @@ pub struct Activity {
 }
 
 /// What a volume has done in about the last second.
-#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
+#[schema(as = VolumeLoad)]
 pub struct Volume {
     /// Its name.
     pub name: String,
@@ -75,7 +79,8 @@ pub struct Volume {
 
 /// What a chunkserver's disk has done in about the last second. Rates and times are `None` if it
 /// does not report.
-#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
+#[schema(as = DiskLoad)]
 pub struct Disk {
     /// The chunkserver's id.
     pub id: u32,
@@ -109,6 +114,16 @@ impl Disk {
 impl MdsClient {
     /// The first `limit` volumes in this order, and all disks.
     pub async fn activity(&self, order: VolumeOrder, limit: u16) -> Result<Activity> {
+        self.activity_of(String::new(), order, limit).await
+    }
+
+    /// The same for one volume, without disks; for all if `only` is empty.
+    pub async fn activity_of(
+        &self,
+        only: String,
+        order: VolumeOrder,
+        limit: u16,
+    ) -> Result<Activity> {
         let order = match order {
             VolumeOrder::Iops => pb::top_request::Order::Iops,
             VolumeOrder::Bandwidth => pb::top_request::Order::Bandwidth,
@@ -120,14 +135,16 @@ impl MdsClient {
                 .top(request)
                 .await
         };
-        let reply =
-            self.look(pb::TopRequest { order: order.into(), limit: limit.into() }, ask).await?;
+        let reply = self
+            .look(pb::TopRequest { order: order.into(), limit: limit.into(), volume: only }, ask)
+            .await?;
         Ok(Activity {
             settled: reply.settled,
             open_volumes: reply.open_volumes,
             iops: tenths(reply.iops),
             read_bytes_per_second: reply.read_bytes_per_second,
             write_bytes_per_second: reply.write_bytes_per_second,
+            latency_us: reply.latency_us,
             volumes: reply.volumes.into_iter().map(volume).collect(),
             disks: reply.disks.into_iter().map(disk).collect(),
             silent_gateways: reply.silent_gateways,

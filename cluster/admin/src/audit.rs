@@ -5,6 +5,7 @@ use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::audit_client::AuditClient;
+use utoipa::ToSchema;
 
 /// Which entries to list. They must match all that is set.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +31,7 @@ pub struct AuditFilter {
 }
 
 /// One call.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct AuditEntry {
     /// Higher for each later call.
     pub number: u64,

@@ -2,17 +2,18 @@
 //! server finds the one that is meant.
 
 use crate::MdsClient;
-use crate::client::SILENCE;
 use crate::error::Result;
 use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
 use crate::tasks::Task;
 use crate::volumes::{Attributes, Volume, volume};
+use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::backups_client::BackupsClient;
-use spline_rpc::metadata_leader::{Call, Leader, Repeat};
+use spline_rpc::metadata_leader::{Call, Repeat};
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
+use utoipa::ToSchema;
 
 /// Longest call: the minute for which the metadata server waits for a worker, and an election.
 const RELAY_LIMIT: Duration = Duration::from_secs(70);
@@ -30,7 +31,7 @@ plain_message! { VolumeBackup {
 } }
 
 /// A volume that was made from a backup.
-#[derive(serde::Serialize)]
+#[derive(Serialize, ToSchema)]
 pub struct RestoredVolume {
     /// The new volume.
     pub volume: Volume,
@@ -195,7 +196,7 @@ impl MdsClient {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let call = Call { cluster: self.expected_id(), repeat };
-        let leader = Leader::new(self.addresses.clone(), RELAY_LIMIT).with_silence(SILENCE);
+        let leader = self.patient(RELAY_LIMIT);
         let send = |to, request| {
             send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request)
         };

@@ -9,6 +9,7 @@ use crate::error::{Error, Result};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
+use spline_trust::ApiToken;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,7 @@ pub struct MdsClient {
     pub(crate) addresses: Vec<String>,
     pub(crate) address: String,
     expected: Option<ExpectedCluster>,
+    token: Option<ApiToken>,
 }
 
 /// The only cluster that may be changed.
@@ -67,7 +69,42 @@ impl MdsClient {
         if let Some(relay) = relay {
             addresses.retain(|other| (other == relay) == (address == relay));
         }
-        Ok(Self { leader: Arc::new(leader_at(&addresses)), addresses, address, expected: None })
+        Ok(Self::new(addresses))
+    }
+
+    /// A client that connects when it is used, for a process that may start before the servers.
+    pub fn new(addresses: Vec<String>) -> Self {
+        let (leader, address) = (leader_at(&addresses), addresses.first().cloned());
+        let address = address.unwrap_or_default();
+        Self { leader: Arc::new(leader), addresses, address, expected: None, token: None }
+    }
+
+    /// A client on the same connections, whose calls have the rights of `token`.
+    pub fn with_token(&self, token: ApiToken) -> Self {
+        let leader = Arc::new(self.leader.with_token(token.clone()));
+        Self { leader, token: Some(token), ..self.clone() }
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    /// The way of a call that only some may make. It begins at the given address again, because
+    /// only a server on this host can tell which user calls. A token counts at any server.
+    fn as_caller(&self) -> Arc<Leader> {
+        match self.token {
+            Some(_) => Arc::clone(&self.leader),
+            None => Arc::new(leader_at(&self.addresses)),
+        }
+    }
+
+    /// The way of a call that may take as long as `limit`.
+    pub(crate) fn patient(&self, limit: Duration) -> Leader {
+        let leader = Leader::new(self.addresses.clone(), limit).with_silence(SILENCE);
+        match &self.token {
+            Some(token) => leader.with_token(token.clone()),
+            None => leader,
+        }
     }
 
     /// Lets only the cluster `id` make changes. Another one still answers calls that change
@@ -108,8 +145,7 @@ impl MdsClient {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let call = Call { cluster: self.expected_id(), repeat: Repeat::Never };
-        // Begins at the given address again: only a server on this host can tell which user calls.
-        self.explain(leader_at(&self.addresses).ask(call, message, send).await)
+        self.explain(self.as_caller().ask(call, message, send).await)
     }
 
     /// As [`change`](Self::change), for a call that succeeds if things are as asked already. It is
@@ -123,7 +159,7 @@ impl MdsClient {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let call = Call { cluster: self.expected_id(), repeat: Repeat::Harmless };
-        self.explain(leader_at(&self.addresses).ask(call, message, send).await)
+        self.explain(self.as_caller().ask(call, message, send).await)
     }
 
     pub(crate) fn expected_id(&self) -> Option<&ClusterId> {

@@ -8,9 +8,10 @@ use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_types::PoolName;
+use utoipa::ToSchema;
 
 /// The cluster, as `cluster status` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct ClusterStatus {
     /// The cluster's id, created when the metadata server was first started.
     pub cluster_id: String,
@@ -36,7 +37,7 @@ pub struct ClusterStatus {
 }
 
 /// What is still to be copied.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct PendingCopies {
     /// Bytes.
     pub bytes_left: u64,
@@ -45,7 +46,7 @@ pub struct PendingCopies {
 }
 
 /// A problem that needs action.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Warning {
     /// A word for programs.
     pub kind: String,
@@ -60,7 +61,7 @@ impl From<pb::Warning> for Warning {
 }
 
 /// A chunkserver as the metadata server sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
 pub struct Chunkserver {
     /// Its id.
     pub id: u32,
@@ -105,7 +106,7 @@ pub struct Chunkserver {
 }
 
 /// A copyset as the metadata server sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Copyset {
     /// Its id.
     pub id: u32,

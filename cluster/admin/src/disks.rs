@@ -6,6 +6,7 @@ use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::disks_client::DisksClient;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// What is to happen to chunkservers.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +24,7 @@ pub enum DiskAction {
 }
 
 /// Some chunkservers.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Disks {
     /// Each of them.
     pub chunkservers: Vec<Disk>,
@@ -41,7 +42,7 @@ pub struct Disks {
 }
 
 /// A chunkserver, and what is left on it.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Disk {
     /// Its id.
     pub id: u32,

@@ -97,7 +97,7 @@ pub enum Error {
         /// What has happened at each address.
         tried: String,
     },
-    /// The certificate that a join has brought can not be used.
+    /// The certificate that a join has brought can not be used, or no secret can be made.
     #[error(transparent)]
     Certificate(#[from] TrustError),
     /// The cluster's trust policy could not be fetched.

@@ -6,6 +6,7 @@ use serde::Serialize;
 use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::{mds as pb, policy_follower};
 use std::sync::Arc;
+use utoipa::ToSchema;
 
 /// What lets a host join.
 #[derive(Clone)]
@@ -25,7 +26,7 @@ pub struct JoinToken {
 }
 
 /// What `host ls` shows.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct Hosts {
     /// All that were added.
     pub hosts: Vec<Host>,
@@ -36,7 +37,7 @@ pub struct Hosts {
 }
 
 /// A host of the cluster.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct Host {
     /// Its name.
     pub name: String,
@@ -65,7 +66,7 @@ pub struct Host {
 }
 
 /// Who may speak plain text.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct PlainTextPolicy {
     /// Nobody may.
     pub closed: bool,

@@ -23,6 +23,7 @@ pub mod pools;
 pub mod scrub;
 pub mod snapshots;
 pub mod tasks;
+pub mod tokens;
 pub mod trash;
 pub mod volume_limits;
 pub mod volumes;

@@ -8,7 +8,8 @@ pub(crate) const LIST_BYTES_MAX: usize = 64 << 20;
 macro_rules! plain_message {
     ($name:ident { $($field:ident: $type:ty),* $(; $($part:ident: $plain:ty),*)? }) => {
         /// A copy of the message of this name, whose `.proto` file explains the fields.
-        #[derive(Clone, Debug, Default, serde::Serialize)]
+        #[derive(Clone, Debug, Default, serde::Serialize, utoipa::ToSchema)]
+        #[schema(description = "As `spline --json` prints it.")]
         #[allow(missing_docs)]
         pub struct $name {
             $(pub $field: $type,)*

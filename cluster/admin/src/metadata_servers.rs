@@ -7,13 +7,14 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::members_client::MembersClient;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// How long the status waits for a leader: for a server that hangs, and an election. Then any
 /// server tells what it knows.
 const LEADER_LIMIT: Duration = Duration::from_secs(4);
 
 /// The metadata servers, as `mds status` shows them.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct MdsGroup {
     /// The leader's id; `null` if none answers.
     pub leader: Option<u32>,
@@ -26,7 +27,7 @@ pub struct MdsGroup {
 }
 
 /// A metadata server.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Member {
     /// Its id.
     pub id: u32,

@@ -9,10 +9,11 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::pools_client::PoolsClient;
 use spline_rpc::mds::quotas_client::QuotasClient;
 use spline_types::{DiskClass, PoolName};
+use utoipa::ToSchema;
 
 /// A pool and its space, as `spline df` shows it. All bytes but the raw ones are those of one
 /// replica.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Pool {
     /// Its name.
     pub name: String,

@@ -7,12 +7,13 @@ use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::snapshots_client::SnapshotsClient;
 use spline_types::{ByteSize, LabelChange, LabelSelector, Labels, SnapshotName, VolumeName};
+use utoipa::ToSchema;
 
 /// Largest list of clones: the longest names of 100,000 volumes.
 const CHILDREN_BYTES_MAX: usize = 32 << 20;
 
 /// A snapshot, as `snapshot ls` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Snapshot {
     /// The id of its volume.
     pub volume_id: u64,
@@ -33,6 +34,7 @@ pub struct Snapshot {
     /// Clones that need it.
     pub children: u32,
     /// Its labels.
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
 }
 
@@ -44,7 +46,7 @@ impl Snapshot {
 }
 
 /// Snapshots of one point.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Cut {
     /// One for each volume.
     pub snapshots: Vec<Snapshot>,
@@ -53,7 +55,7 @@ pub struct Cut {
 }
 
 /// A snapshot that is gone.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct DeletedSnapshot {
     /// `VOLUME@SNAPSHOT`
     pub name: String,
@@ -64,7 +66,7 @@ pub struct DeletedSnapshot {
 }
 
 /// A clone.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct NewClone {
     /// The clone.
     pub volume: Volume,
@@ -103,26 +105,36 @@ impl MdsClient {
         hidden: bool,
         selectors: &[LabelSelector],
     ) -> Result<Vec<Snapshot>> {
-        let (_, selectors) = self.understood(None, selectors).await?;
-        let volume = of.map(ToString::to_string).unwrap_or_default();
-        let mut all = Vec::new();
-        let mut after = None;
+        let (mut all, mut after) = (Vec::new(), None);
         loop {
-            let request = pb::ListSnapshotsRequest {
-                volume: volume.clone(),
-                hidden,
-                after,
-                selectors: selectors.clone(),
-            };
-            let reply = self
-                .look(request, |to, request| async { SnapshotsClient::new(to).list(request).await })
-                .await?;
-            all.extend(reply.snapshots.into_iter().map(snapshot));
-            after = reply.next;
+            let (page, next) = self.snapshot_page(of, hidden, selectors, after).await?;
+            all.extend(page);
+            after = next;
             if after.is_none() {
                 return Ok(all);
             }
         }
+    }
+
+    /// Some of those that follow a volume's id and an era, and where the next page begins.
+    pub async fn snapshot_page(
+        &self,
+        of: Option<&VolumeName>,
+        hidden: bool,
+        selectors: &[LabelSelector],
+        after: Option<(u64, u64)>,
+    ) -> Result<(Vec<Snapshot>, Option<(u64, u64)>)> {
+        let request = pb::ListSnapshotsRequest {
+            volume: of.map(ToString::to_string).unwrap_or_default(),
+            hidden,
+            after: after.map(|(volume_id, era)| pb::SnapshotRef { volume_id, era }),
+            selectors: self.understood(None, selectors).await?.1,
+        };
+        let reply = self
+            .look(request, |to, request| async { SnapshotsClient::new(to).list(request).await })
+            .await?;
+        let next = reply.next.map(|next| (next.volume_id, next.era));
+        Ok((reply.snapshots.into_iter().map(snapshot).collect(), next))
     }
 
     /// Renames a snapshot.

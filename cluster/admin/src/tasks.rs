@@ -3,9 +3,11 @@
 use crate::MdsClient;
 use crate::error::Result;
 use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::{schedules_client::SchedulesClient, tasks_client::TasksClient};
 use spline_types::VolumeName;
+use utoipa::ToSchema;
 
 plain_message! { Task {
     id: u64, kind: String, target: String, state: String, attempt: u32, worker: String,
@@ -26,7 +28,7 @@ plain_message! { Schedule {
 } }
 
 /// What `task ls` shows.
-#[derive(serde::Serialize)]
+#[derive(Serialize, ToSchema)]
 pub struct Tasks {
     /// The tasks.
     pub tasks: Vec<Task>,

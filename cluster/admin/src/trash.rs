@@ -8,12 +8,13 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::trash_client::TrashClient;
 use spline_types::VolumeName;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// Most volumes that one call purges.
 const PURGED_MAX: usize = 1000;
 
 /// A volume in the trash.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct TrashEntry {
     /// The volume, with the name that it had.
     #[serde(flatten)]
@@ -27,18 +28,29 @@ pub struct TrashEntry {
 impl MdsClient {
     /// The volumes in the trash that had this name, or all; by id.
     pub async fn trash(&self, name: Option<&VolumeName>) -> Result<Vec<TrashEntry>> {
-        let name = name.map(ToString::to_string).unwrap_or_default();
         let (mut all, mut next) = (Vec::new(), Some(0));
         while let Some(after) = next {
-            let page = self.trash_page(name.clone(), after).await?;
-            all.extend(page.entries.into_iter().map(|entry| TrashEntry {
-                volume: volume(entry.volume.unwrap_or_default()),
-                deleted_unix_ms: entry.deleted_unix_ms,
-                expires_unix_ms: entry.expires_unix_ms,
-            }));
-            next = page.next;
+            let (entries, more) = self.trash_after(name, after).await?;
+            all.extend(entries);
+            next = more;
         }
         Ok(all)
+    }
+
+    /// Some of those with higher ids than `after`, and `after` for the next page if there is one.
+    pub async fn trash_after(
+        &self,
+        name: Option<&VolumeName>,
+        after: u64,
+    ) -> Result<(Vec<TrashEntry>, Option<u64>)> {
+        let page =
+            self.trash_page(name.map(ToString::to_string).unwrap_or_default(), after).await?;
+        let entries = page.entries.into_iter().map(|entry| TrashEntry {
+            volume: volume(entry.volume.unwrap_or_default()),
+            deleted_unix_ms: entry.deleted_unix_ms,
+            expires_unix_ms: entry.expires_unix_ms,
+        });
+        Ok((entries.collect(), page.next))
     }
 
     /// For how long a volume is kept that is deleted now.

@@ -5,9 +5,10 @@
 use serde::Serialize;
 use spline_types::{ByteSize, VolumeLimits, duration};
 use std::fmt;
+use utoipa::ToSchema;
 
 /// The limits of a volume. Without any, all fields are `None`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
 pub struct Limits {
     /// Requests per second.
     pub iops: Option<u32>,

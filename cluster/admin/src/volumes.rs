@@ -13,12 +13,13 @@ use spline_types::{
     VolumeLimits, VolumeName,
 };
 use tonic::Code;
+use utoipa::ToSchema;
 
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
 const PAGE_VOLUMES: u32 = 1000;
 
 /// A volume, as `volume ls` and `volume info` show it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
 pub struct Volume {
     /// Never reused.
     pub id: u64,
@@ -51,6 +52,7 @@ pub struct Volume {
     /// Its pool.
     pub pool: String,
     /// Its labels.
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
     /// It can be neither deleted nor rolled back.
     pub protected: bool,
@@ -72,6 +74,12 @@ pub struct Filter {
     pub pool: Option<PoolName>,
     /// Only those that fulfil all of these.
     pub selectors: Vec<LabelSelector>,
+    /// Only those whose names contain this, whatever their case. Needs a server that has tokens.
+    pub search: String,
+    /// `size`, `stored` or `created`, the highest first; empty: by name. Likewise.
+    pub order: String,
+    /// Most volumes of a page, if that is fewer than usual.
+    pub limit: Option<u32>,
 }
 
 /// What becomes of the snapshots of a volume that is deleted.
@@ -84,7 +92,7 @@ pub enum SnapshotDisposal {
 }
 
 /// Who has a volume open.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Session {
     /// Number of the session. The highest one is valid.
     pub epoch: u64,
@@ -97,7 +105,7 @@ pub struct Session {
 }
 
 /// A rollback that is under way.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Rollback {
     /// The snapshot to which the volume goes back.
     pub snapshot: String,
@@ -178,7 +186,7 @@ impl MdsClient {
         pool: Option<&PoolName>,
         labels: &[impl ToString],
     ) -> Result<(String, Vec<String>)> {
-        if pool.is_some() || !labels.is_empty() {
+        if !self.has_token() && (pool.is_some() || !labels.is_empty()) {
             self.quotas().await?;
         }
         Ok((pool.map(ToString::to_string).unwrap_or_default(), texts(labels)))
@@ -202,7 +210,9 @@ impl MdsClient {
         after: String,
     ) -> Result<(Vec<Volume>, Option<String>)> {
         let (pool, selectors) = self.understood(filter.pool.as_ref(), &filter.selectors).await?;
-        let request = pb::ListVolumesRequest { after, limit: PAGE_VOLUMES, selectors, pool };
+        let limit = filter.limit.unwrap_or(PAGE_VOLUMES).clamp(1, PAGE_VOLUMES);
+        let (search, order) = (filter.search.clone(), filter.order.clone());
+        let request = pb::ListVolumesRequest { after, limit, selectors, pool, search, order };
         let reply = self
             .look(request, |to, request| async { VolumesClient::new(to).list(request).await })
             .await?;

@@ -14,9 +14,11 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod soft_state;
 pub(crate) mod tasks;
+pub(crate) mod tokens;
 pub(crate) mod trash;
 pub(crate) mod trust_plan;
 pub(crate) mod volume;
+pub(crate) mod volume_query;
 
 use std::time::Duration;
 

@@ -22,6 +22,7 @@ pub(crate) mod restore_server;
 mod sessions;
 mod snapshots;
 mod tasks;
+mod tokens;
 mod trash;
 mod volumes;
 mod workers;
@@ -33,10 +34,11 @@ use crate::ops::volume::AskedAttributes;
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, ClusterService, Refused};
 use spline_rpc::guard::{Guard, Guarded};
-use spline_rpc::{mds as pb, metadata_leader};
+use spline_rpc::{mds as pb, metadata_leader, token};
+use spline_trust::RateLimit;
 use spline_types::VolumeName;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tonic::service::Routes;
 use tonic::{Response, Status};
@@ -55,6 +57,7 @@ pub(crate) struct Service {
     members: Arc<Members>,
     hosts: Arc<Hosts>,
     activity: activity::ActivityStore,
+    viewer_links: Arc<Mutex<RateLimit>>,
 }
 
 impl Service {
@@ -64,7 +67,9 @@ impl Service {
         members: Arc<Members>,
         hosts: Arc<Hosts>,
     ) -> Self {
-        Self { leaderships, members, hosts, activity: activity::ActivityStore::default() }
+        let viewer_links =
+            Arc::new(Mutex::new(RateLimit::per_second(tokens::VIEWER_LINKS_PER_SECOND)));
+        Self { leaderships, members, hosts, activity: Default::default(), viewer_links }
     }
 
     /// The leadership in which a request is served. If this server does not lead, the answer tells
@@ -95,6 +100,8 @@ impl Service {
                  refused; is data_dir mounted, and do they have the right address?"
             );
         });
+        let service = self.clone();
+        let callers = callers.with_tokens(Arc::new(move |it| Box::pin(service.clone().grant(it))));
         let layers = Layers { id, refused, callers, leaderships: Arc::clone(&self.leaderships) };
 
         let audit = pb::audit_server::AuditServer::new(self.clone());
@@ -108,6 +115,7 @@ impl Service {
         let trash = pb::trash_server::TrashServer::new(self.clone());
         let pools = pb::pools_server::PoolsServer::new(self.clone());
         let quotas = pb::quotas_server::QuotasServer::new(self.clone());
+        let tokens = pb::tokens_server::TokensServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let snapshots = pb::snapshots_server::SnapshotsServer::new(self.clone());
@@ -128,6 +136,7 @@ impl Service {
             .add_service(layers.around(trash))
             .add_service(layers.around(pools))
             .add_service(layers.around(quotas))
+            .add_service(layers.around(tokens))
             .add_service(layers.around(hosts))
             .add_service(layers.around(recovery))
             .add_service(layers.around(disks))
@@ -183,8 +192,21 @@ impl Layers<'_> {
     }
 }
 
+/// Reads the name of a volume or snapshot, which the caller's token must cover.
 fn name(text: &str) -> Result<VolumeName, Refusal> {
-    parsed(text)
+    let name = parsed(text)?;
+    if token::covers(text) {
+        return Ok(name);
+    }
+    Err(Refusal::denied(format!(
+        "this token is only for names that begin with {}: name={name}",
+        token::prefix()
+    )))
+}
+
+/// `None` for an empty text.
+fn optional_name(text: &str) -> Result<Option<VolumeName>, Refusal> {
+    (!text.is_empty()).then(|| name(text)).transpose()
 }
 
 fn parsed<T: FromStr<Err = String>>(text: &str) -> Result<T, Refusal> {

@@ -27,6 +27,7 @@ pub(crate) mod schedule_rule;
 pub(crate) mod segment;
 pub(crate) mod snapshots;
 pub(crate) mod task_table;
+mod tokens;
 pub(crate) mod trash;
 mod volumes;
 
@@ -55,6 +56,7 @@ pub struct MetaState {
     trash: BTreeMap<VolumeId, Volume>,
     pools: pools::PoolTable,
     quotas: quotas::Quotas,
+    tokens: tokens::Tokens,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
     /// The deletions by copyset.
@@ -95,6 +97,7 @@ impl MetaState {
             Command::Pools(command) => self.change_pools(command),
             Command::Trash(command) => self.change_trash(command),
             Command::Attributes(command) => self.change_attributes(command),
+            Command::Tokens(command) => self.change_tokens(command),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),

@@ -13,12 +13,13 @@ use crate::caller::{Caller, Origin, user_in};
 use crate::metadata_relay::Relay;
 use crate::raw_message;
 use crate::required_roles::{self, Right, Role};
+use crate::token::{self, Grant, Lookup};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use spline_trust::Trust;
+use spline_trust::{ApiToken, Trust};
 use std::future::ready;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use tonic::Status;
@@ -39,6 +40,7 @@ pub struct Guard {
     refused: Family<[(&'static str, &'static str); 2], Counter>,
     log_limit: Arc<Mutex<log_limit::LogLimit>>,
     relay: Option<Arc<Relay>>,
+    tokens: Option<Lookup>,
 }
 
 impl Guard {
@@ -50,7 +52,8 @@ impl Guard {
             "Calls that the caller had no right to make",
             refused.clone(),
         );
-        Self { trust: spline_trust::current(), refused, log_limit: Arc::default(), relay: None }
+        let trust = spline_trust::current();
+        Self { trust, refused, log_limit: Arc::default(), relay: None, tokens: None }
     }
 
     /// The same guard, but it hands the calls of this host's users that it allows to `relay`, if
@@ -60,16 +63,38 @@ impl Guard {
         Self { relay: Some(Arc::new(relay)), ..self.clone() }
     }
 
+    /// The same guard, but it accepts tokens.
+    #[must_use]
+    pub fn with_tokens(self, lookup: Lookup) -> Self {
+        Self { tokens: Some(lookup), ..self }
+    }
+
+    async fn admit_token(&self, token: &ApiToken, right: Right) -> Result<Grant, Status> {
+        let none = || Status::permission_denied("only metadata servers accept tokens");
+        let grant = self.tokens.as_ref().ok_or_else(none)?(token.hash()).await?;
+        let from = Ipv4Addr::LOCALHOST.into();
+        grant.authorize(&right).inspect_err(|why| self.note_refusal(right, "token", from, why))?;
+        Ok(grant)
+    }
+
+    fn note_refusal(&self, right: Right, kind: &'static str, from: IpAddr, why: &Status) {
+        self.refused.get_or_create(&[("call", right.call), ("caller", kind)]).inc();
+        let mut log_limit = self.log_limit.lock().unwrap_or_else(PoisonError::into_inner);
+        if log_limit.admit(from, Instant::now()) {
+            tracing::warn!(call = right.call, %from, why = why.message(), "call refused");
+        }
+    }
+
     /// `named` is the user in whose name the call claims to be made.
     async fn admit(
         &self,
         caller: &Caller,
-        right: &'static Right,
+        right: Right,
         named: Option<String>,
     ) -> Result<Origin, Status> {
         let (subject, here, policy) = (caller.clone(), self.trust.host(), self.trust.policy());
         let decide = move || {
-            authorization::authorize(&subject, right, policy.as_deref())
+            authorization::authorize(&subject, &right, policy.as_deref())
                 .map(|()| subject.who(named, here))
         };
         let decided = if caller.is_ordinary() {
@@ -82,16 +107,8 @@ impl Guard {
         };
 
         decided.inspect_err(|refusal| {
-            self.refused.get_or_create(&[("call", right.call), ("caller", caller.kind())]).inc();
             let from = caller.address().unwrap_or(Ipv4Addr::LOCALHOST.into());
-            if self
-                .log_limit
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .admit(from, Instant::now())
-            {
-                tracing::warn!(call = right.call, %from, why = refusal.message(), "call refused");
-            }
+            self.note_refusal(right, caller.kind(), from, refusal);
         })
     }
 }
@@ -140,15 +157,31 @@ where
         Box::pin(async move {
             let caller = request.extensions_mut().remove().unwrap_or(Caller::Unknown);
             let named = user_in(request.headers());
-            let who = match guard.admit(&caller, right, named).await {
+            let token = match token::of(request.headers()) {
+                Ok(token) => token,
+                Err(refusal) => return Ok(refusal.into_http()),
+            };
+
+            // Whoever may look may also pass a token on.
+            let role = if token.is_some() { Role::Reader } else { right.role };
+            let mut who = match guard.admit(&caller, Right { role, ..*right }, named).await {
                 Ok(who) => who,
                 Err(refusal) => return Ok(refusal.into_http()),
             };
             if let (Some(relay), Some(user)) = (&guard.relay, &who.user)
                 && relay.takes(&caller, right)
             {
-                return Ok(relay.pass(right, user, request).await);
+                return Ok(relay.pass(right, user, token.as_ref(), request).await);
             }
+
+            let mut grant = None;
+            if let Some(token) = &token {
+                match guard.admit_token(token, *right).await {
+                    Ok(granted) => who.user = Some(grant.insert(granted).user.clone()),
+                    Err(refusal) => return Ok(refusal.into_http()),
+                }
+            }
+
             if let Some(bytes_max) = bytes_max(&caller, right) {
                 match raw_message::read(std::mem::take(request.body_mut()), bytes_max).await {
                     Ok(message) => *request.body_mut() = raw_message::body(message),
@@ -156,7 +189,10 @@ where
                 }
             }
             request.extensions_mut().insert(who);
-            inner.call(request).await
+            match grant {
+                Some(grant) => grant.run(async move { inner.call(request).await }).await,
+                None => inner.call(request).await,
+            }
         })
     }
 }

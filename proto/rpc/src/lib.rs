@@ -27,6 +27,7 @@ pub mod required_roles;
 mod resolver;
 pub mod server;
 mod stub;
+pub mod token;
 
 /// `spline.mds.v1`: volumes, sessions, cluster.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

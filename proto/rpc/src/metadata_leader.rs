@@ -14,7 +14,7 @@ use crate::mds::ListMembersRequest;
 use crate::mds::members_client::MembersClient;
 use address_book::AddressBook;
 use search::Search;
-use spline_trust::Role;
+use spline_trust::{ApiToken, Role};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -134,10 +134,11 @@ pub struct Leader {
     election_limit: Duration,
     silence: Duration,
     user: Option<String>,
+    token: Option<ApiToken>,
     proof: ServerProof,
     book: Arc<Mutex<AddressBook>>,
     /// Connections by address, and by whether pings watch them.
-    channels: Mutex<HashMap<(String, bool), Channel>>,
+    channels: Arc<Mutex<HashMap<(String, bool), Channel>>>,
 }
 
 impl Leader {
@@ -149,9 +150,10 @@ impl Leader {
             election_limit: limit,
             silence: SILENCE,
             user: None,
+            token: None,
             proof: ServerProof::Allowed,
             book: Arc::new(Mutex::new(AddressBook::new(addresses))),
-            channels: Mutex::default(),
+            channels: Arc::default(),
         }
     }
 
@@ -175,6 +177,13 @@ impl Leader {
         Self { user: Some(name.into()), ..self }
     }
 
+    /// A client on the same connections, whose calls have the rights of `token`.
+    #[must_use]
+    pub fn with_token(&self, token: ApiToken) -> Self {
+        let (book, channels) = (Arc::clone(&self.book), Arc::clone(&self.channels));
+        Self { user: None, token: Some(token), book, channels, ..*self }
+    }
+
     pub(crate) fn with_election_limit(self, election_limit: Duration) -> Self {
         Self { election_limit, ..self }
     }
@@ -191,10 +200,11 @@ impl Leader {
             limit,
             election_limit: limit,
             user: self.user.clone(),
+            token: self.token.clone(),
             proof: self.proof,
             silence: CONNECT_LIMIT,
             book: Arc::clone(&self.book),
-            channels: Mutex::default(),
+            channels: Arc::default(),
         }
     }
 

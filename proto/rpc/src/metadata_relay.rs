@@ -11,6 +11,7 @@ use crate::metadata_leader::{self, Call, Failure, Leader, Repeat};
 use crate::raw_message::{self, Raw};
 use crate::required_roles::{Right, Role};
 use prost::bytes::Bytes;
+use spline_trust::ApiToken;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,10 @@ const CALL_LIMIT: Duration = Duration::from_secs(70);
 const ELECTION_LIMIT: Duration = Duration::from_secs(8);
 /// Longest request, bytes. Those of people hold names and settings.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Most calls that look, and most that change, at a time. Further ones wait. This bounds the memory
-/// that users can take from a gateway.
+/// Longest wait for a request, which holds a permit meanwhile.
+const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+/// Most calls of each kind at a time. Further ones wait. This bounds the memory that users can
+/// take from a gateway.
 const CALLS_MAX: usize = 32;
 
 /// The way from this host's users to the metadata servers.
@@ -36,6 +39,8 @@ pub struct Relay {
     is_needed: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
     looks: CallPool,
     changes: CallPool,
+    /// Any user can fill this one, because only the leader knows whether a token is good.
+    changes_by_token: CallPool,
 }
 
 /// Connections and permits for one kind of calls. A user who does not read answers must not hold up
@@ -55,7 +60,8 @@ impl Relay {
             leader: leader.for_large_messages(CALL_LIMIT).with_election_limit(ELECTION_LIMIT),
             permits: Arc::new(Semaphore::new(CALLS_MAX)),
         };
-        Self { is_needed: Box::new(is_needed), looks: pool(), changes: pool() }
+        let is_needed = Box::new(is_needed);
+        Self { is_needed, looks: pool(), changes: pool(), changes_by_token: pool() }
     }
 
     /// Whether this call is to be passed on now. Those of servers and of other hosts never are.
@@ -71,17 +77,27 @@ impl Relay {
         &self,
         right: &Right,
         user: &str,
+        token: Option<&ApiToken>,
         request: http::Request<Body>,
     ) -> http::Response<Body> {
         let (pool, repeat) = match right.role {
             Role::Reader => (&self.looks, Repeat::Harmless),
+            _ if token.is_some() => (&self.changes_by_token, Repeat::Never),
             _ => (&self.changes, Repeat::Never),
         };
         let permit = Arc::new(Arc::clone(&pool.permits).acquire_owned().await);
+        let (head, body) = request.into_parts();
+        let read = tokio::time::timeout(REQUEST_LIMIT, raw_message::read(body, REQUEST_BYTES_MAX));
+        let late = |_| Err(Status::deadline_exceeded("the request has not come in time"));
+        let request = match read.await.unwrap_or_else(late) {
+            Ok(message) => http::Request::from_parts(head, raw_message::body(message)),
+            Err(refusal) => return refusal.into_http(),
+        };
+
         let service = tower::service_fn(|request| {
             let permit = Arc::clone(&permit);
             async move {
-                let answer = ask(&pool.leader, right, repeat, user, request).await?;
+                let answer = ask(&pool.leader, right, repeat, user, token, request).await?;
                 Ok::<_, Status>(answer.map(|messages| -> BoxStream<Bytes> {
                     Box::pin(messages.map(move |message| {
                         let _until_the_last = &permit;
@@ -95,13 +111,14 @@ impl Relay {
     }
 }
 
-/// Of the caller's metadata only the cluster's id goes on. The answer lists no servers, because the
-/// caller could not use them.
+/// Of the caller's metadata only the cluster's id and the token go on. The answer lists no servers,
+/// because the caller could not use them.
 async fn ask(
     leader: &Leader,
     right: &Right,
     repeat: Repeat,
     user: &str,
+    token: Option<&ApiToken>,
     request: Request<Bytes>,
 ) -> Result<Response<tonic::Streaming<Bytes>>, Status> {
     let cluster = ClusterId::named_in(request.metadata());
@@ -110,6 +127,9 @@ async fn ask(
         request.into_inner(),
         |channel, mut request| {
             name_user(request.metadata_mut(), user);
+            if let Some(token) = token {
+                crate::token::attach(request.metadata_mut(), token);
+            }
             raw_message::send(channel, right.call, request)
         },
     );

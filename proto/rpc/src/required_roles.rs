@@ -52,40 +52,59 @@ pub struct Right {
     pub role: Role,
     /// What the call does, as it reads after "may".
     pub does: &'static str,
+    /// The call is about volumes, and its service keeps to the [prefix](crate::token::covers) of a
+    /// token. Operators may make it.
+    pub is_scoped: bool,
+}
+
+impl Right {
+    /// The lowest role of a token that may make the call, in the documentation.
+    pub const fn token_role(&self) -> &'static str {
+        match (self.role, self.is_scoped) {
+            (Role::Reader, _) => "viewer",
+            (Role::Admin, true) => "operator",
+            (Role::Admin, false) => "admin",
+            _ => "none",
+        }
+    }
 }
 
 const fn right(call: &'static str, role: Role, does: &'static str) -> Right {
-    Right { call, role, does }
+    Right { call, role, does, is_scoped: false }
+}
+
+const fn scoped(call: &'static str, role: Role, does: &'static str) -> Right {
+    Right { call, role, does, is_scoped: true }
 }
 
 /// All calls.
 pub const RIGHTS: &[Right] = &[
-    right("spline.mds.v1.Volumes/List", Role::Reader, "list volumes"),
-    right("spline.mds.v1.Volumes/Get", Role::Reader, "look at a volume"),
-    right("spline.mds.v1.Volumes/Create", Role::Admin, "create a volume"),
-    right("spline.mds.v1.Volumes/Resize", Role::Admin, "resize a volume"),
-    right("spline.mds.v1.Volumes/Rename", Role::Admin, "rename a volume"),
-    right("spline.mds.v1.Volumes/SetLimits", Role::Admin, "limit a volume"),
-    right("spline.mds.v1.Volumes/Label", Role::Admin, "label a volume"),
-    right("spline.mds.v1.Volumes/Protect", Role::Admin, "protect a volume"),
-    right("spline.mds.v1.Volumes/Delete", Role::Admin, "delete a volume"),
-    right("spline.mds.v1.Trash/List", Role::Reader, "list the trash"),
-    right("spline.mds.v1.Trash/Restore", Role::Admin, "restore a volume from the trash"),
-    right("spline.mds.v1.Trash/Purge", Role::Admin, "purge the trash"),
-    right("spline.mds.v1.Pools/List", Role::Reader, "list pools"),
+    scoped("spline.mds.v1.Volumes/List", Role::Reader, "list volumes"),
+    scoped("spline.mds.v1.Volumes/Get", Role::Reader, "look at a volume"),
+    scoped("spline.mds.v1.Volumes/Create", Role::Admin, "create a volume"),
+    scoped("spline.mds.v1.Volumes/Resize", Role::Admin, "resize a volume"),
+    scoped("spline.mds.v1.Volumes/Rename", Role::Admin, "rename a volume"),
+    scoped("spline.mds.v1.Volumes/SetLimits", Role::Admin, "limit a volume"),
+    scoped("spline.mds.v1.Volumes/Label", Role::Admin, "label a volume"),
+    scoped("spline.mds.v1.Volumes/Protect", Role::Admin, "protect a volume"),
+    scoped("spline.mds.v1.Volumes/Delete", Role::Admin, "delete a volume"),
+    scoped("spline.mds.v1.Trash/List", Role::Reader, "list the trash"),
+    scoped("spline.mds.v1.Trash/Restore", Role::Admin, "restore a volume from the trash"),
+    scoped("spline.mds.v1.Trash/Purge", Role::Admin, "purge the trash"),
+    scoped("spline.mds.v1.Pools/List", Role::Reader, "list pools"),
     right("spline.mds.v1.Pools/Create", Role::Admin, "create a pool"),
     right("spline.mds.v1.Pools/Set", Role::Admin, "change a pool"),
     right("spline.mds.v1.Pools/Remove", Role::Admin, "remove a pool"),
-    right("spline.mds.v1.Quotas/List", Role::Reader, "list quotas"),
+    scoped("spline.mds.v1.Quotas/List", Role::Reader, "list quotas"),
     right("spline.mds.v1.Quotas/Set", Role::Admin, "change a quota"),
-    right("spline.mds.v1.Snapshots/List", Role::Reader, "list snapshots"),
-    right("spline.mds.v1.Snapshots/Children", Role::Reader, "list clones"),
-    right("spline.mds.v1.Snapshots/Create", Role::Admin, "create snapshots"),
-    right("spline.mds.v1.Snapshots/Rename", Role::Admin, "rename a snapshot"),
-    right("spline.mds.v1.Snapshots/Label", Role::Admin, "label a snapshot"),
-    right("spline.mds.v1.Snapshots/Delete", Role::Admin, "delete a snapshot"),
-    right("spline.mds.v1.Snapshots/Rollback", Role::Admin, "roll a volume back"),
-    right("spline.mds.v1.Snapshots/CreateClone", Role::Admin, "create a clone"),
+    scoped("spline.mds.v1.Snapshots/List", Role::Reader, "list snapshots"),
+    scoped("spline.mds.v1.Snapshots/Children", Role::Reader, "list clones"),
+    scoped("spline.mds.v1.Snapshots/Create", Role::Admin, "create snapshots"),
+    scoped("spline.mds.v1.Snapshots/Rename", Role::Admin, "rename a snapshot"),
+    scoped("spline.mds.v1.Snapshots/Label", Role::Admin, "label a snapshot"),
+    scoped("spline.mds.v1.Snapshots/Delete", Role::Admin, "delete a snapshot"),
+    scoped("spline.mds.v1.Snapshots/Rollback", Role::Admin, "roll a volume back"),
+    scoped("spline.mds.v1.Snapshots/CreateClone", Role::Admin, "create a clone"),
     right("spline.mds.v1.Eras/Follow", Role::Gateway, "take part in snapshots as a gateway"),
     right("spline.mds.v1.Eras/OpenSnapshot", Role::GatewayOrWorker, "open a snapshot for reading"),
     right(
@@ -150,29 +169,37 @@ pub const RIGHTS: &[Right] = &[
         "stop waiting for a volume as a gateway",
     ),
     right("spline.mds.v1.Sessions/TakeOver", Role::Gateway, "take a volume over as a gateway"),
-    right("spline.mds.v1.Tasks/List", Role::Reader, "list tasks"),
-    right("spline.mds.v1.Tasks/Get", Role::Reader, "look at a task"),
-    right("spline.mds.v1.Tasks/Flatten", Role::Admin, "flatten a clone"),
-    right("spline.mds.v1.Tasks/Cancel", Role::Admin, "cancel a task"),
-    right("spline.mds.v1.Backups/ListStores", Role::Reader, "list backup stores"),
+    scoped("spline.mds.v1.Tasks/List", Role::Reader, "list tasks"),
+    scoped("spline.mds.v1.Tasks/Get", Role::Reader, "look at a task"),
+    scoped("spline.mds.v1.Tasks/Flatten", Role::Admin, "flatten a clone"),
+    scoped("spline.mds.v1.Tasks/Cancel", Role::Admin, "cancel a task"),
+    scoped("spline.mds.v1.Backups/ListStores", Role::Reader, "list backup stores"),
     right("spline.mds.v1.Backups/AddStore", Role::Admin, "add a backup store"),
     right("spline.mds.v1.Backups/RemoveStore", Role::Admin, "remove a backup store"),
-    right("spline.mds.v1.Backups/List", Role::Admin, "list backups"),
-    right("spline.mds.v1.Backups/Create", Role::Admin, "back up a volume"),
-    right("spline.mds.v1.Backups/Delete", Role::Admin, "delete a backup"),
-    right("spline.mds.v1.Backups/Restore", Role::Admin, "restore a backup"),
+    scoped("spline.mds.v1.Backups/List", Role::Admin, "list backups"),
+    scoped("spline.mds.v1.Backups/Create", Role::Admin, "back up a volume"),
+    scoped("spline.mds.v1.Backups/Delete", Role::Admin, "delete a backup"),
+    scoped("spline.mds.v1.Backups/Restore", Role::Admin, "restore a backup"),
     right("spline.mds.v1.Backups/Verify", Role::Admin, "have backups checked"),
     right("spline.mds.v1.Backups/Sweep", Role::Admin, "have a backup store swept"),
-    right("spline.mds.v1.Schedules/List", Role::Reader, "list schedules"),
-    right("spline.mds.v1.Schedules/Set", Role::Admin, "change a schedule"),
+    scoped("spline.mds.v1.Schedules/List", Role::Reader, "list schedules"),
+    scoped("spline.mds.v1.Schedules/Set", Role::Admin, "change a schedule"),
     right("spline.mds.v1.Workers/Poll", Role::Worker, "take tasks as a worker"),
     right("spline.mds.v1.Workers/Finish", Role::Worker, "end a task as a worker"),
     right("spline.mds.v1.Workers/Answer", Role::Worker, "speak for a backup store as a worker"),
     right("spline.mds.v1.Workers/FindLayer", Role::Worker, "serve a backup as a worker"),
-    right("spline.mds.v1.Activity/Top", Role::Reader, "look at the load of volumes and disks"),
+    scoped("spline.mds.v1.Activity/Top", Role::Reader, "look at the load of volumes and disks"),
     right("spline.mds.v1.Activity/ReportVolumes", Role::Gateway, "report load as a gateway"),
     right("spline.mds.v1.Activity/ReportWaits", Role::Gateway, "report waits as a gateway"),
     right("spline.mds.v1.Activity/ReportDisk", Role::Chunkserver, "report load as a chunkserver"),
+    right("spline.mds.v1.Tokens/List", Role::Admin, "list tokens"),
+    right("spline.mds.v1.Tokens/Add", Role::Admin, "add a token"),
+    right("spline.mds.v1.Tokens/Remove", Role::Admin, "remove a token"),
+    right("spline.mds.v1.Tokens/Check", Role::Reader, "check tokens"),
+    right("spline.mds.v1.Tokens/LinkAsAdmin", Role::Admin, "log in to the console as an admin"),
+    right("spline.mds.v1.Tokens/LinkAsViewer", Role::Reader, "log in to the console as a viewer"),
+    right("spline.mds.v1.Tokens/Redeem", Role::Reader, "use a link to the console"),
+    right("spline.mds.v1.Tokens/LogOut", Role::Reader, "log out of the console"),
     right("spline.mds.v1.Audit/List", Role::Admin, "read the audit log"),
     right("spline.gateway.v1.Gateway/Status", Role::Reader, "look at the gateway"),
     right("spline.gateway.v1.Gateway/CloseVolume", Role::Admin, "close a volume of the gateway"),
@@ -221,7 +248,10 @@ mod tests {
         let told: Vec<&str> = page.lines().filter(|line| line.starts_with("| `spline.")).collect();
         let rows: Vec<String> = RIGHTS
             .iter()
-            .map(|Right { call, role, does }| format!("| `{call}` | {does} | {} |", role.name()))
+            .map(|right @ Right { call, role, does, is_scoped }| {
+                let prefix = if *is_scoped { ", also with a prefix" } else { "" };
+                format!("| `{call}` | {does} | {} | {}{prefix} |", role.name(), right.token_role())
+            })
             .collect();
         assert_eq!(told, rows, "docs/reference/permissions.md should say:\n{}\n", rows.join("\n"));
     }

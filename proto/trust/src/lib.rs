@@ -15,6 +15,7 @@
 
 mod acceptor;
 mod address_range;
+mod api_token;
 mod authority;
 mod certificate;
 mod connection_rules;
@@ -41,6 +42,7 @@ mod trust;
 
 pub use acceptor::Acceptor;
 pub use address_range::Network;
+pub use api_token::{ApiToken, TokenHash, TokenRole};
 pub use authority::Authority;
 pub use certificate::{Certificate, Fingerprint};
 pub use connector::connect_to_join;

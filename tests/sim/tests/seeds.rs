@@ -38,7 +38,7 @@ fn an_idle_copyset_frees_what_was_discarded() {
 
 #[test]
 fn pools_quotas_and_the_trash_hold_under_faults() {
-    reach(15, &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
+    reach(175, &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
 }
 
 /// `damage-sent`

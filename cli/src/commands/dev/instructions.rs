@@ -30,7 +30,11 @@ pub(crate) struct ConnectionInfo {
     pub(crate) gateway_admin: SocketAddr,
     /// Directory of nebd's status files.
     pub(crate) runtime_dir: PathBuf,
-    /// Metrics pages: metadata server, chunkservers, gateway, worker.
+    /// Where the HTTP API is.
+    pub(crate) api: String,
+    /// A link that logs in to the console, once; none in a cluster of an older level.
+    pub(crate) console: Option<String>,
+    /// Metrics pages: metadata server, chunkservers, gateway, worker, API.
     pub(crate) metrics: Vec<String>,
     /// Directory of everything.
     pub(crate) dir: PathBuf,
@@ -44,6 +48,7 @@ pub(crate) fn facts(
     servers: &Servers,
     spec: &NebdSpec,
     next_volume: String,
+    console: Option<String>,
     took: Duration,
 ) -> ConnectionInfo {
     let state = dir.state();
@@ -55,6 +60,8 @@ pub(crate) fn facts(
         gateway: spec.gateway.clone(),
         gateway_admin: state.gateway,
         runtime_dir: dir.runtime_dir(),
+        api: servers.api_url().to_owned(),
+        console,
         metrics: servers.metrics().map(|address| format!("http://{address}/metrics")).collect(),
         dir: dir.root().to_owned(),
         ready_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
@@ -63,7 +70,9 @@ pub(crate) fn facts(
 
 /// The facts as lines to paste into another terminal.
 pub(crate) fn human(facts: &ConnectionInfo) -> String {
-    let ConnectionInfo { uri, mds, gateway_admin, volume, next_volume, .. } = facts;
+    let ConnectionInfo { uri, mds, gateway_admin, volume, next_volume, api, .. } = facts;
+    let console =
+        facts.console.as_deref().unwrap_or("needs spline cluster upgrade; then spline console");
     let [gateway, runtime_dir] =
         [&facts.gateway, &facts.runtime_dir].map(|path| quoted(&path.to_string_lossy()));
     let (path, spline) =
@@ -94,10 +103,11 @@ Paste into another terminal:
   qemu-system-x86_64 -m 1G -drive 'file={uri},format=raw,if=virtio,cache=none,discard=unmap'
 
   export {path}SPLINE_MDS={mds} SPLINE_GATEWAY={gateway} SPLINE_GATEWAY_ADMIN={gateway_admin} \
-         SPLINE_RUNTIME_DIR={runtime_dir}
+         SPLINE_RUNTIME_DIR={runtime_dir} SPLINE_API={api}
   {spline} volume ls; {spline} cluster status; {spline} gateway status; {spline} nbd ls
   {spline} volume create {next_volume} 20G && {spline} nbd export {next_volume}{address}
 
+Console: {console}
 Metrics: {metrics}
 Ctrl-C stops it; the next start finds the data.
 "

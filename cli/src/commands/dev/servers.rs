@@ -1,5 +1,5 @@
 //! The servers that `spline dev` runs in its own process: metadata server, chunkservers, gateway,
-//! worker.
+//! worker, console.
 //!
 //! Called by `dev`. Knows their configs. Must not know what they do.
 
@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use spline_admin::MdsClient;
+use spline_api::Api;
 use spline_chunkserver::Chunkserver;
 use spline_gateway::Gateway;
 use spline_mds::Mds;
@@ -35,6 +36,7 @@ pub(crate) struct Servers {
     chunkservers: Vec<Chunkserver>,
     gateway: Gateway,
     worker: Worker,
+    api: Api,
     metrics: Vec<Endpoint>,
 }
 
@@ -45,10 +47,12 @@ impl Servers {
     /// Which part could not be started, and why.
     pub(crate) async fn start(dir: &DevDir, copysets: u32) -> anyhow::Result<Self> {
         let state = dir.state();
-        // The state file names no ports of the worker, because earlier builds would refuse it.
+        // The state file names no ports of worker and console: earlier builds would refuse it.
         let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let mut pages =
-            Pages { addresses: state.metrics.into_iter().chain([anywhere]), endpoints: Vec::new() };
+        let mut pages = Pages {
+            addresses: state.metrics.into_iter().chain([anywhere; 2]),
+            endpoints: Vec::new(),
+        };
 
         let mut registry = Registry::default();
         let settings = json!({
@@ -92,7 +96,19 @@ impl Servers {
         let worker =
             Worker::start(settings, &mut registry).await.context("can not start the worker")?;
         pages.serve(registry)?;
-        Ok(Self { mds, chunkservers, gateway, worker, metrics: pages.endpoints })
+
+        let mut registry = Registry::default();
+        let settings = json!({ "listen": anywhere, "mds": [state.mds] });
+        let api = Api::start(config(settings)?, &mut registry)
+            .await
+            .context("can not start the console")?;
+        pages.serve(registry)?;
+        Ok(Self { mds, chunkservers, gateway, worker, api, metrics: pages.endpoints })
+    }
+
+    /// Where the API and the console are.
+    pub(crate) fn api_url(&self) -> &str {
+        self.api.url()
     }
 
     /// The addresses of the metrics pages.
@@ -119,6 +135,7 @@ impl Servers {
 
     /// Stops all parts, from the guest's side down.
     pub(crate) async fn shutdown(self) {
+        self.api.shutdown().await;
         self.gateway.shutdown().await;
         self.worker.shutdown().await;
         for chunkserver in self.chunkservers {

@@ -82,7 +82,7 @@ async fn collect(dir: &Path, findings: &Findings, global: &Global) -> anyhow::Re
         record(&dir.join(file), &Vec::from_iter(line.split(' '))).await?;
     }
 
-    for kind in ["mds", "gateway", "worker", "chunkserver", "nebd"] {
+    for kind in ["mds", "gateway", "worker", "api", "chunkserver", "nebd"] {
         let place = Path::new(CONFIG_DIR).join(kind);
         let several = fs::read_dir(&place).into_iter().flatten().flatten().map(|it| it.path());
         let configs = several.chain([place.with_extension("toml")]);

@@ -24,17 +24,7 @@ pub(crate) async fn set(
     bytes: LimitChange,
     volumes: LimitChange,
 ) -> Result<Quota, Refusal> {
-    let begins_a_name = |text: &str| text.parse::<VolumeName>().is_ok();
-    if prefix.is_empty()
-        || prefix.contains('@')
-        || !(begins_a_name(prefix) || begins_a_name(&format!("{prefix}x")))
-    {
-        return Err(Refusal::invalid(format!(
-            "no volume's name can begin like this; write the plain beginning, such as team-a/: \
-             prefix={:?}",
-            format!("{prefix:.64}")
-        )));
-    }
+    check_prefix(prefix)?;
     context.may_use_pools("a quota").await?;
 
     let stored = |state: &MetaState| state.quotas().get(prefix).copied().unwrap_or_default();
@@ -48,4 +38,20 @@ pub(crate) async fn set(
     context.meta_log.propose(Command::Attributes(command)).await?;
     tracing::info!(prefix, bytes = quota.max_bytes, volumes = quota.max_volumes, "quota set");
     Ok(context.meta_log.peek(stored))
+}
+
+/// Refuses a text with which no volume's name can begin.
+pub(crate) fn check_prefix(prefix: &str) -> Result<(), Refusal> {
+    let begins_a_name = |text: &str| text.parse::<VolumeName>().is_ok();
+    if prefix.is_empty()
+        || prefix.contains('@')
+        || !(begins_a_name(prefix) || begins_a_name(&format!("{prefix}x")))
+    {
+        return Err(Refusal::invalid(format!(
+            "no volume's name can begin like this; write the plain beginning, such as team-a/: \
+             prefix={:?}",
+            format!("{prefix:.64}")
+        )));
+    }
+    Ok(())
 }

@@ -41,18 +41,20 @@ impl Trash {
         Self { volumes: Volumes::new(Arc::clone(&context)), context, next_look }
     }
 
-    /// Some volumes with higher ids than `after`, of all or of those that had a name; and whether
-    /// there are more.
+    /// Some volumes with higher ids than `after`, that had this prefix, and perhaps this name; and
+    /// whether there are more.
     ///
     /// # Errors
     /// `Unavailable`.
     pub(crate) async fn list(
         &self,
+        prefix: &str,
         name: Option<&VolumeName>,
         after: VolumeId,
     ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
         let page = self.context.meta_log.read(|state| {
             let mut rows = (state.trash_after(after))
+                .filter(|(volume, _)| volume.name.as_str().starts_with(prefix))
                 .filter(|(volume, _)| name.is_none_or(|name| volume.name == *name))
                 .map(|(volume, _)| VolumeInfo::of(state, volume));
             (rows.by_ref().take(BATCH_MAX).collect(), rows.next().is_some())

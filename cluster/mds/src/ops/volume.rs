@@ -5,6 +5,7 @@
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::volume_query::VolumeQuery;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::pools::{AttributeCommand, TrashCommand};
@@ -15,8 +16,7 @@ use crate::state::record::snapshots::PendingOrder;
 use crate::state::refusal::Refusal;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{
-    BlockSize, LabelChange, LabelSelector, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId,
-    VolumeName,
+    BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeName,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -164,30 +164,23 @@ impl Volumes {
         self.get(&name).await
     }
 
-    /// At most `limit` volumes whose names follow `after`, in order, and whether there are more.
-    /// Only those count that are in `pool`, and fulfil all `selectors`.
+    /// One page of volumes, and where the next one begins if there is one.
     ///
     /// # Errors
     /// `NotFound` for the pool.
     pub(crate) async fn list(
         &self,
-        after: Option<&VolumeName>,
-        limit: usize,
-        pool: Option<&PoolName>,
-        selectors: &[LabelSelector],
-    ) -> Result<(Vec<VolumeInfo>, bool), Refusal> {
+        query: &VolumeQuery,
+    ) -> Result<(Vec<VolumeInfo>, Option<String>), Refusal> {
         let page = self.context.meta_log.read(|state| {
-            let pool = pool.map(|name| state.pools().named(name)).transpose()?;
-            let is_wanted = |Volume { attributes, .. }: &&Volume| {
-                pool.is_none_or(|pool| pool.id == attributes.pool)
-                    && selectors.iter().all(|selector| selector.matches(&attributes.labels))
-            };
-            let wanted = state.volumes_after(after).filter(is_wanted);
-            let mut rows = wanted.map(|volume| VolumeInfo::of(state, volume));
-            Ok::<_, Refusal>((rows.by_ref().take(limit).collect(), rows.next().is_some()))
+            // Locked for each volume, so that heartbeats get their turn.
+            let (page, next) =
+                query.page(state, |id| self.context.topology().bytes_of_volume(id))?;
+            let rows = page.into_iter().map(|volume| VolumeInfo::of(state, volume));
+            Ok::<_, Refusal>((rows.collect(), next))
         });
-        let (rows, has_more) = page.await??;
-        Ok((self.complete(rows), has_more))
+        let (rows, next) = page.await??;
+        Ok((self.complete(rows), next))
     }
 
     /// One volume.

@@ -10,6 +10,7 @@ use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
+use spline_rpc::token;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -128,17 +129,21 @@ impl pb::activity_server::Activity for Service {
                 let mut posted = self.activity.lock();
                 (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
             };
+            let only = super::optional_name(&asked.volume)?;
+            let counts = |name: &str| {
+                only.as_ref().is_none_or(|it| it.as_str() == name) && token::covers(name)
+            };
+            let ranked = ranked(&gateways, counts, asked.order(), asked.limit);
+            if only.is_some() || token::is_scoped() {
+                return Ok(pb::TopReply { settled, ..ranked });
+            }
+
             let look = |state: &MetaState| {
                 let silent = if settled { silent(state, &gateways) } else { Vec::new() };
                 (disks(state, &context.topology(), &reports, now), silent)
             };
             let (disks, silent_gateways) = context.meta_log.read(look).await?;
-            Ok(pb::TopReply {
-                settled,
-                disks,
-                silent_gateways,
-                ..ranked(&gateways, asked.order(), asked.limit)
-            })
+            Ok(pb::TopReply { settled, disks, silent_gateways, ..ranked })
         })
         .await
     }
@@ -180,11 +185,17 @@ fn volume_wait(told: &pb::VolumeWait) -> VolumeWait {
 
 /// The sums of all volumes, and the first `limit` of them. Those that wait come first in every
 /// order: their figures are all 0.
-fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb::TopReply {
+fn ranked(
+    gateways: &[Arc<pb::VolumesActivity>],
+    counts: impl Fn(&str) -> bool,
+    order: Order,
+    limit: u32,
+) -> pb::TopReply {
     type Row<'a> = (&'a String, &'a pb::VolumeActivity);
     let mut rows: Vec<Row<'_>> = gateways
         .iter()
         .flat_map(|from| from.volumes.iter().map(|volume| (&from.gateway, volume)))
+        .filter(|(_, volume)| counts(&volume.name))
         .collect();
 
     let mut reply = pb::TopReply { open_volumes: rows.len() as u32, ..Default::default() };
@@ -195,6 +206,8 @@ fn ranked(gateways: &[Arc<pb::VolumesActivity>], order: Order, limit: u32) -> pb
         reply.write_bytes_per_second =
             reply.write_bytes_per_second.saturating_add(volume.write_bytes_per_second);
     }
+    let busy_us: f64 = rows.iter().map(|(_, it)| it.iops * it.latency_us() as f64).sum();
+    reply.latency_us = (reply.iops > 0.0).then(|| (busy_us / reply.iops) as u64);
 
     let figure = |volume: &pb::VolumeActivity| match order {
         Order::Iops => volume.iops,
@@ -283,7 +296,7 @@ mod tests {
         for (order, first) in
             [(Order::Iops, "many"), (Order::Bandwidth, "large"), (Order::Latency, "slow")]
         {
-            let reply = ranked(&gateways, order, 2);
+            let reply = ranked(&gateways, |_| true, order, 2);
             assert_eq!(
                 reply.volumes.iter().map(|it| &it.gateway).collect::<Vec<_>>(),
                 ["waits", first]
@@ -294,7 +307,8 @@ mod tests {
             );
         }
         assert_eq!(
-            [0, 4, u32::MAX].map(|limit| ranked(&gateways, Order::Iops, limit).volumes.len()),
+            [0, 4, u32::MAX]
+                .map(|limit| ranked(&gateways, |_| true, Order::Iops, limit).volumes.len()),
             [0, 4, 4]
         );
     }

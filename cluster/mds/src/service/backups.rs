@@ -2,14 +2,15 @@
 //! orchestrators.
 
 use super::tasks::{shown, shown_if_any};
-use super::{Service, name};
+use super::{Service, name, optional_name};
+use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::store_query::StoredBackup;
 use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
 use crate::ops::tasks::restores::Restored;
 use crate::ops::tasks::stores::AddedStore;
 use crate::state::record::tasks::{Address, Location};
-use crate::state::refusal::Refusal;
-use spline_rpc::mds as pb;
+use crate::state::refusal::{Refusal, RefusalKind};
+use spline_rpc::{mds as pb, token};
 use spline_types::{Era, VolumeId};
 use tonic::{Request, Response, Status};
 
@@ -85,8 +86,12 @@ impl pb::backups_server::Backups for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("backups.list", async {
-            let (backups, failures) =
+            if token::is_scoped() {
+                optional_name(&asked.volume)?;
+            }
+            let (mut backups, failures) =
                 leadership.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
+            backups.retain(|backup| is_covered(&leadership, backup));
             let failures = failures.into_iter().map(|refusal| refusal.message).collect();
             Ok(pb::BackupList { backups: backups.into_iter().map(message).collect(), failures })
         })
@@ -101,6 +106,10 @@ impl pb::backups_server::Backups for Service {
         let leadership = self.leadership().await?;
         self.serve("backups.delete", async {
             let existed = match asked.pin.as_str() {
+                _ if !is_covered_id(&leadership, &asked.store, &asked.id).await? => false,
+                pin if !pin.is_empty() && token::is_scoped() => {
+                    return Err(Refusal::denied("a token with a prefix may not remove a pin"));
+                }
                 "" => leadership.tasks.delete_backup(&asked.store, &asked.id).await?,
                 pin => leadership.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
             };
@@ -118,6 +127,10 @@ impl pb::backups_server::Backups for Service {
         self.serve("backups.restore", async {
             let (name, size) =
                 (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
+            if !is_covered_id(&leadership, &asked.store, &asked.id).await? {
+                let why = format!("no such backup, see spline backup ls: id={:.64}", asked.id);
+                return Err(Refusal::not_found(why));
+            }
             if asked.unused {
                 leadership.tasks.require_unused(&asked.id, &name).await?;
             }
@@ -166,6 +179,29 @@ impl pb::backups_server::Backups for Service {
     }
 }
 
+/// Whether the caller's token covers a backup: by the name that its volume has now, if this cluster
+/// still has that, else by the one in the backup.
+fn is_covered(leadership: &Leadership, backup: &StoredBackup) -> bool {
+    let Address { cluster, volume, .. } = &backup.address;
+    let name = leadership.context.meta_log.peek(|state| {
+        Some(state.owner(*volume).filter(|_| state.cluster() == cluster)?.name.to_string())
+    });
+    token::covers(name.as_ref().unwrap_or(&backup.volume))
+}
+
+/// For a token with a prefix, the backup must exist, and all its copies be covered.
+async fn is_covered_id(leadership: &Leadership, store: &str, id: &str) -> Result<bool, Refusal> {
+    if !token::is_scoped() {
+        return Ok(true);
+    }
+    let copies = match leadership.tasks.find(store, id, |_| false).await {
+        // It is still being made, and the refusal names the task.
+        Err(refusal) if refusal.kind == RefusalKind::InUse => Vec::new(),
+        copies => copies?,
+    };
+    Ok(!copies.is_empty() && copies.iter().all(|backup| is_covered(leadership, backup)))
+}
+
 pub(super) fn store(location: &Location) -> pb::BackupStore {
     let Location { name, url, endpoint, region, read_only } = location.clone();
     pb::BackupStore { name, url, endpoint, region, read_only }
@@ -209,7 +245,8 @@ fn message(backup: StoredBackup) -> pb::VolumeBackup {
         stored_bytes: backup.stored_bytes,
         own_bytes: backup.own_bytes,
         deleted: backup.deleted,
-        pins: backup.pins,
+        // They name other volumes.
+        pins: if token::is_scoped() { Vec::new() } else { backup.pins },
         damaged_objects: backup.damaged_objects,
         unreadable: backup.unreadable,
         archived: backup.archived,

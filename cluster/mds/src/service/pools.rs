@@ -9,7 +9,7 @@ use crate::scheduler::pool_space::Space;
 use crate::state::MetaState;
 use crate::state::record::pools::Quota;
 use crate::state::refusal::Refusal;
-use spline_rpc::mds as pb;
+use spline_rpc::{mds as pb, token};
 use spline_types::{ByteSize, DiskClass};
 use tonic::{Request, Response, Status};
 
@@ -82,8 +82,11 @@ impl pb::quotas_server::Quotas for Service {
         _: Request<pb::ListQuotasRequest>,
     ) -> Result<Response<pb::ListQuotasReply>, Status> {
         let leadership = self.leadership().await?;
-        let all = |state: &MetaState| pb::ListQuotasReply {
-            quotas: state.quotas().iter().map(|(prefix, row)| quota(prefix, *row)).collect(),
+        let own = token::prefix();
+        let all = |state: &MetaState| {
+            let quotas = state.quotas().iter();
+            let quotas = quotas.filter(|(it, _)| it.starts_with(&own) || own.starts_with(*it));
+            pb::ListQuotasReply { quotas: quotas.map(|(it, row)| quota(it, *row)).collect() }
         };
         self.serve("quotas.list", leadership.context.meta_log.read(all)).await
     }
@@ -124,7 +127,8 @@ fn quota(prefix: &str, Quota { max_bytes, max_volumes, promised }: Quota) -> pb:
 fn pool(space: Space) -> pb::Pool {
     let mut condition = Condition::default();
     condition.warn_of_space(&space, unix_ms());
-    let warnings = condition.warnings.into_iter();
+    // They may name other volumes.
+    let warnings = condition.warnings.into_iter().filter(|_| !token::is_scoped());
 
     pb::Pool {
         name: space.pool.name.to_string(),

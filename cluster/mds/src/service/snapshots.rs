@@ -2,11 +2,11 @@
 //! orchestrators.
 
 use super::volumes::volume;
-use super::{Service, attributes, label_list, name, optional};
+use super::{Service, attributes, label_list, name, optional_name};
 use crate::ops::snapshot::{Origin, SnapshotInfo};
 use crate::state::record::snapshots::{SnapshotId, Stage};
 use crate::state::refusal::Refusal;
-use spline_rpc::mds as pb;
+use spline_rpc::{mds as pb, token};
 use spline_types::PoolId;
 use tonic::{Request, Response, Status};
 
@@ -44,13 +44,14 @@ impl pb::snapshots_server::Snapshots for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("snapshots.list", async {
-            let of = optional(&asked.volume)?;
+            let of = optional_name(&asked.volume)?;
             let (selectors, after) = (label_list(&asked.selectors)?, asked.after.map(id));
             let (page, next) =
                 leadership.snapshots.list(of.as_ref(), asked.hidden, &selectors, after).await?;
             let next =
                 next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
-            Ok(pb::ListSnapshotsReply { snapshots: page.into_iter().map(snapshot).collect(), next })
+            let covered = page.into_iter().filter(|it| token::covers(&it.volume));
+            Ok(pb::ListSnapshotsReply { snapshots: covered.map(snapshot).collect(), next })
         })
         .await
     }
@@ -92,7 +93,8 @@ impl pb::snapshots_server::Snapshots for Service {
             let needs = leadership.snapshots.delete(&name(&asked.name)?).await?;
             Ok(pb::DeleteSnapshotReply {
                 existed: needs.is_some(),
-                needed_by: needs.unwrap_or_default(),
+                // They name other volumes.
+                needed_by: needs.filter(|_| !token::is_scoped()).unwrap_or_default(),
             })
         })
         .await
@@ -136,7 +138,8 @@ impl pb::snapshots_server::Snapshots for Service {
         let leadership = self.leadership().await?;
         self.serve("snapshots.children", async {
             let clones = leadership.snapshots.children(&name(&asked.name)?).await?;
-            Ok(pb::ChildrenReply { volumes: clones.iter().map(ToString::to_string).collect() })
+            let names = clones.iter().map(ToString::to_string);
+            Ok(pb::ChildrenReply { volumes: names.filter(|name| token::covers(name)).collect() })
         })
         .await
     }

@@ -1,12 +1,13 @@
 //! The services `Tasks` and `Schedules`. For the command line and orchestrators.
 
-use super::{Service, name};
+use super::{Service, name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::worker_registry::Worker;
 use crate::ops::tasks::schedules::ScheduleInfo;
-use crate::state::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task};
+use crate::state::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task, Work};
 use crate::state::refusal::Refusal;
-use spline_rpc::mds as pb;
+use crate::state::task_table::no_such_task;
+use spline_rpc::{mds as pb, token};
 use std::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -37,12 +38,14 @@ impl pb::tasks_server::Tasks for Service {
                 .list(asked.ended)
                 .await?
                 .into_iter()
+                .filter(|(_, row)| is_covered(&leadership, row))
                 .map(|(id, row)| task(&leadership, id, row))
                 .collect();
             let workers = leadership
                 .context
                 .worker_registry()
                 .living(Instant::now())
+                .filter(|_| !token::is_scoped())
                 .map(|(_, living)| worker(living))
                 .collect();
             Ok(pb::ListTasksReply { tasks, workers })
@@ -63,6 +66,7 @@ impl pb::tasks_server::Tasks for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("tasks.cancel", async {
+            shown(&leadership, RowId(asked.id)).await?;
             leadership.tasks.cancel(RowId(asked.id)).await?;
             shown(&leadership, RowId(asked.id)).await
         })
@@ -101,9 +105,10 @@ impl pb::schedules_server::Schedules for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("schedules.list", async {
-            let only = (!asked.volume.is_empty()).then(|| name(&asked.volume)).transpose()?;
+            let only = optional_name(&asked.volume)?;
             let all = leadership.tasks.schedules(only.as_ref(), asked.backups).await?;
-            Ok(pb::ListSchedulesReply { schedules: all.iter().map(schedule).collect() })
+            let covered = all.iter().filter(|it| token::covers(it.volume.as_str()));
+            Ok(pb::ListSchedulesReply { schedules: covered.map(schedule).collect() })
         })
         .await
     }
@@ -111,7 +116,23 @@ impl pb::schedules_server::Schedules for Service {
 
 /// The message for a task as it is now.
 pub(super) async fn shown(leadership: &Leadership, id: RowId) -> Result<pb::Task, Refusal> {
-    Ok(task(leadership, id, leadership.tasks.get(id).await?))
+    let row = leadership.tasks.get(id).await?;
+    if !is_covered(leadership, &row) {
+        return Err(no_such_task(id));
+    }
+    Ok(task(leadership, id, row))
+}
+
+/// Whether the caller's token covers the name that a task's volume has now, or has had last.
+fn is_covered(leadership: &Leadership, task: &Task) -> bool {
+    let volume = match &task.work {
+        _ if !token::is_scoped() => return true,
+        Work::Flatten(volume) => *volume,
+        Work::Backup(backup) => backup.address.volume,
+        Work::Sweep { .. } | Work::Verify { .. } => return false,
+    };
+    let name = leadership.context.meta_log.peek(|it| Some(it.owner(volume)?.name.to_string()));
+    token::covers(name.as_ref().unwrap_or(&task.target))
 }
 
 pub(super) async fn shown_if_any(

@@ -1,10 +1,12 @@
 //! The service `Trash`. For the command line and orchestrators.
 
 use super::volumes::volume;
-use super::{Service, millis, optional};
+use super::{Service, millis, optional_name};
+use crate::ops::leadership::Leadership;
 use crate::ops::volume::VolumeInfo;
+use crate::state::trash::not_in_trash;
 use crate::storage::audited_call;
-use spline_rpc::mds as pb;
+use spline_rpc::{mds as pb, token};
 use spline_types::VolumeId;
 use tonic::{Request, Response, Status};
 
@@ -17,8 +19,9 @@ impl pb::trash_server::Trash for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("trash.list", async {
-            let (name, after) = (optional(&asked.name)?, VolumeId::new(asked.after));
-            let (page, has_more) = leadership.trash.list(name.as_ref(), after).await?;
+            let (name, after) = (optional_name(&asked.name)?, VolumeId::new(asked.after));
+            let (page, has_more) =
+                leadership.trash.list(&token::prefix(), name.as_ref(), after).await?;
             Ok(pb::ListTrashReply {
                 entries: page.iter().filter_map(entry).collect(),
                 next: page.last().filter(|_| has_more).map(|last| last.volume.id.get()),
@@ -35,7 +38,11 @@ impl pb::trash_server::Trash for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("trash.restore", async {
-            let (id, name) = (VolumeId::new(asked.id), optional(&asked.name)?);
+            let (id, name) = (VolumeId::new(asked.id), optional_name(&asked.name)?);
+            if !is_covered(&leadership, id) {
+                return Err(not_in_trash(id));
+            }
+
             let restored = leadership.trash.restore(id, name).await?;
             if asked.name.is_empty() {
                 audited_call::note("name", &restored.volume.name);
@@ -49,13 +56,20 @@ impl pb::trash_server::Trash for Service {
         &self,
         request: Request<pb::PurgeTrashRequest>,
     ) -> Result<Response<pb::PurgeTrashReply>, Status> {
-        let ids = request.into_inner().ids.into_iter().map(VolumeId::new).collect();
         let leadership = self.leadership().await?;
+        let ids = request.into_inner().ids.into_iter().map(VolumeId::new);
+        let ids = ids.filter(|id| is_covered(&leadership, *id)).collect();
         self.serve("trash.purge", async {
             leadership.trash.purge(ids).await.map(|()| pb::PurgeTrashReply {})
         })
         .await
     }
+}
+
+/// Whether the caller's token covers the name that a volume has, or had when it was deleted.
+fn is_covered(leadership: &Leadership, id: VolumeId) -> bool {
+    let name = leadership.context.meta_log.peek(|state| Some(state.owner(id)?.name.to_string()));
+    token::covers(&name.unwrap_or_default())
 }
 
 fn entry(info: &VolumeInfo) -> Option<pb::TrashEntry> {

@@ -1,13 +1,14 @@
 //! The service `Volumes`: create, list, change and delete volumes. For the command line and
 //! orchestrators.
 
-use super::{Service, attributes, label_list, name, optional};
+use super::{Service, attributes, label_list, name, optional, optional_name};
 use crate::clock::unix_ms;
 use crate::ops::volume::VolumeInfo;
+use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::snapshots::{NewVolume, SnapshotDisposal};
 use crate::state::refusal::Refusal;
-use spline_rpc::mds as pb;
+use spline_rpc::{mds as pb, token};
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeLimits};
 use tonic::{Request, Response, Status};
 
@@ -33,7 +34,7 @@ impl pb::volumes_server::Volumes for Service {
             let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
             let (name, size) = (name(&asked.name)?, asked.size_bytes);
             let (wanted, final_name) =
-                (attributes(&asked.pool, &asked.labels)?, optional(&asked.final_name)?);
+                (attributes(&asked.pool, &asked.labels)?, optional_name(&asked.final_name)?);
             let attributes = leadership.context.meta_log.peek(|state| {
                 final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
                 wanted.resolve(state, PoolId::DEFAULT)
@@ -54,12 +55,16 @@ impl pb::volumes_server::Volumes for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("volumes.list", async {
-            let after = optional(&asked.after)?;
-            let (pool, selectors) = (optional(&asked.pool)?, label_list(&asked.selectors)?);
-            let limit = if asked.limit == 0 { usize::MAX } else { asked.limit as usize };
-            let (page, has_more) =
-                leadership.volumes.list(after.as_ref(), limit, pool.as_ref(), &selectors).await?;
-            let next = page.last().filter(|_| has_more).map(|last| last.volume.name.to_string());
+            let query = VolumeQuery {
+                prefix: token::prefix(),
+                search: asked.search.to_ascii_lowercase(),
+                pool: optional(&asked.pool)?,
+                selectors: label_list(&asked.selectors)?,
+                order: optional::<Order>(&asked.order)?,
+                after: asked.after,
+                limit: if asked.limit == 0 { usize::MAX } else { asked.limit as usize },
+            };
+            let (page, next) = leadership.volumes.list(&query).await?;
             Ok(pb::ListVolumesReply { volumes: page.iter().map(volume).collect(), next })
         })
         .await
@@ -189,7 +194,11 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
             lease_left_ms: info.lease_left.as_micros().div_ceil(1000) as u64,
         }),
         snapshots: info.snapshots,
-        parent: info.parent.clone().unwrap_or_default(),
+        parent: match info.parent.clone() {
+            // Only the names of volumes have neither a space nor a bracket.
+            Some(name) if !token::covers(&name) && !name.contains([' ', '(']) => "(other)".into(),
+            parent => parent.unwrap_or_default(),
+        },
         layers: info.layers,
         pool: info.pool.to_string(),
         labels: volume.attributes.labels.clone().into_iter().collect(),

@@ -9,6 +9,7 @@ pub(crate) mod recovery;
 pub(crate) mod replicas;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub(crate) mod tokens;
 
 use crate::state::json_encoding::{block_size, id, ids, text};
 use crate::state::record::members::{MemberId, Settings};
@@ -24,7 +25,7 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
-    // Pools, quotas, labels, protection and the trash.
+    // Pools, quotas, labels, protection, the trash and tokens.
     (8, Level::POOLS),
     // Hosts may have the role of a worker. Stores and schedules have more settings.
     (7, Level::WORKERS),
@@ -73,12 +74,14 @@ pub enum Command {
     /// before version 6.
     #[serde(rename = "agenda")]
     TaskTable(Box<crate::state::command::tasks::TaskCommand>, u64),
-    /// Changes pools. This and the next two: not before version 8.
+    /// Changes pools. This and the next three: not before version 8.
     Pools(pools::PoolCommand),
     /// Changes the trash.
     Trash(pools::TrashCommand),
     /// Changes labels, protection or quotas.
     Attributes(pools::AttributeCommand),
+    /// Changes the tokens of the HTTP API.
+    Tokens(tokens::TokenCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -395,6 +398,7 @@ impl Command {
             Self::Pools(_) => "pools",
             Self::Trash(_) => "trash",
             Self::Attributes(_) => "attributes",
+            Self::Tokens(_) => "tokens",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

@@ -8,6 +8,7 @@ pub(crate) mod members;
 pub mod pools;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub(crate) mod tokens;
 
 pub use super::segment::Segment;
 use crate::state::json_encoding::{block_size, id, ids, optional_text, text};

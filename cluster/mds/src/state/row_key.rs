@@ -17,6 +17,8 @@ pub enum Key {
     Pools,
     /// The only row of quotas.
     Quotas,
+    /// The only row of tokens.
+    Tokens,
     /// A volume.
     Volume(#[serde(with = "id")] VolumeId),
     /// A segment of a volume.

@@ -45,6 +45,7 @@ impl MetaState {
             .chain(self.register.exists().then_some(Key::Hosts))
             .chain(self.pools.exists().then_some(Key::Pools))
             .chain((!self.quotas.is_empty()).then_some(Key::Quotas))
+            .chain((!self.tokens.is_empty()).then_some(Key::Tokens))
             .chain(self.owners().map(|volume| Key::Volume(volume.id)))
             .chain(segments)
             .chain(self.deletions.keys().copied().map(Key::Deletion))
@@ -63,6 +64,7 @@ impl MetaState {
             Key::Hosts => self.register.exists().then(|| write(&self.register)),
             Key::Pools => self.pools.exists().then(|| write(&self.pools)),
             Key::Quotas => (!self.quotas.is_empty()).then(|| write(&self.quotas)),
+            Key::Tokens => (!self.tokens.is_empty()).then(|| write(&self.tokens)),
             Key::Volume(id) => self.owner(id).map(write),
             Key::Snapshot(id) => self.snapshots.get(id).map(write),
             Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
@@ -94,6 +96,7 @@ impl MetaState {
             Key::Hosts => self.register = read(key, row)?,
             Key::Pools => self.pools = read(key, row)?,
             Key::Quotas => self.quotas = read(key, row)?,
+            Key::Tokens => self.tokens = read(key, row)?,
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
             Key::PendingOrders(id) => self.snapshots.put_pending_orders(id, read(key, row)?),

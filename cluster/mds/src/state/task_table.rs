@@ -78,9 +78,7 @@ impl TaskTable {
     /// A task in any stage.
     pub fn task(&self, id: RowId) -> Result<&Task, Refusal> {
         let task = self.open.get(&id).or_else(|| self.ended.get(&id));
-        task.ok_or_else(|| {
-            Refusal::not_found(format!("no such task, see `spline task ls`: task={id}"))
-        })
+        task.ok_or_else(|| no_such_task(id))
     }
 
     /// The id of the newest row.
@@ -249,6 +247,11 @@ impl MetaState {
         }
         Ok(Answer::Done)
     }
+}
+
+/// The refusal for an id that no task has.
+pub(crate) fn no_such_task(id: RowId) -> Refusal {
+    Refusal::not_found(format!("no such task, see `spline task ls`: task={id}"))
 }
 
 #[cfg(test)]

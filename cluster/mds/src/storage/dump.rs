@@ -116,6 +116,7 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Audit(_) => (10, None, None),
         Key::Pools => (11, None, None),
         Key::Quotas => (12, None, None),
+        Key::Tokens => (13, None, None),
     };
 
     dump.put_u8(kind);
@@ -151,6 +152,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         10 => Key::Audit(rest.try_get_u64_le()?),
         11 => Key::Pools,
         12 => Key::Quotas,
+        13 => Key::Tokens,
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

@@ -68,6 +68,7 @@ const COUNTERS: &str = "counters";
 const HOSTS: &str = "hosts";
 const POOLS: &str = "pools";
 const QUOTAS: &str = "quotas";
+const TOKENS: &str = "tokens";
 const APPLIED: &str = "applied";
 const CHECKPOINT: &str = "checkpoint";
 
@@ -261,6 +262,7 @@ impl Reading {
             (Key::Hosts, HOSTS),
             (Key::Pools, POOLS),
             (Key::Quotas, QUOTAS),
+            (Key::Tokens, TOKENS),
         ] {
             if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
                 visit(key, row.value())?;
@@ -336,6 +338,7 @@ fn put(
             Key::Hosts => put_row(&mut write.open_table(META)?, HOSTS, row)?,
             Key::Pools => put_row(&mut write.open_table(META)?, POOLS, row)?,
             Key::Quotas => put_row(&mut write.open_table(META)?, QUOTAS, row)?,
+            Key::Tokens => put_row(&mut write.open_table(META)?, TOKENS, row)?,
             Key::Volume(id) => put_row(&mut volumes, id.get(), row)?,
             Key::Segment(id, index) => put_row(&mut segments, (id.get(), index.get()), row)?,
             Key::Deletion(id) => put_row(&mut deletions, id.get(), row)?,

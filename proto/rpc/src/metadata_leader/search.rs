@@ -129,6 +129,9 @@ impl<'a> Search<'a> {
         if let Some(user) = &self.leader.user {
             name_user(request.metadata_mut(), user);
         }
+        if let Some(token) = &self.leader.token {
+            crate::token::attach(request.metadata_mut(), token);
+        }
 
         // One miss may be a lost packet.
         let unreached = Vec::from_iter(

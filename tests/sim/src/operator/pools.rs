@@ -91,7 +91,7 @@ pub(super) async fn wait_until_placed(calls: &Calls) {
         }
 
         for pool in mds.pools().await? {
-            let filter = Filter { pool: pool.name.parse().ok(), selectors: Vec::new() };
+            let filter = Filter { pool: pool.name.parse().ok(), ..Filter::default() };
             let stored: u64 = mds.list(&filter).await?.iter().map(|it| it.bytes_stored).sum();
             ensure!(pool.complete && pool.used_bytes >= stored, "{stored} bytes in {pool:?}");
         }

@@ -174,7 +174,7 @@ impl Tasks {
 
     /// Looks for the copies of a backup, until one `is_enough`. A store that fails matters only if
     /// no other has a copy.
-    pub(super) async fn find(
+    pub(crate) async fn find(
         &self,
         store: &str,
         id: &str,

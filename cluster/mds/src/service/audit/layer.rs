@@ -76,7 +76,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
         let Some(action) = actions::of(path) else { return Box::pin(self.inner.call(request)) };
-        let by_admin = required_roles::of(path).is_some_and(|right| right.role == Role::Admin);
+        let by_admin = required_roles::of(path).is_some_and(|right| right.role == Role::Admin)
+            && !spline_rpc::token::is_scoped();
         // Call the instance for which `poll_ready` has succeeded, not its clone.
         let next = self.clone();
         let Self { mut inner, recorder } = std::mem::replace(self, next);

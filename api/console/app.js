@@ -1,0 +1,118 @@
+// The frame of the console: login, navigation, and the notice that the cluster does not answer.
+
+import { render } from "./vendor/preact.js";
+import { useEffect, useRef, useState } from "./vendor/hooks.js";
+import { change, events, get, trouble } from "./api.js";
+import { Dialogs } from "./dialog.js";
+import { Empty, Page, TokenContext, hasRole, html, useNow } from "./widgets.js";
+import { Audit } from "./pages/audit.js";
+import { Backups } from "./pages/backups.js";
+import { Disks } from "./pages/disks.js";
+import { Login } from "./pages/login.js";
+import { Overview } from "./pages/overview.js";
+import { Reference } from "./pages/reference.js";
+import { Tasks } from "./pages/tasks.js";
+import { Tokens } from "./pages/tokens.js";
+import { Trash } from "./pages/trash.js";
+import { Volume } from "./pages/volume.js";
+import { Volumes } from "./pages/volumes.js";
+
+// Address, title, page, and who sees it.
+const PAGES = [
+  ["overview", "Overview", Overview, (token) => !token.prefix],
+  ["volumes", "Volumes", Volumes, () => true],
+  ["disks", "Disks and hosts", Disks, (token) => !token.prefix],
+  ["backups", "Backups", Backups, (token) => hasRole(token, "operator")],
+  ["tasks", "Tasks", Tasks, () => true],
+  ["trash", "Trash", Trash, () => true],
+  ["audit", "Audit log", Audit, (token) => hasRole(token, "admin")],
+  ["tokens", "Tokens", Tokens, (token) => hasRole(token, "admin")],
+  ["reference", "API reference", Reference, () => true],
+];
+
+function useHash() {
+  const [hash, setHash] = useState(location.hash);
+  useEffect(() => {
+    const follow = () => setHash(location.hash);
+    addEventListener("hashchange", follow);
+    return () => removeEventListener("hashchange", follow);
+  }, []);
+  return hash;
+}
+
+function Trouble() {
+  const why = trouble(useNow());
+  return why && html`
+    <p class="notice bad" role="alert">
+      <strong>No news from the cluster.</strong> The figures below are the last known ones, and the
+      page recovers by itself. <span class="why">${why}</span>
+    </p>`;
+}
+
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
+function Frame({ token, hash, logOut }) {
+  const pages = PAGES.filter(([, , , isShown]) => isShown(token));
+  const [, wanted, ...rest] = hash.split("/");
+  const [current, , Shown] = (wanted ? pages.find(([address]) => address === wanted) : pages[0]) ?? [];
+  const name = current === "volumes" && decoded(rest.join("/"));
+
+  // After a change of the page, the keyboard goes on from its beginning.
+  const main = useRef();
+  useEffect(() => main.current.focus({ preventScroll: true }), [hash]);
+
+  let page = html`<${Page} title="No such page"><${Empty} title="Nothing is here">The address is wrong, or this token may not see it.<//><//>`;
+  if (name) page = html`<${Volume} key=${name} name=${name} />`;
+  else if (Shown) page = html`<${Shown} />`;
+
+  return html`
+    <${TokenContext.Provider} value=${token}>
+      <aside>
+        <a class="brand" href="#/"><img src="icon.svg" alt="" />Spline</a>
+        <nav aria-label="Pages">
+          ${pages.map(([address, title]) => html`
+            <a href="#/${address}" aria-current=${address === current ? "page" : null}>${title}</a>`)}
+        </nav>
+        <div class="who">
+          <span>${token.name}<small>${token.role}${token.prefix && ` for ${token.prefix}`}</small></span>
+          <button onClick=${logOut}>Log out</button>
+        </div>
+      </aside>
+      <main ref=${main} tabindex="-1"><${Trouble} />${page}</main>
+      <${Dialogs} />
+    <//>`;
+}
+
+function App() {
+  // Without `token` it is not known yet.
+  const [{ token, error }, setSession] = useState({});
+  const hash = useHash();
+  const refused = (error) => setSession({ token: null, error });
+  const logIn = (credentials) => change("POST", "/session", credentials).then(setSession, refused);
+  const logOut = () => change("DELETE", "/session").then(() => refused(null), refused);
+
+  const code = hash.startsWith("#code=") && hash.slice("#code=".length);
+  useEffect(() => {
+    if (code) {
+      // The code must not stay in the history.
+      location.replace("#/");
+      logIn({ code });
+    }
+  }, [code]);
+  useEffect(() => {
+    if (!code) get("/session").then(({ answer }) => setSession(answer), refused);
+    events.addEventListener("logout", () => refused(new Error("the login has ended")));
+  }, []);
+
+  if (token === undefined) return null;
+  if (token === null) return html`<${Login} error=${error} logIn=${logIn} />`;
+  return html`<${Frame} token=${token} hash=${hash} logOut=${logOut} />`;
+}
+
+render(html`<${App} />`, document.body);

@@ -1,0 +1,66 @@
+// Numbers, times and commands as people read and type them.
+
+const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+
+const short = (number) => String(Number(number.toFixed(number < 100 ? 1 : 0)));
+
+export const count = (number) => Math.round(number).toLocaleString("en");
+
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+export function bytes(number) {
+  const power = Math.min(UNITS.length - 1, Math.max(0, Math.floor(Math.log2(number) / 10)));
+  return `${short(number / 1024 ** power)} ${UNITS[power]}`;
+}
+
+export const rate = (number) => `${bytes(number)}/s`;
+
+export const latency = (us) => (us < 1000 ? `${Math.round(us)} µs` : `${short(us / 1000)} ms`);
+
+export function duration(seconds) {
+  const units = [[86400, "d"], [3600, "h"], [60, "min"]];
+  const [size, unit] = units.find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${Math.max(0, Math.round(seconds / size))} ${unit}`;
+}
+
+export const left = ({ bytes_left, seconds_left }) =>
+  `${bytes(bytes_left)} left${seconds_left === null ? "" : `, about ${duration(seconds_left)}`}`;
+
+// The Swedish format is that of ISO 8601.
+export const time = (ms) => new Date(ms).toLocaleString("sv");
+
+// Reads a size as the command does: K, M, G and T are powers of 1024.
+export function parseSize(text) {
+  const [, number, unit] = /^(\d+(?:\.\d+)?) ?(?:([KMGT])(?:iB)?)?$/i.exec(text) ?? [];
+  if (!number) throw new Error(`“${text}” is not a size; write it like 20G or 512M`);
+  return Math.round(number * 1024 ** (unit ? "KMGT".indexOf(unit.toUpperCase()) + 1 : 0));
+}
+
+// The shortest text that parseSize reads as exactly this.
+export function sizeText(number) {
+  const power = [4, 3, 2, 1].find((power) => number % 1024 ** power === 0);
+  return power ? `${number / 1024 ** power}${"KMGT"[power - 1]}` : String(number);
+}
+
+export function parseCount(text) {
+  if (!/^\d+$/.test(text)) throw new Error(`“${text}” is not a whole number`);
+  return Number(text);
+}
+
+export const labelsText = (labels) => Object.entries(labels).map((pair) => pair.join("=")).join(",");
+
+export function parseLabels(text) {
+  const pairs = text.split(",").map((pair) => pair.trim()).filter(Boolean).map((pair) => pair.split("="));
+  const wrong = pairs.find((pair) => pair.length !== 2);
+  if (wrong) throw new Error(`“${wrong.join("=")}” is not a label; write KEY=VALUE`);
+  return Object.fromEntries(pairs);
+}
+
+const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+// A line for a shell. `name` is the subcommand; empty words are left out.
+export const command = (name, ...words) =>
+  ["spline", name, ...words.flat().filter(Boolean).map(String).map(quoted)].join(" ");
+
+// A flag with its value, if it has one.
+export const flag = (name, value) => (value ? [name, value] : []);

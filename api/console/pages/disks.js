@@ -1,0 +1,136 @@
+// A map of the disks by zone and host; the hosts and the metadata servers.
+
+import { change, path, usePoll } from "../api.js";
+import { Action } from "../dialog.js";
+import { bytes, command, count, duration, left, parseCount } from "../format.js";
+import { Badge, Card, Code, Empty, Meter, Page, Table, html, none } from "../widgets.js";
+
+// The status warns of a disk that is fuller.
+const NEARLY_FULL = 0.85;
+
+const mark = (what, verb, body) => change("POST", path`/disks/${what}/${verb}`, body);
+
+const drain = (what, name) => ({
+  title: `Drain ${name}`,
+  text: "All its replicas move to other disks, while guests go on. “Keep” ends that.",
+  command: () => command("cluster drain", what),
+  run: () => mark(what, "drain"),
+});
+
+const maintain = (what, name) => ({
+  title: `Maintain ${name}`,
+  text: "Its leaders move away, and its replicas are not rebuilt for this time. Stop it when it leads nothing, and all copysets are healthy.",
+  fields: [{ name: "minutes", label: "Minutes", value: "30" }],
+  command: ({ minutes }) => command("cluster maintain", what, "--for", `${minutes}min`),
+  run: ({ minutes }) => mark(what, "maintain", { seconds: 60 * parseCount(minutes) }),
+});
+
+const keep = (what, name) => ({
+  title: `Keep ${name}`,
+  text: "This ends its drain or maintenance.",
+  command: () => command("cluster keep", what),
+  run: () => mark(what, "keep"),
+});
+
+const invite = () => ({
+  title: "Add a host",
+  text: "It may run a gateway and chunkservers.",
+  fields: [{ name: "name", label: "Name" }],
+  command: ({ name }) => command("host add", name || "NAME"),
+  async run({ name }) {
+    const { servers, token } = await change("POST", path`/hosts/${name}/invite`, {});
+    const line = `sudo ${command("join", servers.join(","), token, "--start")}`;
+    return { show: html`<p>Run this on ${name}, within an hour. It works once.</p><${Code} text=${line} />` };
+  },
+});
+
+function Buttons({ what, name, disks }) {
+  const button = (label, action) => html`<${Action} label=${label} role="admin" of=${() => action(what, name)} />`;
+  const isMarked = disks.some((disk) => disk.drain || disk.maintenance_left_ms);
+  return html`<span class="actions small">${isMarked ? button("Keep", keep) : [button("Maintain", maintain), button("Drain", drain)]}</span>`;
+}
+
+// The worst that is true of a disk, and its tone.
+function condition(disk) {
+  if (disk.health && disk.health !== "ok") return [disk.health.replace("_", " "), disk.health === "hanging_disk" ? "bad" : "warn"];
+  if (disk.maintenance_left_ms) return ["maintenance", "info"];
+  if (disk.state !== "up") return [disk.state, "bad"];
+  if (disk.full) return ["full", "bad"];
+  if (disk.drain) return [disk.copysets ? "draining" : "drained", "info"];
+  return disk.lagging ? ["catching up", "warn"] : ["up", "good"];
+}
+
+function Disk({ disk }) {
+  const [state, tone] = condition(disk);
+  const share = disk.used_bytes / disk.capacity_bytes || 0;
+  const used = `${Math.round(100 * share)} % of ${bytes(disk.capacity_bytes)}`;
+  return html`
+    <div class="disk ${tone}" role="group" aria-label="disk ${disk.id}" title=${disk.address}>
+      <div class="split">
+        <span><strong>Disk ${disk.id}</strong> <span class="muted">${[disk.class, disk.pool].filter(Boolean).join(", ")}</span></span>
+        <${Badge} tone=${tone}>${state}<//>
+      </div>
+      <${Meter} label="${used} used" parts=${[[share, share > NEARLY_FULL ? "full" : "volumes"]]} />
+      <div class="split"><span>${used}</span><span>leads ${count(disk.leaders)} of ${count(disk.copysets)}</span></div>
+      ${disk.drain && disk.copysets > 0 && html`<small>${left(disk.drain)}</small>`}
+      ${disk.maintenance_left_ms > 0 && html`<small>${duration(disk.maintenance_left_ms / 1000)} of maintenance left</small>`}
+      <${Buttons} what=${disk.id} name="disk ${disk.id}" disks=${[disk]} />
+    </div>`;
+}
+
+// [value, its disks] for each value of a field, sorted.
+function groups(disks, field) {
+  const values = [...new Set(disks.map((disk) => disk[field]))];
+  values.sort((one, other) => one.localeCompare(other, "en", { numeric: true }));
+  return values.map((value) => [value, disks.filter((disk) => disk[field] === value)]);
+}
+
+function Zones({ disks }) {
+  if (!disks.length) return html`<${Empty} title="No disks yet">On each host, run: sudo spline disk add DEVICE<//>`;
+  const host = ([name, own]) => html`
+    <div class="host" key=${name}>
+      <div class="split">
+        <span class="muted">${name || "unknown host"}</span>
+        ${name && own.length > 1 && html`<${Buttons} what="host=${name}" name=${name} disks=${own} />`}
+      </div>
+      ${own.map((disk) => html`<${Disk} key=${disk.id} disk=${disk} />`)}
+    </div>`;
+  const zone = ([name, own]) => html`<div class="zone" key=${name}><h3>Zone ${name}</h3>${groups(own, "host").map(host)}</div>`;
+  return html`<div class="zones">${groups(disks, "zone").map(zone)}</div>`;
+}
+
+const heard = ({ heard_ms }) => (heard_ms === null ? none : `${duration(heard_ms / 1000)} ago`);
+
+const HOSTS = [
+  ["Name", (row) => row.name],
+  ["State", (row) => html`<${Badge} tone=${row.state === "joined" ? "good" : ""}>${row.state}<//>`],
+  ["Roles", (row) => row.roles.join(", ")],
+  ["Heard", heard, "number"],
+];
+
+const METADATA_SERVERS = [
+  ["Address", (row) => row.address],
+  ["Role", (row) => html`<${Badge} tone=${row.role === "leader" ? "info" : ""}>${row.role}<//>`],
+  ["Behind", (row) => row.behind ?? none, "number"],
+  ["Heard", heard, "number"],
+];
+
+export function Disks() {
+  const [status, hosts, group] = [usePoll("/status"), usePoll("/hosts", {}, 6000), usePoll("/metadata-servers", {}, 6000)];
+  return html`
+    <${Page} title="Disks and hosts" actions=${html`<${Action} label="Add host" role="admin" kind="primary" of=${invite} />`}>
+      <${Card} title="Disks by zone" poll=${status}>
+        ${({ chunkservers }) => html`<${Zones} disks=${chunkservers.filter((disk) => disk.state !== "gone")} />`}
+      <//>
+      <div class="columns">
+        <${Card} title="Hosts" poll=${hosts}>${(data) => html`
+          <${Table} columns=${HOSTS} rows=${data.hosts.filter((host) => host.state !== "removed")} id=${(row) => row.name}
+            empty=${html`<${Empty} title="No host has joined">Servers on one machine need no certificates.<//>`} />`}
+        <//>
+        <${Card} title="Metadata servers" poll=${group}>${({ members, warnings }) => html`
+          ${warnings.map((text) => html`<p class="notice warn">${text}</p>`)}
+          <${Table} columns=${METADATA_SERVERS} rows=${members} id=${(row) => row.id} />`}
+        <//>
+      </div>
+    <//>`;
+}

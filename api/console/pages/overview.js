@@ -1,0 +1,87 @@
+// The first page: whether guests can write, what needs attention, load and space.
+
+import { usePoll } from "../api.js";
+import { bytes, count, duration, latency, left, plural, rate } from "../format.js";
+import { LoadCard } from "../plot.js";
+import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isStale, none, useNow } from "../widgets.js";
+
+const WRITES = {
+  go_on: ["good", "Guests can write"],
+  refused: ["bad", "Writes that need new space are refused"],
+  wait: ["bad", "Guests' writes wait"],
+};
+
+function Health({ status, poll }) {
+  const isCurrent = !isStale(poll, useNow());
+  const [tone, headline] = (isCurrent && WRITES[status.writes]) || ["warn", "It is not known whether guests can write"];
+  const servers = status.chunkservers.filter((server) => server.state !== "gone");
+  const up = servers.filter((server) => server.state === "up" && server.health !== "hanging_disk").length;
+  const figure = (value, name) => html`<div><strong>${value}</strong>${name}</div>`;
+
+  return html`
+    <div class="health">
+      <p class="headline ${tone}" role="status">${headline}</p>
+      <div class="figures">
+        ${figure(count(status.volumes), status.volumes === 1 ? "volume" : "volumes")}
+        ${figure(`${count(up)} of ${count(servers.length)}`, "disks up")}
+        ${figure(`${count(status.healthy_copysets)} of ${count(status.copyset_count)}`, "copysets healthy")}
+        ${figure(status.version, `level ${status.level}`)}
+      </div>
+    </div>
+    ${status.rebuild && html`<p class="notice info"><${Badge} tone="info">rebuild<//>${left(status.rebuild)}</p>`}
+    ${status.warnings.map(({ kind, text }) => html`
+      <p class="notice warn"><${Badge} tone="warn">${kind.replaceAll("_", " ")}<//>${text}</p>`)}`;
+}
+
+function Pool({ pool }) {
+  const share = (part) => part / pool.usable_bytes;
+  // The snapshots of volumes in the trash count in both figures.
+  const snapshots = Math.max(0, Math.min(pool.snapshot_bytes, pool.used_bytes - pool.trash_bytes));
+  const volumes = Math.max(0, pool.used_bytes - pool.trash_bytes - snapshots);
+  const parts = [[volumes, "volumes"], [snapshots, "snapshots"], [pool.trash_bytes, "trash"]];
+  const used = `${bytes(pool.used_bytes)} of ${bytes(pool.usable_bytes)}`;
+
+  return html`
+    <div class="pool">
+      <div class="split">
+        <span><strong>${pool.name}</strong> <span class="muted">${pool.class}, ${plural(pool.replicas, "replica")}</span></span>
+        <span>${used}</span>
+      </div>
+      <${Meter} label="${used} used" parts=${parts.map(([part, kind]) => [share(part), kind])} />
+      <div class="legend">
+        ${parts.map(([part, kind]) => html`<span><i class=${kind} />${kind} ${bytes(part)}</span>`)}
+        <span>promised ${bytes(pool.promised_bytes)}</span>
+      </div>
+    </div>`;
+}
+
+function response({ waiting_ms, latency_us }) {
+  if (waiting_ms >= 1000) return html`<${Badge} tone="bad">waits ${duration(waiting_ms / 1000)}<//>`;
+  return latency_us === null ? none : latency(latency_us);
+}
+
+const BUSIEST = [
+  ["Volume", (row) => html`<${VolumeLink} name=${row.name} />`],
+  ["IOPS", (row) => count(row.iops), "number"],
+  ["Throughput", (row) => rate(row.read_bytes_per_second + row.write_bytes_per_second), "number"],
+  ["Latency", response, "number"],
+];
+
+export function Overview() {
+  const [status, load, pools] = [usePoll("/status"), usePoll("/load"), usePoll("/pools", {}, 6000)];
+  // Local files and Ceph's images have no page.
+  const ofCluster = (volumes) => volumes.filter(({ name }) => !/^(file|rbd):|@/.test(name)).slice(0, 6);
+
+  return html`
+    <${Page} title="Overview">
+      <${Card} title="Status" poll=${status}>${(data) => html`<${Health} status=${data} poll=${status} />`}<//>
+      <${LoadCard} poll=${load} />
+      <div class="columns">
+        <${Card} title="Space" poll=${pools}>${({ items }) => items.map((pool) => html`<${Pool} pool=${pool} />`)}<//>
+        <${Card} title="Busiest volumes" poll=${load}>${({ volumes }) => html`
+          <${Table} columns=${BUSIEST} rows=${ofCluster(volumes)} id=${(row) => row.gateway + row.name}
+            empty=${html`<${Empty} title="No volume is in use">They appear here when a guest opens them.<//>`} />`}
+        <//>
+      </div>
+    <//>`;
+}

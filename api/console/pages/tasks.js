@@ -1,0 +1,43 @@
+// What the workers do, and have done.
+
+import { change, path, usePages } from "../api.js";
+import { Action } from "../dialog.js";
+import { bytes, command } from "../format.js";
+import { Ago, Badge, Card, Empty, Meter, Page, Table, html, none } from "../widgets.js";
+
+const TONES = { running: "info", done: "good", failed: "bad" };
+
+const cancel = ({ id, kind, target }) => ({
+  title: `Cancel the ${kind} of ${target}`,
+  text: "It does not go on by itself.",
+  command: () => command("task cancel", id),
+  run: () => change("POST", path`/tasks/${id}/cancel`),
+});
+
+function progress({ state, progress }) {
+  if (!progress?.total_bytes) return none;
+  if (state === "done") return bytes(progress.total_bytes);
+  const text = `${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)}`;
+  return html`<${Meter} label=${text} parts=${[[progress.done_bytes / progress.total_bytes, "volumes"]]} /><small>${text}</small>`;
+}
+
+const COLUMNS = [
+  ["Id", (row) => row.id, "number"],
+  ["Task", (row) => html`${row.kind} <strong>${row.target}</strong>${row.error && html`<small>${row.error}</small>`}`],
+  ["Store", (row) => row.store || none],
+  ["State", (row) => html`<${Badge} tone=${row.stalled ? "warn" : TONES[row.state]}>${row.stalled ? "stalled" : row.state}<//>`],
+  ["Data", progress],
+  ["Begun", (row) => html`<${Ago} ms=${row.created_unix_ms} />`, "number"],
+  ["", (row) => !row.ended_unix_ms && html`<span class="actions small"><${Action} label="Cancel task" of=${() => cancel(row)} /></span>`],
+];
+
+export function Tasks() {
+  const poll = usePages("/tasks", { ended: true });
+  const empty = html`<${Empty} title="No tasks">Backups, restores and flattens appear here.<//>`;
+  return html`
+    <${Page} title="Tasks">
+      <${Card} title="Running and recent" poll=${poll}>
+        ${({ items }) => html`<${Table} columns=${COLUMNS} rows=${items} id=${(row) => row.id} empty=${empty} />`}
+      <//>
+    <//>`;
+}

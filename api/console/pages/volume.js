@@ -1,0 +1,133 @@
+// One volume: its load, its snapshots and clones, its backups and schedules.
+
+import { useState } from "../vendor/hooks.js";
+import { get, path, useLoader, usePoll } from "../api.js";
+import { Action } from "../dialog.js";
+import { bytes, count, rate, time } from "../format.js";
+import { LoadCard } from "../plot.js";
+import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeLink, html, none, useRole } from "../widgets.js";
+import { BackupList } from "./backups.js";
+import * as actions from "./volume_actions.js";
+import { Holder } from "./volumes.js";
+
+// Most snapshots whose clones are looked up, and most clones of each.
+const [BRANCHES, CLONES] = [10, 50];
+// Snapshots that are shown until all are asked for.
+const NEWEST = 8;
+
+function Details({ volume }) {
+  const { iops, bandwidth_bytes } = volume.limits;
+  const limits = [iops && `${count(iops)} IOPS`, bandwidth_bytes && rate(bandwidth_bytes)].filter(Boolean);
+  const [parent, snapshot] = volume.parent.split("@");
+  const rows = [
+    ["Size", `${bytes(volume.size_bytes)}, ${bytes(volume.bytes_stored)} stored`],
+    ["Pool", volume.pool],
+    ["Open on", html`<${Holder} session=${volume.session} />`],
+    ["Limits", limits.join(", ") || none],
+    ["Protected", volume.protected ? "yes" : "no"],
+    ["Labels", html`<${Labels} labels=${volume.labels} />`],
+    parent && ["Clone of", /[ (]/.test(parent) ? parent : html`<${VolumeLink} name=${parent} />${snapshot && `@${snapshot}`}`],
+    volume.rollback && ["Rollback", `to ${volume.rollback.snapshot}, ${volume.rollback.copysets_left} copysets left`],
+    ["Created", time(volume.created_unix_ms)],
+  ];
+  return html`<${Facts} rows=${rows} />`;
+}
+
+// The snapshots, the newest first, each with its clones; and the clones that have none of them.
+async function loadTree(name) {
+  const clonesOf = async (source) =>
+    (await get(path`/volumes/${source}/clones`, { limit: CLONES })).answer.items.map((it) => it.name);
+  const { answer, at } = await get("/snapshots", { volume: name, limit: 1000 });
+  const snapshots = answer.items.reverse();
+
+  const parents = snapshots.filter((it) => it.children);
+  const lookUp = async (it) => (it.clones = await clonesOf(`${it.volume}@${it.name}`));
+  const placed = (await Promise.all(parents.slice(0, BRANCHES).map(lookUp))).flat();
+  const others = (await clonesOf(name)).filter((clone) => !placed.includes(clone));
+  return { answer: { snapshots, others }, at };
+}
+
+function Tree({ volume, tree }) {
+  const [showsAll, setShowsAll] = useState(false);
+  const clone = (name) => html`<li key=${name}><div><span><${VolumeLink} name=${name} /> <span class="muted">clone</span></span></div></li>`;
+  const branch = (snapshot) => {
+    const name = `${snapshot.volume}@${snapshot.name}`;
+    return html`
+      <li key=${name}>
+        <div>
+          <span>
+            <strong>@${snapshot.name}</strong> <span class="muted"><${Ago} ms=${snapshot.created_unix_ms} /></span>
+            ${snapshot.scheduled && html` <${Badge}>scheduled<//>`}
+          </span>
+          <span class="actions small">
+            <${Action} label="Clone" of=${() => actions.clone(name, volume)} />
+            <${Action} label="Back up" of=${() => actions.backUp(name)} />
+            <${Action} label="Roll back" of=${() => actions.rollBack(name, volume)} />
+            <${Action} label="Delete" kind="danger" of=${() => actions.removeSnapshot(name)} />
+          </span>
+        </div>
+        ${snapshot.clones && html`<ul>${snapshot.clones.map(clone)}</ul>`}
+      </li>`;
+  };
+
+  if (!tree.snapshots.length && !tree.others.length) {
+    return html`<${Empty} title="No snapshots or clones">Both copy no data, and are made while the guest writes.<//>`;
+  }
+  const shown = showsAll ? tree.snapshots : tree.snapshots.slice(0, NEWEST);
+  return html`
+    <div class="tree">
+      <strong>${volume.name}</strong>
+      <ul>${shown.map(branch)}${tree.others.map(clone)}</ul>
+      ${shown.length < tree.snapshots.length && html`<button onClick=${() => setShowsAll(true)}>Show older snapshots</button>`}
+    </div>`;
+}
+
+function Schedules({ volume }) {
+  const poll = usePoll("/schedules", { volume: volume.name }, 10000);
+  const row = ({ store, rule, next_unix_ms, error }) => [
+    store ? `Backups to ${store}` : "Snapshots",
+    html`${rule}<small>next ${time(next_unix_ms)}</small>${error && html`<p class="notice warn">${error}</p>`}`,
+  ];
+  const buttons = html`
+    <${Action} label="Schedule snapshots" of=${() => actions.scheduleSnapshots(volume, poll.data?.items ?? [])} />
+    <${Action} label="Schedule backups" of=${() => actions.scheduleBackups(volume, poll.data?.items ?? [])} />`;
+
+  return html`
+    <${Card} title="Schedules" poll=${poll} actions=${buttons}>
+      ${({ items }) => (items.length
+        ? html`<${Facts} rows=${items.map(row)} />`
+        : html`<${Empty} title="Nothing is scheduled">A schedule makes snapshots or backups, and deletes the old ones.<//>`)}
+    <//>`;
+}
+
+function Sections({ volume, details }) {
+  const load = usePoll("/load", { volume: volume.name });
+  const tree = useLoader(() => loadTree(volume.name), volume.name, 6000);
+  return html`
+    <${LoadCard} poll=${load} />
+    <div class="columns">${details}<${Schedules} volume=${volume} /></div>
+    <${Card} title="Snapshots and clones" poll=${tree}>${(data) => html`<${Tree} volume=${volume} tree=${data} />`}<//>
+    ${useRole("operator") && html`<${BackupList} title="Backups" volume=${volume.name} />`}`;
+}
+
+export function Volume({ name }) {
+  const poll = usePoll(path`/volumes/${name}`);
+  const volume = poll.error?.code === "not_found" ? null : poll.data;
+
+  const buttons = volume && html`
+    <${Action} label="Snapshot" kind="primary" of=${() => actions.snapshot(volume)} />
+    <${Action} label="Clone" of=${() => actions.clone(name, volume)} />
+    <${Action} label="Back up" of=${() => actions.backUp(name)} />
+    <${Action} label="Grow" of=${() => actions.grow(volume)} />
+    ${volume.parent && html`<${Action} label="Flatten" of=${() => actions.flatten(volume)} />`}
+    <${Action} label="Delete" kind="danger" of=${() => actions.remove(volume)} />`;
+  const settings = volume && html`
+    <${Action} label="Set limits" of=${() => actions.limit(volume)} />
+    <${Action} label="Set labels" of=${() => actions.label(volume)} />`;
+  const details = html`<${Card} title="Details" poll=${poll} actions=${settings}>${() => html`<${Details} volume=${volume} />`}<//>`;
+
+  return html`
+    <${Page} title=${name} parent=${html`<a href="#/volumes">Volumes</a>`} actions=${buttons}>
+      ${volume ? html`<${Sections} volume=${volume} details=${details} />` : details}
+    <//>`;
+}

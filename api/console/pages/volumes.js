@@ -1,0 +1,51 @@
+// The list of volumes. The metadata server searches, sorts and cuts it into pages.
+
+import { useContext, useState } from "../vendor/hooks.js";
+import { usePages } from "../api.js";
+import { Action } from "../dialog.js";
+import { bytes, count } from "../format.js";
+import { Ago, Badge, Card, Empty, Labels, Page, Search, Table, TokenContext, VolumeLink, html, none } from "../widgets.js";
+import { create } from "./volume_actions.js";
+
+export function Holder({ session }) {
+  if (!session) return none;
+  if (!session.lease_left_ms) return html`<${Badge} tone="warn">${session.gateway}, silent<//>`;
+  return html`<${Badge} tone="good">${session.gateway}<//>`;
+}
+
+export function Volumes() {
+  const { prefix } = useContext(TokenContext);
+  const [search, setSearch] = useState("");
+  const [label, setLabel] = useState("");
+  const [order, setOrder] = useState("");
+  // A sorted list costs the metadata server a look at every volume.
+  const poll = usePages("/volumes", { search, label, order }, order ? 6000 : 2000);
+
+  const sorter = (title, by) => html`
+    <button class="sort" aria-pressed=${order === by} onClick=${() => setOrder(by)}>
+      ${title}${order === by && (by ? " ↓" : " ↑")}
+    </button>`;
+  const columns = [
+    [sorter("Name", ""), (row) => html`<${VolumeLink} name=${row.name} />${row.protected && html` <${Badge} tone="info">protected<//>`}`],
+    [sorter("Size", "size"), (row) => bytes(row.size_bytes), "number"],
+    [sorter("Stored", "stored"), (row) => bytes(row.bytes_stored), "number"],
+    ["Snapshots", (row) => (row.snapshots ? count(row.snapshots) : none), "number"],
+    ["Pool", (row) => row.pool],
+    ["Open on", (row) => html`<${Holder} session=${row.session} />`],
+    ["Labels", (row) => html`<${Labels} labels=${row.labels} />`],
+    [sorter("Created", "created"), (row) => html`<${Ago} ms=${row.created_unix_ms} />`, "number"],
+  ];
+  const filters = html`
+    <${Search} label="Search names" onChange=${setSearch} />
+    <${Search} label="Labels, such as env=prod" onChange=${setLabel} />`;
+  const empty = search || label
+    ? html`<${Empty} title="No volume matches">Try a shorter name, or fewer labels.<//>`
+    : html`<${Empty} title="No volumes yet">A volume is what a guest sees as a disk.<//>`;
+
+  return html`
+    <${Page} title="Volumes" actions=${html`<${Action} label="Create" kind="primary" of=${() => create(prefix)} />`}>
+      <${Card} title=${prefix ? `Volumes in ${prefix}` : "All volumes"} poll=${poll} actions=${filters}>
+        ${({ items }) => html`<${Table} columns=${columns} rows=${items} id=${(row) => row.id} empty=${empty} />`}
+      <//>
+    <//>`;
+}

@@ -1,0 +1,139 @@
+// The parts that all pages are made of. Values only ever become text, never markup.
+
+import htm from "./vendor/htm.js";
+import { createContext, h } from "./vendor/preact.js";
+import { useContext, useEffect, useState } from "./vendor/hooks.js";
+import { duration, time } from "./format.js";
+
+export const html = htm.bind(h);
+
+export const TokenContext = createContext(null);
+
+const ROLES = ["viewer", "operator", "admin"];
+
+// Only decides what is shown. The metadata server decides what is done.
+export const hasRole = (token, role) => ROLES.indexOf(token.role) >= ROLES.indexOf(role);
+
+export const useRole = (role) => hasRole(useContext(TokenContext), role);
+
+// The time, once a second.
+export function useNow() {
+  const [, tick] = useState(0);
+  useEffect(() => {
+    const timer = setInterval(() => tick((count) => count + 1), 1000);
+    return () => clearInterval(timer);
+  }, []);
+  return Date.now();
+}
+
+export function Page({ title, parent, actions, children }) {
+  useEffect(() => void (document.title = `${title} · Spline`), [title]);
+  return html`
+    <header class="page">
+      <div>${parent}<h1>${title}</h1></div>
+      <div class="actions">${actions}</div>
+    </header>
+    ${children}`;
+}
+
+export const isStale = (poll, now) => Boolean(poll.error) || now - poll.at > 2 * poll.every + 3000;
+
+function Age({ poll }) {
+  const now = useNow();
+  return html`<span class=${isStale(poll, now) ? "age stale" : "age"}>updated ${duration((now - poll.at) / 1000)} ago</span>`;
+}
+
+// A box around what a poll has found. `children` makes its content from the data.
+export function Card({ title, poll, actions, children }) {
+  const isGone = poll.error?.code === "not_found";
+  let content = html`<div class="skeleton" role="status" aria-label="Loading"><i /><i /><i /></div>`;
+  if (poll.data && !isGone) content = children(poll.data);
+  else if (poll.error) {
+    content = html`<div class="empty failed" role="alert">
+      <strong>${isGone ? "Not found" : "This can not be shown"}</strong><p>${poll.error.message}</p>
+    </div>`;
+  }
+
+  return html`
+    <section class="card" aria-label=${title}>
+      <header>
+        <h2>${title}</h2>
+        ${poll.at > 0 && html`<${Age} poll=${poll} />`}
+        <div class="actions">${actions}</div>
+      </header>
+      <div class="content">${content}</div>
+      ${(poll.back || poll.forward) && html`
+        <footer>
+          <span>Page ${poll.number}</span>
+          <button disabled=${!poll.back} onClick=${poll.back}>Previous</button>
+          <button disabled=${!poll.forward} onClick=${poll.forward}>Next</button>
+        </footer>`}
+    </section>`;
+}
+
+export const Empty = ({ title, children }) =>
+  html`<div class="empty"><strong>${title}</strong><p>${children}</p></div>`;
+
+// Each column is [title, cell of a row, class]. `empty` is shown instead of no rows.
+export function Table({ columns, rows, id, empty }) {
+  if (!rows.length) return empty;
+  return html`
+    <div class="scroll" tabindex="0">
+      <table>
+        <thead><tr>${columns.map(([title, , kind]) => html`<th scope="col" class=${kind}>${title}</th>`)}</tr></thead>
+        <tbody>
+          ${rows.map((row) => html`
+            <tr key=${id(row)}>${columns.map(([, cell, kind]) => html`<td class=${kind}>${cell(row)}</td>`)}</tr>`)}
+        </tbody>
+      </table>
+    </div>`;
+}
+
+// Each of `rows` is [name, value], or false.
+export const Facts = ({ rows }) =>
+  html`<dl>${rows.filter(Boolean).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
+
+// `tone` is good, warn, bad or info.
+export const Badge = ({ tone = "", children }) => html`<span class="badge ${tone}">${children}</span>`;
+
+export const none = html`<span class="muted">–</span>`;
+
+export function Labels({ labels }) {
+  const badge = ([key, value]) => html`<${Badge}>${key}=${value}<//>`;
+  return Object.keys(labels).length ? html`<span class="labels">${Object.entries(labels).map(badge)}</span>` : none;
+}
+
+// A bar of parts, each [share, class].
+export const Meter = ({ parts, label }) => html`
+  <div class="meter" role="img" aria-label=${label}>
+    ${parts.map(([share, kind]) => html`<i class=${kind} style=${{ width: `${Math.min(100, 100 * share || 0)}%` }} />`)}
+  </div>`;
+
+export const Ago = ({ ms }) => html`<time title=${time(ms)}>${duration((Date.now() - ms) / 1000)} ago</time>`;
+
+export const volumeHash = (name) => `#/volumes/${encodeURIComponent(name)}`;
+
+export const VolumeLink = ({ name }) => html`<a href=${volumeHash(name)}>${name}</a>`;
+
+// A filter. It takes effect when the typing pauses.
+export function Search({ label, onChange }) {
+  const [text, setText] = useState("");
+  useEffect(() => {
+    const timer = setTimeout(() => onChange(text.trim()), 300);
+    return () => clearTimeout(timer);
+  }, [text]);
+  return html`
+    <input type="search" placeholder=${label} aria-label=${label} value=${text}
+      onInput=${(event) => setText(event.target.value)} />`;
+}
+
+// Text to copy.
+export function Code({ text }) {
+  const [copied, setCopied] = useState(null);
+  const copy = () => navigator.clipboard.writeText(text).then(() => setCopied(text), () => {});
+  return html`
+    <div class="code">
+      <code>${text.split(" ").map((word, at) => [at ? " " : "", html`<span>${word}</span>`])}</code>
+      ${navigator.clipboard && html`<button type="button" onClick=${copy}>${copied === text ? "Copied" : "Copy"}</button>`}
+    </div>`;
+}

@@ -1,0 +1,169 @@
+//! Finds a request's token, and whether it is valid.
+//!
+//! The metadata server checks the token again with each call. This check only keeps strangers away
+//! from it, and from the answers in the [cache](crate::cache). One call checks all tokens in use,
+//! so many browsers cost no more than one.
+
+use crate::guard::{Site, text};
+use crate::lock;
+use crate::problem::{Code, Problem};
+use crate::server::Ends;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::middleware::Next;
+use axum::response::Response;
+use spline_admin::MdsClient;
+use spline_admin::tokens::Token;
+use spline_trust::{ApiToken, RateLimit, TokenHash};
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// How long a check counts, and so how long a removed token may still get cached answers.
+const VALID_FOR: Duration = Duration::from_secs(2);
+/// A token that was not used for so long is forgotten.
+const KEPT_FOR: Duration = Duration::from_mins(1);
+/// Most tokens that are remembered: all that a cluster can have.
+const KNOWN_MAX: usize = 2000;
+/// Attempts a second with tokens that are not known, from one address and from all.
+const ATTEMPTS_PER_SECOND: [u32; 2] = [20, 200];
+/// Most addresses whose attempts are counted. Then the counts begin anew.
+const ADDRESSES_MAX: usize = 4096;
+
+pub(crate) struct Identities {
+    /// Has the rights of this process, so it must make no call for a client.
+    pub(crate) mds: MdsClient,
+    known: Mutex<HashMap<TokenHash, Known>>,
+    /// Held during a check of all. Has the last failure, which those who have waited share.
+    checking: tokio::sync::Mutex<Option<(Instant, Problem)>>,
+    attempts: Mutex<(HashMap<IpAddr, RateLimit>, RateLimit)>,
+}
+
+struct Known {
+    token: Token,
+    checked: Instant,
+    used: Instant,
+}
+
+impl Identities {
+    pub(crate) fn new(mds: MdsClient) -> Self {
+        let attempts = Mutex::new((HashMap::new(), RateLimit::per_second(ATTEMPTS_PER_SECOND[1])));
+        Self { mds, known: Mutex::default(), checking: Default::default(), attempts }
+    }
+
+    /// What is stored of a token.
+    pub(crate) async fn identify(&self, secret: &ApiToken, from: Ends) -> Result<Token, Problem> {
+        let (hash, begun) = (secret.hash(), Instant::now());
+        let is_fresh = || {
+            let mut known = lock(&self.known);
+            let known = known.get_mut(&hash)?;
+            known.used = begun;
+            Some(begun.saturating_duration_since(known.checked) < VALID_FOR)
+        };
+
+        match is_fresh() {
+            Some(true) => {}
+            Some(false) => {
+                let mut failure = self.checking.lock().await;
+                if let Some((_, problem)) = failure.as_ref().filter(|(at, _)| *at > begun) {
+                    return Err(problem.clone());
+                }
+                if is_fresh() == Some(false) {
+                    let checked = self.check(self.in_use()).await;
+                    checked.inspect_err(|why| *failure = Some((Instant::now(), why.clone())))?;
+                }
+            }
+            None => {
+                self.admit_attempt(from)?;
+                self.check(vec![hash]).await?;
+            }
+        }
+
+        lock(&self.known).get(&hash).map(|known| known.token.clone()).ok_or_else(|| {
+            Code::Unauthenticated.because("the token is unknown, removed or has expired")
+        })
+    }
+
+    /// Counts an attempt with a secret that may be guessed.
+    pub(crate) fn admit_attempt(&self, from: Ends) -> Result<(), Problem> {
+        let (mut attempts, now) = (lock(&self.attempts), Instant::now());
+        let (by_address, all) = &mut *attempts;
+        if by_address.len() >= ADDRESSES_MAX {
+            by_address.clear();
+        }
+
+        let own = by_address.entry(from.client);
+        let own = own.or_insert_with(|| RateLimit::per_second(ATTEMPTS_PER_SECOND[0]));
+        if own.admit(now) && all.admit(now) {
+            return Ok(());
+        }
+        Err(Code::TooManyAttempts.because("too many attempts to log in, wait a second"))
+    }
+
+    pub(crate) fn forget(&self, secret: &ApiToken) {
+        lock(&self.known).remove(&secret.hash());
+    }
+
+    fn in_use(&self) -> Vec<TokenHash> {
+        let mut known = lock(&self.known);
+        known.retain(|_, known| known.used.elapsed() < KEPT_FOR);
+        known.keys().copied().collect()
+    }
+
+    async fn check(&self, hashes: Vec<TokenHash>) -> Result<(), Problem> {
+        let checked = Instant::now();
+        let mut valid = HashMap::<_, _>::from_iter(self.mds.check_tokens(&hashes).await?);
+
+        let mut known = lock(&self.known);
+        for hash in hashes {
+            let used = known.remove(&hash).map_or(checked, |old| old.used);
+            if let Some(token) = valid.remove(&hash) {
+                let oldest = || known.iter().min_by_key(|(_, it)| it.used).map(|(hash, _)| *hash);
+                if let Some(oldest) = (known.len() >= KNOWN_MAX).then(oldest).flatten() {
+                    known.remove(&oldest);
+                }
+                known.insert(hash, Known { token, checked, used });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Browsers share cookies among the ports of a host, and each may be a tunnel to another cluster.
+pub(crate) fn cookie_name(site: Site) -> String {
+    format!("spline-{}", site.port)
+}
+
+/// The token in the header `Authorization`, or else in the console's cookie.
+pub(crate) fn secret_in(request: &Parts) -> Result<ApiToken, Problem> {
+    let bearer = text(&request.headers, "authorization").map(|value| {
+        let parts = value.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"));
+        parts.map_or("", |(_, token)| token)
+    });
+    let cookie = || {
+        let name = cookie_name(*request.extensions.get()?);
+        let mut all = text(&request.headers, "cookie")?.split(';');
+        all.find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='))
+    };
+
+    let none = "send a token from `spline token add` as: Authorization: Bearer TOKEN";
+    let secret = bearer.or_else(cookie).ok_or(none.to_owned()).and_then(str::parse);
+    secret.map_err(|why| Code::Unauthenticated.because(why))
+}
+
+/// Gives a request a client with the rights of its token, and what is stored of that.
+pub(crate) async fn require(
+    State(identities): State<Arc<Identities>>,
+    axum::Extension(ends): axum::Extension<Ends>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (mut head, body) = request.into_parts();
+    let secret = secret_in(&head)?;
+    let token = identities.identify(&secret, ends).await?;
+
+    head.extensions.insert(token);
+    head.extensions.insert(identities.mds.with_token(secret));
+    Ok(next.run(Request::from_parts(head, body)).await)
+}

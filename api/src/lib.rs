@@ -1,0 +1,105 @@
+//! The HTTP API and the web console: a client of the metadata servers, without state of its own.
+//!
+//! Knows: HTTP, browsers, and `spline_admin`. Must never know: who may do what. It passes each
+//! caller's token on, and the metadata server decides.
+//!
+//! A request passes `server` (connections and their limits) → `guard` (is it meant for this server,
+//! and from its own pages?) → `identity` (whose token?) → `cache` → `routes`. `console` serves the
+//! pages, which use only the API.
+
+mod cache;
+mod config;
+mod console;
+mod description;
+mod extractors;
+mod guard;
+mod identity;
+mod metrics;
+mod problem;
+mod routes;
+mod server;
+mod tls;
+
+pub use config::Config;
+
+use anyhow::Context;
+use axum::middleware::from_fn_with_state;
+use axum::{Extension, Router};
+use prometheus_client::registry::Registry;
+use spline_admin::MdsClient;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+/// How long a shutdown waits for requests in progress.
+const DRAIN_LIMIT: Duration = Duration::from_secs(3);
+
+/// A running server.
+pub struct Api {
+    url: String,
+    stop: CancellationToken,
+    serving: JoinHandle<()>,
+}
+
+impl Api {
+    /// Returns when the server listens. The metadata servers need not run.
+    ///
+    /// # Errors
+    /// If the address or the certificate can not be used.
+    pub fn start(
+        config: Config,
+        registry: &mut Registry,
+    ) -> Pin<Box<dyn Future<Output = anyhow::Result<Self>> + '_>> {
+        // An `async fn` is compiled in each crate that awaits it.
+        Box::pin(Self::open(config, registry))
+    }
+
+    async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+        let tls = tls::acceptor(&config)?;
+        let listener = TcpListener::bind(config.listen)
+            .await
+            .with_context(|| format!("can not listen for HTTP: listen={}", config.listen))?;
+        let url = Config { listen: listener.local_addr()?, ..config.clone() }.url();
+
+        let metrics = metrics::Metrics::new(registry);
+        let (router, stop) = (router(&config, &metrics), CancellationToken::new());
+        let serving = tokio::spawn(server::serve(listener, tls, router, metrics, stop.clone()));
+        Ok(Self { url, stop, serving })
+    }
+
+    /// Where browsers find it.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Answers the requests in progress, within a time limit.
+    pub async fn shutdown(mut self) {
+        self.stop.cancel();
+        if tokio::time::timeout(DRAIN_LIMIT, &mut self.serving).await.is_err() {
+            self.serving.abort();
+        }
+    }
+}
+
+fn router(config: &Config, metrics: &metrics::Metrics) -> Router {
+    let identities = Arc::new(identity::Identities::new(MdsClient::new(config.mds.clone())));
+    let (open, guarded) = (routes::open(), routes::guarded());
+    let description = description::of(open.get_openapi(), guarded.get_openapi());
+    let description = console::asset("application/json", description.into());
+
+    Router::from(guarded)
+        .route_layer(from_fn_with_state(Arc::new(cache::Cache::new(metrics)), cache::serve))
+        .route_layer(from_fn_with_state(Arc::clone(&identities), identity::require))
+        .merge(Router::from(open).layer(Extension(identities)))
+        .route("/openapi.json", description)
+        .merge(console::pages())
+        .layer(from_fn_with_state(Arc::new(guard::Guard::new(config, metrics)), guard::check))
+}
+
+/// Locks a mutex. No holder leaves its content half changed, so poison is ignored.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,310 @@
+//! Volumes and clones.
+
+use super::{Mds, Outcome, Page, Paging, Reply, created, label_changes, new_labels};
+use super::{optional, parsed, selectors};
+use crate::extractors::{Json, Query, Target};
+use crate::problem::{Code, Problem, invalid};
+use axum::Extension;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use spline_admin::tasks::Task;
+use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, Volume};
+use spline_admin::{Error, MdsClient};
+use spline_types::{ByteSize, LimitChanges, OnUnavailable, PoolName, VolumeLimits, VolumeName};
+use std::collections::BTreeMap;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list_volumes))
+        .routes(routes!(get_volume, create_volume, change_volume, delete_volume))
+        .routes(routes!(rename_volume))
+        .routes(routes!(flatten_volume))
+        .routes(routes!(list_clones))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct VolumeFilter {
+    /// Only names that contain this, whatever their case.
+    search: Option<String>,
+    /// Only those of this pool.
+    pool: Option<String>,
+    /// `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`, separated by commas. All must hold.
+    label: Option<String>,
+    /// `size`, `stored` or `created`, the highest first. By default they are sorted by name.
+    order: Option<String>,
+}
+
+/// List volumes
+#[utoipa::path(get, path = "/volumes", params(VolumeFilter, Paging),
+    responses((status = 200, description = "OK", body = Page<Volume>)))]
+async fn list_volumes(
+    Extension(mds): Mds,
+    Query(filter): Query<VolumeFilter>,
+    Query(paging): Query<Paging>,
+) -> Reply<Page<Volume>> {
+    let filter = Filter {
+        pool: optional(filter.pool.as_deref())?,
+        selectors: selectors(filter.label.as_deref())?,
+        search: filter.search.unwrap_or_default(),
+        order: filter.order.unwrap_or_default(),
+        limit: Some(paging.limit()?),
+    };
+    let (items, next) = mds.page(&filter, paging.after.unwrap_or_default()).await?;
+    Ok(Json(Page { items, next }))
+}
+
+/// Show a volume
+#[utoipa::path(get, path = "/volumes/{volume}",
+    responses((status = 200, description = "OK", body = Volume)))]
+async fn get_volume(Extension(mds): Mds, Target(name): Target<VolumeName>) -> Reply<Volume> {
+    Ok(Json(mds.get(&name).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewVolume {
+    /// A clone needs none.
+    #[schema(example = 1073741824)]
+    size_bytes: Option<u64>,
+    /// Makes it a clone of this volume or `VOLUME@SNAPSHOT`.
+    source: Option<String>,
+    /// By default `default`, or the pool of a clone's source.
+    pool: Option<String>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// 512, the default, or 4096. A clone has that of its source.
+    block_size: Option<u32>,
+    /// `wait`, the default, or `fail-after:SECONDS`. A clone has that of its source.
+    on_unavailable: Option<String>,
+}
+
+/// Create a volume or a clone
+#[utoipa::path(put, path = "/volumes/{volume}", request_body = NewVolume, responses(
+    (status = 201, description = "Created", body = Volume),
+    (status = 200, description = "It exists as asked for", body = Volume),
+))]
+async fn create_volume(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Json(new): Json<NewVolume>,
+) -> Outcome<Volume> {
+    let attributes =
+        Attributes { pool: optional(new.pool.as_deref())?, labels: new_labels(new.labels)? };
+    let (size, policy) = (new.size_bytes.map(ByteSize), optional(new.on_unavailable.as_deref())?);
+
+    let (volume, is_new) = match (new.source, size) {
+        (Some(_), _) if new.block_size.is_some() || policy.is_some() => {
+            return Err(invalid("a clone has block_size and on_unavailable of its source"));
+        }
+        (Some(source), _) => {
+            let clone = mds.create_clone(&parsed(&source)?, &name, size, &attributes).await?;
+            (clone.volume, !clone.existed)
+        }
+        (None, Some(size)) => {
+            let shape =
+                (size, new.block_size.unwrap_or(512), policy.unwrap_or(OnUnavailable::Wait));
+            create_unless_there(&mds, &name, shape, &attributes).await?
+        }
+        (None, None) => return Err(invalid("a volume needs size_bytes, or a source")),
+    };
+    Ok((created(is_new), Json(volume)))
+}
+
+/// Returns the volume, and whether it is new.
+async fn create_unless_there(
+    mds: &MdsClient,
+    name: &VolumeName,
+    (size, block_size, policy): (ByteSize, u32, OnUnavailable),
+    attributes: &Attributes,
+) -> Result<(Volume, bool), Problem> {
+    let old = match mds.create(name, size, block_size, policy, VolumeLimits::NONE, attributes).await
+    {
+        Err(Error::AlreadyExists(why)) => mds.find(name).await?.ok_or(Error::AlreadyExists(why))?,
+        made => return Ok((made?, true)),
+    };
+
+    let pool = attributes.pool.as_ref().map_or(PoolName::DEFAULT, PoolName::as_str);
+    let labels = spline_types::LabelChange::apply(&attributes.labels, old.labels.clone());
+    if (old.size_bytes, old.block_size, old.pool.as_str()) == (size.0, block_size, pool)
+        && old.on_unavailable == policy.to_string()
+        && old.parent.is_empty()
+        && labels.is_ok_and(|labels| labels == old.labels)
+    {
+        return Ok((old, false));
+    }
+    Err(Code::Differs.because(format!(
+        "a volume of this name exists, and is not what this would make: name={name} size={} pool={}",
+        ByteSize(old.size_bytes),
+        old.pool
+    )))
+}
+
+/// What is missing stays as it is. The changes are made in this order, until one is refused.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VolumeChange {
+    /// A volume can only grow.
+    size_bytes: Option<u64>,
+    limits: Option<NewLimits>,
+    /// `null` removes a label.
+    #[serde(default)]
+    labels: BTreeMap<String, Option<String>>,
+    /// A protected volume can be neither deleted nor rolled back.
+    protected: Option<bool>,
+}
+
+/// All QoS limits. What is missing is not limited.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewLimits {
+    /// Requests per second.
+    iops: Option<u32>,
+    /// Bytes per second.
+    bandwidth_bytes: Option<u64>,
+    /// Time on which the volume may catch up after it was idle.
+    burst_ms: Option<u64>,
+}
+
+impl NewLimits {
+    fn changes(self) -> Result<LimitChanges, Problem> {
+        let text =
+            |limit: Option<u64>, unit| limit.map_or("none".into(), |it| format!("{it}{unit}"));
+        parsed(&format!(
+            "iops={} bandwidth={} burst={}",
+            text(self.iops.map(u64::from), ""),
+            text(self.bandwidth_bytes, ""),
+            text(self.burst_ms, "ms")
+        ))
+    }
+}
+
+/// Grow, limit, label or protect a volume
+#[utoipa::path(patch, path = "/volumes/{volume}", request_body = VolumeChange,
+    responses((status = 200, description = "OK", body = Volume)))]
+async fn change_volume(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Json(change): Json<VolumeChange>,
+) -> Reply<Volume> {
+    let limits = change.limits.map(NewLimits::changes).transpose()?;
+    let labels = label_changes(change.labels)?;
+
+    if let Some(size) = change.size_bytes {
+        mds.resize(&name, ByteSize(size)).await?;
+    }
+    if let Some(limits) = &limits {
+        mds.set_limits(&name, limits).await?;
+    }
+    if !labels.is_empty() {
+        mds.label(&name, &labels).await?;
+    }
+    if let Some(protected) = change.protected {
+        mds.protect(&name, protected).await?;
+    }
+    Ok(Json(mds.get(&name).await?))
+}
+
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum SnapshotFate {
+    Delete,
+    Keep,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Deletion {
+    /// Without this, a volume that has snapshots is not deleted.
+    #[param(inline)]
+    snapshots: Option<SnapshotFate>,
+    /// Do not keep it in the trash.
+    #[serde(default)]
+    purge: bool,
+    /// Also if the gateway that has it open does not respond; only if that host is gone for good.
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DeletedVolume {
+    /// Its name.
+    deleted: String,
+    /// It was there before the request.
+    existed: bool,
+    /// Until when it stays in the trash, milliseconds since 1970.
+    expires_unix_ms: Option<u64>,
+}
+
+/// Delete a volume, by way of the trash if that is on
+#[utoipa::path(delete, path = "/volumes/{volume}", params(Deletion),
+    responses((status = 200, description = "OK", body = DeletedVolume)))]
+async fn delete_volume(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Query(how): Query<Deletion>,
+) -> Reply<DeletedVolume> {
+    let snapshots = how.snapshots.map(|fate| match fate {
+        SnapshotFate::Delete => SnapshotDisposal::Delete,
+        SnapshotFate::Keep => SnapshotDisposal::Keep,
+    });
+    let (existed, expires_unix_ms) = match mds.delete(&name, how.force, snapshots, how.purge).await
+    {
+        Err(Error::NotFound(_)) => (false, None),
+        deleted => (true, deleted?),
+    };
+    Ok(Json(DeletedVolume { deleted: name.to_string(), existed, expires_unix_ms }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewName {
+    name: String,
+}
+
+/// Rename a volume that is not open
+#[utoipa::path(post, path = "/volumes/{volume}/rename", request_body = NewName,
+    responses((status = 200, description = "OK", body = Volume)))]
+async fn rename_volume(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Json(new): Json<NewName>,
+) -> Reply<Volume> {
+    Ok(Json(mds.rename(&name, &parsed(&new.name)?, false).await?))
+}
+
+/// Copy into a clone what it still reads from its parent or backup
+#[utoipa::path(post, path = "/volumes/{volume}/flatten", responses(
+    (status = 202, description = "A task does it", body = Task),
+    (status = 204, description = "It has no parent"),
+))]
+async fn flatten_volume(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+) -> Result<Response, Problem> {
+    Ok(match mds.flatten(&name).await? {
+        Some(task) => (StatusCode::ACCEPTED, Json(task)).into_response(),
+        None => StatusCode::NO_CONTENT.into_response(),
+    })
+}
+
+#[derive(Serialize, ToSchema)]
+struct Child {
+    name: String,
+}
+
+/// List the clones that need a `VOLUME@SNAPSHOT`, or any snapshot of a volume
+#[utoipa::path(get, path = "/volumes/{volume}/clones", params(Paging),
+    responses((status = 200, description = "OK", body = Page<Child>)))]
+async fn list_clones(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Query(paging): Query<Paging>,
+) -> Reply<Page<Child>> {
+    let all = mds.children(&name).await?.into_iter().map(|name| Child { name });
+    paging.of_all(all.collect(), |child| child.name.clone())
+}

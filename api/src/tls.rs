@@ -1,0 +1,64 @@
+//! The server's certificate: the operator's, or one that is made at the first start.
+
+use crate::Config;
+use anyhow::Context;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use tokio_rustls::TlsAcceptor;
+
+/// `None` if the server speaks plain HTTP.
+pub(crate) fn acceptor(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
+    let own = config.state_dir.join("self-signed.pem");
+    let (certificate, key) = match config.has_certificate() {
+        true => (&config.tls_certificate, &config.tls_key),
+        false if config.has_tls() => (&own, &own),
+        false => return Ok(None),
+    };
+
+    if !config.has_certificate() && !own.exists() {
+        self_sign(config, &own).with_context(|| {
+            format!("can not make a certificate, check state_dir: path={}", own.display())
+        })?;
+    }
+    let loaded = load(certificate, key).with_context(|| {
+        let (certificate, key) = (certificate.display(), key.display());
+        format!("can not use the certificate and its key, both in PEM: {certificate} and {key}")
+    })?;
+    Ok(Some(Arc::new(loaded).into()))
+}
+
+fn load(certificate: &Path, key: &Path) -> anyhow::Result<ServerConfig> {
+    let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    Ok(ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivateKeyDer::from_pem_file(key)?)?)
+}
+
+/// Writes certificate and key to `path`, and the certificate alone beside it, for clients.
+fn self_sign(config: &Config, path: &Path) -> anyhow::Result<()> {
+    let mut names = config.all_names();
+    names.extend(
+        Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|it| it.to_string()),
+    );
+    let made = rcgen::generate_simple_self_signed(names)?;
+
+    fs::create_dir_all(&config.state_dir)?;
+    let (public, partial) = (path.with_extension("crt"), path.with_extension("new"));
+    fs::write(&public, made.cert.pem())?;
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
+    file.write_all((made.cert.pem() + &made.signing_key.serialize_pem()).as_bytes())?;
+    file.sync_all()?;
+    fs::rename(partial, path)?;
+
+    tracing::info!(path = %public.display(), "made a self-signed certificate; give it to clients");
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! `spline token …`
+
+use crate::flags::value;
+use crate::mds_connection;
+use crate::ui::output::{Output, table, utc};
+use clap::builder::NonEmptyStringValueParser;
+use serde::Serialize;
+use spline_admin::tokens::Token;
+use spline_trust::TokenRole;
+
+/// Commands on tokens.
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum TokenCommand {
+    /// Make a token, and print it alone on standard output. It can not be shown again
+    #[command(after_help = "Examples:\n  \
+                            spline token add grafana --role viewer\n  \
+                            spline token add team-a --role operator --prefix team-a/ > token\n\n\
+                            Roles:\n  \
+                            viewer     look\n  \
+                            operator   also change volumes, snapshots, backups and schedules\n  \
+                            admin      also disks, hosts, pools, quotas, tokens and the audit log")]
+    Add {
+        /// Its name, which the audit log shows
+        name: String,
+        /// viewer, operator or admin
+        #[arg(long)]
+        role: TokenRole,
+        /// Let an operator see and change only the volumes whose names begin with this
+        #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+        prefix: Option<String>,
+        /// Let it expire after this time, such as 90d
+        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+        valid: Option<u32>,
+    },
+    /// List the tokens, and the logins to the console
+    #[command(after_help = "Example:\n  spline token ls")]
+    Ls,
+    /// Remove a token, or all logins of a user. They stop working within two seconds
+    #[command(after_help = "Examples:\n  spline token rm grafana\n  spline token rm console:alice")]
+    Rm {
+        /// Its name
+        name: String,
+    },
+}
+
+#[derive(Serialize)]
+struct Added {
+    #[serde(flatten)]
+    stored: Token,
+    token: String,
+}
+
+/// Executes one command on tokens.
+///
+/// # Errors
+/// What the metadata server says, or that it does not answer.
+pub(crate) async fn run(
+    command: TokenCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
+    let client = mds_connection::connect(mds, output).await?;
+    match command {
+        TokenCommand::Add { name, role, prefix, valid } => {
+            let made = client.add_token(name, role, prefix.unwrap_or_default(), valid).await?;
+            let added = Added { stored: made.token, token: made.secret.reveal() };
+            output.print(&added, |added| added.token.clone())
+        }
+        TokenCommand::Ls => output.print(&client.tokens().await?, |tokens| list(tokens)),
+        TokenCommand::Rm { name } => {
+            let existed = client.remove_token(name.clone()).await?;
+            let text = if existed { "is removed" } else { "does not exist" };
+            let json = serde_json::json!({ "name": name, "existed": existed });
+            output.print(&json, |_| format!("token {name} {text}"))
+        }
+    }
+}
+
+fn list(tokens: &[Token]) -> String {
+    if tokens.is_empty() {
+        return "no tokens; make one with: spline token add NAME --role ROLE".into();
+    }
+
+    let row = |token: &Token| {
+        vec![
+            token.name.clone(),
+            token.role.clone(),
+            if token.prefix.is_empty() { "-".into() } else { token.prefix.clone() },
+            utc(token.created_unix_ms),
+            token.expires_unix_ms.map_or("never".into(), utc),
+        ]
+    };
+    table(&["name", "role", "prefix", "created", "expires"], &[], tokens.iter().map(row))
+}

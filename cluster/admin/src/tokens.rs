@@ -1,0 +1,103 @@
+//! The calls on tokens of the HTTP API, and on logins to the console. Secrets are made here, and
+//! the metadata server gets their hashes.
+
+use crate::MdsClient;
+use crate::error::{Error, Result};
+use crate::message_macro::{plain_list, plain_message};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::tokens_client::TokensClient;
+use spline_trust::{ApiToken, TokenHash, TokenRole};
+use tonic::Code;
+
+plain_message! { Token {
+    name: String, role: String, prefix: String, created_unix_ms: u64, expires_unix_ms: Option<u64>
+} }
+
+/// A token that was just made.
+#[derive(Debug)]
+pub struct NewToken {
+    /// What is stored of it.
+    pub token: Token,
+    /// Nobody can find this out later.
+    pub secret: ApiToken,
+}
+
+impl MdsClient {
+    /// The valid tokens and logins, by name.
+    pub async fn tokens(&self) -> Result<Vec<Token>> {
+        let asked = self.ensure(pb::ListTokensRequest {}, |to, request| async {
+            TokensClient::new(to).list(request).await
+        });
+        Ok(plain_list(asked.await?.tokens))
+    }
+
+    /// Adds a token; without `seconds` for ever.
+    pub async fn add_token(
+        &self,
+        name: String,
+        role: TokenRole,
+        prefix: String,
+        seconds: Option<u32>,
+    ) -> Result<NewToken> {
+        let (secret, role) = (ApiToken::generate()?, role.as_str().to_owned());
+        let (hash, seconds) = (secret.hash().to_string(), seconds.map_or(0, |it| it.max(1)));
+        let request = pb::AddTokenRequest { name, role, prefix, hash, seconds };
+        let asked =
+            self.ensure(request, |to, request| async { TokensClient::new(to).add(request).await });
+        Ok(NewToken { token: asked.await?.into(), secret })
+    }
+
+    /// Removes all tokens of a name. Returns whether there was any.
+    pub async fn remove_token(&self, name: String) -> Result<bool> {
+        let asked = self.ensure(pb::RemoveTokenRequest { name }, |to, request| async {
+            TokensClient::new(to).remove(request).await
+        });
+        Ok(asked.await?.existed)
+    }
+
+    /// Those of these tokens that are valid.
+    pub async fn check_tokens(&self, hashes: &[TokenHash]) -> Result<Vec<(TokenHash, Token)>> {
+        let request = pb::CheckTokensRequest { hashes: crate::volumes::texts(hashes) };
+        let asked =
+            self.look(request, |to, request| async { TokensClient::new(to).check(request).await });
+        let found = asked.await?.tokens.into_iter();
+        Ok(found.filter_map(|token| Some((token.hash.parse().ok()?, token.into()))).collect())
+    }
+
+    /// Makes the code of a link to the console: for an admin if the caller is one, else a viewer.
+    pub async fn link(&self, seconds: u32) -> Result<NewToken> {
+        let secret = ApiToken::generate()?;
+        let request = pb::LinkRequest { hash: secret.hash().to_string(), seconds };
+        let as_admin = self.ensure(request.clone(), |to, request| async {
+            TokensClient::new(to).link_as_admin(request).await
+        });
+
+        let link = match as_admin.await {
+            Err(Error::Refused { code: Code::PermissionDenied, .. }) => {
+                let as_viewer = self.ensure(request, |to, request| async {
+                    TokensClient::new(to).link_as_viewer(request).await
+                });
+                as_viewer.await?
+            }
+            link => link?,
+        };
+        Ok(NewToken { token: link.into(), secret })
+    }
+
+    /// Trades such a code for the token of a login.
+    pub async fn redeem(&self, code: &ApiToken) -> Result<NewToken> {
+        let secret = ApiToken::generate()?;
+        let request = pb::RedeemRequest { code: code.reveal(), hash: secret.hash().to_string() };
+        let asked = self
+            .change(request, |to, request| async { TokensClient::new(to).redeem(request).await });
+        Ok(NewToken { token: asked.await?.into(), secret })
+    }
+
+    /// Ends a login. Any other token stays valid.
+    pub async fn log_out(&self, token: &ApiToken) -> Result<()> {
+        let asked = self.look(pb::LogOutRequest { token: token.reveal() }, |to, request| async {
+            TokensClient::new(to).log_out(request).await
+        });
+        asked.await.map(drop)
+    }
+}

@@ -1,0 +1,129 @@
+//! Adds and removes the tokens of the HTTP API, and logs browsers in and out.
+//!
+//! Called by [`crate::service`]. Must never know: generated types.
+
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
+use crate::ops::quotas::check_prefix;
+use crate::state::command::Command;
+use crate::state::command::tokens::TokenCommand;
+use crate::state::record::tokens::{Purpose, Token};
+use crate::state::refusal::Refusal;
+use spline_trust::{TokenHash, TokenRole};
+use std::time::Duration;
+
+const NAME_BYTES_MAX: usize = 64;
+/// Longest life of a link. It may stay in a terminal, where others see it.
+const LINK_TIME_MAX: Duration = Duration::from_hours(1);
+/// How long a login lasts: a working day.
+const LOGIN_TIME: Duration = Duration::from_hours(12);
+
+/// Adds a token under a name of its own.
+///
+/// # Errors
+/// `Invalid`; `Exists` if the name is taken.
+pub(crate) async fn add(
+    context: &Context,
+    hash: TokenHash,
+    name: String,
+    (role, prefix): (TokenRole, String),
+    valid: Option<Duration>,
+) -> Result<Token, Refusal> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
+    if name.len() > NAME_BYTES_MAX
+        || !name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        || !name.chars().all(is_allowed)
+    {
+        return Err(Refusal::invalid(format!(
+            "not a name for a token: value={:?}; use 1 to {NAME_BYTES_MAX} letters, digits, '.', \
+             '_' and '-', starting with a letter or digit",
+            format!("{name:.64}")
+        )));
+    }
+    if !prefix.is_empty() {
+        check_prefix(&prefix)?;
+        if role != TokenRole::Operator {
+            let role = role.as_str();
+            return Err(Refusal::invalid(format!("only an operator has a prefix: role={role}")));
+        }
+    }
+
+    let created_ms = unix_ms();
+    let expires_ms = valid.map(|time| after(created_ms, time));
+    let token = Token { name, purpose: Purpose::Named, role, prefix, created_ms, expires_ms };
+    log(context, TokenCommand::Add(hash, token.clone())).await.map(|()| token)
+}
+
+/// Stores the code of a link for a user.
+///
+/// # Errors
+/// `Invalid` for its time.
+pub(crate) async fn add_link(
+    context: &Context,
+    code: TokenHash,
+    user: &str,
+    role: TokenRole,
+    valid: Duration,
+) -> Result<Token, Refusal> {
+    if valid.is_zero() || valid > LINK_TIME_MAX {
+        let why = format!("a link is valid for 1 s to 1 h: seconds={}", valid.as_secs());
+        return Err(Refusal::invalid(why));
+    }
+
+    let created_ms = unix_ms();
+    let link = Token {
+        name: format!("console:{user}"),
+        purpose: Purpose::Link,
+        role,
+        prefix: String::new(),
+        created_ms,
+        expires_ms: Some(after(created_ms, valid)),
+    };
+    log(context, TokenCommand::Add(code, link.clone())).await.map(|()| link)
+}
+
+/// Replaces a link by a login.
+///
+/// # Errors
+/// `Denied` if there is no such link.
+pub(crate) async fn redeem(
+    context: &Context,
+    code: TokenHash,
+    hash: TokenHash,
+) -> Result<Token, Refusal> {
+    let now_ms = unix_ms();
+    // A wrong code must not cost an entry of the log.
+    let link = context.meta_log.read(|state| state.link(&code, now_ms).cloned()).await??;
+
+    let expires_ms = after(now_ms, LOGIN_TIME);
+    log(context, TokenCommand::Redeem { code, hash, now_ms, expires_ms }).await?;
+    tracing::info!(name = link.name, role = link.role.as_str(), "logged in");
+    Ok(Token { expires_ms: Some(expires_ms), ..link })
+}
+
+/// Removes all tokens of a name. Returns whether there was any.
+pub(crate) async fn remove(context: &Context, name: String) -> Result<bool, Refusal> {
+    let exists = context.meta_log.read(|it| it.tokens().values().any(|token| token.name == name));
+    if !exists.await? {
+        return Ok(false);
+    }
+    log(context, TokenCommand::Remove(name)).await.map(|()| true)
+}
+
+/// Removes a token if it is that of a login. Returns whether it was.
+pub(crate) async fn log_out(context: &Context, hash: TokenHash) -> Result<bool, Refusal> {
+    let purpose = context.meta_log.read(|state| Some(state.tokens().get(&hash)?.purpose));
+    if purpose.await? != Some(Purpose::Login) {
+        return Ok(false);
+    }
+    log(context, TokenCommand::End(hash)).await.map(|()| true)
+}
+
+fn after(now_ms: u64, time: Duration) -> u64 {
+    now_ms.saturating_add(time.as_millis() as u64)
+}
+
+async fn log(context: &Context, command: TokenCommand) -> Result<(), Refusal> {
+    context.may_use_pools("a token").await?;
+    context.meta_log.propose(Command::Tokens(command)).await.map(drop)
+}

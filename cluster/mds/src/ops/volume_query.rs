@@ -1,0 +1,105 @@
+//! Chooses one page of the volumes, by filters and an order. Pure.
+
+use crate::state::MetaState;
+use crate::state::record::Volume;
+use crate::state::refusal::Refusal;
+use spline_types::{LabelSelector, PoolName, VolumeId, VolumeName};
+use std::cmp::Reverse;
+use std::str::FromStr;
+
+/// By what volumes are sorted, the highest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    Size,
+    Stored,
+    Created,
+}
+
+impl FromStr for Order {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "size" => Ok(Self::Size),
+            "stored" => Ok(Self::Stored),
+            "created" => Ok(Self::Created),
+            _ => Err(format!("not an order, write size, stored or created: value={text:.64}")),
+        }
+    }
+}
+
+/// Which volumes a page has.
+#[derive(Clone, Debug)]
+pub(crate) struct VolumeQuery {
+    /// Their names begin with this.
+    pub prefix: String,
+    /// Their names contain this, which is in lower case.
+    pub search: String,
+    /// They are in this pool.
+    pub pool: Option<PoolName>,
+    /// They fulfil all of these.
+    pub selectors: Vec<LabelSelector>,
+    /// `None`: by name.
+    pub order: Option<Order>,
+    /// Where the page before has ended: a name, or with an order `VALUE:NAME`. Empty for the first.
+    pub after: String,
+    /// Most volumes.
+    pub limit: usize,
+}
+
+impl VolumeQuery {
+    /// The page, and `after` for the next one if there is one.
+    pub(crate) fn page<'a>(
+        &self,
+        state: &'a MetaState,
+        stored: impl Fn(VolumeId) -> u64,
+    ) -> Result<(Vec<&'a Volume>, Option<String>), Refusal> {
+        let pool = self.pool.as_ref().map(|name| state.pools().named(name)).transpose()?;
+        let is_wanted = |Volume { name, attributes, .. }: &&Volume| {
+            name.as_str().starts_with(&self.prefix)
+                && pool.is_none_or(|pool| pool.id == attributes.pool)
+                && self.selectors.iter().all(|selector| selector.matches(&attributes.labels))
+                && (self.search.is_empty()
+                    || name.as_str().to_ascii_lowercase().contains(&self.search))
+        };
+        let after = Some(self.after.as_str()).filter(|after| !after.is_empty());
+
+        let Some(order) = self.order else {
+            let after = after.map(VolumeName::from_str).transpose().map_err(Refusal::invalid)?;
+            let mut wanted = state.volumes_after(after.as_ref()).filter(is_wanted);
+            let page = Vec::from_iter(wanted.by_ref().take(self.limit));
+            let next = wanted.next().and(page.last()).map(|last| last.name.to_string());
+            return Ok((page, next));
+        };
+
+        let after = after.map(position).transpose()?;
+        let keyed = state.volumes().filter(is_wanted).map(|volume| {
+            let value = match order {
+                Order::Size => volume.size,
+                Order::Stored => stored(volume.id),
+                Order::Created => volume.created_ms,
+            };
+            ((Reverse(value), volume.name.as_str()), volume)
+        });
+        let mut rest = Vec::from_iter(keyed.filter(|(key, _)| after.is_none_or(|it| *key > it)));
+
+        let has_more = rest.len() > self.limit;
+        if has_more {
+            rest.select_nth_unstable_by_key(self.limit, |(key, _)| *key);
+            rest.truncate(self.limit);
+        }
+        rest.sort_unstable_by_key(|(key, _)| *key);
+        let last = rest.last().filter(|_| has_more);
+        let next = last.map(|((Reverse(value), name), _)| format!("{value}:{name}"));
+        Ok((rest.into_iter().map(|(_, volume)| volume).collect(), next))
+    }
+}
+
+fn position(after: &str) -> Result<(Reverse<u64>, &str), Refusal> {
+    let read = after.split_once(':').and_then(|(value, name)| Some((value.parse().ok()?, name)));
+    read.map(|(value, name)| (Reverse(value), name)).ok_or_else(|| {
+        Refusal::invalid(format!(
+            "after must be the next of a page in this order: after={after:.64}"
+        ))
+    })
+}

@@ -1,0 +1,190 @@
+//! The service `Tokens`, and the lookup of tokens for the guard. For the command line and the HTTP
+//! API.
+
+use super::{Service, parsed};
+use crate::clock::unix_ms;
+use crate::ops::tokens;
+use crate::state::MetaState;
+use crate::state::record::tokens::{Purpose, Token};
+use crate::state::refusal::Refusal;
+use spline_rpc::caller::Origin;
+use spline_rpc::mds as pb;
+use spline_rpc::token::Grant;
+use spline_trust::{ApiToken, TokenHash, TokenRole};
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+use tonic::{Request, Response, Status};
+
+/// Most tokens that one call checks: all that a cluster can have.
+const CHECKED_MAX: usize = 2000;
+/// Links a second for viewers. Any user can ask for one, and each is an entry of the log.
+pub(super) const VIEWER_LINKS_PER_SECOND: u32 = 10;
+
+impl Service {
+    /// What a token allows. Only the leader knows of the last removal.
+    pub(super) async fn grant(self, hash: TokenHash) -> Result<Grant, Status> {
+        let find = |state: &MetaState| state.tokens().get(&hash).cloned();
+        let found = self.leadership().await?.context.meta_log.read(find).await?;
+        let Some(Token { name, purpose, role, prefix, .. }) =
+            found.filter(|token| token.is_valid(unix_ms()))
+        else {
+            return Err(Status::unauthenticated("the token is unknown, removed or has expired"));
+        };
+
+        let user = if purpose == Purpose::Named { format!("token:{name}") } else { name };
+        Ok(Grant { user, role, prefix })
+    }
+
+    async fn link(
+        &self,
+        request: Request<pb::LinkRequest>,
+        role: TokenRole,
+    ) -> Result<Response<pb::Token>, Status> {
+        let (who, asked) = (Origin::of(&request), request.into_inner());
+        let leadership = self.leadership().await?;
+        self.serve("tokens.link", async {
+            // The login would outlive that token.
+            if spline_rpc::token::is_used() {
+                return Err(Refusal::denied("only users get links; log in with the token itself"));
+            }
+
+            let limit = || self.viewer_links.lock().unwrap_or_else(PoisonError::into_inner);
+            if role == TokenRole::Viewer && !limit().admit(Instant::now()) {
+                return Err(Refusal::no_space("too many links are asked for, try again"));
+            }
+
+            let (user, valid) = (who.user.unwrap_or_default(), seconds(asked.seconds));
+            let link =
+                tokens::add_link(&leadership.context, hash(&asked.hash)?, &user, role, valid);
+            Ok(message(&link.await?))
+        })
+        .await
+    }
+}
+
+#[tonic::async_trait]
+impl pb::tokens_server::Tokens for Service {
+    async fn list(
+        &self,
+        _: Request<pb::ListTokensRequest>,
+    ) -> Result<Response<pb::TokenList>, Status> {
+        let (leadership, now_ms) = (self.leadership().await?, unix_ms());
+        let all = |state: &MetaState| {
+            let valid = state.tokens().values().filter(|token| token.is_valid(now_ms));
+            let mut tokens = Vec::from_iter(valid.map(message));
+            tokens.sort_by_cached_key(|token| (token.name.clone(), token.created_unix_ms));
+            pb::TokenList { tokens }
+        };
+        self.serve("tokens.list", leadership.context.meta_log.read(all)).await
+    }
+
+    async fn add(
+        &self,
+        request: Request<pb::AddTokenRequest>,
+    ) -> Result<Response<pb::Token>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("tokens.add", async {
+            let (hash, rights) = (hash(&asked.hash)?, (parsed(&asked.role)?, asked.prefix));
+            let valid = Some(seconds(asked.seconds)).filter(|time| !time.is_zero());
+            Ok(message(&tokens::add(&leadership.context, hash, asked.name, rights, valid).await?))
+        })
+        .await
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveTokenRequest>,
+    ) -> Result<Response<pb::RemoveTokenReply>, Status> {
+        let name = request.into_inner().name;
+        let leadership = self.leadership().await?;
+        self.serve("tokens.remove", async {
+            Ok(pb::RemoveTokenReply { existed: tokens::remove(&leadership.context, name).await? })
+        })
+        .await
+    }
+
+    async fn check(
+        &self,
+        request: Request<pb::CheckTokensRequest>,
+    ) -> Result<Response<pb::TokenList>, Status> {
+        let texts = request.into_inner().hashes;
+        let (leadership, now_ms) = (self.leadership().await?, unix_ms());
+        self.serve("tokens.check", async {
+            if texts.len() > CHECKED_MAX {
+                let why = format!("check at most {CHECKED_MAX} at once: count={}", texts.len());
+                return Err(Refusal::invalid(why));
+            }
+
+            let hashes = texts.iter().map(|text| hash(text)).collect::<Result<Vec<_>, _>>()?;
+            let valid = |state: &MetaState| {
+                let find = |hash: &TokenHash| {
+                    let token = state.tokens().get(hash).filter(|it| it.is_valid(now_ms))?;
+                    Some(pb::Token { hash: hash.to_string(), ..message(token) })
+                };
+                pb::TokenList { tokens: hashes.iter().filter_map(find).collect() }
+            };
+            leadership.context.meta_log.read(valid).await
+        })
+        .await
+    }
+
+    async fn link_as_admin(
+        &self,
+        request: Request<pb::LinkRequest>,
+    ) -> Result<Response<pb::Token>, Status> {
+        self.link(request, TokenRole::Admin).await
+    }
+
+    async fn link_as_viewer(
+        &self,
+        request: Request<pb::LinkRequest>,
+    ) -> Result<Response<pb::Token>, Status> {
+        self.link(request, TokenRole::Viewer).await
+    }
+
+    async fn redeem(
+        &self,
+        request: Request<pb::RedeemRequest>,
+    ) -> Result<Response<pb::Token>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("tokens.redeem", async {
+            let (code, hash) = (parsed::<ApiToken>(&asked.code)?.hash(), hash(&asked.hash)?);
+            Ok(message(&tokens::redeem(&leadership.context, code, hash).await?))
+        })
+        .await
+    }
+
+    async fn log_out(
+        &self,
+        request: Request<pb::LogOutRequest>,
+    ) -> Result<Response<pb::RemoveTokenReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("tokens.log_out", async {
+            let hash = parsed::<ApiToken>(&asked.token)?.hash();
+            Ok(pb::RemoveTokenReply { existed: tokens::log_out(&leadership.context, hash).await? })
+        })
+        .await
+    }
+}
+
+fn hash(text: &str) -> Result<TokenHash, Refusal> {
+    text.parse::<TokenHash>().map_err(|error| Refusal::invalid(error.to_string()))
+}
+
+fn seconds(count: u32) -> Duration {
+    Duration::from_secs(count.into())
+}
+
+fn message(token: &Token) -> pb::Token {
+    pb::Token {
+        name: token.name.clone(),
+        role: token.role.as_str().to_owned(),
+        prefix: token.prefix.clone(),
+        created_unix_ms: token.created_ms,
+        expires_unix_ms: token.expires_ms,
+        hash: String::new(),
+    }
+}
