@@ -29,8 +29,9 @@ SIM_SECONDS ?= 300
 SIM ?= --seconds $(SIM_SECONDS)
 # For make sim-pgo: it must be of the LLVM that rustc uses.
 LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-# For make upgrade: the last released commit, and the directory of its binaries.
+# For make upgrade: the last released commit, its binaries, and their directory.
 RELEASED ?= d05b7a7
+RELEASED_BINARIES = $(filter-out spline-api,$(BINARIES))
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
@@ -40,13 +41,13 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 # Programs that `make test` uses, each with its Debian package.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
-	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client
+	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm
 # Those that `make test-system`, `make soak` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
-	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl
+	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver
 # For make deny. Only advisories needs the internet.
 CHECKS ?= advisories licenses sources
-# Where cargo-nextest and cargo-deny are installed if they are missing.
+# Where cargo-nextest, cargo-deny, ESLint and schemathesis are installed if they are missing.
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
 export PATH := $(PATH):$(TOOLS_DIR)/bin:/usr/sbin:/sbin
 
@@ -55,12 +56,13 @@ PREFIX ?= /usr
 DEBUG_DIR = /usr/lib/debug$(PREFIX)/bin
 # The binaries to install.
 BIN_DIR ?= $(TARGET)/release
-BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds
+BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
-	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service spline.target
+	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service \
+	spline-api.service spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
 # which only root may read.
-CONFIGS = gateway.toml mds.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
+CONFIGS = gateway.toml mds.toml api.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $(TARGET)/debian
 
@@ -71,7 +73,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 	done
 
 .PHONY: demo check quick test test-system test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
-	toolchain root nextest tools system-tools build paths install install-debug uninstall deb
+	toolchain root nextest eslint schemathesis tools system-tools build paths install install-debug uninstall deb
 
 demo: toolchain
 	$(CARGO) build --profile demo --locked -p spline -p spline-nebd
@@ -85,7 +87,7 @@ quick: nextest
 	$(CARGO) fmt --all --check
 	$(NEXTEST) --lib --profile quick --test-threads $(JOBS) $(TESTS)
 
-test: tools test-programs
+test: tools test-programs eslint
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	$(CARGO) test --workspace --doc --locked --quiet
@@ -120,7 +122,7 @@ soak: export SPLINE_ROUNDS = $(ROUNDS)
 soak: export SPLINE_CUTS = $(CUTS)
 soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
 soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
-soak: root system-tools nextest upgrade
+soak: root system-tools nextest upgrade schemathesis
 	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
 	$(CARGO) build --release --workspace --bins --tests --locked
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
@@ -131,11 +133,11 @@ soak: root system-tools nextest upgrade
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
 released: toolchain
 	@set -e; dir="$(RELEASED_DIR)"; missing=""; \
-	for name in $(BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
+	for name in $(RELEASED_BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
 	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
 	mkdir -p "$$dir/source"; git archive "$(RELEASED)" | tar -x -C "$$dir/source"; \
-	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
-	for name in $(BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
+	$(CARGO) build --release --workspace --locked $(RELEASED_BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
+	for name in $(RELEASED_BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
 
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
 upgrade: released
@@ -271,6 +273,18 @@ root:
 nextest: toolchain
 	@command -v cargo-nextest >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
 		$(CARGO) install --locked --debug --no-default-features --root "$(TOOLS_DIR)" cargo-nextest --version 0.9.143
+
+# Lints the console. Only this needs Node; a build does not.
+eslint: tools
+	@test -x "$(TOOLS_DIR)/node_modules/.bin/eslint" || npm install --prefix "$(TOOLS_DIR)" --ignore-scripts --no-audit --no-fund \
+		eslint@9.39.1 @eslint/js@9.39.1 globals@16.5.0
+	cd api && NODE_PATH="$(TOOLS_DIR)/node_modules" "$(TOOLS_DIR)/node_modules/.bin/eslint" --max-warnings 0 console
+
+# For the soak test of the HTTP API.
+schemathesis:
+	@command -v schemathesis >/dev/null || { python3 -m venv "$(TOOLS_DIR)/python" && \
+		"$(TOOLS_DIR)/python/bin/pip" install --quiet schemathesis==4.32.5 && mkdir -p "$(TOOLS_DIR)/bin" && \
+		ln -sf ../python/bin/schemathesis "$(TOOLS_DIR)/bin"; } || { echo "make soak needs schemathesis, or python3-venv to install it"; exit 1; }
 
 # Installs the missing programs that tests use; without root it prints the command. It may need two rounds, because apt removes
 # packages from other sources that conflict with the new ones.
