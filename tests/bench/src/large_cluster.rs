@@ -1,8 +1,10 @@
 //! A real metadata server at the limits of a cluster: for each simulated chunkserver 100 copysets,
 //! and 1000 volumes of 10 GiB.
 //!
-//! Called by `main`. Parts: `tables` makes the data directory, `chunkservers` sends the heartbeats.
+//! Called by `main`. Parts: `tables` makes the data directory, `chunkservers` sends the heartbeats,
+//! `api` measures the HTTP API.
 
+mod api;
 mod chunkservers;
 mod tables;
 
@@ -61,6 +63,7 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
             allocations(&mut opener)?,
             server.listing(volumes)?,
             server.space_and_labels(volumes)?,
+            api::measure(&server, dir.path(), watched)?,
             server.backup(dir.path())?,
         ];
         all.push(parts.concat());

@@ -1,6 +1,7 @@
 //! A cluster of real processes on loopback: one metadata server, three chunkservers, a gateway, and
 //! a nebd per export. It can get more chunkservers, and more [`metadata`] servers.
 
+mod api;
 pub mod metadata;
 mod snapshots;
 

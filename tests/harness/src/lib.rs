@@ -17,15 +17,19 @@
 //! [`metrics`] reads metrics, `proxy` delays or cuts connections, `partition` cuts a server
 //! off, [`small_disk`] is a disk that can be filled or frozen, [`throttle`] slows it, [`wait`]
 //! waits for a condition, `stalls` collects how long clients waited. [`rounds`] reads
-//! `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`.
+//! `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`. `api` and `browser` run the HTTP API
+//! and Chromium, and call them by [`http`].
 
+mod api;
 pub mod binaries;
+mod browser;
 pub mod ceph;
 pub mod cluster;
 mod dev;
 pub mod export;
 pub mod guest;
 mod host;
+pub mod http;
 pub mod loop_device;
 pub mod machine;
 pub mod metrics;
@@ -49,6 +53,8 @@ pub mod vhost;
 pub mod virtio;
 pub mod wait;
 
+pub use api::Api;
+pub use browser::Browser;
 pub use ceph::Ceph;
 pub use cluster::{Cluster, Shape};
 pub use dev::{DEV_LIMIT, Dev};

@@ -14,7 +14,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 7] = [
+const PROGRAMS: [&str; 8] = [
     "spline",
     "spline-chunkserver",
     "spline-gateway",
@@ -22,6 +22,7 @@ const PROGRAMS: [&str; 7] = [
     "spline-nbds",
     "spline-nebd",
     "spline-worker",
+    "spline-api",
 ];
 
 type Names = BTreeSet<String>;
@@ -207,6 +208,10 @@ fn json_fields_stay() -> Result<()> {
         ("mds status", ""),
         ("host ls", ""),
         ("audit", ""),
+        ("token add", "t --role viewer"),
+        ("token ls", ""),
+        ("token rm", "t"),
+        ("console", "--url http://localhost"),
     ] {
         let words = Vec::from_iter(command.split(' ').chain(arguments.split_whitespace()));
         add_fields(command, &dev.spline(&words).with_context(|| command.to_owned())?, &mut names);

@@ -9,7 +9,7 @@ mod cluster;
 mod crash;
 mod host;
 mod installed;
-mod load;
+pub(crate) mod load;
 mod nbd_tls;
 mod nebd_replaced;
 mod packaged;

@@ -82,6 +82,7 @@ fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
         "spline-gateway",
         "spline-nebd",
         "spline-worker",
+        "spline-api",
         "spline-nbds",
     ] {
         std::fs::write(dir.path().join(name), "")?;

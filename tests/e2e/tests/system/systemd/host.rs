@@ -14,13 +14,14 @@ use std::time::Duration;
 /// Time limit for a start or restart of a unit on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 /// The programs that `make install` installs.
-pub(crate) const BINARIES: [&str; 7] = [
+pub(crate) const BINARIES: [&str; 8] = [
     "spline",
     "spline-mds",
     "spline-chunkserver",
     "spline-gateway",
     "spline-nebd",
     "spline-worker",
+    "spline-api",
     "spline-nbds",
 ];
 pub(crate) const GATEWAY: &str = "spline-gateway.service";

@@ -12,6 +12,7 @@ use reconnecting_disk::ReconnectingDisk;
 use spline_harness::wait_until;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
+use std::time::Instant;
 
 /// Runs the README's commands until there is a volume. `between` runs before the disks are added.
 ///
@@ -28,10 +29,13 @@ fn follow_readme(
     ensure!(lines.len() == 10 && lines[7].1.starts_with("spline nbd map"), "{lines:?}");
 
     let (mut invitations, mut between) = (String::new(), Some(between));
+    let mut begun = Instant::now();
     for (number, line) in &lines[..7] {
         let mut line = line.split(" #").next().unwrap_or_default().trim();
         if line.starts_with("spline disk") {
+            let paused = Instant::now();
             between.take().map(|between| between()).transpose()?;
+            begun += paused.elapsed();
         }
         if line.starts_with("spline join") {
             ensure!(line.ends_with(" --start"), "{line}");
@@ -48,6 +52,8 @@ fn follow_readme(
     wait_until("three metadata servers to vote", LIMIT, || {
         Ok((first.sh("spline mds status")?.matches("follower").count() == 2).then_some(()))
     })?;
+    println!("from init to a healthy cluster with a volume: {:.1?}", begun.elapsed());
+
     ensure!(first.json("host ls")?["plain"]["closed"] == true);
     ensure!(first.sh("spline cluster set")?.contains("86400s"), "the trash keeps a day");
     let status = first.json("status")?;
@@ -80,7 +86,25 @@ fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
     load.finish()?;
 
     first.sh("spline status --wait 2min")?;
+    use_api(first)?;
     first.sh("spline export stop disk0 && test -z \"$(find /etc -name '*disk0.nbd*')\"").map(drop)
+}
+
+/// The API has no key, and its token's rights reach the leader on any host.
+fn use_api(host: &Host) -> anyhow::Result<()> {
+    let token = host.sh("spline token add test --role admin")?;
+    let request = format!(
+        "POST /api/v1/hosts/host9/invite HTTP/1.0\\r\\nHost: localhost\\r\\n\
+         Authorization: Bearer {}\\r\\n\\r\\n",
+        token.trim()
+    );
+    let said =
+        host.sh(&format!("exec 3<>/dev/tcp/127.0.0.1/6780; printf '{request}' >&3; cat <&3"))?;
+    ensure!(said.contains("\"token\":\"spl1-"), "{said}");
+
+    let link = host.sh("runuser -u nobody -- spline console --json")?;
+    ensure!(link.contains("http://127.0.0.1:6780/#code=") && link.contains("viewer"), "{link}");
+    Ok(())
 }
 
 #[test]

@@ -53,7 +53,9 @@ impl Hosts {
             all.push(host);
         }
         // The default number takes a debug build long to start.
-        all[0].sh("echo 'copysets = 6' >>/etc/spline/mds.toml")?;
+        if std::env::var_os("SPLINE_BIN_DIR").is_none() {
+            all[0].sh("echo 'copysets = 6' >>/etc/spline/mds.toml")?;
+        }
         Ok(Self { all, _switch: switch })
     }
 

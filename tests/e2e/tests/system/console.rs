@@ -1,0 +1,103 @@
+//! The console in Chromium, against a real cluster. Any entry in the browser's log fails a test.
+//! With `SPLINE_SCREENSHOTS=DIR`, a picture of each page is kept there.
+
+mod actions;
+mod faults;
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use spline_harness::{Api, Browser, Cluster, Tool};
+
+/// A browser that is logged in to a cluster.
+struct Console {
+    browser: Browser,
+    api: Api,
+    cluster: Cluster,
+}
+
+impl Console {
+    fn open(cluster: Cluster) -> anyhow::Result<Self> {
+        let (api, browser) = (cluster.start_api("")?, Browser::start(cluster.dir())?);
+        let link = cluster.spline(&["console", "--url", &api.url(), "--valid", "10min"])?;
+        browser.open(link["url"].as_str().context("a link")?)?;
+
+        let console = Self { browser, api, cluster };
+        console.reads("Guests can write")?;
+        ensure!(console.browser.run("return location.hash")? == "#/", "the code is gone");
+        Ok(console)
+    }
+
+    fn spline(&self, line: &str) -> anyhow::Result<Value> {
+        self.cluster.spline(&Vec::from_iter(line.split(' '))).with_context(|| line.to_owned())
+    }
+
+    /// Waits until the page has this text.
+    fn reads(&self, text: &str) -> anyhow::Result<()> {
+        self.browser.see(&format!("//body[contains(., \"{text}\")]"))
+    }
+
+    fn go(&self, page: &str) -> anyhow::Result<()> {
+        self.browser.click(&format!("//nav/a[.='{page}']"))?;
+        self.browser.see(&format!("//h1[.='{page}']"))
+    }
+
+    /// Opens the dialog of a button below `within`, and types `NAME=VALUE` into its fields.
+    fn begin(&self, within: &str, button: &str, fields: &[&str]) -> anyhow::Result<()> {
+        self.browser.click(&format!("{within}//button[.='{button}']"))?;
+        for (name, value) in fields.iter().filter_map(|field| field.split_once('=')) {
+            self.browser.fill(&format!("//dialog//input[@name='{name}']"), value)?;
+        }
+        self.browser.see("//dialog[@open]")
+    }
+
+    fn submit(&self) -> anyhow::Result<()> {
+        self.browser.click("//dialog//button[@type='submit' and not(@disabled)]")
+    }
+
+    /// Does an action, whose dialog must show a command that begins like this.
+    fn act(
+        &self,
+        within: &str,
+        button: &str,
+        fields: &[&str],
+        command: &str,
+    ) -> anyhow::Result<()> {
+        self.begin(within, button, fields)?;
+        self.browser.see(&format!("//dialog//code[starts-with(., \"spline {command}\")]"))?;
+        self.submit()?;
+        self.browser.see_no("//dialog")
+    }
+
+    /// Checks that the log has nothing but answers with these statuses.
+    fn log_has_only(&self, statuses: &[u16]) -> anyhow::Result<()> {
+        let mut log = self.browser.take_log()?;
+        log.retain(|entry| !statuses.iter().any(|it| entry.contains(&format!("a status of {it}"))));
+        ensure!(log.is_empty(), "the browser's log has: {log:#?}");
+        Ok(())
+    }
+
+    /// Checks that the page has loaded and fits a wide and a narrow screen.
+    fn look(&self, name: &str) -> anyhow::Result<()> {
+        self.browser.see_no("//*[@class='skeleton']")?;
+        for (width, scheme) in [(390, "dark"), (1360, "light")] {
+            let size =
+                json!({ "width": width, "height": 860, "deviceScaleFactor": 1, "mobile": false });
+            self.browser.devtools("Emulation.setDeviceMetricsOverride", size)?;
+            let features =
+                json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            self.browser.devtools("Emulation.setEmulatedMedia", features)?;
+
+            if let Ok(dir) = std::env::var("SPLINE_SCREENSHOTS") {
+                let shot = self.browser.devtools("Page.captureScreenshot", json!({}))?;
+                let text = self.cluster.dir().join("picture");
+                std::fs::write(&text, shot["data"].as_str().context("a picture")?)?;
+                let (text, picture) =
+                    (text.to_string_lossy(), format!("{dir}/{name}-{scheme}.png"));
+                Tool::new("sh").args(["-c", "base64 -d \"$0\" >\"$1\"", &text, &picture]).run()?;
+            }
+            let needed = self.browser.run("return document.documentElement.scrollWidth")?;
+            ensure!(needed.as_u64() <= Some(width), "{name} needs {needed} pixels of {width}");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,53 @@
+//! A page stays open while a disk hangs and metadata servers die. It says so, and recovers.
+
+use super::Console;
+use crate::systemd::load::Load;
+use spline_conformance::disk::nbd::NbdDisk;
+use spline_harness::small_disk::SmallDisk;
+use spline_harness::{Cluster, Shape};
+
+#[test]
+fn an_open_page_tells_of_faults_and_recovers() -> anyhow::Result<()> {
+    let disk = SmallDisk::mount(1 << 30)?;
+    let first_data_dir = Some(disk.path().join("data"));
+    let shape =
+        Shape { copysets: Some(3), metadata_servers: Some(3), first_data_dir, ..Shape::default() };
+    let cluster = Cluster::start_as(&shape)?.upgraded()?;
+    cluster.create_volume("vm/db", "1G")?;
+    let export = cluster.export("vm/db", false)?;
+    let socket = export.socket.clone();
+    let load = Load::start("nbd", move || Ok(Box::new(NbdDisk::open(&socket, "vm/db", 1)?)))?;
+
+    let mut console = Console::open(cluster)?;
+    console.browser.see("//section[@aria-label='Busiest volumes']//a[.='vm/db']")?;
+    console.reads("peak")?;
+
+    let frozen = disk.freeze()?;
+    console.reads("hanging disk")?;
+    console.look("overview")?;
+    console.go("Disks and hosts")?;
+    console.browser.see("//*[@class='disk bad']")?;
+    console.look("hanging")?;
+    drop(frozen);
+    console.browser.see_no("//*[@class='disk bad']")?;
+    console.go("Overview")?;
+    console.log_has_only(&[])?;
+
+    let leader = console.cluster.metadata_leader()?;
+    console.cluster.metadata_server(leader).kill9()?;
+    console.reads("a metadata server is silent")?;
+
+    let second = console.cluster.metadata_leader()?;
+    console.cluster.metadata_server(second).kill9()?;
+    console.reads("No news from the cluster")?;
+    console.browser.see(
+        "//section[@aria-label='Status'][.//*[@class='age stale']][contains(., 'disks up')]",
+    )?;
+    console.look("outage")?;
+
+    [leader, second].into_iter().try_for_each(|at| console.cluster.metadata_server(at).start())?;
+    console.browser.see_no("//*[@role='alert' or @class='age stale']")?;
+    console.reads("Guests can write")?;
+    load.finish()?;
+    console.log_has_only(&[503])
+}
