@@ -84,10 +84,10 @@ fn boot_image(path: &Path) -> anyhow::Result<()> {
     Ok(image.write_all_at(b"the end", IMAGE - 7)?)
 }
 
-/// The lines between the heading and the empty line before "Metrics".
+/// The lines between the heading and the empty line before "Console".
 fn lines_of(text: &str) -> anyhow::Result<Vec<String>> {
     let (_, after) = text.split_once(HEADING).with_context(|| text.to_owned())?;
-    let (block, _) = after.split_once("Metrics:").with_context(|| text.to_owned())?;
+    let (block, _) = after.split_once("Console:").with_context(|| text.to_owned())?;
     Ok(block.lines().map(|line| line.trim().to_owned()).filter(|line| !line.is_empty()).collect())
 }
 
