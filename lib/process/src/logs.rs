@@ -36,6 +36,8 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::SubscriberBuilder;
+use tracing_subscriber::fmt::format::{DefaultFields, Format};
 
 /// The default filter. The raft library logs every heartbeat at `info`, and the late messages of
 /// every election at `warn`.
@@ -50,7 +52,7 @@ static LIMITER: LazyLock<Arc<Limiter>> = LazyLock::new(Arc::default);
 /// If the filter does not parse, or logging is already set up.
 pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
     let (filter, strange) = filter(DEFAULT)?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let builder = builder(filter).with_writer(std::io::stderr);
     let limiter = Arc::clone(&LIMITER);
     let result = if json {
         let builder = builder.json().flatten_event(true);
@@ -71,12 +73,18 @@ pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result
     let file = File::options().create(true).append(true).open(path);
     let file = file.with_context(|| format!("can not open the log: path={}", path.display()))?;
     let (filter, strange) = filter(default)?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
+    let builder = builder(filter).with_ansi(false);
     let builder = builder
         .map_event_format(|format| LimitedFormatter::new(format, false, Arc::clone(&LIMITER)));
     let result = builder.with_writer(Mutex::new(file)).try_init();
     LIMITER.allow_thread();
     begin(process, result, &strange)
+}
+
+/// A message that can not be written is dropped. The library would report that with `eprintln!`,
+/// which panics if standard error is what fails, as on a full disk or when its reader has ended.
+fn builder(filter: EnvFilter) -> SubscriberBuilder<DefaultFields, Format, EnvFilter> {
+    tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter)
 }
 
 /// The process is ready. From now on the logger may start a thread while it holds messages back.

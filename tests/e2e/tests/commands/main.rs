@@ -3,4 +3,5 @@
 mod config_files;
 mod dev;
 mod interface;
+mod logs;
 mod manual;
