@@ -13,8 +13,8 @@ use tracing::info;
 /// Time between two attempts to lock a file. In a migration a guest waits that long.
 const LOCK_RETRY: Duration = Duration::from_millis(3);
 
-/// Takes a lock. If somebody holds it, tries again until `limit` is over.
-pub(super) fn retried(limit: Duration, take: impl Fn() -> Result<(), Errno>) -> Result<(), Errno> {
+/// Repeats a call that would block, such as for a lock that somebody holds, until `limit` is over.
+pub(super) fn retried<T>(limit: Duration, take: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
     let give_up_at = Instant::now() + limit;
     loop {
         match take() {

@@ -332,7 +332,8 @@ impl Files {
             let root =
                 open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-            return openat2(&root, inside, flags, Mode::empty(), resolve);
+            // With `..` in a link, the kernel gives up if anything is renamed or mounted meanwhile.
+            return retried(LOCK_LIMIT, || openat2(&root, inside, flags, Mode::empty(), resolve));
         }
         Err(Errno::XDEV)
     }

@@ -474,3 +474,25 @@ async fn a_file_that_grows_is_a_larger_volume_and_one_that_shrinks_is_not_smalle
         assert_eq!(engine.geometry().size, 2 * SIZE, "{name}");
     }
 }
+
+/// The kernel gives up on a path with `..` if anything is renamed or mounted meanwhile.
+#[test]
+fn a_rename_elsewhere_does_not_fail_an_open() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let root = dir.path();
+    image(root, "disk");
+    std::fs::create_dir(root.join("d")).expect("creates");
+    std::os::unix::fs::symlink("d/../".repeat(500) + "disk", root.join("link")).expect("links");
+    let (files, names) = (files(root, FileIo::Buffered), [image(root, "a"), root.join("b")]);
+
+    std::thread::scope(|scope| {
+        let renames = scope.spawn(|| {
+            for at in 0..2000 {
+                std::fs::rename(&names[at % 2], &names[1 - at % 2]).expect("renames");
+            }
+        });
+        while !renames.is_finished() {
+            files.open(&root.join("link"), &OpenOptions::default()).expect("opens");
+        }
+    });
+}
