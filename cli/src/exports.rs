@@ -265,13 +265,16 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
         }
     };
 
+    // A device is mapped again to resume it, also after its takeover.
+    let may_migrate = found.waits() || found.kind == Kind::Device;
+
     let differs = [
         (!listens, "at another address"),
         (read_only && !args.read_only, "for reading only"),
         (!read_only && args.read_only, "for writing too"),
         (!metrics, "without these metrics"),
         (!device, "with other queues or another serial"),
-        (args.migrate && !found.waits(), "and does not wait for a migration"),
+        (args.migrate && !may_migrate, "and does not wait for a migration"),
         (args.force, "and --force is only for a new export"),
     ];
     if let Some((_, how)) = differs.into_iter().find(|(differs, _)| *differs) {
@@ -298,7 +301,7 @@ pub(crate) fn serving(
     runtime_dir: &Path,
     limit: Duration,
 ) -> anyhow::Result<Option<ExportStatus>> {
-    let deadline = Instant::now() + limit;
+    let begun = Instant::now();
     loop {
         // Checked before the files are read, so that an export that begins to serve in between is
         // found there.
@@ -309,12 +312,12 @@ pub(crate) fn serving(
             return Ok(found);
         }
         ensure!(
-            Instant::now() < deadline,
+            begun.elapsed() < limit,
             "volume is exported already, but its nebd does not serve yet; check that its gateway \
              runs: volume={volume} waited={}s",
             limit.as_secs()
         );
-        std::thread::sleep(LOOK_EVERY);
+        nebd::pause(begun);
     }
 }
 

@@ -350,12 +350,8 @@ impl ExportConfig {
             );
         }
 
-        let others = [
-            ("force", self.force),
-            ("shared", self.shared),
-            ("read_only", self.read_only),
-            ("nbd_device", !self.nbd_device.is_empty()),
-        ];
+        let others =
+            [("force", self.force), ("shared", self.shared), ("read_only", self.read_only)];
         for (key, is_set) in others {
             ensure!(
                 !(self.migrate && is_set),

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use spline_nebd::Config;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
-use spline_nebd::frontend::kernel_nbd::supervisor;
+use spline_nebd::frontend::kernel_nbd::{self, supervisor};
 use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_nebd::sandbox::confinement::{self, Reach};
@@ -209,7 +209,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     }
     if let Some(known) = flags.kept.as_deref().filter(|known| !known.is_empty()) {
         let known = serde_json::from_str(known).context("what the kernel knows")?;
-        exports.iter_mut().for_each(|export| export.known = Some(known));
+        exports.iter_mut().for_each(|export| kernel_nbd::resume(export, known));
     }
 
     let grants = exports.iter().map(Grant::of).collect();

@@ -65,8 +65,8 @@ pub(crate) fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
             &exports::remove(Kind::Nbd, &volume, &runtime_dir)?,
             exports::RemovedExport::line,
         ),
-        NbdCommand::Map(MapFlags { export, device }) => {
-            output.print(&map::map(export, device)?, |mapped| mapped.device.clone())
+        NbdCommand::Map(MapFlags { export, migrate, device }) => {
+            output.print(&map::map(export, device, migrate)?, |mapped| mapped.device.clone())
         }
         NbdCommand::Unmap { target, force, runtime_dir } => {
             output.print(&map::unmap(&target, force, &runtime_dir)?, map::UnmappedDevice::line)
@@ -258,6 +258,9 @@ pub(crate) struct MapFlags {
     /// What every export has.
     #[command(flatten)]
     pub(crate) export: Export,
+    /// Wait for the volume.
+    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
+    pub(crate) migrate: bool,
     /// The device (default: any that is free)
     pub(crate) device: Option<Device>,
 }

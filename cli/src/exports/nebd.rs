@@ -27,6 +27,12 @@ pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Everybody may read a nebd's log, like its status file.
 const LOG_MODE: u32 = 0o644;
 
+/// Sleeps between two checks of a wait that has `begun`. Many commands may wait at once, and must
+/// leave a slow host's processors to the nebds.
+pub(crate) fn pause(begun: Instant) {
+    std::thread::sleep((begun.elapsed() / 16).max(LOOK_EVERY));
+}
+
 /// What one nebd process serves, and where.
 #[derive(Clone, Debug)]
 pub(crate) struct NebdSpec {
@@ -207,7 +213,7 @@ impl NebdSpec {
         limit: Duration,
         is_given_up: impl Fn() -> bool,
     ) -> anyhow::Result<ExportStatus> {
-        let deadline = Instant::now() + limit;
+        let begun = Instant::now();
         let (gateway, log) = (self.gateway.display(), self.log.display());
         let last_words = || last_error::of(&self.log, started.log_start);
 
@@ -220,13 +226,13 @@ impl NebdSpec {
                     words => bail!("volume can not be exported: {words} gateway={gateway}"),
                 }
             }
-            let mut exports = status::read_all(&self.runtime_dir, self.listen.kind())?.into_iter();
+            let export = status::read(&self.runtime_dir, self.listen.kind(), &self.volume);
             if let Some(found) =
-                exports.find(|export| export.alive && export.pid == started.child.id())
+                export.filter(|export| export.alive && export.pid == started.child.id())
             {
                 return Ok(found);
             }
-            if Instant::now() >= deadline {
+            if begun.elapsed() >= limit {
                 // Only checked at the end, because the gateway may be starting at the same time as
                 // the export.
                 if let Ok(false) = is_listened_on(&self.gateway) {
@@ -247,7 +253,7 @@ impl NebdSpec {
                     self.volume
                 );
             }
-            std::thread::sleep(LOOK_EVERY);
+            pause(begun);
         }
     }
 

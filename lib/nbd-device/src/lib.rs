@@ -22,7 +22,7 @@ mod users;
 
 pub use device::{ConnectionInfo, Device};
 pub use netlink::{Change, DeviceGeometry, Kernel};
-pub use users::{User, users_of};
+pub use users::{User, sees_all_users, users_of};
 
 use rustix::io::Errno;
 use thiserror::Error;

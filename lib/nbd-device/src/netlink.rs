@@ -59,6 +59,8 @@ pub enum Change<'a> {
     Socket(BorrowedFd<'a>),
     /// A new size, bytes. May wait until no request is under way.
     Size(u64),
+    /// For how many seconds new requests wait while no socket lives.
+    DeadTimeout(u64),
 }
 
 /// A connection to the kernel's NBD driver.
@@ -136,6 +138,7 @@ impl Kernel {
         match change {
             Change::Socket(socket) => message.socket(socket),
             Change::Size(size) => message.number(SIZE_BYTES, size),
+            Change::DeadTimeout(seconds) => message.number(DEAD_CONN_TIMEOUT, seconds),
         }
         self.execute("change", device, &message)
     }

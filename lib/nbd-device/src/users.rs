@@ -9,6 +9,9 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
+/// The inode that Linux gives the host's own PID namespace.
+const FIRST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+
 /// One user of a device.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum User {
@@ -51,6 +54,12 @@ fn parts(own: &Path) -> Vec<(std::path::PathBuf, String)> {
     })
     .map(|(number, path)| (path, number))
     .collect()
+}
+
+/// Whether this process sees all others. In a container it does not, and so misses those that have
+/// a device open.
+pub fn sees_all_users() -> bool {
+    fs::metadata("/proc/self/ns/pid").is_ok_and(|own| own.ino() == FIRST_PID_NAMESPACE)
 }
 
 /// The users of any block device and its partitions, by its directory in sysfs.

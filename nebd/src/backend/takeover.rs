@@ -3,9 +3,9 @@
 //!
 //! Made by [`crate::frontend::resources`], asked by each [`crate::backend::link`] before a hello
 //! and told of each welcome. A file beside the status file keeps the last welcome until nebd is
-//! stopped cleanly. `one_writer`: a nebd that is started again after a crash continues from there,
-//! and so cannot take the volume from a later holder. The file is not synced, because no guest
-//! outlives its host. Must not know: requests.
+//! stopped cleanly, or for as long as its block device is connected. `one_writer`: a nebd that is
+//! started again continues from there, and so cannot take the volume from a later holder. The file
+//! is not synced, because no guest outlives its host. Must not know: requests.
 
 use crate::config::KnownSession;
 use crate::sys::file::open_plain;

@@ -154,15 +154,13 @@ fn the_file_is_read_as_documented() {
 fn only_the_one_writer_of_a_disk_migrates() {
     let good = || ExportConfig { migrate: true, ..export() };
     assert!(one(good()).expect("good").migrate);
+    let device = ExportConfig { nbd_device: "/dev/nbd0".into(), listen_unix: None, ..good() };
+    assert!(one(device).expect("good").migrate);
     for (key, bad) in [
         ("force", ExportConfig { force: true, ..good() }),
         ("shared", ExportConfig { shared: true, ..good() }),
         ("read_only", ExportConfig { read_only: true, ..good() }),
         ("vhost_socket", ExportConfig { vhost_socket: Some("/v".into()), ..good() }),
-        (
-            "nbd_device",
-            ExportConfig { nbd_device: "/dev/nbd0".into(), listen_unix: None, ..good() },
-        ),
     ] {
         let said = format!("{:#}", one(bad).expect_err(key));
         assert!(said.contains("migrate") && said.contains(key), "{said}");

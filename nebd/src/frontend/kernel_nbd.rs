@@ -11,11 +11,25 @@
 pub(crate) mod attachment;
 pub mod supervisor;
 
-use crate::config::KnownSession;
+use crate::backend::takeover::Takeover;
+use crate::config::{ExportSettings, KnownSession};
 use serde::{Deserialize, Serialize};
+use spline_export::status::{self, Kind};
 
 /// Bytes of the longest datagram.
 const DATAGRAM_BYTES: usize = 1 << 10;
+
+/// Makes `export` continue a device that is connected already.
+///
+/// A migration lasts as long as its device, so its record decides and the flag does not. Otherwise
+/// a device would get a second takeover with the flag, or stop waiting without it.
+pub fn resume(export: &mut ExportSettings, known: KnownSession) {
+    let status_file = status::path(&export.runtime_dir, Kind::Device, export.volume.as_str());
+    let record = Takeover::path(&status_file).symlink_metadata();
+
+    export.migrate = record.is_ok_and(|record| record.len() > 0);
+    export.known = Some(known);
+}
 
 /// What nebd asks of the supervisor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -124,13 +124,14 @@ impl Resources {
 /// The right to take the volume over, if the export has it.
 fn takeover(export: &ExportSettings, status: &StatusFile) -> anyhow::Result<Option<Arc<Takeover>>> {
     let path = Takeover::path(status.location());
-    if export.migrate {
-        return Ok(Some(Arc::new(Takeover::open(&path)?)));
+    let is_new_device = export.device().is_some() && export.known.is_none();
+    if !export.migrate || is_new_device {
+        // This export replaces any that was killed, whose record would only hinder the next
+        // migration. Usually there is none.
+        let _ = std::fs::remove_file(&path);
     }
-    // This export replaces any that was killed, whose record would only hinder the next migration.
-    // Usually there is none.
-    let _ = std::fs::remove_file(path);
-    Ok(None)
+
+    export.migrate.then(|| Takeover::open(&path).map(Arc::new)).transpose()
 }
 
 /// As many rings as asked for. None if the kernel does not have io_uring or forbids it.

@@ -80,9 +80,19 @@ pub(crate) struct DeviceListEntry {
 ///
 /// # Errors
 /// Why not, with the remedy.
-pub(crate) fn map(args: flags::Export, device: Option<Device>) -> anyhow::Result<MappedDevice> {
+pub(crate) fn map(
+    args: flags::Export,
+    device: Option<Device>,
+    migrate: bool,
+) -> anyhow::Result<MappedDevice> {
     let volume = args.volume.clone();
-    let (device, export) = start(args, device, &[], true)?;
+    let (device, export) = start(args, device, &[], true, migrate)?;
+
+    ensure!(
+        !(migrate && export.as_ref().is_some_and(|export| export.is_lost())),
+        "device has lost its volume to another host and fails all requests, unmap it first: \
+         volume={volume} device={device}"
+    );
     Ok(MappedDevice::new(volume, device, export))
 }
 
@@ -109,9 +119,10 @@ pub(crate) fn map_all(args: MapAllFlags, output: Output) -> anyhow::Result<()> {
             runtime_dir: args.runtime_dir.clone(),
         };
         crate::transfer::warn_unless_raw(&row.volume, output);
-        let (device, export) = start(export, row.device, &named, false).with_context(|| {
-            format!("{}: line {}: volume={}", args.tab.display(), row.line, row.volume)
-        })?;
+        let (device, export) =
+            start(export, row.device, &named, false, false).with_context(|| {
+                format!("{}: line {}: volume={}", args.tab.display(), row.line, row.volume)
+            })?;
         Ok(MappedDevice::new(row.volume, device, export))
     };
 
@@ -137,14 +148,16 @@ fn start(
     device: Option<Device>,
     reserved: &[Device],
     waits: bool,
+    migrate: bool,
 ) -> anyhow::Result<(Device, Option<ExportStatus>)> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "only root can map volumes to devices, use sudo; other users can use spline nbd export"
     );
     let args = exports::as_served(args);
+    let migrate = migrate && !args.read_only;
     load_driver()?;
-    let _lock = lock_device_choice()?;
+    let lock = lock_device_choice()?;
 
     let known = exports::known(Kind::Device, &args)?;
     let there = known.as_ref().and_then(|export| export.sockets.first()?.parse::<Device>().ok());
@@ -179,9 +192,11 @@ fn start(
 
     let alive = known.filter(|export| export.alive);
     if alive.is_none() && systemd_unit::is_there() {
-        return Ok((device, systemd_unit::start(&args, device, waits)?));
+        return Ok((device, systemd_unit::start(&args, device, waits, migrate)?));
     }
-    let (_, export) = exports::start(args, Listen::Device(device), false)?;
+    // Nobody can choose a connected device, so many can resume side by side.
+    let _lock = device.taken().is_none().then_some(lock);
+    let (_, export) = exports::start(args, Listen::Device(device), migrate)?;
     Ok((device, Some(export)))
 }
 
@@ -254,6 +269,10 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
         status::read_all(runtime_dir, Kind::Device)?.iter().filter(|export| export.volume == volume)
     {
         status::forget(export)?;
+    }
+    // Unless the volume is being mapped again already.
+    if !status::is_starting(runtime_dir, Kind::Device, &volume) && !is_mapped()? {
+        status::forget_turn(runtime_dir, Kind::Device, &volume)?;
     }
     Ok(UnmappedDevice { volume, device: device.to_string() })
 }

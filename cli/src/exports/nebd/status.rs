@@ -99,32 +99,37 @@ pub(crate) fn read_all(runtime_dir: &Path, kind: Kind) -> anyhow::Result<Vec<Exp
     let mut found = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        if path.extension().is_none_or(|extension| extension != "json") {
-            continue;
-        }
-
-        // The file was removed in the meantime, because its nebd has ended.
-        let Ok(file) = open(&path) else { continue };
-        let text = std::io::read_to_string((&file).take(FILE_BYTES_MAX)).unwrap_or_default();
-        if text.is_empty() {
-            continue;
-        }
-
-        match serde_json::from_str::<ExportStatus>(&text) {
-            Ok(status) if status.kind != kind => {}
-            Ok(mut status) => {
-                status.alive = is_locked(&file);
-                if !status.alive {
-                    status.content.state = "dead".into();
-                }
-                found.push(ExportStatus { file: path, ..status });
-            }
-            Err(error) => tracing::warn!(path = %path.display(), %error, "status file is skipped"),
+        if path.extension().is_some_and(|extension| extension == "json") {
+            found.extend(read_file(path, kind));
         }
     }
 
     found.sort_by(|a, b| a.volume.cmp(&b.volume));
     Ok(found)
+}
+
+/// One export, also if it is dead. Cheap enough for polling on a host with hundreds.
+pub(crate) fn read(runtime_dir: &Path, kind: Kind, volume: &str) -> Option<ExportStatus> {
+    read_file(status::path(runtime_dir, kind, volume), kind)
+}
+
+fn read_file(path: PathBuf, kind: Kind) -> Option<ExportStatus> {
+    // The file is gone if its nebd has ended.
+    let file = open(&path).ok()?;
+    let text = std::io::read_to_string((&file).take(FILE_BYTES_MAX)).unwrap_or_default();
+    if text.is_empty() {
+        return None;
+    }
+
+    let parsed = serde_json::from_str::<ExportStatus>(&text).inspect_err(|error| {
+        tracing::warn!(path = %path.display(), %error, "status file is skipped");
+    });
+    let mut status = parsed.ok().filter(|status| status.kind == kind)?;
+    status.alive = is_locked(&file);
+    if !status.alive {
+        status.content.state = "dead".into();
+    }
+    Some(ExportStatus { file: path, ..status })
 }
 
 /// The file from which a nebd with `--migrate` continues the migration of one that has died.

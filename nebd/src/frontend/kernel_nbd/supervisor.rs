@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
 use spline_link::fd_passing;
-use spline_nbd_device::{Change, Device, DeviceGeometry, Kernel, RUN_DIR, backend};
+use spline_nbd_device::{Change, Device, DeviceGeometry, Kernel, RUN_DIR, backend, sees_all_users};
 use spline_process::signals::Stop;
 use std::cell::OnceCell;
 use std::ffi::OsString;
@@ -67,6 +67,11 @@ pub fn keep(device: Device, volume: &str) -> anyhow::Result<()> {
     }
 
     loop {
+        if supervisor.is_attached() {
+            // Only a new device begins a migration, even if the session of this one is forgotten.
+            flags.retain(|flag| flag != "--migrate");
+        }
+
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let started = Instant::now();
@@ -162,6 +167,14 @@ impl Supervisor {
         memory.flatten().unwrap_or_default()
     }
 
+    /// Replaces that file at once, because this process may be killed at any time.
+    fn remember(&self, known: KnownSession) -> std::io::Result<()> {
+        let partial = self.memory().with_extension("known.new");
+        std::fs::create_dir_all(RUN_DIR)?;
+        std::fs::write(&partial, serde_json::to_vec(&known)?)?;
+        std::fs::rename(partial, self.memory())
+    }
+
     /// Answers nebd until it has ended, or this process is told to stop.
     fn answer(&self, asks: &OwnedFd, stop: &UnixStream) -> anyhow::Result<()> {
         loop {
@@ -195,12 +208,22 @@ impl Supervisor {
             Request::Attach { size, block, flags, dead_seconds, known } => {
                 self.first.admit(known)?;
                 let socket = socket.context("no socket came with it")?;
+
+                // Comes first, so that a connected device never has the session of an earlier one.
+                let is_foreign = self.device.taken().is_some_and(|it| it.backend != self.backend);
+                if let Some(known) = known.filter(|_| !is_foreign) {
+                    self.remember(known).with_context(|| {
+                        format!("remember the session: path={}", self.memory().display())
+                    })?;
+                }
+
                 if self.is_attached() {
-                    self.kernel.change(
-                        self.device,
-                        &self.backend,
-                        Change::Socket(socket.as_fd()),
-                    )?;
+                    // A shutdown that did not happen may have shortened the timeout.
+                    for change in
+                        [Change::DeadTimeout(dead_seconds), Change::Socket(socket.as_fd())]
+                    {
+                        self.kernel.change(self.device, &self.backend, change)?;
+                    }
                 } else {
                     let shape = DeviceGeometry { size, block, flags };
                     self.kernel.connect(
@@ -210,13 +233,6 @@ impl Supervisor {
                         &self.backend,
                         socket.as_fd(),
                     )?;
-                }
-                if let Some(known) = known {
-                    std::fs::create_dir_all(RUN_DIR)
-                        .and_then(|()| std::fs::write(self.memory(), serde_json::to_vec(&known)?))
-                        .with_context(|| {
-                            format!("remember the session: path={}", self.memory().display())
-                        })?;
                 }
                 self.device.tune().with_context(|| format!("set the timer of {}", self.device))
             }
@@ -231,7 +247,7 @@ impl Supervisor {
         }
     }
 
-    /// Disconnects the device, unless it is in use.
+    /// Disconnects the device, unless it may be in use.
     fn leave(&self) -> anyhow::Result<()> {
         if !self.is_attached() {
             return Ok(());
@@ -246,7 +262,11 @@ impl Supervisor {
                 );
                 Ok(())
             }
-            None => Ok(self.kernel.disconnect(device)?),
+            None if sees_all_users() => Ok(self.kernel.disconnect(device)?),
+            None => {
+                tracing::info!(%device, "device stays, because a container does not see its users");
+                Ok(())
+            }
         }
     }
 }

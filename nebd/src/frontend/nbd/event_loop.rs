@@ -174,7 +174,8 @@ impl EventLoop {
         }
 
         self.backend.detach(&self.volume.metrics, self.volume.inflight.load());
-        if let Some(takeover) = &self.takeover {
+        // A device may outlive this process, and its migration with it.
+        if let (Some(takeover), None) = (&self.takeover, &self.attachment) {
             takeover.end();
         }
         Ok(())

@@ -61,6 +61,7 @@ pub(super) fn start(
     args: &flags::Export,
     device: Device,
     waits: bool,
+    migrate: bool,
 ) -> anyhow::Result<Option<ExportStatus>> {
     let user = args.user.as_deref().or_else(|| has_user().then_some(USER));
     let text = toml(args, device, user);
@@ -68,10 +69,12 @@ pub(super) fn start(
         .and_then(|()| std::fs::write(config(device), text))
         .context(RUN_DIR)?;
     // Not in the config, which is read again whenever the unit restarts.
-    let force = config(device).with_extension("env");
-    let _ = std::fs::remove_file(&force);
+    let once = config(device).with_extension("env");
+    let _ = std::fs::remove_file(&once);
     if args.force {
-        std::fs::write(&force, "FORCE=--force\n")?;
+        std::fs::write(&once, "FORCE=--force\n")?;
+    } else if migrate {
+        std::fs::write(&once, "MIGRATE=--migrate\n")?;
     }
     let unit = name(device);
     systemctl::order(&["start", "--no-block", &unit])?;
@@ -79,7 +82,7 @@ pub(super) fn start(
         return Ok(None);
     }
     let served = wait(args, &unit);
-    let _ = std::fs::remove_file(force);
+    let _ = std::fs::remove_file(once);
     if served.is_err() {
         stop(device)?;
     }

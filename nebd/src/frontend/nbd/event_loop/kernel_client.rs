@@ -2,7 +2,7 @@
 //!
 //! Part of the event loop; replaces the listeners. Must not know: how the kernel is told.
 
-use super::{EventLoop, SUPERVISOR};
+use super::EventLoop;
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::kernel_nbd::Request;
 use crate::frontend::kernel_nbd::attachment::AttachResult;
@@ -72,7 +72,8 @@ impl EventLoop {
                     "the device's supervisor has ended, map the volume again before its size \
                      changes"
                 );
-                self.poller.modify(attachment.supervisor(), SUPERVISOR, EventFlags::empty())?;
+                // epoll reports a closed socket even if no events are asked for.
+                self.poller.remove(attachment.supervisor());
             }
         }
 

@@ -92,6 +92,27 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
     Ok(())
 }
 
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_device_takes_its_volume_over_once_whatever_is_killed() -> anyhow::Result<()> {
+        let rig = Rig::file()?;
+        let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
+        let text = script(&[], include_str!("scripts/nbd_migration.sh"));
+        let machine = Machine {
+            suite: Suite::Trixie,
+            memory_kib: 2 << 20,
+            ..Machine::new([(Path::new(&disk.socket), 2)])
+        };
+        let mut guest = Guest::start(rig.dir(), "nbd-migration", &machine, &text)?;
+
+        while guest.wait_for("passed ").inspect(|step| println!("{step}"))? != "all" {}
+        // The kernel complains of the writes that must fail.
+        guest.wait_for_end()
+    }
+}
+
 fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
     let rig = Rig::file()?;
     let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
