@@ -9,6 +9,7 @@ export const html = htm.bind(h);
 
 export const TokenContext = createContext(null);
 
+// Each includes those before it. A signer has none of them.
 const ROLES = ["viewer", "operator", "admin"];
 
 // Only decides what is shown. The metadata server decides what is done.

@@ -140,6 +140,12 @@ pub(crate) enum Command {
         )
     )]
     Pool(crate::commands::pool::PoolCommand),
+    /// Add, list, rotate and remove the wrapping keys of encrypted volumes
+    #[command(
+        subcommand,
+        after_help = format!("Example:\n  spline key add main\n\n{}", crate::ui::exit_status::HELP)
+    )]
+    Key(crate::commands::key::KeyCommand),
     /// Limit the size and the number of volumes whose names have a prefix
     #[command(subcommand, after_help = "Example:\n  spline quota set team-a/ --size 10T")]
     Quota(crate::commands::quota::QuotaCommand),
@@ -280,7 +286,7 @@ mod tests {
             "spline nbd export file:a.img",
             "spline nbd export disk0 --migrate --force",
             "spline vhost export disk0 --migrate --shared",
-            "spline nbd map disk0 --migrate",
+            "spline nbd map disk0 --migrate --force",
             "spline export start disk0 --migrate --read-only",
             "spline export start disk0 --queues 2",
             "spline nbd export disk0 --socket ~root/a",

@@ -15,6 +15,7 @@ pub(crate) mod gateway;
 pub(crate) mod host;
 pub(crate) mod init;
 pub(crate) mod join;
+pub(crate) mod key;
 pub(crate) mod libvirt;
 pub(crate) mod manual;
 pub(crate) mod mds;

@@ -112,6 +112,20 @@ pub(crate) struct Export {
     pub(crate) runtime_dir: PathBuf,
 }
 
+/// Where this host has its wrapping keys.
+#[derive(Args, Debug)]
+pub(crate) struct KeyDirFlag {
+    /// Directory of the wrapping keys of encrypted volumes
+    #[arg(
+        long,
+        env = "SPLINE_KEY_DIR",
+        default_value = spline_keys::DEFAULT_DIR,
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
+    pub(crate) key_dir: PathBuf,
+}
+
 /// The address of a gateway's administration service.
 #[derive(Args, Debug)]
 pub(crate) struct GatewayAddress {

@@ -19,8 +19,8 @@ mod snapshot_image;
 mod source;
 mod tar_header;
 
-use crate::flags::BlockSizeArg;
 use crate::flags::value;
+use crate::flags::{BlockSizeArg, KeyDirFlag};
 use crate::ui::exit_status::{self, Refusal};
 use crate::ui::output::Output;
 use crate::ui::progress::ProgressFlags;
@@ -79,6 +79,8 @@ pub(crate) struct Save {
     overwrite: bool,
     #[command(flatten)]
     progress: ProgressFlags,
+    #[command(flatten)]
+    keys: KeyDirFlag,
 }
 
 /// What to load, and where.
@@ -105,6 +107,8 @@ pub(crate) struct Load {
     attributes: crate::flags::attributes::AttributeFlags,
     #[command(flatten)]
     progress: ProgressFlags,
+    #[command(flatten)]
+    keys: KeyDirFlag,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize)]
@@ -143,7 +147,10 @@ pub(crate) async fn run(
         );
         mds.follow_policy().await?;
     }
-    let config = ClientConfig { mds: mds.addresses().to_vec(), ..ClientConfig::default() };
+    let (TransferCommand::Save(Save { keys, .. }) | TransferCommand::Load(Load { keys, .. })) =
+        &command;
+    let key_dir = keys.key_dir.clone();
+    let config = ClientConfig { mds: mds.addresses().to_vec(), key_dir, ..ClientConfig::default() };
     let cluster = Cluster { mds, data: ClusterClient::new(config, &mut Default::default()) };
     match command {
         TransferCommand::Save(args) => save::run(&cluster, args, output).await,

@@ -72,6 +72,8 @@ pub struct Config {
     pub mds: Vec<String>,
     /// Directory with this host's key and certificate. All servers of a host share it.
     pub trust_dir: PathBuf,
+    /// Directory with the wrapping keys of encrypted volumes.
+    pub key_dir: PathBuf,
     /// Whether to use TLS within this host too. It protects nothing, and is meant for measurements.
     pub local_tls: bool,
     /// Directories below which `file:/abs/path` volumes may be. Empty: no files.
@@ -121,6 +123,7 @@ impl Default for Config {
             metrics_listen: Some(SocketAddr::from(([127, 0, 0, 1], 9710))),
             mds: vec!["127.0.0.1:6700".into()],
             trust_dir: spline_trust::DEFAULT_DIR.into(),
+            key_dir: spline_keys::DEFAULT_DIR.into(),
             local_tls: false,
             file_roots: Vec::new(),
             file_io: FileIo::default(),
@@ -215,6 +218,7 @@ impl Config {
             shared.check(&self.shared_files[..at])?;
         }
 
+        path::check_absolute("key_dir", &self.key_dir)?;
         path::check_absolute("trust_dir", &self.trust_dir)?;
         path::check_absolute("link_socket", &self.link_socket)
     }

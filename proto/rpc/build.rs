@@ -44,6 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .collect::<std::io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|ending| ending == "proto"));
     paths.sort();
+    paths.extend(["proto/csi/csi.proto", "proto/csi/devices.proto"].map(Into::into));
     let files = protox::compile(paths, ["proto"])?;
     prost_build::Config::new().service_generator(Box::new(Stubs)).compile_fds(files)?;
     Ok(())

@@ -9,9 +9,9 @@ const add = () => ({
   title: "Add a token",
   fields: [
     { name: "name", label: "Name" },
-    { name: "role", label: "Role", options: ["viewer", "operator", "admin"],
-      hint: "A viewer looks. An operator also changes volumes, snapshots and backups. An admin does everything." },
-    { name: "prefix", label: "Prefix", placeholder: "team-a/", optional: true, hint: "Keeps an operator to the volumes whose names begin so." },
+    { name: "role", label: "Role", options: ["viewer", "operator", "admin", "signer"],
+      hint: "A viewer looks. An operator also changes volumes, snapshots and backups. An admin does everything. A signer only lets hosts join as gateways." },
+    { name: "prefix", label: "Prefix", placeholder: "team-a/", optional: true, hint: "Keeps an operator to the volumes whose names begin so. A signer needs it, for its hosts." },
     { name: "days", label: "Valid for days", optional: true },
   ],
   command: ({ name, role, prefix, days }) =>

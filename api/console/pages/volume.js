@@ -25,6 +25,7 @@ function Details({ volume }) {
     ["Open on", html`<${Holder} session=${volume.session} />`],
     ["Limits", limits.join(", ") || none],
     ["Protected", volume.protected ? "yes" : "no"],
+    ["Encrypted", volume.key ? `yes, with the key ${volume.key}` : "no"],
     ["Labels", html`<${Labels} labels=${volume.labels} />`],
     parent && ["Clone of", /[ (]/.test(parent) ? parent : html`<${VolumeLink} name=${parent} />${snapshot && `@${snapshot}`}`],
     volume.rollback && ["Rollback", `to ${volume.rollback.snapshot}, ${volume.rollback.copysets_left} copysets left`],

@@ -22,11 +22,13 @@ const patch = (volume, body) => change("PATCH", path`/volumes/${volume.name}`, b
 export const create = async (prefix) => ({
   title: "Create a volume",
   text: "It takes space only where it is written.",
-  fields: [{ name: "name", label: "Name", value: prefix }, { name: "size", label: "Size", placeholder: "20G" }, await poolField(), LABELS],
-  command: ({ name, size, pool, labels }) =>
-    command("volume create", name || "NAME", size.replaceAll(" ", "") || "SIZE", flag("--pool", pool), flag("--label", labels)),
-  async run({ name, size, pool, labels }) {
-    const body = { size_bytes: parseSize(size), pool: pool || null, labels: parseLabels(labels) };
+  fields: [{ name: "name", label: "Name", value: prefix }, { name: "size", label: "Size", placeholder: "20G" }, await poolField(), LABELS,
+    { name: "encrypt", label: "Encrypt it, also if its pool does not", checkbox: true, value: false }],
+  command: ({ name, size, pool, labels, encrypt }) =>
+    command("volume create", name || "NAME", size.replaceAll(" ", "") || "SIZE", flag("--pool", pool), flag("--label", labels),
+      encrypt ? ["--encrypt"] : []),
+  async run({ name, size, pool, labels, encrypt }) {
+    const body = { size_bytes: parseSize(size), pool: pool || null, labels: parseLabels(labels), encrypt };
     await change("PUT", path`/volumes/${name}`, body);
     return { go: volumeHash(name) };
   },

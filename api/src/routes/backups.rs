@@ -173,8 +173,11 @@ async fn restore_backup(
     Target(id): Target<String>,
     Json(new): Json<BackupRestore>,
 ) -> Outcome<RestoredVolume> {
-    let attributes =
-        Attributes { pool: optional(new.pool.as_deref())?, labels: new_labels(new.labels)? };
+    let attributes = Attributes {
+        pool: optional(new.pool.as_deref())?,
+        labels: new_labels(new.labels)?,
+        encrypt: false,
+    };
     let (name, size) = (parsed(&new.volume)?, new.size_bytes.map(ByteSize));
     let made = mds.restore_backup(&id, new.store, &name, new.lazy, size, &attributes).await?;
     Ok((accepted(made.task.is_some()), Json(made)))

@@ -26,10 +26,10 @@ async fn list_tokens(Extension(mds): Mds, Query(paging): Query<Paging>) -> Reply
 #[serde(deny_unknown_fields)]
 struct TokenRequest {
     name: String,
-    /// `viewer`, `operator` or `admin`.
+    /// `viewer`, `operator`, `admin` or `signer`.
     #[schema(example = "viewer")]
     role: String,
-    /// Lets an operator see and change only the volumes whose names begin with this.
+    /// Keeps an operator to the volumes, and a signer to the hosts, whose names begin with this.
     prefix: Option<String>,
     /// For how long it is valid; by default until it is removed.
     #[schema(minimum = 1)]

@@ -81,6 +81,9 @@ struct NewVolume {
     block_size: Option<u32>,
     /// `wait`, the default, or `fail-after:SECONDS`. A clone has that of its source.
     on_unavailable: Option<String>,
+    /// Encrypt it, whatever its pool says. The clone of a plain source is then refused.
+    #[serde(default)]
+    encrypt: bool,
 }
 
 /// Create a volume or a clone
@@ -93,8 +96,11 @@ async fn create_volume(
     Target(name): Target<VolumeName>,
     Json(new): Json<NewVolume>,
 ) -> Outcome<Volume> {
-    let attributes =
-        Attributes { pool: optional(new.pool.as_deref())?, labels: new_labels(new.labels)? };
+    let attributes = Attributes {
+        pool: optional(new.pool.as_deref())?,
+        labels: new_labels(new.labels)?,
+        encrypt: new.encrypt,
+    };
     let (size, policy) = (new.size_bytes.map(ByteSize), optional(new.on_unavailable.as_deref())?);
 
     let (volume, is_new) = match (new.source, size) {
@@ -133,6 +139,7 @@ async fn create_unless_there(
     if (old.size_bytes, old.block_size, old.pool.as_str()) == (size.0, block_size, pool)
         && old.on_unavailable == policy.to_string()
         && old.parent.is_empty()
+        && !(attributes.encrypt && old.key.is_empty())
         && labels.is_ok_and(|labels| labels == old.labels)
     {
         return Ok((old, false));

@@ -23,6 +23,7 @@ use clap::Args;
 use directory::DevDir;
 use exports::Exports;
 use servers::Servers;
+use spline_keys::KeyDir;
 use spline_process::config::path;
 use spline_process::signals::Stop;
 use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
@@ -34,6 +35,8 @@ use tokio::net::UnixStream;
 const FIRST_VOLUME: (&str, ByteSize) = ("disk0", ByteSize(10 << 30));
 /// The volume that `--check` writes to. It has no other data.
 const CHECK_VOLUME: (&str, ByteSize) = ("check", ByteSize(1 << 30));
+/// The wrapping key for encrypted volumes.
+const KEY: &str = "dev";
 /// The default of `spline volume create`.
 const BLOCK_BYTES: u32 = 512;
 /// How long the link to the console waits: somebody may be away during the build.
@@ -142,6 +145,13 @@ async fn ready_volume(
     // A cluster with volumes keeps its level, so that the build before can still open it.
     if mds.status().await?.volumes == 0 {
         servers::raise_level(&mds, START_LIMIT).await?;
+    }
+
+    if mds.keys().await?.is_empty() {
+        let key = KEY.parse().map_err(anyhow::Error::msg)?;
+        if let Err(error) = super::key::add(&mds, &KeyDir::new(dir.key_dir()), &key).await {
+            tracing::warn!(error = format!("{error:#}"), "volumes can not be encrypted");
+        }
     }
 
     let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;

@@ -2,7 +2,7 @@
 
 use crate::mds_connection;
 use crate::ui::output::{Output, WrongUsage, table};
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
 use spline_types::{DiskClass, PoolName};
@@ -28,7 +28,7 @@ pub(crate) enum PoolCommand {
     /// List the pools; spline df shows their space
     #[command(after_help = "Example:\n  spline pool ls")]
     Ls,
-    /// Change the replicas of a pool, or the class of the pool default
+    /// Change the replicas of a pool or whether it encrypts, or the class of the pool default
     #[command(
         group = clap::ArgGroup::new("change").required(true),
         after_help = "Examples:\n  \
@@ -49,6 +49,10 @@ pub(crate) enum PoolCommand {
             value_parser = clap::value_parser!(u32).range(1..=7)
         )]
         replicas: Option<u32>,
+        /// Encrypt each new volume, and refuse plain clones and restores. Volumes that exist stay
+        /// as they are
+        #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+        encrypt: Option<bool>,
         /// Also lower the number of replicas, which deletes copies of the pool's data
         #[arg(long, short)]
         yes: bool,
@@ -93,6 +97,11 @@ pub(crate) async fn run(
         PoolCommand::Set { name, replicas: Some(replicas), yes, .. } => {
             set_replicas(&client, &name, replicas, yes).await?
         }
+        PoolCommand::Set { name, encrypt: Some(encrypt), .. } => {
+            client.require_encryption(&name, encrypt).await?;
+            let found = client.pools().await?.into_iter().find(|pool| pool.name == name.as_str());
+            found.with_context(|| format!("the pool was removed: pool={name}"))?
+        }
         PoolCommand::Set { name, class, .. } => {
             client.set_pool(&name, class.as_ref(), None).await?
         }
@@ -131,8 +140,10 @@ fn list(pools: &[Pool]) -> String {
         [pool.name.clone(), pool.class.clone()]
             .into_iter()
             .chain(counts.map(|it| it.to_string()))
+            .chain([if pool.encrypt { "yes" } else { "no" }.into()])
             .collect()
     };
-    let titles = ["pool", "class", "replicas", "hosts", "chunkservers", "copysets", "volumes"];
+    let titles =
+        ["pool", "class", "replicas", "hosts", "chunkservers", "copysets", "volumes", "encrypts"];
     table(&titles, &[2, 3, 4, 5, 6], pools.iter().map(row))
 }

@@ -14,18 +14,21 @@ pub(crate) enum TokenCommand {
     /// Make a token, and print it alone on standard output. It can not be shown again
     #[command(after_help = "Examples:\n  \
                             spline token add grafana --role viewer\n  \
-                            spline token add team-a --role operator --prefix team-a/ > token\n\n\
+                            spline token add team-a --role operator --prefix team-a/ > token\n  \
+                            spline token add nodes --role signer --prefix k8s-\n\n\
                             Roles:\n  \
                             viewer     look\n  \
                             operator   also change volumes, snapshots, backups and schedules\n  \
-                            admin      also disks, hosts, pools, quotas, tokens and the audit log")]
+                            admin      also disks, hosts, pools, quotas, tokens and the audit log\n  \
+                            signer     only list, add and remove the gateways' hosts of a prefix")]
     Add {
         /// Its name, which the audit log shows
         name: String,
-        /// viewer, operator or admin
+        /// viewer, operator, admin or signer
         #[arg(long)]
         role: TokenRole,
-        /// Let an operator see and change only the volumes whose names begin with this
+        /// Let an operator see and change only the volumes whose names begin with this. A signer
+        /// needs it, for the names of its hosts
         #[arg(long, value_parser = NonEmptyStringValueParser::new())]
         prefix: Option<String>,
         /// Let it expire after this time, such as 90d

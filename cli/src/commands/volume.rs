@@ -89,6 +89,10 @@ pub(crate) async fn run(
             warn_of_size(&client, &volume, output).await;
             output.print(&volume, changed)
         }
+        VolumeCommand::Set { name, settings } if matches!(settings[..], [Setting::Plain]) => {
+            client.declare_plain(&name).await?;
+            output.print(&client.get(&name).await?, |_| format!("{name}  encrypted: false"))
+        }
         VolumeCommand::Set { name, settings } => {
             set(&client, &name, &settings, &changes, output).await
         }
@@ -136,6 +140,8 @@ async fn set(
     limits: &LimitChanges,
     output: Output,
 ) -> anyhow::Result<()> {
+    let alone = || WrongUsage("name encrypted=false alone".into());
+    anyhow::ensure!(!settings.iter().any(|setting| matches!(setting, Setting::Plain)), alone());
     let protected = match Vec::from_iter(settings.iter().filter_map(Setting::protected))[..] {
         [] => None,
         [protected] => Some(protected),
@@ -207,6 +213,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("on-unavailable", volume.on_unavailable.clone()),
         ("limits", volume.limits.to_string()),
         ("protected", volume.protected.to_string()),
+        ("encryption key", if volume.key.is_empty() { "none" } else { &volume.key }.to_owned()),
         ("labels", labels(&volume.labels)),
         ("created", ago(now_ms.saturating_sub(volume.created_unix_ms))),
         ("snapshots", volume.snapshots.to_string()),
@@ -387,6 +394,8 @@ pub(crate) struct RemoveFlags {
 pub(crate) enum Setting {
     Limit(LimitChange),
     Protected(bool),
+    /// For a volume of which restored metadata does not know that.
+    Plain,
 }
 
 impl Setting {
@@ -394,6 +403,10 @@ impl Setting {
         match text.split_once('=').unwrap_or((text, "")) {
             ("protected", value) => (value.parse().map(Self::Protected))
                 .map_err(|_| "write protected=true or protected=false".into()),
+            ("encrypted", "false") => Ok(Self::Plain),
+            ("encrypted", _) => Err("only a new volume can be encrypted; copy the data into one \
+                                     that is made with --encrypt"
+                .into()),
             ("pool", _) => Err("a volume stays in its pool; copy it to another with spline clone \
                                 --pool and spline flatten"
                 .into()),

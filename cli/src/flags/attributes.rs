@@ -12,11 +12,19 @@ pub(crate) struct AttributeFlags {
     pool: Option<PoolName>,
     #[command(flatten)]
     labels: LabelFlags,
+    /// Encrypt it, also if its pool does not; see spline key. A clone or a restore is encrypted if
+    /// its source is, and this refuses a plain source
+    #[arg(long)]
+    encrypt: bool,
 }
 
 impl AttributeFlags {
     pub(crate) fn get(&self) -> Attributes {
-        Attributes { pool: self.pool.clone(), labels: self.labels.labels.clone() }
+        Attributes {
+            pool: self.pool.clone(),
+            labels: self.labels.labels.clone(),
+            encrypt: self.encrypt,
+        }
     }
 }
 

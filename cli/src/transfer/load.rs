@@ -65,6 +65,10 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
         ensure!(cluster.mds.get(name).await?.pool == pool.as_str(), differs(name));
     }
 
+    if attributes.encrypt && exists {
+        ensure!(!cluster.mds.get(name).await?.key.is_empty(), differs(name));
+    }
+
     let result = to.as_ref().or(from.is_none().then_some(name)).filter(|_| exists);
     let outcome = if let Some(result) = result
         && let Some(reader) = if_found(cluster.open(result).await)?

@@ -12,6 +12,7 @@ use spline_rpc::mds::backups_client::BackupsClient;
 use spline_rpc::metadata_leader::{Call, Repeat};
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use utoipa::ToSchema;
 
@@ -27,7 +28,7 @@ plain_message! { VolumeBackup {
     id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String,
     era: u64, size_bytes: u64, block_size: u32, created_unix_ms: u64, scheduled: bool,
     stored_bytes: u64, own_bytes: u64, deleted: bool, pins: Vec<String>, damaged_objects: u64,
-    unreadable: bool, archived: bool
+    unreadable: bool, archived: bool, key: String
 } }
 
 /// A volume that was made from a backup.
@@ -132,7 +133,7 @@ impl MdsClient {
         size: Option<ByteSize>,
         attributes: &Attributes,
     ) -> Result<RestoredVolume> {
-        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
+        let (pool, labels, encrypt) = self.attributes(attributes).await?;
         let store = store.unwrap_or_default();
         let size_bytes = size.unwrap_or_default().0;
         let request = pb::RestoreBackupRequest {
@@ -144,6 +145,7 @@ impl MdsClient {
             unused: true,
             pool,
             labels,
+            encrypt,
         };
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
             to.restore(request).await
@@ -195,11 +197,23 @@ impl MdsClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = Call { cluster: self.expected_id(), repeat };
-        let leader = self.patient(RELAY_LIMIT);
         let send = |to, request| {
             send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request)
         };
-        self.explain(leader.ask(call, message, send).await)
+        self.ask_stores(repeat, message, send).await
+    }
+
+    /// The same for any service.
+    pub(crate) async fn ask_stores<M: Clone, T, F>(
+        &self,
+        repeat: Repeat,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = Call { cluster: self.expected_id(), repeat };
+        self.explain(self.patient(RELAY_LIMIT).ask(call, message, send).await)
     }
 }

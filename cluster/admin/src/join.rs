@@ -8,7 +8,7 @@ use spline_rpc::fault::cause_of;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::metadata_leader::{is_passing, servers_in};
-use spline_trust::{Certificate, Credentials, HostKey, Token};
+use spline_trust::{Certificate, Credentials, HostKey, PublicKey, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -33,8 +33,37 @@ pub struct Membership {
     pub servers: Vec<String>,
 }
 
+/// The public part of a [`Membership`].
+pub struct Certified {
+    /// The host's certificate.
+    pub certificate: Certificate,
+    /// The cluster's authorities.
+    pub authorities: Vec<Certificate>,
+    /// The cluster's id.
+    pub cluster: String,
+    /// The addresses of the metadata servers.
+    pub servers: Vec<String>,
+}
+
 /// Has the leader certify `key`. `addresses` are separated by commas.
 pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Membership> {
+    let Certified { certificate, authorities, cluster, servers } =
+        call(addresses, token, &key.public(), false).await?;
+    let credentials = Credentials::new(key, certificate, authorities)?;
+    Ok(Membership { credentials, cluster, servers })
+}
+
+/// As [`join`], for the key of another host.
+pub async fn certify(addresses: &str, token: &Token, key: &PublicKey) -> Result<Certified> {
+    call(addresses, token, key, true).await
+}
+
+async fn call(
+    addresses: &str,
+    token: &Token,
+    key: &PublicKey,
+    for_other: bool,
+) -> Result<Certified> {
     let mut given = VecDeque::new();
     for address in addresses.split(',') {
         let resolved = connection::resolve(address).await.map_err(|error| {
@@ -47,7 +76,8 @@ pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Member
 
     let request = pb::JoinHostRequest {
         token: token.to_string(),
-        public_key: key.public().as_bytes().to_vec(),
+        public_key: key.as_bytes().to_vec(),
+        for_other,
     };
     let begun = Instant::now();
     let mut is_token_sent = false;
@@ -64,7 +94,7 @@ pub async fn join(addresses: &str, token: &Token, key: HostKey) -> Result<Member
             .await;
             is_token_sent |= is_sent;
             let why = match asked {
-                Ok(Ok(Ok(answer))) => return membership(answer, addresses, address, key),
+                Ok(Ok(Ok(answer))) => return certified(answer, addresses, address),
                 Ok(Ok(Err(status)))
                     if is_passing(&status) || status.code() == Code::ResourceExhausted =>
                 {
@@ -122,18 +152,11 @@ async fn ask(
     Ok(client.join(request).await.map(tonic::Response::into_inner))
 }
 
-fn membership(
-    answer: pb::HostCertificate,
-    typed: &str,
-    from: SocketAddr,
-    key: HostKey,
-) -> Result<Membership> {
+fn certified(answer: pb::HostCertificate, typed: &str, from: SocketAddr) -> Result<Certified> {
     let read = |pem: &Vec<u8>| String::from_utf8_lossy(pem).parse::<Certificate>();
-    let credentials = Credentials::new(
-        key,
-        read(&answer.certificate)?,
-        answer.authorities.iter().map(read).collect::<Result<_, _>>()?,
-    )?;
+    let certificate = read(&answer.certificate)?;
+    let authorities = answer.authorities.iter().map(read).collect::<Result<_, _>>()?;
+
     // A server that listens on all addresses may not know the one at which this host reaches it.
     let is_further = |other: &String| {
         other.parse::<SocketAddr>().is_ok_and(|other| other != from && !other.ip().is_unspecified())
@@ -143,5 +166,5 @@ fn membership(
         typed.split(',').filter(|one| one.parse::<SocketAddr>().is_err()).map(str::to_owned);
     let servers =
         names.chain([from.to_string()]).chain(answer.mds.into_iter().filter(is_further)).collect();
-    Ok(Membership { credentials, cluster: answer.cluster_id, servers })
+    Ok(Certified { certificate, authorities, cluster: answer.cluster_id, servers })
 }

@@ -16,6 +16,7 @@ pub mod disks;
 mod error;
 pub mod hosts;
 pub mod join;
+pub mod keys;
 mod message_macro;
 pub mod metadata_backup;
 pub mod metadata_servers;

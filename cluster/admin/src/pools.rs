@@ -49,6 +49,8 @@ pub struct Pool {
     pub complete: bool,
     /// Problems with its space.
     pub warnings: Vec<Warning>,
+    /// Its new volumes are encrypted, and plain ones are refused.
+    pub encrypt: bool,
 }
 
 plain_message!(Quota {
@@ -172,6 +174,7 @@ fn pool(pb: pb::Pool) -> Pool {
         trash_bytes: pb.trash_bytes,
         trash_volumes: pb.trash_volumes,
         complete: pb.complete,
+        encrypt: pb.encrypt,
         warnings: plain_list(pb.warnings),
     }
 }

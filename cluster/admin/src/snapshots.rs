@@ -193,7 +193,7 @@ impl MdsClient {
         size: Option<ByteSize>,
         attributes: &Attributes,
     ) -> Result<NewClone> {
-        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
+        let (pool, labels, encrypt) = self.attributes(attributes).await?;
         let size_bytes = size.map_or(0, |size| size.0);
         let request = pb::CreateCloneRequest {
             source: source.to_string(),
@@ -201,6 +201,7 @@ impl MdsClient {
             size_bytes,
             pool,
             labels,
+            encrypt,
         };
         let reply = self
             .ensure(request, |to, request| async {

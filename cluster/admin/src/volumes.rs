@@ -56,6 +56,8 @@ pub struct Volume {
     pub labels: Labels,
     /// It can be neither deleted nor rolled back.
     pub protected: bool,
+    /// The wrapping key of an encrypted volume; empty if it is plain.
+    pub key: String,
 }
 
 /// What a new volume gets, however it is made.
@@ -65,6 +67,8 @@ pub struct Attributes {
     pub pool: Option<PoolName>,
     /// Its labels.
     pub labels: Vec<LabelChange>,
+    /// It must be encrypted, whatever its pool says. A plain source is refused.
+    pub encrypt: bool,
 }
 
 /// Which volumes a list has. The default is all.
@@ -126,7 +130,7 @@ impl MdsClient {
         limits: VolumeLimits,
         attributes: &Attributes,
     ) -> Result<Volume> {
-        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
+        let (pool, labels, encrypt) = self.attributes(attributes).await?;
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
@@ -135,6 +139,7 @@ impl MdsClient {
             limits: limits.to_string(),
             pool,
             labels,
+            encrypt,
             ..Default::default()
         };
         let volume = volume(
@@ -163,7 +168,7 @@ impl MdsClient {
         block_size: BlockSize,
         attributes: &Attributes,
     ) -> Result<()> {
-        let (pool, labels) = self.understood(attributes.pool.as_ref(), &attributes.labels).await?;
+        let (pool, labels, encrypt) = self.attributes(attributes).await?;
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
@@ -172,11 +177,21 @@ impl MdsClient {
             final_name: final_name.to_string(),
             pool,
             labels,
+            encrypt,
             ..Default::default()
         };
         self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
             .await
             .map(drop)
+    }
+
+    /// As [`Self::understood`], for a new volume.
+    pub(crate) async fn attributes(&self, new: &Attributes) -> Result<(String, Vec<String>, bool)> {
+        if new.encrypt {
+            self.keys().await?;
+        }
+        let (pool, labels) = self.understood(new.pool.as_ref(), &new.labels).await?;
+        Ok((pool, labels, new.encrypt))
     }
 
     /// A pool and labels or selectors, as a request has them. Fails for a server of an older build,
@@ -340,6 +355,7 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         pool: pool_name(pb.pool),
         labels: pb.labels.into_iter().collect(),
         protected: pb.protected,
+        key: pb.key,
         rollback: pb.rollback.map(rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,

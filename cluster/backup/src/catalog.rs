@@ -29,6 +29,8 @@ pub struct Info {
     pub own_bytes: u64,
     /// The segments that have data, in order.
     pub segments: Vec<SegmentIndex>,
+    /// The key of an encrypted volume.
+    pub wrapped_key: Option<String>,
 }
 
 impl Info {
@@ -43,6 +45,7 @@ impl Info {
             scheduled: label.scheduled,
             stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
             own_bytes: label.own_bytes,
+            wrapped_key: label.wrapped_key,
             segments: manifest.segments.keys().copied().collect(),
         }
     }

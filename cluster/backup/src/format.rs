@@ -9,7 +9,11 @@ use spline_types::{BlockSize, Era, Geometry, Level, SegmentIndex, Versions};
 use std::collections::BTreeMap;
 
 /// Versions of lists and manifests. A new way to pack data needs a new one, too.
-const VERSIONS: Versions = Versions::new(&[(1, Level::SNAPSHOTS)]);
+const VERSIONS: Versions = Versions::new(&[
+    // Only the manifest of an encrypted volume: an older build would restore it without its key.
+    (2, Level::POOLS),
+    (1, Level::SNAPSHOTS),
+]);
 const MAGIC: [u8; 4] = *b"SPLB";
 /// First bytes of data objects.
 const PLAIN: u8 = 0;
@@ -124,6 +128,8 @@ pub(crate) struct Label {
     pub(crate) created: u64,
     pub(crate) scheduled: bool,
     pub(crate) own_bytes: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) wrapped_key: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -136,8 +142,8 @@ pub(crate) struct Manifest {
 
 /// The checksum covers the key, so an object that is answered in place of another counts as
 /// damaged.
-fn seal(key: Object, body: &[u8]) -> Bytes {
-    let mut bytes = [&MAGIC, &VERSIONS.at(Level::SNAPSHOTS).to_le_bytes(), body].concat();
+fn seal(key: Object, level: Level, body: &[u8]) -> Bytes {
+    let mut bytes = [&MAGIC, &VERSIONS.at(level).to_le_bytes(), body].concat();
     bytes.extend(sha256(&[key.to_string().as_bytes(), &bytes]));
     bytes.into()
 }
@@ -177,7 +183,7 @@ pub(crate) fn encode_list(key: Object, list: &List) -> Bytes {
         body.put_u32_le(entry.length);
         body.put_slice(&entry.hash);
     }
-    seal(key, &body)
+    seal(key, Level::SNAPSHOTS, &body)
 }
 
 pub(crate) fn decode_list(key: Object, bytes: &[u8]) -> Result<List, Unreadable> {
@@ -212,7 +218,8 @@ pub(crate) fn encode_manifest(key: Object, manifest: &Manifest) -> Bytes {
         body.put_u64_le(segment.stored_bytes);
         body.put_slice(&segment.stored.0);
     }
-    seal(key, &body)
+    let is_encrypted = manifest.label.wrapped_key.is_some();
+    seal(key, if is_encrypted { Level::POOLS } else { Level::SNAPSHOTS }, &body)
 }
 
 pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unreadable> {

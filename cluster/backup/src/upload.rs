@@ -54,6 +54,8 @@ pub struct Job {
     pub scheduled: bool,
     /// Build on no other backup.
     pub full: bool,
+    /// The key of an encrypted volume.
+    pub wrapped_key: Option<String>,
 }
 
 /// What an attempt did.
@@ -209,6 +211,7 @@ impl<S: Source> Upload<'_, S> {
             snapshot_name: job.snapshot_name.clone(),
             created: job.created,
             scheduled: job.scheduled,
+            wrapped_key: job.wrapped_key.clone(),
             own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
         };
         let segments =

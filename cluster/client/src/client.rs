@@ -45,6 +45,8 @@ pub struct ClientConfig {
     /// answers of another cluster. A second file beside it, `….place`, tells this host's gateway
     /// from those of other hosts with the same id.
     pub cluster_file: Option<PathBuf>,
+    /// Where the wrapping keys of encrypted volumes are.
+    pub key_dir: PathBuf,
 }
 
 impl Default for ClientConfig {
@@ -56,6 +58,7 @@ impl Default for ClientConfig {
             backoff_max: Duration::from_secs(1),
             mds_timeout: Duration::from_secs(3),
             cluster_file: None,
+            key_dir: spline_keys::DEFAULT_DIR.into(),
         }
     }
 }

@@ -20,14 +20,16 @@
 //! `eras` cuts a session, `clone_layers` reads through to what lies below a clone.
 //! `snapshot_reader`, `flatten` and `volume_writer` serve the worker and the command line too;
 //! `lease_renewal` keeps their leases. `takeover_waiter` reads a volume whose session another
-//! gateway has.
+//! gateway has. `encryption` lies between `range_lock` and all below; `keyring` has its keys.
 
 mod attempt;
 mod client;
 mod clone_layers;
+mod encryption;
 mod eras;
 mod fencing;
 mod flatten;
+mod keyring;
 mod lease_renewal;
 mod mds_types;
 mod metrics;
@@ -46,6 +48,7 @@ pub use client::{ClientConfig, ClusterClient};
 pub use clone_layers::Layer;
 pub use fencing::NotFenced;
 pub use flatten::Flattener;
+pub use keyring::UnlockedKey;
 pub use mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, SessionOptions, SessionState,
 };

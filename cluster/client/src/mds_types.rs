@@ -2,6 +2,8 @@
 //! generated types, which are used only in `transport/mds.rs`.
 
 use crate::clone_layers::Layer;
+use crate::keyring::UnlockedKey;
+use spline_keys::{KeyError, WrappedKey};
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, OnUnavailable, SegmentIndex,
@@ -60,6 +62,9 @@ pub enum MetaError {
         /// What to do if the other cluster is the right one.
         remedy: String,
     },
+    /// The volume is encrypted, and this host can not unwrap its key.
+    #[error("the volume is encrypted, and {0}")]
+    Key(#[from] KeyError),
     /// The answer is invalid.
     #[error(
         "metadata server returned an invalid answer; check that both have the same version: \
@@ -79,7 +84,7 @@ impl MetaError {
         match self {
             Self::NotFound { .. } | Self::Replaced { .. } => Fault::Fenced,
             Self::Refused { fault, .. } => *fault,
-            Self::Unreachable { .. } | Self::OtherCluster { .. } => {
+            Self::Unreachable { .. } | Self::OtherCluster { .. } | Self::Key(_) => {
                 Fault::Unavailable(Unavailable::Unreachable)
             }
             Self::BadReply { .. } => Fault::Internal,
@@ -132,6 +137,8 @@ pub struct OpenedSession {
     pub era: Era,
     /// What lies below a clone, the nearest first. The clone has every segment of the first.
     pub layers: Arc<[Layer]>,
+    /// The key of an encrypted volume.
+    pub key: Option<UnlockedKey>,
 }
 
 /// The snapshot that is to be opened.
@@ -150,6 +157,7 @@ pub(crate) struct OpenedSnapshot {
     pub(crate) lease: Duration,
     /// The snapshot itself, then those below it.
     pub(crate) layers: Arc<[Layer]>,
+    pub(crate) key: Option<WrappedKey>,
 }
 
 /// The result of a renewal.

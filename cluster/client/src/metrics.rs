@@ -51,6 +51,7 @@ pub(crate) struct Metrics {
     faults: Family<FaultLabel, Counter>,
     retries: Family<ReasonLabel, Counter>,
     pub(crate) abandoned: Counter,
+    pub(crate) keys_refused: Counter,
     mds_calls: Family<MdsLabel, Counter>,
     fence_seconds: Histogram,
     pub(crate) fenced_copysets: Counter,
@@ -74,6 +75,7 @@ impl Metrics {
             faults: Family::default(),
             retries: Family::default(),
             abandoned: Counter::default(),
+            keys_refused: Counter::default(),
             mds_calls: Family::default(),
             // 1 ms to 16 s. Opening a volume is given up sooner.
             fence_seconds: Histogram::new(exponential_buckets(1e-3, 2.0, 15)),
@@ -130,6 +132,12 @@ impl Metrics {
             "spline_client_fencing_sessions",
             "Sessions that are served while some copysets have not shut out older sessions yet",
             metrics.fencing.clone(),
+        );
+
+        registry.register(
+            "spline_client_keys_refused",
+            "Opens that failed because a wrapping key was missing, wrong or unreadable",
+            metrics.keys_refused.clone(),
         );
 
         metrics.register_snapshots(registry);

@@ -7,12 +7,14 @@
 
 use crate::client::ClusterClient;
 use crate::clone_layers::{Layer, LayerRead, copysets_of};
+use crate::encryption::{decrypted, whole_units};
 use crate::lease_renewal::{RenewalTask, renewal_period};
-use crate::mds_types::{MetaError, WhichSnapshot};
+use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
 use crate::transport::{Network, Transport};
 use crate::volume::{ChunkView, Session, Span, SpanAnswer};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use spline_keys::WrappedKey;
 use spline_types::geometry::chunk_ranges;
 use spline_types::limits::EIGHTH_BYTES;
 use spline_types::{
@@ -74,12 +76,37 @@ impl ClusterClient {
         self.reader(WhichSnapshot::Known(volume, era)).await
     }
 
+    /// As [`ClusterClient::open_snapshot_at`], but reads the ciphertext of an encrypted volume, and
+    /// also returns its key.
+    ///
+    /// # Errors
+    /// As [`ClusterClient::open_snapshot`].
+    pub async fn open_stored_snapshot(
+        &self,
+        volume: VolumeId,
+        era: Era,
+    ) -> Result<(SnapshotReader, Option<WrappedKey>), MetaError> {
+        let (which, reader) = (WhichSnapshot::Known(volume, era), rand::random());
+        let mut opened = self.network().mds.open_snapshot(which, reader).await?;
+        let key = opened.key.take();
+        Ok((self.reader_of(opened, reader).await?, key))
+    }
+
     async fn reader(&self, which: WhichSnapshot<'_>) -> Result<SnapshotReader, MetaError> {
-        let network = self.network().clone();
         let reader = rand::random();
-        let opened = network.mds.open_snapshot(which, reader).await?;
+        self.reader_of(self.network().mds.open_snapshot(which, reader).await?, reader).await
+    }
+
+    async fn reader_of(
+        &self,
+        opened: OpenedSnapshot,
+        reader: u64,
+    ) -> Result<SnapshotReader, MetaError> {
+        let network = self.network().clone();
+        let key = network.mds.unlock(opened.key).await?.map(|it| it.key);
         let lease = Lease { network, snapshot: opened.snapshot, reader };
-        let session = Arc::new(self.data_path(opened.on_unavailable, opened.layers));
+        let session = self.data_path(opened.on_unavailable, opened.layers);
+        let session = Arc::new(Session { key, ..session });
         let _renewing = Arc::new(RenewalTask::start(&session, lease.clone().renew(opened.lease)));
         self.learn_routes(copysets_of(&session.layers).collect()).await;
         Ok(SnapshotReader { lease, geometry: opened.geometry, session, _renewing })
@@ -162,8 +189,15 @@ impl SnapshotReader {
     async fn look(&self, op: ChunkOp, range: ByteRange) -> Result<Vec<SpanAnswer>, Fault> {
         let session = &self.session;
         let give_up_at = self.session.give_up_at(Instant::now());
-        let look = |(chunk, range)| {
-            session.look_through(&session.layers, LayerRead { chunk, op, range, give_up_at })
+        let look = |(chunk, range)| async move {
+            let stored = |range| {
+                session.look_through(&session.layers, LayerRead { chunk, op, range, give_up_at })
+            };
+            let Some(key) = session.key.as_ref().filter(|_| op == ChunkOp::Read) else {
+                return stored(range).await;
+            };
+            let units = stored(whole_units(range)).await?.into_data()?;
+            decrypted(key, chunk, range, &units).map(SpanAnswer::Data)
         };
         stream::iter(chunk_ranges(range)).map(look).buffered(PARALLEL).try_collect().await
     }

@@ -8,6 +8,7 @@ use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
 use crate::clone_layers::bitmap_cache::BitmapCache;
 use crate::clone_layers::{Layer, is_layered};
+use crate::encryption::{Encrypted, whole_units};
 use crate::eras::Eras;
 use crate::fencing::FenceTargets;
 use crate::mds_types::{MetaError, OpenedSession};
@@ -19,6 +20,7 @@ use crate::route::Routes;
 use crate::transport::{Network, Transport};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
+use spline_keys::VolumeKey;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
     Fault, FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
@@ -122,6 +124,7 @@ impl VolumeClient {
             opened.epoch,
             opened.era,
         );
+        let session = Session { key: opened.key.as_ref().map(|it| it.key.clone()), ..session };
         let volume = opened.volume;
         let epoch = opened.epoch;
         let targets = Arc::new(FenceTargets::new(opened));
@@ -252,6 +255,8 @@ pub(crate) struct Session<N> {
     pub(crate) layers: Arc<[Layer]>,
     pub(crate) bitmaps: BitmapCache,
     pub(crate) waits: Waits,
+    /// `None` if the data is plain, or is passed on as it is stored.
+    pub(crate) key: Option<Arc<VolumeKey>>,
     /// `None` without a session.
     pub(crate) volume: Option<VolumeId>,
 }
@@ -300,6 +305,7 @@ impl<N: Network> Session<N> {
             layers,
             bitmaps,
             waits,
+            key: None,
             volume,
         }
     }
@@ -321,9 +327,24 @@ impl<N: Network> Session<N> {
     ) -> Result<SpanAnswer, Fault> {
         // The wait for the lock counts too. Those before it in the queue give up earlier.
         let give_up_at = self.give_up_at(Instant::now());
-        let range = span.range.in_volume(span.chunk.index);
+        let range = if self.key.is_some() { whole_units(span.range) } else { span.range };
+        let range = range.in_volume(span.chunk.index);
         let _lock = if span.op.modifies() { Some(self.changes.lock(range).await) } else { None };
 
+        let stored = |span, payload| self.execute_stored(span, payload, give_up_at);
+        match &self.key {
+            None => stored(span, payload).await,
+            Some(key) => Box::pin(Encrypted { key, stored }.execute(span, payload)).await,
+        }
+    }
+
+    /// Executes a span of the data as chunkservers have it.
+    async fn execute_stored(
+        &self,
+        span: Span,
+        payload: Vec<Bytes>,
+        give_up_at: Option<Instant>,
+    ) -> Result<SpanAnswer, Fault> {
         if is_layered(&self.layers, span.chunk.index) {
             // Boxed: its state is large, and would be moved with the requests of all other volumes.
             return Box::pin(self.execute_layered(span, payload, give_up_at)).await;

@@ -7,6 +7,7 @@ pub(crate) mod chunkservers;
 pub(crate) mod context;
 pub(crate) mod health;
 pub(crate) mod hosts;
+pub(crate) mod keys;
 pub(crate) mod leadership;
 pub(crate) mod quotas;
 pub(crate) mod recovery;

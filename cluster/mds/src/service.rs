@@ -14,6 +14,7 @@ mod cluster;
 mod cuts_and_readers;
 mod disks;
 mod hosts;
+mod keys;
 pub(crate) mod listener;
 mod members;
 mod pools;
@@ -115,6 +116,7 @@ impl Service {
         let trash = pb::trash_server::TrashServer::new(self.clone());
         let pools = pb::pools_server::PoolsServer::new(self.clone());
         let quotas = pb::quotas_server::QuotasServer::new(self.clone());
+        let keys = pb::keys_server::KeysServer::new(self.clone());
         let tokens = pb::tokens_server::TokensServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
@@ -136,6 +138,7 @@ impl Service {
             .add_service(layers.around(trash))
             .add_service(layers.around(pools))
             .add_service(layers.around(quotas))
+            .add_service(layers.around(keys))
             .add_service(layers.around(tokens))
             .add_service(layers.around(hosts))
             .add_service(layers.around(recovery))
@@ -229,8 +232,8 @@ fn label_list<T: FromStr<Err = String>>(texts: &[String]) -> Result<Vec<T>, Refu
     texts.iter().map(|text| parsed(text)).collect()
 }
 
-fn attributes(pool: &str, labels: &[String]) -> Result<AskedAttributes, Refusal> {
-    Ok(AskedAttributes { pool: optional(pool)?, labels: label_list(labels)? })
+fn attributes(pool: &str, labels: &[String], encrypt: bool) -> Result<AskedAttributes, Refusal> {
+    Ok(AskedAttributes { pool: optional(pool)?, labels: label_list(labels)?, encrypt })
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -14,6 +14,7 @@ pub mod command;
 mod copysets;
 pub(crate) mod hosts;
 pub(crate) mod json_encoding;
+mod keys;
 pub(crate) mod members;
 pub(crate) mod pools;
 mod quotas;
@@ -98,6 +99,7 @@ impl MetaState {
             Command::Trash(command) => self.change_trash(command),
             Command::Attributes(command) => self.change_attributes(command),
             Command::Tokens(command) => self.change_tokens(command),
+            Command::Keys(command) => self.change_keys(command),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),

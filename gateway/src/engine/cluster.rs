@@ -68,8 +68,12 @@ impl Cluster {
         registry: &mut prometheus_client::registry::Registry,
     ) -> Self {
         let cluster_file = Some(config.cluster_file());
-        let client =
-            ClientConfig { mds: config.mds.clone(), cluster_file, ..ClientConfig::default() };
+        let client = ClientConfig {
+            mds: config.mds.clone(),
+            cluster_file,
+            key_dir: config.key_dir.clone(),
+            ..ClientConfig::default()
+        };
         let client = ClusterClient::new(client, registry);
         let leases = Leases::start(client.clone(), gateway.to_owned());
         Self { client, gateway: gateway.to_owned(), leases }
@@ -244,7 +248,7 @@ fn volume_of(identity: Identity) -> Result<VolumeId, OpenError> {
 fn refused(error: MetaError) -> OpenError {
     let text = error.to_string();
     match error {
-        MetaError::NotFound { .. } => OpenError::NotFound(text),
+        MetaError::NotFound { .. } | MetaError::Key(_) => OpenError::NotFound(text),
         MetaError::Replaced { .. } => OpenError::Replaced(text),
         MetaError::Refused { fault: Fault::Fenced, .. } => OpenError::Held(text),
         MetaError::Refused { fault: Fault::Invalid(_), .. } => OpenError::NotFound(text),

@@ -40,3 +40,15 @@ pub mod mds {
 pub mod gateway {
     tonic::include_proto!("spline.gateway.v1");
 }
+
+/// `csi.v1`: the Container Storage Interface, which `spline-csi` serves on unix sockets.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub mod csi {
+    tonic::include_proto!("csi.v1");
+}
+
+/// `spline.csi.v1`: between the two pods of `spline-csi` on a node.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub mod devices {
+    tonic::include_proto!("spline.csi.v1");
+}

@@ -30,7 +30,7 @@ impl Role {
     /// The name of the role in the documentation.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Joiner => "whoever has a token",
+            Self::Joiner => "whoever has a join token",
             Self::Server => "servers",
             Self::Reader => "anybody",
             Self::Admin => "admins",
@@ -55,6 +55,8 @@ pub struct Right {
     /// The call is about volumes, and its service keeps to the [prefix](crate::token::covers) of a
     /// token. Operators may make it.
     pub is_scoped: bool,
+    /// Signers may make the call. If it is about hosts, its service keeps to their limits.
+    pub is_for_signers: bool,
 }
 
 impl Right {
@@ -70,11 +72,15 @@ impl Right {
 }
 
 const fn right(call: &'static str, role: Role, does: &'static str) -> Right {
-    Right { call, role, does, is_scoped: false }
+    Right { call, role, does, is_scoped: false, is_for_signers: false }
 }
 
 const fn scoped(call: &'static str, role: Role, does: &'static str) -> Right {
-    Right { call, role, does, is_scoped: true }
+    Right { is_scoped: true, ..right(call, role, does) }
+}
+
+const fn for_signers(call: &'static str, role: Role, does: &'static str) -> Right {
+    Right { is_for_signers: true, ..right(call, role, does) }
 }
 
 /// All calls.
@@ -97,6 +103,12 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Pools/Remove", Role::Admin, "remove a pool"),
     scoped("spline.mds.v1.Quotas/List", Role::Reader, "list quotas"),
     right("spline.mds.v1.Quotas/Set", Role::Admin, "change a quota"),
+    scoped("spline.mds.v1.Keys/List", Role::Reader, "list wrapping keys"),
+    right("spline.mds.v1.Keys/Add", Role::Admin, "add a wrapping key"),
+    right("spline.mds.v1.Keys/Rotate", Role::Admin, "change the wrapping key"),
+    right("spline.mds.v1.Keys/Remove", Role::Admin, "remove a wrapping key"),
+    right("spline.mds.v1.Keys/Require", Role::Admin, "make a pool encrypt"),
+    right("spline.mds.v1.Keys/DeclarePlain", Role::Admin, "declare a found volume plain"),
     scoped("spline.mds.v1.Snapshots/List", Role::Reader, "list snapshots"),
     scoped("spline.mds.v1.Snapshots/Children", Role::Reader, "list clones"),
     scoped("spline.mds.v1.Snapshots/Create", Role::Admin, "create snapshots"),
@@ -133,10 +145,10 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Members/Remove", Role::Admin, "remove a metadata server"),
     right("spline.mds.v1.Members/Join", Role::Mds, "join the cluster as a metadata server"),
     right("spline.mds.v1.Members/Greet", Role::Mds, "speak as a metadata server"),
-    right("spline.mds.v1.Hosts/List", Role::Reader, "list hosts"),
+    for_signers("spline.mds.v1.Hosts/List", Role::Reader, "list hosts"),
     right("spline.mds.v1.Hosts/ShowAuthority", Role::Reader, "look at the authority"),
-    right("spline.mds.v1.Hosts/Add", Role::Admin, "add hosts"),
-    right("spline.mds.v1.Hosts/Remove", Role::Admin, "remove a host"),
+    for_signers("spline.mds.v1.Hosts/Add", Role::Admin, "add hosts"),
+    for_signers("spline.mds.v1.Hosts/Remove", Role::Admin, "remove a host"),
     right("spline.mds.v1.Hosts/OrderRenewal", Role::Admin, "have keys renewed"),
     right("spline.mds.v1.Hosts/MoveDisks", Role::Admin, "give disks to another host"),
     right("spline.mds.v1.Hosts/Close", Role::Admin, "close the cluster"),
@@ -195,7 +207,7 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Tokens/List", Role::Admin, "list tokens"),
     right("spline.mds.v1.Tokens/Add", Role::Admin, "add a token"),
     right("spline.mds.v1.Tokens/Remove", Role::Admin, "remove a token"),
-    right("spline.mds.v1.Tokens/Check", Role::Reader, "check tokens"),
+    for_signers("spline.mds.v1.Tokens/Check", Role::Reader, "check tokens"),
     right("spline.mds.v1.Tokens/LinkAsAdmin", Role::Admin, "log in to the console as an admin"),
     right("spline.mds.v1.Tokens/LinkAsViewer", Role::Reader, "log in to the console as a viewer"),
     right("spline.mds.v1.Tokens/Redeem", Role::Reader, "use a link to the console"),
@@ -248,9 +260,11 @@ mod tests {
         let told: Vec<&str> = page.lines().filter(|line| line.starts_with("| `spline.")).collect();
         let rows: Vec<String> = RIGHTS
             .iter()
-            .map(|right @ Right { call, role, does, is_scoped }| {
+            .map(|right @ Right { call, role, does, is_scoped, is_for_signers }| {
                 let prefix = if *is_scoped { ", also with a prefix" } else { "" };
-                format!("| `{call}` | {does} | {} | {}{prefix} |", role.name(), right.token_role())
+                let signer = if *is_for_signers { ", or signer" } else { "" };
+                let (who, token) = (role.name(), right.token_role());
+                format!("| `{call}` | {does} | {who} | {token}{prefix}{signer} |")
             })
             .collect();
         assert_eq!(told, rows, "docs/reference/permissions.md should say:\n{}\n", rows.join("\n"));

@@ -28,13 +28,15 @@ pub struct Grant {
     pub user: String,
     /// Its role.
     pub role: TokenRole,
-    /// The beginning of the names of its volumes; empty for all.
+    /// The beginning of the names of its volumes, or of a signer's hosts; empty for all.
     pub prefix: String,
 }
 
 impl Grant {
     pub(crate) fn authorize(&self, right: &Right) -> Result<(), Status> {
         let remedy = match (right.role, self.role) {
+            (_, TokenRole::Signer) if right.is_for_signers => return Ok(()),
+            (_, TokenRole::Signer) => format!("it is only for the hosts in {}", self.prefix),
             (Role::Reader | Role::Admin, _) if !self.prefix.is_empty() && !right.is_scoped => {
                 format!("it is only for the volumes in {}", self.prefix)
             }
@@ -62,12 +64,12 @@ pub fn is_used() -> bool {
     PREFIX.try_with(|_| ()).is_ok()
 }
 
-/// Whether the call under way may see only some volumes.
+/// Whether the call under way may see only some volumes, or only some hosts.
 pub fn is_scoped() -> bool {
     !covers("")
 }
 
-/// Whether the call under way may see the volume or snapshot of this name.
+/// Whether the call under way may see the volume, snapshot or host of this name.
 pub fn covers(name: &str) -> bool {
     PREFIX.try_with(|prefix| name.starts_with(prefix)).unwrap_or(true)
 }
@@ -81,4 +83,23 @@ pub(crate) fn attach(metadata: &mut MetadataMap, token: &ApiToken) {
 pub(crate) fn of(headers: &HeaderMap) -> Result<Option<ApiToken>, Status> {
     let text = headers.get(KEY).map(|value| value.to_str().unwrap_or_default());
     text.map(str::parse).transpose().map_err(|why: String| Status::unauthenticated(why))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::required_roles::RIGHTS;
+
+    fn calls(role: TokenRole) -> Vec<&'static str> {
+        let grant = Grant { user: "token:a".into(), role, prefix: "k8s-".into() };
+        let allowed = RIGHTS.iter().filter(|right| grant.authorize(right).is_ok());
+        allowed.map(|right| right.call.trim_start_matches("spline.mds.v1.")).collect()
+    }
+
+    #[test]
+    fn a_signer_has_four_calls_and_an_operator_of_its_prefix_none_of_them() {
+        let own = calls(TokenRole::Signer);
+        assert_eq!(own, ["Hosts/List", "Hosts/Add", "Hosts/Remove", "Tokens/Check"]);
+        assert!(calls(TokenRole::Operator).iter().all(|call| !own.contains(call)));
+    }
 }

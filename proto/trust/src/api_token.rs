@@ -75,6 +75,8 @@ pub enum TokenRole {
     Operator,
     /// Everything that an admin may.
     Admin,
+    /// Only list, add and remove the hosts of its prefix, with the role `gateway` alone.
+    Signer,
 }
 
 impl TokenRole {
@@ -84,6 +86,7 @@ impl TokenRole {
             Self::Viewer => "viewer",
             Self::Operator => "operator",
             Self::Admin => "admin",
+            Self::Signer => "signer",
         }
     }
 }
@@ -92,9 +95,11 @@ impl FromStr for TokenRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut all = [Self::Viewer, Self::Operator, Self::Admin].into_iter();
+        let mut all = [Self::Viewer, Self::Operator, Self::Admin, Self::Signer].into_iter();
         all.find(|role| role.as_str() == text).ok_or_else(|| {
-            format!("not a role of tokens, write viewer, operator or admin: value={text:.64}")
+            format!(
+                "not a role of tokens, write viewer, operator, admin or signer: value={text:.64}"
+            )
         })
     }
 }

@@ -7,12 +7,16 @@ use crate::certificate::{VerifiedHost, verify};
 use crate::encoding::{blocks, hex_as_text};
 use crate::{Certificate, Fingerprint, Host, TrustError};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
-use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateSigningRequestDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use std::fmt;
 use std::sync::Arc;
 
 const HEADER: &str = "spline-host 1";
+/// What comes before the point of a P-256 key in DER: the algorithm, and the head of a bit string.
+const BEFORE_POINT: &[u8] =
+    b"\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
 
 /// The public half of a [`HostKey`]: an uncompressed point of P-256. It is all that the authority
 /// gets.
@@ -34,6 +38,20 @@ impl PublicKey {
         let wrong =
             |_| TrustError::Invalid(format!("not a public key: bytes={} expected=65", bytes.len()));
         bytes.try_into().map(Self).map_err(wrong)
+    }
+
+    /// The key of a [signing request](HostKey::signing_request). The signature is not checked: a
+    /// certificate is of no use without the private key.
+    ///
+    /// # Errors
+    /// If it is no request in PEM, or for another kind of key.
+    pub fn of_signing_request(pem: &[u8]) -> Result<Self, TrustError> {
+        let point = CertificateSigningRequestDer::from_pem_slice(pem).ok().and_then(|der| {
+            let at = der.windows(BEFORE_POINT.len()).position(|bytes| bytes == BEFORE_POINT)?;
+            der[at + BEFORE_POINT.len()..].first_chunk().copied()
+        });
+        let wrong = || TrustError::Invalid("not a signing request for a key of P-256".into());
+        point.map(Self).ok_or_else(wrong)
     }
 }
 
@@ -66,6 +84,14 @@ impl HostKey {
     /// Its public half.
     pub fn public(&self) -> PublicKey {
         self.public.clone()
+    }
+
+    /// Its public half as a certificate signing request (PKCS #10, in PEM).
+    ///
+    /// # Errors
+    /// If the system has no random numbers.
+    pub fn signing_request(&self) -> Result<String, TrustError> {
+        Ok(rcgen::CertificateParams::default().serialize_request(&*self.pair)?.pem()?)
     }
 
     pub(crate) fn decode(pem: &str) -> Result<Self, TrustError> {

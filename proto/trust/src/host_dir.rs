@@ -148,7 +148,8 @@ impl HostDir {
         if configured == [DEFAULT_SERVER] && !recorded.is_empty() { recorded } else { configured }
     }
 
-    pub(crate) fn file(&self) -> PathBuf {
+    /// The file with the credentials.
+    pub fn file(&self) -> PathBuf {
         self.0.join(CREDENTIALS)
     }
 

@@ -1,7 +1,8 @@
 //! What the metadata servers tell every process about whom to accept. Pure.
 //!
 //! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`.
-//! Unknown fields are skipped. From level 4 on the policy also has `"workers"`.
+//! Unknown fields are skipped. From level 4 on the policy also has `"workers"`, and from
+//! level 5 on it may have `"lowest_unlisted"`.
 
 use crate::{Certificate, Fingerprint, Generation, Host, HostName, Network, TrustError};
 use serde::{Deserialize, Serialize};
@@ -31,8 +32,7 @@ pub struct Policy {
     pub revision: u64,
     /// One authority, or two while it is being replaced.
     pub authorities: Vec<Certificate>,
-    /// The lowest accepted generation of each host, also of removed ones. A host that is not listed
-    /// has just joined, and is accepted.
+    /// The lowest accepted generation of each host, also of some removed ones.
     pub lowest: BTreeMap<HostName, Generation>,
     /// Who may speak plain text. Empty in a closed cluster.
     pub plain: Vec<Plain>,
@@ -46,6 +46,11 @@ pub struct Policy {
     /// level 4: `gateway` includes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workers: Option<BTreeSet<HostName>>,
+    /// The lowest accepted generation of a host that `lowest` does not list. Removed hosts that
+    /// were forgotten are below it, and one that has just joined is not. `None` until a host is
+    /// forgotten, so always before level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lowest_unlisted: Option<Generation>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -73,7 +78,8 @@ impl Policy {
 
     /// Whether the host's key was revoked or replaced.
     pub fn has_revoked(&self, host: &Host) -> bool {
-        self.lowest.get(&host.name).is_some_and(|lowest| host.generation < *lowest)
+        let lowest = self.lowest.get(&host.name).or(self.lowest_unlisted.as_ref());
+        lowest.is_some_and(|lowest| host.generation < *lowest)
     }
 
     /// The networks that may speak plain text at this time.

@@ -9,8 +9,8 @@ use spline_bench::page;
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::{
-    ceph, cpu, disk_baseline, drain, failover, grey, guest, idle, large_cluster, large_disk, load,
-    metadata, migration, nbd_tls, replicated, snapshots, tls, upgrade,
+    ceph, cpu, disk_baseline, drain, encryption, failover, grey, guest, idle, large_cluster,
+    large_disk, load, metadata, migration, nbd_tls, replicated, snapshots, upgrade,
 };
 use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
@@ -21,11 +21,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 21] = [
+const PARTS: [&str; 22] = [
     "replicated",
     "sustained",
     "cluster",
     "tls",
+    "encryption",
     "vhost",
     "file",
     "nbd-tls",
@@ -64,8 +65,8 @@ struct Args {
     /// link or host, beside Ceph; needs root), upgrade (pauses of guests when the gateway is
     /// replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of the
     /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
-    /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration or
-    /// tls (the cost of encryption; at most five rounds of a second)
+    /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration,
+    /// encryption (of volumes) or tls (at most five rounds of a second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
@@ -196,7 +197,8 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
             replicated::sustained::section(&replicated::Run { rounds: 1, seconds, span })
         }
         "cluster" => cluster(args),
-        "tls" => tls::section(workload, &run),
+        "tls" => encryption::tls(workload, &run),
+        "encryption" => encryption::at_rest(workload, &run),
         "vhost" => vhost_on_a_file(args),
         "file" => file_engine(args),
         "nbd-tls" => nbd_tls::section(rounds),

@@ -2,6 +2,7 @@
 //! a nebd per export. It can get more chunkservers, and more [`metadata`] servers.
 
 mod api;
+mod encryption;
 pub mod metadata;
 mod snapshots;
 
@@ -372,6 +373,7 @@ impl Cluster {
         let mut command = Command::new(binaries::find("spline")?);
         command.args(arguments).args(["--json", "--mds", &self.mds_servers.addresses().join(",")]);
         command.env("SPLINE_GATEWAY_ADMIN", self.gateway_admin.to_string());
+        command.env("SPLINE_KEY_DIR", self.key_dir());
         Ok(command)
     }
 

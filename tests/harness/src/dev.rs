@@ -108,6 +108,7 @@ impl Dev {
             ("SPLINE_GATEWAY", "gateway"),
             ("SPLINE_GATEWAY_ADMIN", "gateway_admin"),
             ("SPLINE_RUNTIME_DIR", "runtime_dir"),
+            ("SPLINE_KEY_DIR", "key_dir"),
         ] {
             command.env(variable, self.fact(fact)?);
         }

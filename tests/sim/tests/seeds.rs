@@ -85,10 +85,11 @@ fn a_voter_whose_removal_is_not_committed_stands_for_election() {
     reach(372, &["fault.crash_at_members"]);
 }
 
-/// This seed has found no bug. It has the steps that the others lack.
+/// These seeds have found no bug. They have the steps that the others lack.
 #[test]
 fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
-    reach(839, &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"]);
+    reach(839, &["step.RollBack", "step.Flatten", "step.BackUp"]);
+    reach(25, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
 }
 
 /// Nor has this one. The others have a single metadata server.

@@ -157,12 +157,13 @@ fn advice(
         );
     };
 
-    let Attributes { pool, labels } = args.attributes.get();
+    let Attributes { pool, labels, encrypt } = args.attributes.get();
     let flags = [
         pool.map(|pool| format!(" --pool {pool}")),
         (!labels.is_empty()).then(|| format!(" --label {}", quoted(&list(&labels)))),
         args.store.as_ref().map(|store| format!(" --store {}", quoted(store))),
         args.size.map(|size| format!(" --size {}", size.0)),
+        encrypt.then(|| " --encrypt".to_owned()),
         args.lazy.then(|| " --lazy".to_owned()),
         args.wait.then(|| " --wait".to_owned()),
     ];

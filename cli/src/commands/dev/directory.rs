@@ -166,6 +166,11 @@ impl DevDir {
         Some(self.root.join("worker.toml")).filter(|path| path.exists())
     }
 
+    /// Directory of the wrapping key. It outlives `--fresh`, because backups may need it.
+    pub(crate) fn key_dir(&self) -> PathBuf {
+        self.root.join("keys")
+    }
+
     /// Socket of an export.
     pub(crate) fn export_socket(&self, export: &str) -> PathBuf {
         self.root.join(format!("{export}.sock"))

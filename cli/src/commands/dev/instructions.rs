@@ -30,6 +30,8 @@ pub(crate) struct ConnectionInfo {
     pub(crate) gateway_admin: SocketAddr,
     /// Directory of nebd's status files.
     pub(crate) runtime_dir: PathBuf,
+    /// Directory of the wrapping key.
+    pub(crate) key_dir: PathBuf,
     /// Where the HTTP API is.
     pub(crate) api: String,
     /// A link that logs in to the console, once; none in a cluster of an older level.
@@ -60,6 +62,7 @@ pub(crate) fn facts(
         gateway: spec.gateway.clone(),
         gateway_admin: state.gateway,
         runtime_dir: dir.runtime_dir(),
+        key_dir: dir.key_dir(),
         api: servers.api_url().to_owned(),
         console,
         metrics: servers.metrics().map(|address| format!("http://{address}/metrics")).collect(),
@@ -73,8 +76,8 @@ pub(crate) fn human(facts: &ConnectionInfo) -> String {
     let ConnectionInfo { uri, mds, gateway_admin, volume, next_volume, api, .. } = facts;
     let console =
         facts.console.as_deref().unwrap_or("needs spline cluster upgrade; then spline console");
-    let [gateway, runtime_dir] =
-        [&facts.gateway, &facts.runtime_dir].map(|path| quoted(&path.to_string_lossy()));
+    let [gateway, runtime_dir, key_dir] = [&facts.gateway, &facts.runtime_dir, &facts.key_dir]
+        .map(|path| quoted(&path.to_string_lossy()));
     let (path, spline) =
         found(std::env::current_exe().ok(), &std::env::var_os("PATH").unwrap_or_default());
     let address = match files::socket(
@@ -103,7 +106,7 @@ Paste into another terminal:
   qemu-system-x86_64 -m 1G -drive 'file={uri},format=raw,if=virtio,cache=none,discard=unmap'
 
   export {path}SPLINE_MDS={mds} SPLINE_GATEWAY={gateway} SPLINE_GATEWAY_ADMIN={gateway_admin} \
-         SPLINE_RUNTIME_DIR={runtime_dir} SPLINE_API={api}
+         SPLINE_RUNTIME_DIR={runtime_dir} SPLINE_KEY_DIR={key_dir} SPLINE_API={api}
   {spline} volume ls; {spline} cluster status; {spline} gateway status; {spline} nbd ls
   {spline} volume create {next_volume} 20G && {spline} nbd export {next_volume}{address}
 

@@ -77,6 +77,7 @@ impl Servers {
             "id": "dev",
             "link_socket": dir.gateway_socket(),
             "admin_listen": state.gateway,
+            "key_dir": dir.key_dir(),
             "admin_socket": "",
             "mds": [state.mds],
         });

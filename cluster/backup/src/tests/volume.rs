@@ -69,6 +69,7 @@ impl Volume {
     pub(super) fn job(&self, attempt: u32) -> Job {
         let (backup, era) = (self.backup(), Era::new(self.era));
         Job {
+            wrapped_key: None,
             backup,
             attempt,
             era,

@@ -11,6 +11,7 @@ mod takeover;
 
 use crate::client::ClientConfig;
 use crate::clone_layers::Layer;
+use crate::keyring::{Keyring, UnlockedKey};
 use crate::mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionOptions, SessionState,
 };
@@ -18,6 +19,7 @@ use crate::metrics::Metrics;
 use cluster_pin::ClusterPin;
 use gateway_nonce::GatewayNonce;
 use newest_revision::{NewestRevision, Revision};
+use spline_keys::{KeyDir, WrappedKey};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
 use spline_rpc::mds as pb;
@@ -47,6 +49,7 @@ pub(crate) struct Mds {
     pin: ClusterPin,
     nonce: GatewayNonce,
     newest_revision: NewestRevision,
+    keyring: Keyring,
     /// Whether the last session was closed successfully. If not, its nebd may reconnect and need
     /// it.
     given_back: AtomicBool,
@@ -74,6 +77,7 @@ impl Mds {
             pin,
             nonce,
             newest_revision: NewestRevision::default(),
+            keyring: Keyring::new(KeyDir::new(config.key_dir.clone())),
             given_back: AtomicBool::new(true),
             metrics,
         }
@@ -98,17 +102,49 @@ impl Mds {
         gateway: &str,
         options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
-        let request = self.opening(volume, gateway, options);
-        let told = (request.history, request.revision);
         // If the first answer is lost, a second call finds another session than `newest`, and would
         // be refused as fenced.
         let repeat = if options.newest.is_some() { Repeat::Never } else { Repeat::Harmless };
-        let (from, reply) = self
-            .ask_as(repeat, "open", request, |channel, request| async move {
-                sessions(channel).open(request).await
-            })
-            .await?;
-        self.accept(&from, told, reply, opened)
+        let send = |channel, request| async move { sessions(channel).open(request).await };
+        let ask = |request| self.ask_as(repeat, "open", request, send);
+        self.negotiate(self.opening(volume, gateway, options), ask, opened).await
+    }
+
+    /// Asks for a volume. An encrypted one is asked for again, once its key is unlocked.
+    async fn negotiate<F>(
+        &self,
+        mut request: pb::OpenSessionRequest,
+        ask: impl Fn(pb::OpenSessionRequest) -> F,
+        translate: fn(pb::OpenSessionReply) -> Result<OpenedSession, String>,
+    ) -> Result<OpenedSession, MetaError>
+    where
+        F: Future<Output = Result<(Source, pb::OpenSessionReply), MetaError>>,
+    {
+        let told = (request.history, request.revision);
+        let (from, mut reply) = ask(request.clone()).await?;
+        let bad = |what| MetaError::BadReply { address: from.address.clone(), what };
+        let key = self.unlock(wrapped_key(&reply.wrapped_key).map_err(bad)?).await?;
+
+        let mut from = from;
+        if reply.locked {
+            request.unlocked = key.as_ref().map(|key| key.wrapped.id.0);
+            (from, reply) = ask(request).await?;
+            if reply.locked || reply.wrapped_key.is_empty() {
+                let tried = format!("{}: another volume has just got the name", from.address);
+                return Err(MetaError::Unreachable { tried });
+            }
+        }
+        Ok(OpenedSession { key, ..self.accept(&from, told, reply, translate)? })
+    }
+
+    /// Unwraps the key of a volume, if it has one.
+    pub(crate) async fn unlock(
+        &self,
+        key: Option<WrappedKey>,
+    ) -> Result<Option<UnlockedKey>, MetaError> {
+        let Some(key) = key else { return Ok(None) };
+        let unlocked = self.keyring.unlock(key).await;
+        Ok(Some(unlocked.inspect_err(|_| _ = self.metrics.keys_refused.inc())?))
     }
 
     fn opening(
@@ -130,6 +166,7 @@ impl Mds {
             newest_level: Level::newest().get(),
             history,
             revision,
+            unlocked: Some(0),
         }
     }
 
@@ -228,6 +265,7 @@ impl Mds {
             run_since: session.run_since.get(),
             segments: session.segments.iter().map(segment).collect(),
             era: session.era.get(),
+            wrapped_key: session.key.map(|key| key.wrapped.to_string()).unwrap_or_default(),
             layers: session.layers.iter().map(layer).collect(),
             gateway: gateway.into(),
             place: self.nonce.text(),
@@ -435,7 +473,12 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         segments: segments?,
         era: Era::new(reply.era).max(Era::FIRST),
         layers: eras::layers_of(reply.layers)?,
+        key: None,
     })
+}
+
+fn wrapped_key(text: &str) -> Result<Option<WrappedKey>, String> {
+    (!text.is_empty()).then(|| text.parse()).transpose()
 }
 
 fn block_size(bytes: u32) -> Result<BlockSize, String> {

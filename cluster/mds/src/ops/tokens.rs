@@ -9,7 +9,7 @@ use crate::state::command::Command;
 use crate::state::command::tokens::TokenCommand;
 use crate::state::record::tokens::{Purpose, Token};
 use crate::state::refusal::Refusal;
-use spline_trust::{TokenHash, TokenRole};
+use spline_trust::{HostName, TokenHash, TokenRole};
 use std::time::Duration;
 
 const NAME_BYTES_MAX: usize = 64;
@@ -40,11 +40,13 @@ pub(crate) async fn add(
             format!("{name:.64}")
         )));
     }
-    if !prefix.is_empty() {
-        check_prefix(&prefix)?;
-        if role != TokenRole::Operator {
-            let role = role.as_str();
-            return Err(Refusal::invalid(format!("only an operator has a prefix: role={role}")));
+    match role {
+        TokenRole::Signer => ensure_host_prefix(&prefix)?,
+        _ if prefix.is_empty() => {}
+        TokenRole::Operator => check_prefix(&prefix)?,
+        _ => {
+            let why = format!("only an operator or a signer has a prefix: role={}", role.as_str());
+            return Err(Refusal::invalid(why));
         }
     }
 
@@ -52,6 +54,18 @@ pub(crate) async fn add(
     let expires_ms = valid.map(|time| after(created_ms, time));
     let token = Token { name, purpose: Purpose::Named, role, prefix, created_ms, expires_ms };
     log(context, TokenCommand::Add(hash, token.clone())).await.map(|()| token)
+}
+
+fn ensure_host_prefix(prefix: &str) -> Result<(), Refusal> {
+    let name = format!("{prefix}x").parse::<HostName>();
+    if prefix.is_empty() || !name.is_ok_and(|name| name.as_str().starts_with(prefix)) {
+        return Err(Refusal::invalid(format!(
+            "a signer needs a prefix: the beginning of its hosts' names, in lower case, such as \
+             k8s-: prefix={:?}",
+            format!("{prefix:.64}")
+        )));
+    }
+    Ok(())
 }
 
 /// Stores the code of a link for a user.

@@ -147,9 +147,7 @@ impl View<'_> {
     fn lets_in(&self, report: &Report) -> bool {
         let register = self.state.register();
         match &report.shown {
-            Some(shown) => {
-                register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation)
-            }
+            Some(shown) => register.lowest(&shown.host) <= shown.generation,
             None => report.process.from.is_none_or(|from| register.plain.contains(from)),
         }
     }

@@ -11,9 +11,11 @@ use crate::state::command::Command;
 use crate::state::command::pools::{AttributeCommand, TrashCommand};
 use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
 use crate::state::record::Volume;
+use crate::state::record::keys::{Encryption, KnownKey};
 use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::PendingOrder;
 use crate::state::refusal::Refusal;
+use spline_keys::{VolumeKey, WrappedKey};
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{
     BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeName,
@@ -35,13 +37,15 @@ pub(crate) struct Volumes {
     context: Arc<Context>,
 }
 
-/// The pool and the labels that a caller asks for a new volume.
+/// The pool, the labels and the encryption that a caller asks for a new volume.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AskedAttributes {
     /// Without one, the volume gets the usual pool.
     pub pool: Option<PoolName>,
     /// Its labels.
     pub labels: Vec<LabelChange>,
+    /// It must be encrypted, whatever its pool says.
+    pub encrypt: bool,
 }
 
 impl AskedAttributes {
@@ -58,14 +62,44 @@ impl AskedAttributes {
         if !labels.is_empty() {
             state.require_pools("a label")?;
         }
-        Ok(Attributes { pool: pool.map_or(usual, |pool| pool.id), labels, protected: false })
+        Ok(Attributes { pool: pool.map_or(usual, |it| it.id), labels, ..Attributes::default() })
     }
 
-    /// Whether a volume that an earlier call may have made is in the pool that is asked for.
+    /// As [`Self::resolve`], for an empty volume. It gets a new key if it is to be encrypted.
+    pub(crate) fn of_empty(&self, state: &MetaState) -> Result<Attributes, Refusal> {
+        let mut attributes = self.resolve(state, PoolId::DEFAULT)?;
+        if self.encrypt || state.pools().get(attributes.pool).encrypts {
+            let KnownKey { name, public } = state.current_key()?;
+            let key = VolumeKey::generate().and_then(|key| WrappedKey::wrap(&key, name, *public));
+            let key = key.map_err(|error| Refusal::internal(format!("{error}: key={name}")))?;
+            attributes.encryption = Encryption::Key(key);
+        }
+        Ok(attributes)
+    }
+
+    /// As [`Self::resolve`], for a clone or a restore of a source with this key.
+    pub(crate) fn of_copy(
+        &self,
+        state: &MetaState,
+        usual: PoolId,
+        key: Option<&WrappedKey>,
+    ) -> Result<Attributes, Refusal> {
+        if self.encrypt && key.is_none() {
+            return Err(Refusal::precondition(
+                "the source is plain, and its clones and restores are too; copy the data into a \
+                 new volume to encrypt it",
+            ));
+        }
+        let encryption = key.map(|key| state.adopt_key(key)).transpose()?.into();
+        Ok(Attributes { encryption, ..self.resolve(state, usual)? })
+    }
+
+    /// Whether a volume that an earlier call may have made has the pool and the encryption that are
+    /// asked for.
     pub(crate) fn fit(&self, state: &MetaState, volume: &Volume) -> bool {
-        self.pool
-            .as_ref()
-            .is_none_or(|name| state.pools().get(volume.attributes.pool).name == *name)
+        let Attributes { pool, encryption, .. } = &volume.attributes;
+        self.pool.as_ref().is_none_or(|name| state.pools().get(*pool).name == *name)
+            && (!self.encrypt || encryption.key().is_some())
     }
 }
 

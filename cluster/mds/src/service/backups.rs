@@ -134,7 +134,7 @@ impl pb::backups_server::Backups for Service {
             if asked.unused {
                 leadership.tasks.require_unused(&asked.id, &name).await?;
             }
-            let attributes = super::attributes(&asked.pool, &asked.labels)?;
+            let attributes = super::attributes(&asked.pool, &asked.labels, asked.encrypt)?;
             let Restored { existed, unpinned, archived, task } = leadership
                 .tasks
                 .restore(&asked.store, &asked.id, &name, size, asked.lazy, &attributes)
@@ -209,7 +209,13 @@ pub(super) fn store(location: &Location) -> pb::BackupStore {
 
 pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
     let volume = VolumeId::new(backup.volume_id);
+    // One whose key is not understood must not be restored as a plain one.
+    let (key, backup) = match super::optional(&backup.wrapped_key) {
+        Ok(key) => (key, backup),
+        Err(_) => (None, pb::VolumeBackup { block_size: 0, unreadable: true, ..backup }),
+    };
     StoredBackup {
+        key,
         address: Address { store: backup.store, cluster: backup.cluster, volume, id: backup.id },
         era: Era::new(backup.era),
         size: backup.size_bytes,
@@ -231,6 +237,8 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
 fn message(backup: StoredBackup) -> pb::VolumeBackup {
     let Address { store, cluster, volume, id } = backup.address;
     pb::VolumeBackup {
+        wrapped_key: String::new(),
+        key: backup.key.map(|key| key.name.to_string()).unwrap_or_default(),
         id,
         store,
         cluster,

@@ -2,7 +2,7 @@
 //! for layers, and for orders to copysets.
 
 use super::snapshots::{id, snapshot};
-use super::{Service, millis, name};
+use super::{Service, keys, millis, name};
 use crate::ops::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Layer, Order, SnapshotId};
@@ -41,10 +41,8 @@ impl pb::eras_server::Eras for Service {
                 None => leadership.snapshots.id_of(&name(&asked.name)?).await?,
             };
             leadership.snapshots.keep(id, Reader::Client(asked.reader)).await?;
-            leadership
-                .context
-                .meta_log
-                .peek(|state| opened(state, id, millis(leadership.context.config.lease)))
+            let lease_ms = millis(leadership.context.config.lease);
+            leadership.context.meta_log.peek(|state| opened(state, id, lease_ms, asked.knows_keys))
         })
         .await
     }
@@ -75,6 +73,7 @@ fn opened(
     state: &MetaState,
     id: SnapshotId,
     lease_ms: u64,
+    knows_keys: bool,
 ) -> Result<pb::OpenSnapshotReply, Refusal> {
     let top = state.as_layer(id)?;
     let volume = state
@@ -86,6 +85,7 @@ fn opened(
         on_unavailable: volume.on_unavailable.to_string(),
         layers: layers(state, state.chain(Some(&top))),
         lease_ms,
+        wrapped_key: keys::text(keys::key_for(volume, knows_keys)?),
     })
 }
 

@@ -4,10 +4,11 @@
 mod messages;
 
 use super::{Service, authority_keys};
+use crate::state::hosts::Roles;
 use crate::state::refusal::Refusal;
 use messages::{parse, parse_all, texts};
 use spline_rpc::caller::Origin;
-use spline_rpc::mds as pb;
+use spline_rpc::{mds as pb, token};
 use spline_trust::{Generation, HostName, Policy, Role};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -23,6 +24,26 @@ fn require_known<T>(request: &Request<T>) -> Result<(), Refusal> {
     }
 }
 
+/// Whether the call is a signer's. The guard lets no other token with a prefix get here.
+fn is_by_signer() -> bool {
+    token::is_scoped()
+}
+
+/// Refuses a signer the hosts outside of its prefix, and requests that are not `is_allowed`. The
+/// register checks the roles that the hosts have.
+fn ensure_signer_may(names: &[HostName], is_allowed: bool, remedy: &str) -> Result<(), Refusal> {
+    if let Some(name) = names.iter().find(|name| !token::covers(name.as_str())) {
+        return Err(Refusal::denied(format!(
+            "the token is only for the hosts in {}: host={name}",
+            token::prefix()
+        )));
+    }
+    if is_by_signer() && !is_allowed {
+        return Err(Refusal::denied(format!("a signer may not do that: {remedy}")));
+    }
+    Ok(())
+}
+
 #[tonic::async_trait]
 impl pb::hosts_server::Hosts for Service {
     async fn add(
@@ -34,9 +55,12 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.leadership().await?.context;
         self.serve("hosts.add", async {
             known?;
-            let roles = parse_all::<Role>(&asked.roles)?.into_iter().collect();
-            let invited =
-                self.hosts.add(context, parse_all(&asked.names)?, roles, asked.all).await?;
+            let roles = Roles::from_iter(parse_all::<Role>(&asked.roles)?);
+            let names = parse_all(&asked.names)?;
+            let is_allowed = !asked.all && roles == [Role::Gateway].into();
+            ensure_signer_may(&names, is_allowed, "name the hosts, and the role gateway alone")?;
+
+            let invited = self.hosts.add(context, names, roles, asked.all, is_by_signer()).await?;
             Ok(pb::AddHostsReply {
                 tokens: invited.iter().map(messages::token).collect(),
                 mds: self.hosts.servers(),
@@ -52,7 +76,12 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.leadership().await?.context;
         self.serve("hosts.list", async {
             self.hosts.prepare(context).await?;
-            Ok(context.view(messages::list))
+            let mut list = context.view(messages::list);
+            if is_by_signer() {
+                list.hosts.retain(|host| token::covers(&host.name));
+                list = pb::ListHostsReply { hosts: list.hosts, ..Default::default() };
+            }
+            Ok(list)
         })
         .await
     }
@@ -66,14 +95,21 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.leadership().await?.context;
         self.serve("hosts.remove", async {
             let name: HostName = parse(&asked.name)?;
+            ensure_signer_may(std::slice::from_ref(&name), !asked.force, "leave out force")?;
             if who.address.is_some() && who.host.is_some_and(|host| host.name == name) {
                 return Err(Refusal::precondition(format!(
                     "a host can not remove itself, because it would not get the answer; run this \
                      on another host: host={name}"
                 )));
             }
-            let chunkservers = self.hosts.remove(context, name, asked.force).await?;
-            Ok(pb::RemoveHostReply { chunkservers, unconfirmed: context.spread_policy().await })
+
+            let chunkservers =
+                self.hosts.remove(context, name, asked.force, is_by_signer()).await?;
+            let mut unconfirmed = context.spread_policy().await;
+            if is_by_signer() {
+                unconfirmed.clear();
+            }
+            Ok(pb::RemoveHostReply { chunkservers, unconfirmed })
         })
         .await
     }
@@ -173,10 +209,9 @@ impl pb::hosts_server::Hosts for Service {
         let context = &self.leadership().await?.context;
         self.serve("hosts.join", async {
             let token = parse(&asked.token)?;
-            let certified = self
-                .hosts
-                .join(context, &token, &messages::key(&asked.public_key)?, who.address)
-                .await?;
+            let from = who.address.filter(|_| !asked.for_other);
+            let certified =
+                self.hosts.join(context, &token, &messages::key(&asked.public_key)?, from).await?;
             Ok(messages::certificate(&certified, self.hosts.servers()))
         })
         .await

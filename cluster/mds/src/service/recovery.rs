@@ -236,6 +236,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     };
 
     let recovery_report = RecoveryReport {
+        key: super::optional(&asked.wrapped_key)?,
         era: Era::new(asked.era),
         layers: asked
             .layers

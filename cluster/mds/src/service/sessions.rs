@@ -1,13 +1,14 @@
 //! The service `Sessions`: gateways open, renew and close volumes, and allocate their segments.
 
 use super::volumes::volume;
-use super::{Service, millis, name};
+use super::{Service, keys, millis, name};
 use crate::ops::leadership::Leadership;
 use crate::ops::session::{OpenedSession, Renewal};
 use crate::service::cuts_and_readers::segment;
-use crate::state::record::Gateway;
+use crate::state::record::{Gateway, Volume};
 use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
+use spline_keys::KeyId;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::unreached_in;
 use spline_types::{Epoch, Level, SegmentIndex, VolumeId, VolumeName};
@@ -35,10 +36,10 @@ impl pb::sessions_server::Sessions for Service {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.open", async {
             let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
-            let Opener { name, gateway, resumes, known } = Opener::of(&leadership, asked)?;
-            let opened =
-                leadership.sessions.open(&name, &gateway, force, resumes, known, newest).await?;
-            Ok(reply(&leadership, &opened, Level::FIRST))
+            let opener = Opener::of(&leadership, asked)?;
+            let Opener { name, gateway, resumes, known, .. } = &opener;
+            let open = leadership.sessions.open(name, gateway, force, *resumes, *known, newest);
+            opener.answer(&leadership, open, Level::FIRST).await
         })
         .await
     }
@@ -49,13 +50,11 @@ impl pb::sessions_server::Sessions for Service {
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.wait", async {
-            let Opener { name, gateway, resumes, known } =
-                Opener::of(&leadership, asked.open.unwrap_or_default())?;
-            let opened = leadership
-                .sessions
-                .wait(&name, &gateway, resumes, known, asked.waiter, asked.segments_known)
-                .await?;
-            Ok(reply(&leadership, &opened, Level::SNAPSHOTS))
+            let opener = Opener::of(&leadership, asked.open.unwrap_or_default())?;
+            let Opener { name, gateway, resumes, known, .. } = &opener;
+            let (waiter, segments) = (asked.waiter, asked.segments_known);
+            let wait = leadership.sessions.wait(name, gateway, *resumes, *known, waiter, segments);
+            opener.answer(&leadership, wait, Level::SNAPSHOTS).await
         })
         .await
     }
@@ -78,9 +77,10 @@ impl pb::sessions_server::Sessions for Service {
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.take_over", async {
-            let Opener { name, gateway, resumes, known } = Opener::of(&leadership, asked)?;
-            let opened = leadership.sessions.take_over(&name, &gateway, resumes, known).await?;
-            Ok(reply(&leadership, &opened, Level::SNAPSHOTS))
+            let opener = Opener::of(&leadership, asked)?;
+            let Opener { name, gateway, resumes, known, .. } = &opener;
+            let take_over = leadership.sessions.take_over(name, gateway, *resumes, *known);
+            opener.answer(&leadership, take_over, Level::SNAPSHOTS).await
         })
         .await
     }
@@ -162,6 +162,8 @@ struct Opener {
     gateway: Gateway,
     resumes: Option<Epoch>,
     known: Option<VolumeId>,
+    /// The volume key that the caller has; `None` for a build without keys.
+    unlocked: Option<KeyId>,
 }
 
 impl Opener {
@@ -176,7 +178,41 @@ impl Opener {
             },
             resumes: asked.resumed_epoch.map(Epoch::new),
             known: asked.known_id.map(VolumeId::new),
+            unlocked: asked.unlocked.map(KeyId),
         })
+    }
+
+    /// Awaits `open`, unless the caller must unlock the volume first. So a host without the key
+    /// fences nobody.
+    async fn answer(
+        &self,
+        leadership: &Leadership,
+        open: impl Future<Output = Result<OpenedSession, Refusal>>,
+        level: Level,
+    ) -> Result<pb::OpenSessionReply, Refusal> {
+        let early = leadership.context.meta_log.peek(|state| {
+            let is_meant = |it: &&Volume| self.known.is_none_or(|known| known == it.id);
+            let volume = state.volume_named(&self.name).filter(is_meant);
+            volume.filter(|_| !state.is_recovering()).map_or(Ok(None), |it| self.instead_of(it))
+        });
+        if let Some(reply) = early? {
+            return Ok(reply);
+        }
+
+        let opened = open.await?;
+        // The name may have gone to another volume meanwhile.
+        let late = self.instead_of(&opened.info.volume)?;
+        Ok(late.unwrap_or_else(|| reply(leadership, &opened, level)))
+    }
+
+    /// The answer to a caller that may not use this volume as it has asked.
+    fn instead_of(&self, volume: &Volume) -> Result<Option<pb::OpenSessionReply>, Refusal> {
+        let key = keys::key_for(volume, self.unlocked.is_some())?;
+        Ok(key.filter(|key| Some(key.id) != self.unlocked).map(|key| pb::OpenSessionReply {
+            locked: true,
+            wrapped_key: key.to_string(),
+            ..Default::default()
+        }))
     }
 }
 
@@ -198,5 +234,7 @@ fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::O
         revision: now.index,
         era: opened.info.volume.lineage.era.get(),
         layers: opened.layers.iter().map(super::cuts_and_readers::layer).collect(),
+        wrapped_key: keys::text(opened.info.volume.attributes.encryption.key()),
+        locked: false,
     }
 }

@@ -21,7 +21,7 @@ impl pb::snapshots_server::Snapshots for Service {
         self.serve("snapshots.create", async {
             let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
             // Checked before anything is cut.
-            let wanted = attributes("", &asked.labels)?;
+            let wanted = attributes("", &asked.labels, false)?;
             leadership.context.meta_log.peek(|state| wanted.resolve(state, PoolId::DEFAULT))?;
 
             let cut = leadership.snapshots.cut(&names, Origin::Manual, asked.force).await?;
@@ -120,7 +120,7 @@ impl pb::snapshots_server::Snapshots for Service {
         let leadership = self.leadership().await?;
         self.serve("snapshots.create_clone", async {
             let size = Some(asked.size_bytes).filter(|size| *size > 0);
-            let attributes = attributes(&asked.pool, &asked.labels)?;
+            let attributes = attributes(&asked.pool, &asked.labels, asked.encrypt)?;
             let (clone, existed) = leadership
                 .snapshots
                 .create_clone(&name(&asked.source)?, &name(&asked.name)?, size, &attributes)

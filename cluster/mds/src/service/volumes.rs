@@ -7,9 +7,10 @@ use crate::ops::volume::VolumeInfo;
 use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::snapshots::{NewVolume, SnapshotDisposal};
+use crate::state::record::keys::Encryption;
 use crate::state::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
-use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeLimits};
+use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -33,11 +34,13 @@ impl pb::volumes_server::Volumes for Service {
             };
             let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
             let (name, size) = (name(&asked.name)?, asked.size_bytes);
-            let (wanted, final_name) =
-                (attributes(&asked.pool, &asked.labels)?, optional_name(&asked.final_name)?);
+            let (wanted, final_name) = (
+                attributes(&asked.pool, &asked.labels, asked.encrypt)?,
+                optional_name(&asked.final_name)?,
+            );
             let attributes = leadership.context.meta_log.peek(|state| {
                 final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
-                wanted.resolve(state, PoolId::DEFAULT)
+                wanted.of_empty(state)
             })?;
 
             let now_ms = unix_ms();
@@ -203,6 +206,11 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         pool: info.pool.to_string(),
         labels: volume.attributes.labels.clone().into_iter().collect(),
         protected: volume.attributes.protected,
+        key: match &volume.attributes.encryption {
+            Encryption::Plain => String::new(),
+            Encryption::Key(key) => key.name.to_string(),
+            Encryption::Unknown => "(unknown)".into(),
+        },
         rollback: info.rollback.as_ref().map(|(snapshot, pending_order)| pb::Rollback {
             snapshot: snapshot.clone(),
             copysets: pending_order.copysets,

@@ -4,6 +4,7 @@
 //! that depend on time, load or chance are made before the command is logged, and are part of it,
 //! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
+pub(crate) mod keys;
 pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod replicas;
@@ -25,7 +26,7 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
-    // Pools, quotas, labels, protection, the trash and tokens.
+    // Pools, quotas, labels, protection, the trash, tokens and encryption.
     (8, Level::POOLS),
     // Hosts may have the role of a worker. Stores and schedules have more settings.
     (7, Level::WORKERS),
@@ -74,7 +75,7 @@ pub enum Command {
     /// before version 6.
     #[serde(rename = "agenda")]
     TaskTable(Box<crate::state::command::tasks::TaskCommand>, u64),
-    /// Changes pools. This and the next three: not before version 8.
+    /// Changes pools. This and the next four: not before version 8.
     Pools(pools::PoolCommand),
     /// Changes the trash.
     Trash(pools::TrashCommand),
@@ -82,6 +83,8 @@ pub enum Command {
     Attributes(pools::AttributeCommand),
     /// Changes the tokens of the HTTP API.
     Tokens(tokens::TokenCommand),
+    /// Changes keys.
+    Keys(keys::KeyCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -399,6 +402,7 @@ impl Command {
             Self::Trash(_) => "trash",
             Self::Attributes(_) => "attributes",
             Self::Tokens(_) => "tokens",
+            Self::Keys(_) => "keys",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

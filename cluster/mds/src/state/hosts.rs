@@ -2,10 +2,11 @@
 //! text. It is one row, and has no secret.
 //!
 //! Each change has the next revision, and the policy is a function of the register alone. `command`
-//! has the changes, `after_restore` what follows a restore.
+//! has the changes, `after_restore` what follows a restore, `limits` what keeps it bounded.
 
 mod after_restore;
 mod command;
+mod limits;
 
 pub(crate) use after_restore::{Later, Restored};
 pub(crate) use command::HostCommand;
@@ -19,9 +20,11 @@ use spline_trust::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Most hosts, removed ones included. Each change writes the whole register, about 500 bytes for a
-/// host.
+/// Most hosts; below level 5 removed ones count too. Each change writes the whole register, about
+/// 500 bytes for a host.
 pub(crate) const HOSTS_MAX: usize = 4096;
+/// Most removed hosts without chunkservers that stay from level 5 on, for operators to see.
+pub(crate) const REMOVED_MAX: usize = 256;
 /// Most addresses that are kept of one host. A process has two: where it listens, and where it
 /// calls from.
 pub(crate) const ADDRESSES_MAX: usize = 8;
@@ -44,11 +47,12 @@ pub struct Register {
     pub plain: Plain,
     /// Servers on hosts where a process has no certificate. Empty in a closed cluster.
     pub not_ready: BTreeSet<SocketAddr>,
-    /// The hosts. Removed ones stay, because the policy accepts a host that it does not name.
+    /// The hosts. Removed ones stay until `lowest_unlisted` refuses them.
     pub hosts: BTreeMap<HostName, HostRow>,
     /// The host of each chunkserver id.
     pub owners: BTreeMap<u32, HostName>,
-    /// Generations up to this one may have been issued to hosts that a restore has forgotten.
+    /// Generations up to this one may have been issued to hosts that are forgotten, by a restore or
+    /// after their removal.
     pub floor: u64,
     /// Set from a restore until the next replacement: there may be good certificates of which the
     /// register knows nothing.
@@ -56,6 +60,10 @@ pub struct Register {
     /// `worker` is a role of its own, which `gateway` no longer includes. Not before version 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_worker_role: bool,
+    /// Lower generations are refused of a host that has no row. At most one above `floor`. Not
+    /// before version 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lowest_unlisted: Option<Generation>,
 }
 
 /// An authority, without its key.
@@ -130,6 +138,9 @@ pub struct Invitation {
     pub expires_ms: u64,
     /// It has brought the current certificate, and is good only for the same key.
     pub is_used: bool,
+    /// A signer has made it, and joins on the host's behalf. Not before version 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_by_signer: bool,
 }
 
 /// How far the replacement of the authority is.
@@ -171,6 +182,11 @@ impl HostRow {
         self.current.as_ref().map(|current| current.generation)
     }
 
+    /// Whether it has neither a certificate nor a token.
+    pub fn is_removed(&self) -> bool {
+        self.current.is_none() && self.invitation.is_none()
+    }
+
     /// `joined`, `invited` or `removed`.
     pub fn state(&self) -> &'static str {
         match (&self.current, &self.invitation) {
@@ -185,6 +201,11 @@ impl Register {
     /// The name in the certificate of a chunkserver's host, if the cluster has seen one.
     pub fn host_name(&self, id: spline_types::ChunkserverId) -> Option<&str> {
         self.owners.get(&id.get()).map(|name| name.as_str())
+    }
+
+    /// The lowest generation that is accepted of a host.
+    pub fn lowest(&self, name: &HostName) -> Generation {
+        self.hosts.get(name).map(|row| row.lowest).or(self.lowest_unlisted).unwrap_or_default()
     }
 
     /// Whether the cluster has an authority.

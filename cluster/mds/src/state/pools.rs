@@ -74,7 +74,8 @@ impl PoolTable {
 
     /// Whether there is anything to store.
     pub(super) fn exists(&self) -> bool {
-        self.last > 0 || self.default.class.is_some() || self.default.purged.is_some()
+        let Pool { class, purged, encrypts, .. } = &self.default;
+        self.last > 0 || class.is_some() || purged.is_some() || *encrypts
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Pool> {

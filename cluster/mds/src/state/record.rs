@@ -4,6 +4,7 @@
 //! format of the tables, see [`crate::storage::tables::FORMATS`].
 
 pub(crate) mod audit;
+pub(crate) mod keys;
 pub(crate) mod members;
 pub mod pools;
 pub(crate) mod snapshots;
@@ -65,6 +66,9 @@ pub struct Counters {
     /// [`super::MetaState::format_level`].
     #[serde(default, with = "id", skip_serializing_if = "is_first")]
     pub founded_at: Level,
+    /// The wrapping keys, the current one first. Not before format 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<keys::KnownKey>,
 }
 
 fn is_first(level: &Level) -> bool {

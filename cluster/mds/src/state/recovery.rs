@@ -8,6 +8,8 @@
 mod eras;
 mod layers;
 
+use super::record::keys::Encryption;
+use super::record::pools::Attributes;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::row_key::Key;
 use super::task_table::IDS_PER_MS;
@@ -241,6 +243,13 @@ impl MetaState {
             }
         }
 
+        if told.key.is_some() && !self.has_keys() {
+            self.learn_of_keys();
+        }
+        if volume.attributes.encryption.key().is_none() {
+            volume.attributes.encryption = told.key.clone().into();
+        }
+
         let is_nameless = volume.name == self.found_name(volume.id)?;
         volume.size = if is_nameless { told.size } else { volume.size.max(told.size) };
         (volume.block_size, volume.on_unavailable) = (told.block_size, told.on_unavailable);
@@ -260,6 +269,24 @@ impl MetaState {
         }
         volume.name = told.name.clone();
         Ok(())
+    }
+
+    /// Whether a volume that the backup lacks may be encrypted.
+    fn has_keys(&self) -> bool {
+        !self.wrapping_keys().is_empty() || self.encrypted().next().is_some()
+    }
+
+    /// A gateway has reported a key, and the backup has none. So the cluster's level is one that
+    /// stores keys, and the volumes that were found so far may be encrypted too.
+    fn learn_of_keys(&mut self) {
+        self.counters.founded_at = self.counters.founded_at.max(Level::POOLS);
+
+        let known = self.restored().map_or(u64::MAX, |restored| restored.last_volume);
+        let is_found = |it: &&Volume| it.id.get() > known && it.writer != Some(Writer::Heard);
+        let found = self.owners().filter(is_found).filter(|it| self.predates_restore(it));
+        for id in Vec::from_iter(found.map(|volume| volume.id)) {
+            self.change_volume(id, |volume| volume.attributes.encryption = Encryption::Unknown);
+        }
     }
 
     fn recover_data(&mut self, found: &VolumeData, now_ms: u64) -> Result<(), Refusal> {
@@ -304,6 +331,7 @@ impl MetaState {
 
     /// The row of a volume of which only the id is known.
     fn nameless(&self, id: VolumeId, now_ms: u64) -> Result<Volume, Refusal> {
+        let encryption = if self.has_keys() { Encryption::Unknown } else { Encryption::Plain };
         Ok(Volume {
             id,
             name: self.found_name(id)?,
@@ -317,7 +345,7 @@ impl MetaState {
             run: None,
             writer: None,
             lineage: Default::default(),
-            attributes: Default::default(),
+            attributes: Attributes { encryption, ..Attributes::default() },
             trashed: None,
         })
     }

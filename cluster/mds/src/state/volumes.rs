@@ -38,6 +38,7 @@ impl MetaState {
         } = *new;
         self.ensure_name_is_free(name)?;
         self.pools.get_mut(attributes.pool)?;
+        self.may_store(attributes)?;
         self.may_promise(name, size, None)?;
 
         let id = VolumeId::new(self.counters.last_volume + 1);

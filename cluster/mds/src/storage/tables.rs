@@ -24,7 +24,8 @@ use std::path::Path;
 /// rows are written in the format of the cluster's level.
 const FORMATS: Versions = Versions::new(&[
     // There are rows for pools and quotas. Chunkservers have classes, copysets and volumes have
-    // pools, volumes and snapshots have labels. A volume may be protected, or in the trash.
+    // pools, volumes and snapshots have labels. A volume may be protected, encrypted, or in the
+    // trash. The counters contain the wrapping keys.
     (8, Level::POOLS),
     // Hosts may have the role of a worker. The rows of stores and schedules have more settings.
     (7, Level::WORKERS),

@@ -377,7 +377,8 @@ async fn a_new_leader_waits_a_lease_for_the_readers_of_a_deleted_snapshot() {
     let lab = Lab::new(LONG).await;
     lab.close(lab.write("a").await).await;
     lab.cut("a@s b@s").await.unwrap();
-    let open = |known| pb::OpenSnapshotRequest { name: "a@s".into(), known, reader: 7 };
+    let open =
+        |known| pb::OpenSnapshotRequest { knows_keys: true, name: "a@s".into(), known, reader: 7 };
     let layers = lab.eras().open_snapshot(open(None)).await.unwrap().into_inner().layers;
     assert_eq!(lab.delete("a@s").await.needed_by, ["an export or another reader"]);
     let lab = lab.restart(LONG).await;
@@ -443,4 +444,22 @@ async fn pages_have_each_snapshot_once() {
     assert_eq!((all.len(), last.next), (64 * 32, None));
     assert!(all.is_sorted_by(|a, b| (a.volume_id, a.era) < (b.volume_id, b.era)));
     lab.mds.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_build_without_keys_opens_no_encrypted_volume_or_snapshot() {
+    let lab = Lab::new(LONG).await;
+    let key = pb::AddKeyRequest { name: "k".into(), public_key: "09".repeat(32) };
+    let mut keys = pb::keys_client::KeysClient::new(lab.channel.clone());
+    keys.add(key).await.unwrap();
+    let pool = pb::RequireEncryptionRequest { pool: "default".into(), encrypt: true };
+    keys.require(pool).await.unwrap();
+    lab.create("e", false).await.unwrap();
+    lab.cut("e@s").await.unwrap();
+
+    let open =
+        pb::OpenSessionRequest { gateway: "g".into(), volume: "e".into(), ..Default::default() };
+    refused(lab.sessions().open(open).await, Code::InvalidArgument, "too old");
+    let open = pb::OpenSnapshotRequest { name: "e@s".into(), reader: 7, ..Default::default() };
+    refused(lab.eras().open_snapshot(open).await, Code::InvalidArgument, "too old");
 }

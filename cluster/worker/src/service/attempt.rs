@@ -152,17 +152,19 @@ impl Attempt {
         work: pb::BackupWork,
     ) -> Result<pb::TaskOutcome, Failure> {
         let failed = |error| Failure::at(name, error);
+        let (backup, era) = (conversions::backup(work.backup).map_err(failed)?, Era::new(work.era));
+        let (snapshot, key) = shared.client.open_stored_snapshot(backup.family.volume, era).await?;
         let job = Job {
-            backup: conversions::backup(work.backup).map_err(failed)?,
+            backup,
             attempt: self.number,
-            era: Era::new(work.era),
+            era,
+            wrapped_key: key.map(|key| key.to_string()),
             volume_name: work.volume,
             snapshot_name: work.name,
             created: work.created_unix_ms / 1000,
             scheduled: work.scheduled,
             full: work.full,
         };
-        let snapshot = shared.client.open_snapshot_at(job.backup.family.volume, job.era).await?;
         let made =
             tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
         let base = made.base.map(|id| id.to_string()).unwrap_or_default();

@@ -77,6 +77,11 @@ fn a_policy_of_version_1_keeps_its_bytes() {
     );
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
 
+    let policy = Policy { lowest_unlisted: Some(Generation::new(5)), ..policy };
+    let golden = golden.replace(r#"["a"]}"#, r#"["a"],"lowest_unlisted":5}"#);
+    assert_eq!(policy.encode_with(Some(authority.fingerprint())), golden.as_bytes());
+    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }
 
@@ -185,4 +190,16 @@ async fn damaged_files_stop_a_start_but_no_running_process() {
     }
     says(server.trust.reload(), "join again");
     assert!(client.call(&mut server).await.1.is_tls());
+}
+
+#[test]
+fn a_signing_request_carries_the_public_key() {
+    let key = HostKey::generate().unwrap();
+    let request = key.signing_request().unwrap();
+    let found = crate::PublicKey::of_signing_request(request.as_bytes()).unwrap();
+    assert_eq!(found.as_bytes(), key.public().as_bytes());
+
+    for wrong in ["", HOST, &request[..request.len() / 2]] {
+        says(crate::PublicKey::of_signing_request(wrong.as_bytes()), "not a signing request");
+    }
 }

@@ -31,6 +31,20 @@ async fn plain_from(server: &mut Node, number: u16) -> (PeerKind, Stream, TcpStr
 }
 
 #[tokio::test]
+async fn a_host_that_is_not_listed_is_cut_if_its_generation_is_too_low() {
+    let (authority, client, mut server) = cluster().await;
+    let forgetting = |lowest| Policy {
+        lowest_unlisted: Some(Generation::new(lowest)),
+        ..closed(lowest, &[&authority])
+    };
+    server.trust.apply(forgetting(1)).unwrap();
+    let (_made, mut accepted) = client.call(&mut server).await;
+
+    server.trust.apply(forgetting(2)).unwrap();
+    says(soon(accepted.read_u8()).await, "revoked");
+}
+
+#[tokio::test]
 async fn a_revoked_host_is_cut_and_stays_out_after_a_restart() {
     let (authority, client, mut server) = cluster().await;
     let (_made, accepted) = client.call(&mut server).await;

@@ -16,7 +16,7 @@ mod sizes_and_alignments;
 mod zeroed;
 
 use spline_conformance::disk_server::{Behaviour, DiskServer, Frontend, try_all};
-use spline_harness::{Ceph, Rig, rounds, tempdir};
+use spline_harness::{Ceph, Cluster, Rig, rounds, tempdir};
 
 const BEHAVIOURS: [Behaviour; 12] = [
     ("reported properties", reported_properties::check),
@@ -51,6 +51,12 @@ fn vhost_on_files() -> anyhow::Result<()> {
 #[test]
 fn vhost_on_a_cluster() -> anyhow::Result<()> {
     try_all(&DiskServer::ours(Frontend::Vhost, Rig::cluster()?), &BEHAVIOURS)
+}
+
+#[test]
+fn nbd_on_encrypted_volumes() -> anyhow::Result<()> {
+    let rig = Rig::Cluster(Box::new(Cluster::start()?.encrypted()?));
+    try_all(&DiskServer::ours(Frontend::Nbd, rig), &BEHAVIOURS)
 }
 
 #[test]

@@ -149,16 +149,20 @@ fn each_route_needs_its_role_and_keeps_to_a_prefix() -> anyhow::Result<()> {
     let tokens = tokens.into_iter().collect::<Result<Vec<_>, _>>()?;
 
     let peer = cluster.add_token("peer --role operator --prefix a/")?;
+    let signer = cluster.add_token("signer --role signer --prefix a")?;
     let shared = |token: &str, request: &str| {
         api.send(&[&format!("Authorization: Bearer {token}"), "Cache-Control: max-age=2"], request)
     };
 
     let before = everything(&fixture)?;
-    for Rule { role, scoped_status, request, .. } in &rules {
+    for Rule { operation, role, scoped_status, request } in &rules {
         assert_eq!(api.send(&[], request)?.status, 401, "{request}");
         for token in &tokens[..*role] {
             assert_eq!(api.call(token, request)?.status, 403, "{request}");
         }
+
+        let for_signer = if operation == "list_hosts" { 200 } else { 403 };
+        assert_eq!(api.call(&signer, request)?.status, for_signer, "{request}");
 
         // An admin's answer is in the cache then.
         request.starts_with("GET").then(|| shared(&tokens[2], request)).transpose()?;

@@ -2,6 +2,7 @@
 //! rebuilds go on.
 
 mod caller;
+mod signer;
 
 use anyhow::{Context, Result, ensure};
 use caller::{

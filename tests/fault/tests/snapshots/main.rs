@@ -4,6 +4,7 @@ mod backup_fixture;
 mod backups;
 mod clone_model;
 mod commands;
+mod encryption;
 mod exports;
 mod history;
 mod lost_cluster;

@@ -43,7 +43,7 @@ pub(super) async fn create_or_remove(calls: &Calls) -> bool {
 /// The pool for a new volume, clone or restore.
 pub(super) fn any_attributes(calls: &Calls) -> Attributes {
     let choose = || if chance(0.6) { second_pool() } else { PoolName::default() };
-    Attributes { pool: calls.has_second_pool.get().then(choose), labels: Vec::new() }
+    Attributes { pool: calls.has_second_pool.get().then(choose), ..Attributes::default() }
 }
 
 /// Lets several volumes race for a new quota. Exactly as many as it allows must get through.

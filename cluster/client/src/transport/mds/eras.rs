@@ -56,7 +56,11 @@ impl Mds {
         };
         let send = |channel, request| async move { eras(channel).open_snapshot(request).await };
         let (from, reply) = self
-            .ask("open_snapshot", pb::OpenSnapshotRequest { name, known, reader }, send)
+            .ask(
+                "open_snapshot",
+                pb::OpenSnapshotRequest { name, known, reader, knows_keys: true },
+                send,
+            )
             .await?;
         let opened = opened(reply)
             .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
@@ -116,6 +120,7 @@ fn opened(reply: pb::OpenSnapshotReply) -> Result<OpenedSnapshot, String> {
         on_unavailable: policy(&reply.on_unavailable)?,
         lease: Duration::from_millis(reply.lease_ms),
         layers,
+        key: super::wrapped_key(&reply.wrapped_key)?,
     })
 }
 

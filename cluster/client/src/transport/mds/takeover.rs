@@ -16,12 +16,13 @@ impl Mds {
         waiter: u64,
         segments_known: Option<u32>,
     ) -> Result<OpenedSession, MetaError> {
-        let open = self.opening(volume, gateway, options);
-        let told = (open.history, open.revision);
-        let request = pb::WaitForVolumeRequest { open: Some(open), waiter, segments_known };
-        let send = |channel, request| async move { sessions(channel).wait(request).await };
-        let (from, reply) = self.ask("wait", request, send).await.map_err(explained)?;
-        self.accept(&from, told, unfolded(reply), described)
+        let ask = |open| {
+            let request = pb::WaitForVolumeRequest { open: Some(open), waiter, segments_known };
+            let send = |channel, request| async move { sessions(channel).wait(request).await };
+            self.ask("wait", request, send)
+        };
+        let request = self.opening(volume, gateway, options);
+        self.negotiate(request, ask, |reply| described(unfolded(reply))).await.map_err(explained)
     }
 
     pub(crate) async fn stop_waiting(
@@ -41,10 +42,9 @@ impl Mds {
         options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
         let request = self.opening(volume, gateway, options);
-        let told = (request.history, request.revision);
         let send = |channel, request| async move { sessions(channel).take_over(request).await };
-        let (from, reply) = self.ask("take_over", request, send).await.map_err(explained)?;
-        self.accept(&from, told, unfolded(reply), opened)
+        let ask = |request| self.ask("take_over", request, send);
+        self.negotiate(request, ask, |reply| opened(unfolded(reply))).await.map_err(explained)
     }
 }
 

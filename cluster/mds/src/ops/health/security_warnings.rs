@@ -80,13 +80,13 @@ impl Condition {
                      key was copied or put back from a backup: run spline host rm {host}, and let \
                      the true host join again"
                 ),
-                Some(_) => format!(
-                    "{address} shows the key of the removed host {host}, and is refused: stop its \
-                     servers"
-                ),
-                None => format!(
+                None if *generation >= register.lowest(host) => format!(
                     "{address} shows a certificate for host {host} that this cluster has not \
                      issued, so the authority's key may be stolen: run spline authority replace"
+                ),
+                _ => format!(
+                    "{address} shows the key of the removed host {host}, and is refused: stop its \
+                     servers"
                 ),
             };
             Some((format!("{host} {address}"), text))

@@ -103,6 +103,7 @@ impl Hosts {
         names: Vec<HostName>,
         roles: Roles,
         all: bool,
+        is_by_signer: bool,
     ) -> Result<Vec<Invitee>, Refusal> {
         if (names.is_empty() && !all) || names.len() > HOSTS_MAX {
             return Err(Refusal::invalid(format!(
@@ -151,6 +152,7 @@ impl Hosts {
                     roles,
                     expires_ms: unix_ms() + TOKEN_LIFE_MS,
                     is_used: false,
+                    is_by_signer,
                 };
                 Ok(Invitee { host, token, invitation, addresses })
             };
@@ -178,6 +180,7 @@ impl Hosts {
         context: &Context,
         name: HostName,
         force: bool,
+        is_by_signer: bool,
     ) -> Result<Vec<u32>, Refusal> {
         self.prepare(context).await?;
 
@@ -204,7 +207,8 @@ impl Hosts {
             Ok(view.state.chunkservers_by_host().remove(&name).unwrap_or_default())
         })?;
 
-        log(context, HostCommand::Remove(name.clone())).await?;
+        let command = if is_by_signer { HostCommand::RemoveGateway } else { HostCommand::Remove };
+        log(context, command(name.clone())).await?;
         tracing::info!(host = %name, "host is removed, as an operator has asked");
         self.apply_policy();
         Ok(chunkservers)

@@ -63,8 +63,7 @@ impl Hosts {
             issuer: own.issuer(),
         };
         let accepts = |register: &Register| {
-            register.trusts(shown.issuer)
-                && register.hosts.get(&shown.host).is_none_or(|row| row.lowest <= shown.generation)
+            register.trusts(shown.issuer) && register.lowest(&shown.host) <= shown.generation
         };
         self.leaderships.meta_log.peek(|state| accepts(state.register())).then_some(shown)
     }

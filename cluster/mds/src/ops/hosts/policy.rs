@@ -36,6 +36,7 @@ pub(crate) fn of(state: &MetaState) -> Policy {
         known: register.addresses(),
         chunkservers: register.owners.clone(),
         workers: register.has_worker_role.then(|| workers.map(|(name, _)| name.clone()).collect()),
+        lowest_unlisted: register.lowest_unlisted,
     }
 }
 
@@ -44,6 +45,7 @@ pub(crate) fn of(state: &MetaState) -> Policy {
 pub(crate) fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
     let mut later = Later::of(kept);
     later.lowest.retain(|_, lowest| lowest.get() < GENERATION_MAX);
+    later.lowest_unlisted.take_if(|lowest| lowest.get() >= GENERATION_MAX);
     // Also ids that the backup does not know: without a host they are refused, and the inventory
     // needs them.
     later.owners = later

@@ -49,8 +49,11 @@ pub(super) fn certificate_status(
         CertificateStatus::New(Box::new(HostCommand::Used(shown.host.clone(), issued, roles)))
     };
 
+    if shown.generation < register.lowest(&shown.host) {
+        return CertificateStatus::Known;
+    }
     if let Some(row) = row {
-        if shown.generation < row.lowest || Some(shown.generation) <= row.generation() {
+        if Some(shown.generation) <= row.generation() {
             return CertificateStatus::Known;
         }
         if let Some(offered) =

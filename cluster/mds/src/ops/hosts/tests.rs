@@ -1,7 +1,9 @@
 //! The register and the leader's plan together, with a clock that the tests move.
 
 mod closing;
+mod forgetting;
 mod restoring;
+mod signers;
 mod workers;
 
 use super::policy_sync::{CertificateStatus, certificate_status};
@@ -115,6 +117,7 @@ impl Lab {
             roles: [Role::Gateway].into(),
             expires_ms: self.now_ms + 3_600_000,
             is_used: false,
+            is_by_signer: false,
         };
         self.must(HostCommand::Invite([(name(host), token)].into()));
         hash

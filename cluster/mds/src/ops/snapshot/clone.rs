@@ -63,7 +63,7 @@ impl Snapshots {
     async fn add_clone(&self, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
         let attributes = self.context.meta_log.peek(|state| {
             check_count(state)?;
-            asked.attributes.resolve(state, asked.parent.attributes.pool)
+            asked.attributes.of_copy(state, asked.parent.attributes.pool, asked.parent.key()?)
         })?;
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked, attributes).await;
@@ -158,7 +158,7 @@ fn existing(
             )))
         }
         Some(volume) if !attributes.fit(state, volume) => Err(Refusal::exists(format!(
-            "this clone exists in another pool, choose another name: name={name}"
+            "this clone exists in another pool or is plain, choose another name: name={name}"
         ))),
         found => Ok(found.map(|volume| volume.id)),
     }

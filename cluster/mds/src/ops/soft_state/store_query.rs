@@ -61,6 +61,7 @@ pub(crate) struct StoredBackup {
     pub(crate) damaged_objects: u64,
     pub(crate) unreadable: bool,
     pub(crate) archived: bool,
+    pub(crate) key: Option<spline_keys::WrappedKey>,
 }
 
 impl StoredBackup {

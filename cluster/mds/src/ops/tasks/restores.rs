@@ -49,11 +49,11 @@ impl Tasks {
         let mut existed = self.is_restored(id, name, size, asked).await?;
         let (mut unpinned, mut archived) = (false, false);
         if !existed {
+            let backup = self.existing(store, id).await?;
             let attributes = self.context.meta_log.peek(|state| {
                 check_count(state)?;
-                asked.resolve(state, PoolId::DEFAULT)
+                asked.of_copy(state, PoolId::DEFAULT, backup.key.as_ref())
             })?;
-            let backup = self.existing(store, id).await?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(
                     "the backup is damaged; restore another one, or add --lazy to read what is \

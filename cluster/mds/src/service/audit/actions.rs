@@ -36,7 +36,8 @@ macro_rules! actions {
 }
 
 const ACTIONS: &[Action] = actions! {
-    "Volumes/Create" => "volume.create", CreateVolumeRequest { name, size_bytes, limits, pool };
+    "Volumes/Create" => "volume.create",
+        CreateVolumeRequest { name, size_bytes, limits, pool, encrypt };
     "Volumes/Resize" => "volume.resize", ResizeVolumeRequest { name, size_bytes };
     "Volumes/Rename" => "volume.rename", RenameVolumeRequest { name, new_name, force };
     "Volumes/SetLimits" => "volume.limit", SetLimitsRequest { name, changes };
@@ -49,6 +50,11 @@ const ACTIONS: &[Action] = actions! {
     "Pools/Set" => "pool.set", PoolRequest { name, class, replicas, new_name };
     "Pools/Remove" => "pool.remove", RemovePoolRequest { name };
     "Quotas/Set" => "quota.set", SetQuotaRequest { prefix, max_bytes, max_volumes };
+    "Keys/Add" => "key.add", AddKeyRequest { name };
+    "Keys/Rotate" => "key.rotate", RotateKeyRequest { name };
+    "Keys/Remove" => "key.remove", RemoveKeyRequest { name };
+    "Keys/Require" => "pool.encrypt", RequireEncryptionRequest { pool, encrypt };
+    "Keys/DeclarePlain" => "volume.declare_plain", DeclarePlainRequest { volume };
     "Sessions/Open" => "volume.force_open", OpenSessionRequest { volume, gateway } if force;
     "Sessions/TakeOver" => "volume.take_over", OpenSessionRequest { volume, gateway };
     "Snapshots/Create" => "snapshot.create", CreateSnapshotsRequest { force, names };

@@ -4,7 +4,7 @@
 //! Made by [`crate::ops::recovery`], applied by [`crate::state::recovery`]. Plain data. Every step
 //! may be repeated.
 
-use crate::state::json_encoding::{block_size, id, ids, text};
+use crate::state::json_encoding::{block_size, id, ids, optional_text, text};
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::{Chunkserver, Gateway};
 use serde::{Deserialize, Serialize};
@@ -125,6 +125,9 @@ pub struct RecoveryReport {
     /// What lay below it when it was opened, the nearest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub layers: Vec<ReportedLayer>,
+    /// Its key, if it is encrypted. Not before version 8.
+    #[serde(default, with = "optional_text", skip_serializing_if = "Option::is_none")]
+    pub key: Option<spline_keys::WrappedKey>,
 }
 
 fn is_uncut(era: &Era) -> bool {

@@ -38,6 +38,9 @@ pub struct Later {
     pub owners: BTreeMap<u32, HostName>,
     /// Nobody may speak plain text.
     pub is_closed: bool,
+    /// The lowest generation of all other hosts. Not before version 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lowest_unlisted: Option<Generation>,
 }
 
 impl Later {
@@ -47,6 +50,7 @@ impl Later {
             lowest: policy.lowest.clone(),
             owners: policy.chunkservers.clone(),
             is_closed: policy.plain.is_empty(),
+            lowest_unlisted: policy.lowest_unlisted,
         }
     }
 }
@@ -62,7 +66,7 @@ impl MetaState {
         if let Some(own) = own
             .filter(|own| own.cluster == self.counters.cluster && own.revision > register.revision)
         {
-            register.catch_up(own, now_ms)?;
+            register.catch_up(own, now_ms);
             self.counters.founded_at = self.counters.founded_at.max(Level::SNAPSHOTS);
         }
         if !register.exists() {
@@ -84,7 +88,9 @@ impl MetaState {
             // The token may have been used since.
             row.invitation = None;
         }
-        Ok(())
+
+        let mut register = self.register.clone();
+        self.limit_hosts(&mut register).map(|()| self.register = register)
     }
 }
 
@@ -96,8 +102,8 @@ impl Register {
         })
     }
 
-    fn catch_up(&mut self, policy: &Policy, now_ms: u64) -> Result<(), Refusal> {
-        self.merge(&Later::of(policy))?;
+    fn catch_up(&mut self, policy: &Policy, now_ms: u64) {
+        self.merge(&Later::of(policy));
 
         let (kept, dropped): (Vec<_>, _) = self
             .authorities
@@ -125,7 +131,6 @@ impl Register {
             &policy.not_ready,
         );
         (self.owners, self.revision) = (policy.chunkservers.clone(), policy.revision);
-        Ok(())
     }
 
     /// Policies up to this revision are of an earlier restore, and still wanted.
@@ -140,9 +145,19 @@ impl Register {
         self.restored.iter_mut().for_each(|restored| restored.is_overruled = true);
     }
 
-    pub(super) fn merge(&mut self, later: &Later) -> Result<(), Refusal> {
-        for (name, lowest) in &later.lowest {
-            let row = self.row(name)?;
+    pub(super) fn merge(&mut self, later: &Later) {
+        for name in later.lowest.keys() {
+            self.row(name);
+        }
+        self.lowest_unlisted = self.lowest_unlisted.max(later.lowest_unlisted);
+        self.floor = self.floor.max(later.lowest_unlisted.map_or(0, Generation::get));
+
+        for (name, row) in &mut self.hosts {
+            // A host that the policy does not list was forgotten before it, or has joined after it
+            // with a generation that it accepts.
+            let Some(lowest) = later.lowest.get(name).or(later.lowest_unlisted.as_ref()) else {
+                continue;
+            };
             if *lowest > row.lowest {
                 (row.lowest, row.issued) = (*lowest, row.issued.max(*lowest));
             }
@@ -151,12 +166,12 @@ impl Register {
                 *row = HostRow { current: None, offered: None, ..row.clone() };
             }
         }
+
         if self.restored.as_ref().is_some_and(|restored| !restored.is_overruled) {
             self.owners.extend(later.owners.clone());
             if later.is_closed {
                 self.set_plain(&Plain::default(), &BTreeSet::new());
             }
         }
-        Ok(())
     }
 }

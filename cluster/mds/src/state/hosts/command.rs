@@ -1,8 +1,8 @@
 //! The commands that change the register of hosts.
 
 use super::{
-    ADDRESSES_MAX, AuthorityRow, HOSTS_MAX, HostRow, Invitation, Issued, Later, Plain, Register,
-    Roles, Signing,
+    ADDRESSES_MAX, AuthorityRow, HostRow, Invitation, Issued, Later, Plain, Register, Roles,
+    Signing,
 };
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
@@ -66,16 +66,21 @@ pub enum HostCommand {
     /// Makes `worker` a role of its own, and gives it to these hosts. Does nothing if it is one.
     /// Not before version 7.
     WorkerRole(BTreeSet<HostName>),
+    /// As `Remove`, for a signer. Not before version 8.
+    RemoveGateway(HostName),
 }
 
 impl MetaState {
     pub(in crate::state) fn change_hosts(&mut self, command: &HostCommand) -> Result<(), Refusal> {
         let mut register = self.register.clone();
         register.apply(command)?;
+        self.limit_hosts(&mut register)?;
         if let HostCommand::Join(hash, signing, Some(from)) = command
             && self.members().is_at(*from)
             && let Ok(name) = register.invited(*hash, signing.key.as_ref(), signing.at_ms)
-            && register.hosts.get(name).is_some_and(|row| !row.roles.contains(&Role::Mds))
+            && let Some(row) = register.hosts.get(name)
+            && !row.roles.contains(&Role::Mds)
+            && !row.invitation.as_ref().is_some_and(|invitation| invitation.is_by_signer)
         {
             return Err(Refusal::precondition(format!(
                 "this host runs a metadata server, which the others would refuse: get a token \
@@ -124,7 +129,10 @@ impl Register {
             }
             HostCommand::Invite(invitations) => {
                 for (name, invitation) in invitations {
-                    self.row(name)?.invitation = Some(invitation.clone());
+                    if invitation.is_by_signer {
+                        self.ensure_only_gateway(name, &invitation.roles)?;
+                    }
+                    self.row(name).invitation = Some(invitation.clone());
                 }
             }
             HostCommand::Join(hash, signing, address) => self.join(*hash, signing, *address)?,
@@ -132,9 +140,9 @@ impl Register {
                 self.certify(name, roles, signing, *address)?
             }
             HostCommand::Renew(name, shown, signing) => self.renew(name, *shown, signing)?,
-            HostCommand::Used(name, issued, roles) => self.row(name)?.take_into_use(issued, roles),
+            HostCommand::Used(name, issued, roles) => self.row(name).take_into_use(issued, roles),
             HostCommand::Retire(name, generation) => {
-                let row = self.row(name)?;
+                let row = self.row(name);
                 row.lowest = row.lowest.max(*generation);
             }
             HostCommand::Order(names) => {
@@ -143,9 +151,13 @@ impl Register {
                 }
             }
             HostCommand::Remove(name) => {
-                let row = self.row(name)?;
+                let row = self.row(name);
                 *row =
                     HostRow { issued: row.issued, lowest: row.issued.next(), ..HostRow::default() };
+            }
+            HostCommand::RemoveGateway(name) => {
+                self.ensure_only_gateway(name, &Roles::new())?;
+                self.apply(&HostCommand::Remove(name.clone()))?;
             }
             HostCommand::Seen(name, addresses) => {
                 self.member(name)?.seen_at(addresses.iter().copied())
@@ -174,7 +186,7 @@ impl Register {
                 }
             }
             HostCommand::Only(authority) => self.keep_only(*authority),
-            HostCommand::Merge(later) => self.merge(later)?,
+            HostCommand::Merge(later) => self.merge(later),
             HostCommand::Skip(revision) => self.skip(*revision),
             HostCommand::Merged => {
                 self.restored.iter_mut().for_each(|restored| restored.is_merging = false)
@@ -197,14 +209,24 @@ impl Register {
     }
 
     /// The row of a host, which is added if there is none.
-    pub(super) fn row(&mut self, name: &HostName) -> Result<&mut HostRow, Refusal> {
-        if self.hosts.len() >= HOSTS_MAX && !self.hosts.contains_key(name) {
-            return Err(Refusal::precondition(format!(
-                "too many hosts; use the name of a removed one: limit={HOSTS_MAX}"
-            )));
+    pub(super) fn row(&mut self, name: &HostName) -> &mut HostRow {
+        let (issued, lowest) = (Generation::new(self.floor), self.lowest(name));
+        self.hosts.entry(name.clone()).or_insert(HostRow { issued, lowest, ..HostRow::default() })
+    }
+
+    /// Refuses a signer a host that has another role than `gateway`, or is to get one.
+    fn ensure_only_gateway(&self, name: &HostName, wanted: &Roles) -> Result<(), Refusal> {
+        let row = self.hosts.get(name);
+        let invited = row.and_then(|row| row.invitation.as_ref()).map(|token| &token.roles);
+        let mut roles = [row.map(|row| &row.roles), invited, Some(wanted)].into_iter().flatten();
+
+        match roles.find_map(|roles| roles.iter().find(|role| **role != Role::Gateway)) {
+            None => Ok(()),
+            Some(role) => Err(Refusal::denied(format!(
+                "a signer may only change hosts with the role gateway alone, ask an admin: \
+                 host={name} role={role}"
+            ))),
         }
-        let new = HostRow { issued: Generation::new(self.floor), ..HostRow::default() };
-        Ok(self.hosts.entry(name.clone()).or_insert(new))
     }
 
     fn member(&mut self, name: &HostName) -> Result<&mut HostRow, Refusal> {
@@ -233,11 +255,13 @@ impl Register {
     ) -> Result<(), Refusal> {
         let name = self.invited(hash, signing.key.as_ref(), signing.at_ms)?.clone();
         let Some(invitation) =
-            self.row(&name)?.invitation.as_mut().filter(|invitation| !invitation.is_used)
+            self.row(&name).invitation.as_mut().filter(|invitation| !invitation.is_used)
         else {
             return Ok(());
         };
         invitation.is_used = true;
+        // The signer's address would make its machine pass for this host.
+        let address = address.filter(|_| !invitation.is_by_signer);
         let roles = invitation.roles.clone();
         self.certify(&name, &roles, signing, address)
     }
@@ -250,7 +274,7 @@ impl Register {
         address: Option<IpAddr>,
     ) -> Result<(), Refusal> {
         self.check_issuer(signing)?;
-        let row = self.row(name)?;
+        let row = self.row(name);
         let issued = row.issue(signing);
         if row.current.is_none() {
             row.lowest = issued.generation;

@@ -21,6 +21,9 @@ pub struct Pool {
     pub class: Option<DiskClass>,
     /// Members of each copyset. `None` for `default`, which follows the cluster's setting.
     pub replicas: Option<u32>,
+    /// New volumes are encrypted, and plain ones are refused.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub encrypts: bool,
     /// The last volume that was purged from the trash because the pool needed space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purged: Option<EarlyPurge>,
@@ -80,6 +83,9 @@ pub struct Attributes {
     /// It is neither deleted nor rolled back.
     #[serde(skip_serializing_if = "Not::not")]
     pub protected: bool,
+    /// Whether it is encrypted.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub encryption: super::keys::Encryption,
 }
 
 /// How a volume has come into the trash.

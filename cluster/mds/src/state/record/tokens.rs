@@ -24,7 +24,7 @@ pub struct Token {
     pub purpose: Purpose,
     /// What it allows.
     pub role: TokenRole,
-    /// The beginning of the names of its volumes; empty for all.
+    /// The beginning of the names of its volumes, or of a signer's hosts; empty for all.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub prefix: String,
     /// Wall clock, milliseconds since 1970.

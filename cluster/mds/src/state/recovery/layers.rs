@@ -107,6 +107,15 @@ impl MetaState {
         let mut clone = volume;
         for layer in &told.layers {
             self.find_layer(layer, now_ms)?;
+            // A clone shares the key of its layers, which a copy without keys takes for plain.
+            if let Some(key) = &told.key
+                && self
+                    .owner(layer.id.volume)
+                    .is_some_and(|it| it.attributes.encryption.key().is_none())
+            {
+                let encryption = Some(key.clone()).into();
+                self.change_volume(layer.id.volume, |it| it.attributes.encryption = encryption);
+            }
             let is_usable = layer.id.volume != clone && self.snapshots.ready(layer.id).is_ok();
             let is_wanted = |row: &Volume| match row.lineage.source {
                 None => self.is_recovering() || is_usable,

@@ -13,6 +13,7 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
         &mut prometheus_client::registry::Registry::default(),
     );
     let opened = OpenedSession {
+        key: None,
         name: "disk".to_owned(),
         history: 0,
         volume: ID,

@@ -126,6 +126,7 @@ impl Testbed {
         let (token, dir) = (self.token(mds, name, roles)?, HostDir::new(self.path(name)));
         let key = dir.next_key()?;
         let request = pb::JoinHostRequest {
+            for_other: false,
             token: token.to_string(),
             public_key: key.public().as_bytes().to_vec(),
         };

@@ -1,5 +1,5 @@
-//! The cost of encryption: a cluster whose processes speak TLS, and one in plain text, in
-//! alternating rounds.
+//! The cost of encryption: a cluster whose processes speak TLS, or whose volumes are encrypted,
+//! and a plain one, in alternating rounds.
 //!
 //! Called by `main`. The client is the load generator, which leaves more of the processors to the
 //! servers than fio does.
@@ -45,20 +45,8 @@ impl Side {
     }
 }
 
-/// Measures the workloads whose name contains `wanted`, and returns a section of the report.
-///
-/// # Errors
-/// If a server does not start, a request fails, or a cluster has used the other one's transport.
-pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
-    let run = Run {
-        rounds: run.rounds.min(MOST.rounds),
-        seconds: run.seconds.min(MOST.seconds),
-        span: run.span.min(MOST.span),
-    };
-    let (secure, _keys) = tls_cluster::start(None)?;
-    let sides =
-        [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
-
+/// Measures the workloads whose name contains `wanted`. The second side is called `other`.
+fn compare(sides: &[Side; 2], other: &str, wanted: &str, run: &Run) -> anyhow::Result<String> {
     let mut table = report::HEAD.to_owned();
     // The load generator does not mix reads and writes.
     let is_measured = |workload: &&Workload| {
@@ -69,16 +57,53 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
         if *workload == SMALL_WRITES {
             sides.iter().try_for_each(|side| grow_logs(&side.export, run.span))?;
         }
-        let mut rows = ["plain", "TLS"].map(|name| (name.to_owned(), Series::default()));
+        let mut rows = ["plain", other].map(|name| (name.to_owned(), Series::default()));
         // Each round starts with the other one.
         for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
             let (name, series) = &mut rows[at];
             sides[at]
-                .measure(workload, &run, series)
+                .measure(workload, run, series)
                 .with_context(|| format!("{} {name}", workload.name))?;
         }
         table += &report::rows(workload.name, "load generator", workload.block_bytes, &rows);
     }
+    Ok(table)
+}
+
+/// Returns the report's section on encrypted volumes.
+///
+/// # Errors
+/// If a server does not start, or a request fails.
+pub fn at_rest(wanted: &str, run: &Run) -> anyhow::Result<String> {
+    let plain = Side::filled(Cluster::start()?.upgraded()?, run.span)?;
+    let sides = [plain, Side::filled(Cluster::start()?.encrypted()?, run.span)?];
+    let table = compare(&sides, "encrypted", wanted, run)?;
+
+    Ok(format!(
+        "\n\
+         ## Encrypted volumes\n\n\
+         Two clusters with three replicas on one disk: {} rounds of {} s on {} MiB.\n\
+         {table}",
+        run.rounds,
+        run.seconds,
+        run.span >> 20
+    ))
+}
+
+/// Returns the report's section on TLS.
+///
+/// # Errors
+/// If a server does not start, a request fails, or a cluster has used the other one's transport.
+pub fn tls(wanted: &str, run: &Run) -> anyhow::Result<String> {
+    let run = Run {
+        rounds: run.rounds.min(MOST.rounds),
+        seconds: run.seconds.min(MOST.seconds),
+        span: run.span.min(MOST.span),
+    };
+    let (secure, _keys) = tls_cluster::start(None)?;
+    let sides =
+        [Side::filled(Cluster::start()?.upgraded()?, run.span)?, Side::filled(secure, run.span)?];
+    let table = compare(&sides, "TLS", wanted, &run)?;
 
     let frames = sides.each_ref().map(|side| tls_cluster::frames(&side.cluster));
     let [[plain, stray_tls], [stray_plain, tls]] = frames;

@@ -1,0 +1,131 @@
+//! `spline key …`
+//!
+//! Secrets stay in this process: the metadata server gets public keys and wrapped ones.
+
+use crate::flags::KeyDirFlag;
+use crate::mds_connection;
+use crate::ui::exit_status::Refusal;
+use crate::ui::output::{Output, table};
+use anyhow::Context;
+use serde_json::json;
+use spline_admin::MdsClient;
+use spline_admin::keys::Key;
+use spline_keys::{KeyDir, KeyError, KeyName, WrappedKey};
+
+/// Commands on wrapping keys.
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum KeyCommand {
+    /// Tell the cluster of a wrapping key of this host. If the host has none of this name, a random
+    /// one is written to NAME.key. The cluster's first key becomes the current one
+    #[command(after_help = "Example:\n  sudo spline key add main")]
+    Add {
+        /// The key's name
+        name: KeyName,
+        #[command(flatten)]
+        dir: KeyDirFlag,
+    },
+    /// List the cluster's wrapping keys
+    #[command(after_help = "Example:\n  spline key ls")]
+    Ls,
+    /// Make a key the current one, and wrap the keys of all volumes with it. No data is touched.
+    /// Give the key to every gateway first. Backups keep the key that they have
+    #[command(after_help = "Example:\n  sudo spline key rotate second")]
+    Rotate {
+        /// The key, which was added before
+        name: KeyName,
+        #[command(flatten)]
+        dir: KeyDirFlag,
+    },
+    /// Make the cluster forget a key that no volume and no backup needs. Its files stay
+    #[command(after_help = "Example:\n  spline key rm main")]
+    Rm {
+        /// The key
+        name: KeyName,
+    },
+}
+
+/// Executes one command on keys.
+///
+/// # Errors
+/// What the metadata server says, or why a key can not be read.
+pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let client = mds_connection::connect(mds, output).await?;
+    match command {
+        KeyCommand::Ls => output.print(&client.keys().await?, |keys| list(keys)),
+        KeyCommand::Add { name, dir } => {
+            let dir = KeyDir::new(dir.key_dir);
+            let file = add(&client, &dir, &name).await?.then(|| dir.file(&name));
+            let key = named(&client, &name).await?;
+            let json =
+                json!({"name": key.name, "id": key.id, "current": key.current, "file": file});
+            output.print(&json, |_| match &file {
+                Some(file) => format!(
+                    "made the key {name}. Copy {} to each host with a gateway, and keep a copy \
+                     elsewhere: without it, volumes and their backups are lost",
+                    file.display()
+                ),
+                None => format!("the cluster knows the key {name}: id={}", key.id),
+            })
+        }
+        KeyCommand::Rotate { name, dir } => {
+            rotate(&client, &KeyDir::new(dir.key_dir), &name).await?;
+            let key = named(&client, &name).await?;
+            output.print(&key, |key| {
+                format!("{name} wraps the keys of all {} encrypted volumes", key.volumes)
+            })
+        }
+        KeyCommand::Rm { name } => {
+            let existed = client.remove_key(&name).await?;
+            let text = if existed { "is removed; its files stay" } else { "does not exist" };
+            let json = json!({"name": name.to_string(), "existed": existed});
+            output.print(&json, |_| format!("key {name} {text}"))
+        }
+    }
+}
+
+/// Adds a key to the cluster. Returns whether it was made for that.
+pub(crate) async fn add(client: &MdsClient, dir: &KeyDir, name: &KeyName) -> anyhow::Result<bool> {
+    let is_known = client.keys().await?.iter().any(|key| key.name == name.to_string());
+    let is_new = !is_known && matches!(dir.load(name).await, Err(KeyError::Missing { .. }));
+    if is_new {
+        let failed = || format!("can not write the key: path={}", dir.file(name).display());
+        dir.create(name).with_context(failed)?;
+    }
+
+    client.add_key(name, dir.load(name).await?.public()).await?;
+    Ok(is_new)
+}
+
+/// May be interrupted and repeated: each volume has one of the two keys at any time.
+async fn rotate(client: &MdsClient, dir: &KeyDir, name: &KeyName) -> anyhow::Result<()> {
+    let public = named(client, name).await?.public;
+    // Nothing is wrapped for a key whose secret may be lost.
+    dir.load_as(name, public.id()).await?;
+
+    let mut rewrapped = Vec::new();
+    loop {
+        let left = client.rotate_key(name, &std::mem::take(&mut rewrapped)).await?;
+        if left.is_empty() {
+            return Ok(());
+        }
+        for old in &left {
+            let key = dir.unlock(old).await.context("some volumes keep their old key")?;
+            rewrapped.push(WrappedKey::wrap(&key, name, public)?);
+        }
+    }
+}
+
+async fn named(client: &MdsClient, name: &KeyName) -> anyhow::Result<Key> {
+    let found = client.keys().await?.into_iter().find(|key| key.name == name.to_string());
+    let missing =
+        || Refusal::NotFound(format!("no such key, run spline key add first: key={name}"));
+    Ok(found.ok_or_else(missing)?)
+}
+
+fn list(keys: &[Key]) -> String {
+    let row = |key: &Key| {
+        let current = if key.current { "yes" } else { "no" };
+        vec![key.name.clone(), key.id.clone(), current.into(), key.volumes.to_string()]
+    };
+    table(&["key", "id", "current", "volumes"], &[3], keys.iter().map(row))
+}

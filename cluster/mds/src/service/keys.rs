@@ -1,0 +1,138 @@
+//! The service `Keys`, and the key in the answers to those who read a volume.
+
+use super::{Service, name, parsed};
+use crate::ops::keys;
+use crate::state::MetaState;
+use crate::state::command::keys::KeyCommand;
+use crate::state::record::Volume;
+use crate::state::record::keys::KnownKey;
+use crate::state::refusal::Refusal;
+use spline_keys::{KeyName, WrappedKey};
+use spline_rpc::{mds as pb, token};
+use std::collections::BTreeMap;
+use tonic::{Request, Response, Status};
+
+/// Most volume keys in one message, and so in one log entry.
+const BATCH_KEYS: usize = 1000;
+
+#[tonic::async_trait]
+impl pb::keys_server::Keys for Service {
+    async fn list(
+        &self,
+        _: Request<pb::ListKeysRequest>,
+    ) -> Result<Response<pb::ListKeysReply>, Status> {
+        let leadership = self.leadership().await?;
+        let counts = !token::is_scoped();
+        let all = |state: &MetaState| {
+            let mut volumes = BTreeMap::new();
+            for (_, key) in state.encrypted().filter(|_| counts) {
+                *volumes.entry(key.wrapping_id).or_default() += 1;
+            }
+            let keys = state.wrapping_keys().iter().enumerate().map(|(at, key)| pb::WrappingKey {
+                name: key.name.to_string(),
+                public_key: key.public.to_string(),
+                current: at == 0,
+                volumes: volumes.get(&key.public.id()).copied().unwrap_or(0),
+            });
+            pb::ListKeysReply { keys: keys.collect() }
+        };
+        self.serve("keys.list", leadership.context.meta_log.read(all)).await
+    }
+
+    async fn add(
+        &self,
+        request: Request<pb::AddKeyRequest>,
+    ) -> Result<Response<pb::KeyReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("keys.add", async {
+            let key = KnownKey { name: parsed(&asked.name)?, public: parsed(&asked.public_key)? };
+            let existed = leadership.context.meta_log.peek(|it| it.wrapping_keys().contains(&key));
+            keys::change(&leadership, KeyCommand::Add(key)).await?;
+            Ok(pb::KeyReply { existed })
+        })
+        .await
+    }
+
+    async fn rotate(
+        &self,
+        request: Request<pb::RotateKeyRequest>,
+    ) -> Result<Response<pb::RotateKeyReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("keys.rotate", async {
+            let name: KeyName = parsed(&asked.name)?;
+            let rewrapped = asked.rewrapped.iter().take(BATCH_KEYS).map(|text| parsed(text));
+            let command = KeyCommand::Rotate(name.clone(), rewrapped.collect::<Result<_, _>>()?);
+            keys::change(&leadership, command).await?;
+
+            leadership.context.meta_log.peek(|state| {
+                let id = state.key_named(&name)?.public.id();
+                let left = state.encrypted().filter(|(_, key)| key.wrapping_id != id);
+                let left = left.take(BATCH_KEYS).map(|(_, key)| key.to_string());
+                Ok(pb::RotateKeyReply { left: left.collect() })
+            })
+        })
+        .await
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveKeyRequest>,
+    ) -> Result<Response<pb::KeyReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("keys.remove", async {
+            Ok(pb::KeyReply { existed: keys::remove(&leadership, parsed(&asked.name)?).await? })
+        })
+        .await
+    }
+
+    async fn require(
+        &self,
+        request: Request<pb::RequireEncryptionRequest>,
+    ) -> Result<Response<pb::KeyReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("keys.require", async {
+            let name = parsed(&asked.pool)?;
+            let pool =
+                leadership.context.meta_log.peek(|it| it.pools().named(&name).map(|it| it.id));
+            keys::change(&leadership, KeyCommand::Require(pool?, asked.encrypt)).await?;
+            Ok(pb::KeyReply::default())
+        })
+        .await
+    }
+
+    async fn declare_plain(
+        &self,
+        request: Request<pb::DeclarePlainRequest>,
+    ) -> Result<Response<pb::KeyReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("keys.declare_plain", async {
+            let id = leadership.volumes.get(&name(&asked.volume)?).await?.volume.id;
+            keys::change(&leadership, KeyCommand::DeclarePlain(id)).await?;
+            Ok(pb::KeyReply::default())
+        })
+        .await
+    }
+}
+
+/// The key of a volume, for a caller that will read its data. An older build would take the
+/// ciphertext for the content.
+pub(super) fn key_for(volume: &Volume, knows_keys: bool) -> Result<Option<&WrappedKey>, Refusal> {
+    match volume.key()? {
+        Some(_) if !knows_keys => Err(Refusal::invalid(format!(
+            "the volume is encrypted, and the caller's build is too old for that; upgrade its \
+             host: name={}",
+            volume.name
+        ))),
+        key => Ok(key),
+    }
+}
+
+/// A key as messages have it.
+pub(super) fn text(key: Option<&WrappedKey>) -> String {
+    key.map(WrappedKey::to_string).unwrap_or_default()
+}
