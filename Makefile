@@ -3,10 +3,13 @@
 # make quick        checks formatting and the rules of the tree, and runs the unit tests
 # make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
+# make test-kubernetes
+#                   runs the tests of the CSI driver and the chart in Kubernetes; needs root
 # make sim          runs the cluster in a simulation with faults, for SIM_SECONDS; SPLINE_SEED=N replays one run, with its trace
 # make sim-pgo      does the same faster, after a long build; needs llvm-profdata
 # make deny         checks the dependencies for known vulnerabilities, their licences and their sources; needs the internet
 # make deb          builds Debian packages
+# make image        builds the container image, without a container engine
 # make build && sudo make install
 #                   installs binaries, systemd units, man pages, completions and example configuration; DESTDIR= and PREFIX= as usual
 CARGO ?= cargo
@@ -41,15 +44,20 @@ FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
 # Programs that `make test` uses, each with its Debian package.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
+	/usr/lib/python3/dist-packages/cryptography/__init__.py:python3-cryptography \
 	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm
 # Those that `make test-system`, `make soak` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
 	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver
+# Those that `make test-kubernetes` and `make soak` use besides: from Debian, and from conda-forge.
+NODE_TOOLS = containerd:containerd runc:runc /usr/lib/cni/ptp:containernetworking-plugins busybox:busybox-static pgrep:procps
+KUBERNETES_PROGRAMS = etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kubectl helm
+KUBERNETES_PACKAGES = kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 kubernetes-helm=4.2.0
 # For make deny. Only advisories needs the internet.
 CHECKS ?= advisories licenses sources
-# Where cargo-nextest, cargo-deny, ESLint and schemathesis are installed if they are missing.
+# Where cargo-nextest, cargo-deny, ESLint, schemathesis and Kubernetes are installed if they are missing.
 TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
-export PATH := $(PATH):$(TOOLS_DIR)/bin:/usr/sbin:/sbin
+export PATH := $(PATH):$(TOOLS_DIR)/bin:$(TOOLS_DIR)/kubernetes/bin:/usr/sbin:/sbin
 
 DESTDIR ?=
 PREFIX ?= /usr
@@ -65,6 +73,8 @@ UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline
 CONFIGS = gateway.toml mds.toml api.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $(TARGET)/debian
+# The archive that `make image` writes.
+IMAGE ?= $(TARGET)/image/spline.tar
 
 # Moves the debug information of each binary to NAME.debug. Follows each release build, because cargo puts the whole binaries back.
 SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
@@ -72,8 +82,8 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-system test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
-	toolchain root nextest eslint schemathesis tools system-tools build paths install install-debug uninstall deb
+.PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
+	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
 
 demo: toolchain
 	$(CARGO) build --profile demo --locked -p spline -p spline-nebd
@@ -95,6 +105,12 @@ test: tools test-programs eslint
 
 test-system: root system-tools test-programs
 	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
+
+# One at a time, because each runs a control plane and several nodes.
+test-kubernetes: TOOLS += $(NODE_TOOLS)
+test-kubernetes: root system-tools kubernetes-tools nextest
+	$(CARGO) build --workspace --bins --test kubernetes --locked
+	$(NEXTEST) --test kubernetes --profile soak --no-capture $(TESTS)
 
 # Tests start the binaries of other packages, which nextest would not build.
 test-programs: nextest
@@ -122,7 +138,8 @@ soak: export SPLINE_ROUNDS = $(ROUNDS)
 soak: export SPLINE_CUTS = $(CUTS)
 soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
 soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
-soak: root system-tools nextest upgrade schemathesis
+soak: TOOLS += $(NODE_TOOLS)
+soak: root system-tools kubernetes-tools nextest upgrade schemathesis
 	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
 	$(CARGO) build --release --workspace --bins --tests --locked
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
@@ -162,8 +179,8 @@ build: toolchain
 
 # Most shells do not expand ~ in NAME=~/path. Without this check, make would create a directory named ~.
 paths:
-	@for path in "DESTDIR=$(DESTDIR)" "PREFIX=$(PREFIX)" "BIN_DIR=$(BIN_DIR)" "DEB_DIR=$(DEB_DIR)"; do \
-		case "$$path" in "DESTDIR=~"*|"PREFIX=~"*|"BIN_DIR=~"*|"DEB_DIR=~"*) \
+	@for path in "DESTDIR=$(DESTDIR)" "PREFIX=$(PREFIX)" "BIN_DIR=$(BIN_DIR)" "DEB_DIR=$(DEB_DIR)" "IMAGE=$(IMAGE)"; do \
+		case "$$path" in "DESTDIR=~"*|"PREFIX=~"*|"BIN_DIR=~"*|"DEB_DIR=~"*|"IMAGE=~"*) \
 			echo "$$path: the shell does not expand ~ here, write \$$HOME instead"; exit 1;; \
 		esac; \
 	done
@@ -222,6 +239,11 @@ uninstall: paths
 # Debian packages of what `make install` and `make install-debug` install. With BIN_DIR=..., nothing is compiled.
 deb: paths $(if $(filter file,$(origin BIN_DIR)),build)
 	@packaging/build-deb "$(BIN_DIR)" "$(DEB_DIR)"
+
+# The container image, as an OCI archive. Only it has the CSI driver. With BIN_DIR=..., nothing is compiled.
+image: BINARIES += spline-csi
+image: paths $(if $(filter file,$(origin BIN_DIR)),build)
+	@packaging/build-image "$(IMAGE)" $(BINARIES:%="$(BIN_DIR)/%")
 
 # Fuzzes every parser of untrusted input. Each target of tests/fuzz runs under libFuzzer for FUZZ_SECONDS, starting with its seeds
 # and the corpus of earlier runs. Then the property tests run with more cases than in make test. The first failure ends the run; its
@@ -286,13 +308,20 @@ schemathesis:
 		"$(TOOLS_DIR)/python/bin/pip" install --quiet schemathesis==4.32.5 && mkdir -p "$(TOOLS_DIR)/bin" && \
 		ln -sf ../python/bin/schemathesis "$(TOOLS_DIR)/bin"; } || { echo "make soak needs schemathesis, or python3-venv to install it"; exit 1; }
 
+# Debian has no servers of Kubernetes, and no Helm.
+kubernetes-tools:
+	@for name in $(KUBERNETES_PROGRAMS); do command -v $$name >/dev/null || missing=$$name; done; [ -n "$$missing" ] || exit 0; \
+	set -- micromamba create --yes --prefix "$(TOOLS_DIR)/kubernetes" --override-channels --channel conda-forge $(KUBERNETES_PACKAGES); \
+	command -v micromamba >/dev/null || { echo "$$missing is missing: add it to PATH, or install micromamba, so that make can run: $$*"; exit 1; }; \
+	"$$@"
+
 # Installs the missing programs that tests use; without root it prints the command. It may need two rounds, because apt removes
 # packages from other sources that conflict with the new ones.
 system-tools: TOOLS += $(SYSTEM_TOOLS)
 tools system-tools:
 	@for round in 1 2 3; do \
 		hash -r; missing=""; \
-		for tool in $(TOOLS); do command -v $${tool%%:*} >/dev/null || missing="$$missing $${tool##*:}"; done; \
+		for tool in $(TOOLS); do command -v $${tool%%:*} >/dev/null || test -f $${tool%%:*} || missing="$$missing $${tool##*:}"; done; \
 		missing=$$(echo $$missing | tr ' ' '\n' | sort -u | tr '\n' ' '); \
 		[ -n "$${missing% }" ] || exit 0; \
 		[ "$$(id -u)" = 0 ] && [ $$round -lt 3 ] || { echo "tests need these packages: sudo apt-get install $$missing"; exit 1; }; \

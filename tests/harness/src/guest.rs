@@ -271,6 +271,11 @@ impl Guest {
         Ok(())
     }
 
+    /// Whether QEMU has ended, for whatever reason.
+    pub(crate) fn has_ended(&mut self) -> anyhow::Result<bool> {
+        Ok(self.child.try_wait()?.is_some())
+    }
+
     /// The output of the kernel on the console.
     ///
     /// # Errors

@@ -10,8 +10,8 @@
 //! Ceph cluster), `dev` (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd for
 //! a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
 //! machine, controlled by `qmp`), [`machine`] (a host with systemd), `host` (one of several
-//! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates). They
-//! use `process`, [`binaries`] and [`ports`].
+//! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates),
+//! [`kubernetes`] (a control plane and nodes). They use `process`, [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
 //! [`metrics`] reads metrics, `proxy` delays or cuts connections, `partition` cuts a server
@@ -30,6 +30,7 @@ pub mod export;
 pub mod guest;
 mod host;
 pub mod http;
+pub mod kubernetes;
 pub mod loop_device;
 pub mod machine;
 pub mod metrics;
@@ -61,6 +62,7 @@ pub use dev::{DEV_LIMIT, Dev};
 pub use export::Export;
 pub use guest::Guest;
 pub use host::Host;
+pub use kubernetes::Kubernetes;
 pub use machine::Machine;
 pub use process::Process;
 pub use qmp::Qmp;

@@ -117,7 +117,7 @@ impl Namespace {
         Ok(())
     }
 
-    fn shell(&self, script: &str) -> anyhow::Result<()> {
+    pub(crate) fn shell(&self, script: &str) -> anyhow::Result<()> {
         self.within(|| Tool::new("sh").args(["-ec", script]).run().map(drop))
     }
 }

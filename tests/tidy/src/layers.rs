@@ -51,6 +51,7 @@ const NEVER: &[(&str, &[&str], &str)] = &[
         "clients know contracts, not servers",
     ),
     ("spline-api", &["spline-client", "spline-raft", "spline-mds"], "it only passes calls on"),
+    ("spline-csi", &["spline-client", "spline-gateway", "spline-mds"], "it only starts servers"),
     ("spline-admin", &["clap*", "comfy-table", "spline-mds"], "programs other than spline use it"),
     ("spline-gateway", &["spline-backup", "object_store"], "only workers talk to backup stores"),
     ("spline-mds", &["spline-backup", "object_store"], "only workers talk to backup stores"),
@@ -66,6 +67,7 @@ const OPENRAFT_USER: &str = "spline-raft";
 const LEVELS: &[(&str, u8)] = &[
     ("spline-types", 0),
     ("spline-trust", 0),
+    ("spline-keys", 0),
     ("spline-export", 1),
     ("spline-link", 1),
     ("spline-wire", 1),
@@ -81,6 +83,7 @@ const LEVELS: &[(&str, u8)] = &[
     ("spline-backup", 2),
     ("spline-worker", 3),
     ("spline-api", 3),
+    ("spline-csi", 3),
     ("spline-nebd", 3),
     ("spline-nbds", 3),
     ("spline-gateway", 3),

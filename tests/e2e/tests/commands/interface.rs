@@ -174,6 +174,10 @@ fn json_fields_stay() -> Result<()> {
         ("quota ls", ""),
         ("quota rm", "b"),
         ("pool ls", ""),
+        ("key add", "new"),
+        ("key rotate", "new"),
+        ("key ls", ""),
+        ("key rm", "dev"),
         ("df", ""),
         ("snapshot create", "b@one"),
         ("snapshot rename", "b@one two"),
@@ -222,7 +226,9 @@ fn json_fields_stay() -> Result<()> {
 #[test]
 fn protobuf_descriptors_stay() -> Result<()> {
     let dir = root().join("proto/rpc/proto");
-    let pool = DescriptorPool::from_file_descriptor_set(protox::compile(entries(&dir)?, [&dir])?)?;
+    // The folder has Kubernetes' protocol, and one that only the driver's pods speak.
+    let files = entries(&dir)?.into_iter().filter(|path| path.is_file());
+    let pool = DescriptorPool::from_file_descriptor_set(protox::compile(files, [&dir])?)?;
     let mut names = Names::new();
 
     for call in pool.services().flat_map(|service| Vec::from_iter(service.methods())) {

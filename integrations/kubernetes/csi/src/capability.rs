@@ -1,0 +1,105 @@
+//! How a caller wants to use a volume, and whether the driver can do that. Pure.
+
+use crate::status::missing;
+use spline_rpc::csi::{Mode, VolumeCapability};
+use std::collections::HashMap;
+use std::str::FromStr;
+use tonic::Status;
+
+/// The parameter of a class, and the key of a volume's context, that allows a live migration.
+pub(crate) const MIGRATABLE: &str = "migratable";
+
+/// A file system that the driver makes and grows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum FileSystem {
+    /// ext4.
+    #[default]
+    Ext4,
+    /// XFS.
+    Xfs,
+}
+
+impl FileSystem {
+    /// As `mount` and `blkid` call it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ext4 => "ext4",
+            Self::Xfs => "xfs",
+        }
+    }
+}
+
+impl FromStr for FileSystem {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = [Self::Ext4, Self::Xfs].into_iter().find(|known| known.as_str() == text);
+        found.ok_or_else(|| format!("the file system must be ext4 or xfs: value={text:?}"))
+    }
+}
+
+/// What the user of a volume sees.
+#[derive(Clone, Debug)]
+pub(crate) enum Access {
+    Block,
+    /// Without a file system, the one that is there; a new volume gets the default.
+    Mount {
+        file_system: Option<FileSystem>,
+        flags: Vec<String>,
+    },
+}
+
+/// A use that the driver supports.
+#[derive(Clone, Debug)]
+pub(crate) struct Capability {
+    pub(crate) access: Access,
+    pub(crate) mode: Mode,
+}
+
+impl Capability {
+    pub(crate) fn check(
+        asked: Option<&VolumeCapability>,
+        is_migratable: bool,
+    ) -> Result<Self, Status> {
+        let asked = asked.ok_or_else(|| missing("volume_capability"))?;
+        let access = match (&asked.block, &asked.mount) {
+            (Some(_), None) => Access::Block,
+            (None, Some(mount)) => {
+                let named = Some(&mount.fs_type).filter(|name| !name.is_empty());
+                let file_system = named.map(|name| name.parse::<FileSystem>()).transpose();
+                let file_system = file_system.map_err(Status::invalid_argument)?;
+                Access::Mount { file_system, flags: mount.mount_flags.clone() }
+            }
+            _ => return Err(missing("volume_capability.access_type")),
+        };
+
+        let mode = asked.access_mode.map_or(Mode::Unknown, |it| it.mode());
+        let refusal = match (mode, &access) {
+            (Mode::Unknown, _) => return Err(missing("volume_capability.access_mode")),
+            (Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter, _) => {
+                "one node at a time has a volume, even to read it: use ReadWriteOnce, and a clone \
+                 for each further node"
+            }
+            (Mode::MultiNodeMultiWriter, Access::Mount { .. }) => {
+                "ReadWriteMany is refused, because two nodes that mount ext4 or XFS destroy it: \
+                 use ReadWriteOnce"
+            }
+            (Mode::MultiNodeMultiWriter, Access::Block) if !is_migratable => {
+                "ReadWriteMany is refused, because one node at a time writes a volume: use \
+                 ReadWriteOnce, or for the live migration of a virtual machine a class with the \
+                 parameter migratable: \"true\""
+            }
+            _ => return Ok(Self { access, mode }),
+        };
+        Err(Status::invalid_argument(refusal))
+    }
+
+    /// Whether a second node may wait for the volume.
+    pub(crate) fn migrates(&self) -> bool {
+        self.mode == Mode::MultiNodeMultiWriter
+    }
+}
+
+pub(crate) fn is_migratable(context: &HashMap<String, String>) -> bool {
+    context.get(MIGRATABLE).is_some_and(|value| value == "true")
+}

@@ -1,0 +1,73 @@
+//! The parameters of a StorageClass. Pure.
+
+use crate::capability::MIGRATABLE;
+use spline_admin::volumes::Attributes;
+use spline_types::{BlockSize, LabelChange, LimitChanges, OnUnavailable};
+use std::collections::HashMap;
+use tonic::Status;
+
+/// What Kubernetes' provisioners add to the parameters.
+pub(crate) const CLAIM: &str = "csi.storage.k8s.io/pvc/name";
+pub(crate) const NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
+/// The parameter that they turn into the capability's file system.
+pub(crate) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+
+/// Checked parameters.
+#[derive(Debug, Default)]
+pub(super) struct Parameters {
+    pub(super) attributes: Attributes,
+    pub(super) limits: LimitChanges,
+    pub(super) block_size: Option<BlockSize>,
+    pub(super) on_unavailable: OnUnavailable,
+    pub(super) snapshot_schedule: Option<String>,
+    pub(super) backup_schedule: Option<String>,
+    /// Empty for the cluster's only store.
+    pub(super) backup_store: String,
+    pub(super) is_migratable: bool,
+}
+
+impl Parameters {
+    pub(super) fn parse(given: &HashMap<String, String>) -> Result<Self, Status> {
+        let mut parameters = Self::default();
+        for (key, value) in given {
+            parameters.set(key, value).map_err(|why| {
+                Status::invalid_argument(format!("correct the parameter {key:?}: {why}"))
+            })?;
+        }
+        Ok(parameters)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        let label = |key| LabelChange::setting(&format!("{key}={value}"));
+        let flag =
+            || value.parse().map_err(|_| format!("write \"true\" or \"false\": value={value:?}"));
+        match key {
+            "pool" => self.attributes.pool = Some(value.parse()?),
+            "iops" | "bandwidth" | "burst" => {
+                self.limits =
+                    format!("{} {key}={}", self.limits, value.replace(' ', "")).parse()?;
+            }
+            "blockSize" => {
+                let size = value.parse().ok().and_then(BlockSize::from_bytes);
+                self.block_size = Some(size.ok_or(format!("write 512 or 4096: value={value:?}"))?);
+            }
+            "onUnavailable" => self.on_unavailable = value.parse()?,
+            "snapshotSchedule" => self.snapshot_schedule = Some(value.to_owned()),
+            "backupSchedule" => self.backup_schedule = Some(value.to_owned()),
+            "backupStore" => self.backup_store = value.to_owned(),
+            MIGRATABLE => self.is_migratable = flag()?,
+            "encrypted" => self.attributes.encrypt = flag()?,
+            CLAIM => self.attributes.labels.push(label("claim")?),
+            NAMESPACE => self.attributes.labels.push(label("namespace")?),
+            _ if key.starts_with("csi.storage.k8s.io/") => {}
+            _ => {
+                return Err(format!(
+                    "the driver knows pool, iops, bandwidth, burst, blockSize, onUnavailable, \
+                     snapshotSchedule, backupSchedule, backupStore, migratable, encrypted and \
+                     {FS_TYPE}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,47 @@
+//! CSI's Identity service.
+
+use spline_rpc::csi::{self as pb, Empty, identity_server};
+use tonic::{Request, Response, Status};
+
+const CONTROLLER_SERVICE: i32 = 1;
+const GROUP_CONTROLLER_SERVICE: i32 = 3;
+const ONLINE_EXPANSION: i32 = 1;
+
+/// Says what the driver is. All its processes say the same.
+#[derive(Debug)]
+pub struct Identity;
+
+#[tonic::async_trait]
+impl identity_server::Identity for Identity {
+    async fn get_plugin_info(&self, _: Request<Empty>) -> Result<Response<pb::PluginInfo>, Status> {
+        let (name, vendor_version) = (crate::DRIVER.into(), spline_process::VERSION.into());
+        Ok(Response::new(pb::PluginInfo { name, vendor_version }))
+    }
+
+    async fn get_plugin_capabilities(
+        &self,
+        _: Request<Empty>,
+    ) -> Result<Response<pb::PluginCapabilities>, Status> {
+        let kind = |number| Some(pb::CapabilityKind { number });
+        let capabilities = vec![
+            pb::PluginCapability { service: kind(CONTROLLER_SERVICE), volume_expansion: None },
+            pb::PluginCapability {
+                service: kind(GROUP_CONTROLLER_SERVICE),
+                volume_expansion: None,
+            },
+            pb::PluginCapability { service: None, volume_expansion: kind(ONLINE_EXPANSION) },
+        ];
+        Ok(Response::new(pb::PluginCapabilities { capabilities }))
+    }
+
+    /// A restart would not bring the cluster back, so this does not ask it.
+    async fn probe(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
+        Ok(Response::new(Empty {}))
+    }
+}
+
+/// The answer of a service that has the capabilities with these numbers.
+pub(crate) fn capabilities(numbers: &[i32]) -> Response<pb::Capabilities> {
+    let one = |number: &i32| pb::Capability { rpc: Some(pb::CapabilityKind { number: *number }) };
+    Response::new(pb::Capabilities { capabilities: numbers.iter().map(one).collect() })
+}

@@ -1,0 +1,206 @@
+//! CSI's Node service.
+//!
+//! Staging makes a volume a device and mounts its file system; publishing binds that, or the device
+//! itself, into a pod's directory. The [devices](crate::devices) belong to another pod, so this one
+//! can be replaced at any time. What is staged and published is read from the kernel's mounts.
+
+mod allocation;
+mod format_record;
+mod mounter;
+mod volume;
+
+pub use crate::capability::FileSystem;
+pub use mounter::{Linux, Mount, Mounter};
+
+use crate::busy::Busy;
+use crate::capability::{Capability, is_migratable};
+use crate::identity::{Identity, capabilities};
+use crate::metrics::Metrics;
+use crate::names;
+use crate::status::{internal, required};
+use spline_rpc::csi::identity_server::IdentityServer;
+use spline_rpc::csi::node_server::{self, NodeServer};
+use spline_rpc::csi::{self as pb, Empty};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tonic::service::Routes;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+use volume::NodeVolume;
+
+const STAGE_UNSTAGE_VOLUME: i32 = 1;
+const GET_VOLUME_STATS: i32 = 2;
+const EXPAND_VOLUME: i32 = 3;
+const VOLUME_CONDITION: i32 = 4;
+const SINGLE_NODE_MULTI_WRITER: i32 = 5;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+/// What the service works with.
+pub struct NodeSettings {
+    /// The node's name.
+    pub name: String,
+    /// Most volumes that the scheduler may put here.
+    pub volumes_max: u16,
+    /// The link socket of the node's gateway.
+    pub gateway: PathBuf,
+    /// Leads to the data pod.
+    pub devices: Channel,
+    /// Mounts and formats.
+    pub mounter: Arc<dyn Mounter>,
+    /// Outlives this process, but not the node's boot.
+    pub runtime_dir: PathBuf,
+}
+
+/// The service.
+pub struct Node {
+    settings: Arc<NodeSettings>,
+    busy: Busy,
+    metrics: Metrics,
+}
+
+impl Node {
+    /// The services of a node, for a socket.
+    pub fn routes(settings: NodeSettings, metrics: Metrics) -> Routes {
+        let node = Self { settings: Arc::new(settings), busy: Busy::default(), metrics };
+        Routes::new(IdentityServer::new(Identity)).add_service(NodeServer::new(node))
+    }
+
+    fn volume(&self, id: &str) -> Result<NodeVolume, Status> {
+        let name = names::volume(id).ok_or_else(|| {
+            Status::not_found(format!("not the name of a volume of the cluster: name={id:?}"))
+        })?;
+        Ok(NodeVolume::new(Arc::clone(&self.settings), name))
+    }
+
+    /// Changes a volume. The work goes on if the caller gives up, and keeps the next call away.
+    async fn change<T: Send + 'static, F>(
+        &self,
+        operation: &'static str,
+        id: &str,
+        work: impl FnOnce(NodeVolume) -> F,
+    ) -> Answer<T>
+    where
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let (work, busy) = (work(self.volume(id)?), self.busy.enter(id)?);
+        let (metrics, id) = (self.metrics.clone(), id.to_owned());
+        let task = tokio::spawn(async move {
+            let _busy = busy;
+            let done = metrics.call(operation, work).await;
+            done.inspect(|_| tracing::info!(operation, volume = id, "done"))
+        });
+        task.await.map_err(internal)?
+    }
+}
+
+#[tonic::async_trait]
+impl node_server::Node for Node {
+    async fn node_get_capabilities(&self, _: Request<Empty>) -> Answer<pb::Capabilities> {
+        Ok(capabilities(&[
+            STAGE_UNSTAGE_VOLUME,
+            GET_VOLUME_STATS,
+            EXPAND_VOLUME,
+            VOLUME_CONDITION,
+            SINGLE_NODE_MULTI_WRITER,
+        ]))
+    }
+
+    async fn node_get_info(&self, _: Request<Empty>) -> Answer<pb::NodeInfo> {
+        Ok(Response::new(pb::NodeInfo {
+            node_id: self.settings.name.clone(),
+            max_volumes_per_node: self.settings.volumes_max.into(),
+        }))
+    }
+
+    async fn node_stage_volume(&self, request: Request<pb::StageRequest>) -> Answer<Empty> {
+        let asked = request.into_inner();
+        let id = required("volume_id", &asked.volume_id)?;
+        let staging = path("staging_target_path", &asked.staging_target_path)?;
+        let is_migratable = is_migratable(&asked.volume_context);
+        let capability = Capability::check(asked.volume_capability.as_ref(), is_migratable)?;
+
+        self.change("NodeStageVolume", id, |volume| async move {
+            volume.stage(&staging, &capability).await.map(|()| Empty {})
+        })
+        .await
+    }
+
+    async fn node_unstage_volume(&self, request: Request<pb::PathRequest>) -> Answer<Empty> {
+        let asked = request.into_inner();
+        let id = required("volume_id", &asked.volume_id)?;
+        let staging = path("staging_target_path", &asked.path)?;
+
+        self.change("NodeUnstageVolume", id, |volume| async move {
+            volume.unstage(&staging).await.map(|()| Empty {})
+        })
+        .await
+    }
+
+    async fn node_publish_volume(&self, request: Request<pb::PublishRequest>) -> Answer<Empty> {
+        let asked = request.into_inner();
+        let id = required("volume_id", &asked.volume_id)?;
+        let target = path("target_path", &asked.target_path)?;
+        // Staging has refused what must not migrate.
+        let capability = Capability::check(asked.volume_capability.as_ref(), true)?;
+        let staging = path("staging_target_path", &asked.staging_target_path)
+            .map_err(|status| Status::failed_precondition(status.message()))?;
+
+        self.change("NodePublishVolume", id, |volume| async move {
+            volume.publish(&staging, &target, &capability, asked.readonly).await.map(|()| Empty {})
+        })
+        .await
+    }
+
+    async fn node_unpublish_volume(&self, request: Request<pb::PathRequest>) -> Answer<Empty> {
+        let asked = request.into_inner();
+        let id = required("volume_id", &asked.volume_id)?;
+        let target = path("target_path", &asked.path)?;
+
+        self.change("NodeUnpublishVolume", id, |volume| async move {
+            volume.unpublish(&target).await.map(|()| Empty {})
+        })
+        .await
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<pb::PathRequest>,
+    ) -> Answer<pb::VolumeStats> {
+        let asked = request.into_inner();
+        let id = required("volume_id", &asked.volume_id)?;
+        let at = resolved(Path::new(required("volume_path", &asked.path)?));
+        self.metrics.call("NodeGetVolumeStats", self.volume(id)?.stats(&at)).await
+    }
+
+    async fn node_expand_volume(
+        &self,
+        request: Request<pb::NodeExpandRequest>,
+    ) -> Answer<pb::NodeExpandResponse> {
+        let asked = request.into_inner();
+        let id = required("volume_id", &asked.volume_id)?;
+        let at = resolved(Path::new(required("volume_path", &asked.volume_path)?));
+        let least = asked.capacity_range.map_or(0, |range| range.required_bytes.max(0) as u64);
+
+        self.change("NodeExpandVolume", id, |volume| async move {
+            let size = volume.expand(&at, spline_types::ByteSize(least)).await?;
+            Ok(pb::NodeExpandResponse { capacity_bytes: size.0 as i64 })
+        })
+        .await
+    }
+}
+
+fn path(field: &str, text: &str) -> Result<PathBuf, Status> {
+    let path = Path::new(required(field, text)?);
+    if !path.is_absolute() {
+        return Err(Status::invalid_argument(format!("{field} must be absolute: path={text:?}")));
+    }
+    Ok(resolved(path))
+}
+
+/// The path as the kernel lists it among the mounts. Its last part is not looked at, because a file
+/// system that is mounted there may hang.
+fn resolved(path: &Path) -> PathBuf {
+    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+    parent.zip(path.file_name()).map_or_else(|| path.into(), |(parent, name)| parent.join(name))
+}

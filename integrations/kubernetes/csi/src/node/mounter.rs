@@ -1,0 +1,180 @@
+//! File systems and mounts, by Linux's usual programs.
+
+use crate::capability::FileSystem;
+use crate::program::{output, run, text};
+use crate::status::internal;
+use spline_nbd_device::Device;
+use spline_types::ByteSize;
+use std::path::{Path, PathBuf};
+use tokio::process::Command;
+use tonic::Status;
+
+/// The exit status of `blkid` that has recognised nothing, or could not read.
+const NOTHING_FOUND: i32 = 2;
+
+/// A file system on an NBD device, or such a device itself, at a path.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Mount {
+    /// Where it is.
+    pub path: PathBuf,
+    /// The device.
+    pub device: Device,
+    /// The type of its file system; `None` for the device itself.
+    pub file_system: Option<String>,
+    /// This mount refuses writes.
+    pub is_read_only: bool,
+    /// The file system refuses writes although this mount does not, as it does after an error.
+    pub is_aborted: bool,
+}
+
+/// What the node does with devices. Tests without root have their own.
+#[tonic::async_trait]
+pub trait Mounter: Send + Sync {
+    /// All mounts of NBD devices.
+    fn mounts(&self) -> Result<Vec<Mount>, Status>;
+    /// The size that the kernel knows.
+    fn size(&self, device: Device) -> ByteSize;
+    /// The type of what the device holds. `None` does not mean that it holds nothing.
+    async fn probe(&self, device: Device) -> Result<Option<String>, Status>;
+    /// Makes a file system, whatever the device holds.
+    async fn format(&self, device: Device, kind: FileSystem) -> Result<(), Status>;
+    /// Mounts a file system.
+    async fn mount(
+        &self,
+        device: Device,
+        kind: FileSystem,
+        flags: &[String],
+        at: &Path,
+    ) -> Result<(), Status>;
+    /// Makes a mounted file system, or a device, visible at another path too.
+    async fn bind(&self, source: &Path, at: &Path) -> Result<(), Status>;
+    /// Makes one mount refuse writes.
+    async fn make_read_only(&self, at: &Path) -> Result<(), Status>;
+    /// Ends the newest mount at a path.
+    async fn unmount(&self, at: &Path) -> Result<(), Status>;
+    /// Lets a mounted file system fill its device.
+    async fn grow(&self, device: Device, kind: FileSystem, at: &Path) -> Result<(), Status>;
+}
+
+/// The real one.
+#[derive(Debug)]
+pub struct Linux;
+
+#[tonic::async_trait]
+impl Mounter for Linux {
+    fn mounts(&self) -> Result<Vec<Mount>, Status> {
+        let table = std::fs::read("/proc/self/mountinfo").map_err(internal)?;
+        Ok(String::from_utf8_lossy(&table).lines().filter_map(mount_of).collect())
+    }
+
+    fn size(&self, device: Device) -> ByteSize {
+        ByteSize(device.taken().map_or(0, |connection| connection.size))
+    }
+
+    async fn probe(&self, device: Device) -> Result<Option<String>, Status> {
+        let mut blkid = Command::new("blkid");
+        blkid.args(["--probe", "--match-tag", "TYPE", "--output", "value", &device.to_string()]);
+        let output = output(&mut blkid).await?;
+        if output.status.code() == Some(NOTHING_FOUND) {
+            return Ok(None);
+        }
+        Ok(Some(text(&blkid, &output)?).filter(|found| !found.is_empty()))
+    }
+
+    /// With blocks of 4 KiB, which the cluster writes fastest. There is nothing to discard.
+    async fn format(&self, device: Device, kind: FileSystem) -> Result<(), Status> {
+        let flags: &[&str] = match kind {
+            FileSystem::Ext4 => &["-q", "-F", "-b", "4096", "-m", "0", "-E", "nodiscard"],
+            FileSystem::Xfs => &["-q", "-f", "-s", "size=4096", "-K"],
+        };
+        let mut mkfs = Command::new(format!("mkfs.{}", kind.as_str()));
+        run(mkfs.args(flags).arg(device.to_string())).await.map(drop)
+    }
+
+    async fn mount(
+        &self,
+        device: Device,
+        kind: FileSystem,
+        flags: &[String],
+        at: &Path,
+    ) -> Result<(), Status> {
+        let mut mount = Command::new("mount");
+        mount.args(["--no-mtab", "--types", kind.as_str()]);
+        // A clone has the UUID of its source, which may be mounted here too.
+        let nouuid = (kind == FileSystem::Xfs).then_some("nouuid");
+        for flag in flags.iter().map(String::as_str).chain(nouuid) {
+            mount.arg(format!("--options={flag}"));
+        }
+        run(mount.arg(device.to_string()).arg(at)).await.map(drop)
+    }
+
+    async fn bind(&self, source: &Path, at: &Path) -> Result<(), Status> {
+        run(Command::new("mount").args(["--no-mtab", "--bind"]).args([source, at])).await.map(drop)
+    }
+
+    async fn make_read_only(&self, at: &Path) -> Result<(), Status> {
+        let flags = ["--no-mtab", "--options=remount,bind,ro"];
+        run(Command::new("mount").args(flags).arg(at)).await.map(drop)
+    }
+
+    async fn unmount(&self, at: &Path) -> Result<(), Status> {
+        run(Command::new("umount").args(["--no-mtab", "--no-canonicalize"]).arg(at)).await.map(drop)
+    }
+
+    async fn grow(&self, device: Device, kind: FileSystem, at: &Path) -> Result<(), Status> {
+        match kind {
+            FileSystem::Ext4 => run(Command::new("resize2fs").arg(device.to_string())).await,
+            FileSystem::Xfs => run(Command::new("xfs_growfs").arg("-d").arg(at)).await,
+        }
+        .map(drop)
+    }
+}
+
+/// Reads `id parent major:minor root path options … - type source options`.
+fn mount_of(line: &str) -> Option<Mount> {
+    let (own, shared) = line.split_once(" - ")?;
+    let [_, _, _, root, path, options, ..] = own.split(' ').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let [kind, source, shared_options] = shared.split(' ').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+
+    let is_device = matches!(kind, "devtmpfs" | "tmpfs");
+    let device = if is_device { root.strip_prefix('/')? } else { source }.parse().ok()?;
+    let is_read_only = |options: &str| options.split(',').any(|option| option == "ro");
+    // The backslash comes last, or it would make new escapes.
+    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
+    Some(Mount {
+        path: escapes
+            .iter()
+            .fold(path.to_owned(), |path, (from, to)| path.replace(from, to))
+            .into(),
+        device,
+        file_system: (!is_device).then(|| kind.to_owned()),
+        is_read_only: is_read_only(options),
+        is_aborted: is_read_only(shared_options) && !is_read_only(options),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_systems_and_bound_devices_are_found() {
+        let files = mount_of("31 24 43:0 / /a\\040b rw,noatime shared:5 - ext4 /dev/nbd0 ro");
+        let files = files.expect("a mount");
+        assert_eq!((files.path, files.device), ("/a b".into(), Device(0)));
+        assert_eq!((files.is_read_only, files.is_aborted), (false, true));
+
+        let raw = mount_of("32 24 0:5 /nbd12 /c ro - devtmpfs udev rw,size=1k").expect("a mount");
+        assert_eq!((raw.device, raw.file_system, raw.is_read_only), (Device(12), None, true));
+
+        for other in
+            ["1 0 0:5 / /dev rw - devtmpfs udev rw", "2 1 8:1 /nbd0 /d rw - xfs /dev/sda rw"]
+        {
+            assert_eq!(mount_of(other), None);
+        }
+    }
+}

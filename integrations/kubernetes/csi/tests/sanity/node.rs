@@ -1,0 +1,283 @@
+//! The Node service.
+
+use crate::controller::numbers;
+use crate::rig::{GIB, Rig, block, create, files, id, range, refused};
+use spline_rpc::csi::{self as pb, Empty, Mode};
+use std::path::Path;
+use tonic::Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
+use tonic::Status;
+
+/// One volume, as the kubelet uses it.
+#[derive(Clone)]
+struct Use<'a> {
+    rig: &'a Rig,
+    volume: String,
+    capability: Option<pb::VolumeCapability>,
+    staging: String,
+    target: String,
+    readonly: bool,
+}
+
+impl<'a> Use<'a> {
+    async fn new(
+        rig: &'a Rig,
+        name: &str,
+        capability: pb::VolumeCapability,
+    ) -> Result<Self, Status> {
+        let (staging, target) = (rig.path(&format!("{name} staging")), rig.path(name));
+        let (volume, capability) = (rig.volume(name).await?, Some(capability));
+        Ok(Self { rig, volume, capability, staging, target, readonly: false })
+    }
+
+    fn at(&self, path: &str) -> pb::PathRequest {
+        pb::PathRequest { volume_id: self.volume.clone(), path: path.into() }
+    }
+
+    async fn stage(&self) -> Result<(), Status> {
+        let request = pb::StageRequest {
+            volume_id: self.volume.clone(),
+            staging_target_path: self.staging.clone(),
+            volume_capability: self.capability.clone(),
+            ..Default::default()
+        };
+        self.rig.node().node_stage_volume(request).await.map(drop)
+    }
+
+    async fn publish(&self) -> Result<(), Status> {
+        let request = pb::PublishRequest {
+            volume_id: self.volume.clone(),
+            staging_target_path: self.staging.clone(),
+            target_path: self.target.clone(),
+            volume_capability: self.capability.clone(),
+            readonly: self.readonly,
+        };
+        self.rig.node().node_publish_volume(request).await.map(drop)
+    }
+
+    async fn unpublish(&self) -> Result<(), Status> {
+        self.rig.node().node_unpublish_volume(self.at(&self.target)).await.map(drop)
+    }
+
+    async fn unstage(&self) -> Result<(), Status> {
+        self.rig.node().node_unstage_volume(self.at(&self.staging)).await.map(drop)
+    }
+
+    async fn stats(&self) -> Result<pb::VolumeStats, Status> {
+        Ok(self.rig.node().node_get_volume_stats(self.at(&self.target)).await?.into_inner())
+    }
+
+    async fn expand(&self, at: &str) -> Result<i64, Status> {
+        let request = pb::NodeExpandRequest {
+            volume_id: self.volume.clone(),
+            volume_path: at.into(),
+            capacity_range: range(GIB, 0),
+            ..Default::default()
+        };
+        Ok(self.rig.node().node_expand_volume(request).await?.get_ref().capacity_bytes)
+    }
+
+    #[track_caller]
+    fn assert_nothing_is_left(&self) {
+        let state = self.rig.machine.state();
+        assert!(state.devices.is_empty() && state.mounts.is_empty(), "{state:?}");
+        assert!(!Path::new(&self.target).exists());
+    }
+}
+
+fn ext4() -> pb::VolumeCapability {
+    files("ext4", Mode::SingleNodeWriter)
+}
+
+#[tokio::test]
+async fn calls_that_lack_something_are_refused() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    assert_eq!(numbers(rig.node().node_get_capabilities(Empty {}).await?), [1, 2, 3, 4, 5]);
+    let info = rig.node().node_get_info(Empty {}).await?.into_inner();
+    assert_eq!((&*info.node_id, info.max_volumes_per_node), ("node1", 7));
+
+    let good = Use::new(&rig, "a", ext4()).await?;
+    let bad = Use { volume: String::new(), ..good.clone() };
+    for result in
+        [bad.stage().await, bad.publish().await, bad.unpublish().await, bad.unstage().await]
+    {
+        refused(result, InvalidArgument, "volume_id");
+    }
+    refused(bad.stats().await, InvalidArgument, "volume_id");
+    refused(bad.expand(&bad.target).await, InvalidArgument, "volume_id");
+
+    let bad = Use { staging: String::new(), target: String::new(), ..good.clone() };
+    for result in
+        [bad.stage().await, bad.publish().await, bad.unpublish().await, bad.unstage().await]
+    {
+        refused(result, InvalidArgument, "target_path");
+    }
+    refused(bad.stats().await, InvalidArgument, "volume_path");
+    refused(bad.expand("").await, InvalidArgument, "volume_path");
+
+    let bad = Use { capability: None, ..good.clone() };
+    refused(bad.stage().await, InvalidArgument, "volume_capability");
+    refused(bad.publish().await, InvalidArgument, "volume_capability");
+    let bad = Use { capability: Some(block(Mode::MultiNodeMultiWriter)), ..good.clone() };
+    refused(bad.stage().await, InvalidArgument, "migratable");
+    refused(Use { volume: "file:/etc/a".into(), ..good.clone() }.stage().await, NotFound, "file:");
+
+    refused(good.publish().await, FailedPrecondition, "stage");
+    refused(good.stats().await, NotFound, "k8s/a");
+    refused(good.expand("some/path").await, NotFound, "k8s/a");
+    good.assert_nothing_is_left();
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_call_of_a_volumes_life_can_be_repeated() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    rig.machine.state().size = GIB as u64;
+    let single = Mode::SingleNodeSingleWriter;
+    for (name, capability, mounts) in
+        [("files", files("xfs", single), 2), ("raw", block(single), 1)]
+    {
+        let used = Use { readonly: true, ..Use::new(&rig, name, capability).await? };
+        for _ in 0..2 {
+            used.stage().await?;
+            assert_eq!(used.expand(&used.staging).await?, GIB);
+        }
+        for _ in 0..2 {
+            used.publish().await?;
+            assert_eq!(used.expand(&used.target).await?, GIB);
+        }
+        assert_eq!(rig.machine.state().mounts.len(), mounts);
+
+        let stats = used.stats().await?;
+        assert!(stats.usage.len() == mounts && stats.usage[0].total > 0, "{stats:?}");
+        assert!(stats.volume_condition.is_some_and(|condition| !condition.abnormal));
+        let second = Use { target: rig.path("second"), ..used.clone() };
+        refused(second.stats().await, NotFound, "second");
+        refused(second.expand(&second.target).await, NotFound, "second");
+        refused(second.publish().await, FailedPrecondition, "one pod");
+        refused(
+            Use { readonly: false, ..used.clone() }.publish().await,
+            AlreadyExists,
+            "read-only",
+        );
+        refused(used.unstage().await, FailedPrecondition, "still mounted");
+
+        for _ in 0..2 {
+            used.unpublish().await?;
+        }
+        for _ in 0..2 {
+            used.unstage().await?;
+        }
+        used.assert_nothing_is_left();
+    }
+    let state = rig.machine.state();
+    assert_eq!((state.formats, state.growths), (1, 6));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_call_that_ends_at_any_point_is_finished_by_the_next() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    for point in 0.. {
+        let used = Use { readonly: true, ..Use::new(&rig, &format!("v{point}"), ext4()).await? };
+        rig.machine.state().fails_in = Some(point);
+
+        if used.stage().await.is_err() {
+            used.stage().await?;
+        }
+        if used.publish().await.is_err() {
+            used.publish().await?;
+        }
+        let read_only = Vec::from_iter(rig.machine.state().mounts.iter().map(|it| it.is_read_only));
+        assert_eq!(read_only, [false, true], "{point}");
+        if used.unpublish().await.is_err() {
+            used.unpublish().await?;
+        }
+        if used.unstage().await.is_err() {
+            used.unstage().await?;
+        }
+
+        used.assert_nothing_is_left();
+        if rig.machine.state().fails_in.take().is_some() {
+            assert_eq!(point, 18, "before and after each of nine steps");
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_an_unwritten_volume_or_an_unfinished_format_is_formatted() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let formats = || rig.machine.state().formats;
+
+    // Nothing is recognised on it, as after a failed read. So it is with its clone.
+    let written = Use::new(&rig, "written", ext4()).await?;
+    rig.write(&written.volume)?;
+    let source = Some(pb::ContentSource { volume: Some(id(&written.volume)), snapshot: None });
+    let clone = pb::CreateVolumeRequest { volume_content_source: source, ..create("clone", GIB) };
+    let clone = Use { volume: rig.create(clone).await?.volume_id, ..written.clone() };
+    for used in [&written, &clone] {
+        refused(used.stage().await, FailedPrecondition, "not formatted");
+        used.unstage().await?;
+    }
+    rig.machine.state().file_systems.insert(written.volume.clone(), "xfs".into());
+    refused(written.stage().await, FailedPrecondition, "found=xfs");
+    written.unstage().await?;
+    assert_eq!(formats(), 0);
+
+    // The format is interrupted after its first write. Either call finishes it.
+    let interrupted = async |name| {
+        let used = Use::new(&rig, name, ext4()).await?;
+        rig.machine.state().fails_in = Some(2);
+        assert!(used.stage().await.is_err());
+        rig.write(&used.volume).map(|()| used)
+    };
+    let again = interrupted("again").await?;
+    again.stage().await?;
+    again.unstage().await?;
+    again.stage().await?;
+    again.unstage().await?;
+    assert_eq!(formats(), 1);
+    interrupted("given-up").await?.unstage().await?;
+    assert_eq!(formats(), 2);
+
+    // Another node has had the volume since.
+    let fenced = interrupted("fenced").await?;
+    rig.machine.state().is_fenced = true;
+    refused(fenced.stage().await, FailedPrecondition, "not formatted");
+    let disconnected = interrupted("disconnected").await?;
+    rig.machine.state().devices.clear();
+    refused(disconnected.stage().await, FailedPrecondition, "not formatted");
+    assert_eq!(formats(), 2);
+
+    // To be opened and read is not to be written. One block at the far end is.
+    let large = Use { volume: rig.create(create("large", 20 * GIB)).await?.volume_id, ..written };
+    rig.qemu_io(&large.volume, "read 0 4k")?;
+    large.stage().await?;
+    large.unstage().await?;
+    rig.machine.state().file_systems.clear();
+    rig.qemu_io(&large.volume, &format!("write {} 512", 20 * GIB - 512))?;
+    refused(large.stage().await, FailedPrecondition, "not formatted");
+    assert_eq!(formats(), 3);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_fenced_volume_is_reported_and_not_given_to_another_pod() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let used = Use::new(&rig, "a", files("", Mode::SingleNodeMultiWriter)).await?;
+    used.stage().await?;
+    used.publish().await?;
+
+    rig.machine.state().is_fenced = true;
+    let condition = used.stats().await?.volume_condition.unwrap_or_default();
+    assert!(condition.abnormal && condition.message.contains("another node"), "{condition:?}");
+    let second = Use { target: rig.path("second"), ..used.clone() };
+    refused(second.stage().await, FailedPrecondition, "another node");
+    refused(second.publish().await, FailedPrecondition, "another node");
+
+    used.unpublish().await?;
+    used.unstage().await?;
+    used.assert_nothing_is_left();
+    Ok(())
+}

@@ -1,0 +1,96 @@
+{{/* Names are fixed, because a Kubernetes cluster can have the driver only once. */}}
+
+{{/* The head of an object's metadata. Takes the root and the component. */}}
+{{- define "spline.meta" -}}
+{{- $root := index . 0 -}}
+name: spline-{{ index . 1 }}
+labels:
+  {{- include "spline.selector" (index . 1) | nindent 2 }}
+  app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
+{{- end }}
+
+{{- define "spline.selector" -}}
+app.kubernetes.io/name: spline
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+
+{{- define "spline.container" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+command: [spline-csi]
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{- define "spline.ready" -}}
+startupProbe:
+  exec:
+    command: [test, -e, /tmp/ready]
+  periodSeconds: 5
+  timeoutSeconds: 30
+  # A restart would not make it ready sooner.
+  failureThreshold: 100000000
+{{- end }}
+
+{{- define "spline.env" -}}
+env:
+  - name: NODE
+    valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  - name: POD
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - name: ADDRESS
+    valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+{{- end }}
+
+{{- define "spline.unprivileged" -}}
+securityContext:
+  runAsUser: 65534
+  runAsGroup: 65534
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{/* Sockets and the state of devices. Apart from that of a gateway outside of Kubernetes. */}}
+{{- define "spline.runVolume" -}}
+- name: run
+  hostPath: {path: /run/spline-kubernetes, type: DirectoryOrCreate}
+{{- end }}
+
+{{- define "spline.controllerTolerations" -}}
+tolerations:
+  {{- with .Values.controller.tolerations }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+  # Leaves a dead node sooner than after five minutes.
+  {{- range list "unreachable" "not-ready" }}
+  - {key: node.kubernetes.io/{{ . }}, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+  {{- end }}
+{{- end }}
+
+{{/* A service account and its rights. Takes the root, the component, and both lists of rules. */}}
+{{- define "spline.account" -}}
+{{- $root := index . 0 -}}
+{{- $component := index . 1 -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "spline.meta" . | nindent 2 }}
+{{- range $kind, $rules := dict "ClusterRole" (index . 2) "Role" (index . 3) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}
+metadata:
+  {{- include "spline.meta" (list $root $component) | nindent 2 }}
+rules:
+{{ $rules }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+metadata:
+  {{- include "spline.meta" (list $root $component) | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: spline-{{ $component }}}
+subjects:
+  - {kind: ServiceAccount, name: spline-{{ $component }}, namespace: {{ $root.Release.Namespace | quote }}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,119 @@
+{{- if .Values.storage.nodes }}
+{{- $storage := .Values.storage }}
+{{- if lt (len $storage.nodes) (int (max $storage.replicas $storage.metadataServers)) }}
+{{- fail (printf "storage.nodes has %d, fewer than storage.replicas or storage.metadataServers: add nodes, or set both to 1 for a test without redundancy" (len $storage.nodes)) }}
+{{- end }}
+# The first node writes the controller's token here. It outlives the release, and so tells a later
+# installation that the cluster exists.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "spline.meta" (list . "token") | nindent 2 }}
+  annotations:
+    helm.sh/resource-policy: keep
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "spline.meta" (list . "storage") | nindent 2 }}
+data:
+  nodes: |
+    {{- range $at, $name := $storage.nodes }}
+    {{ $name }} {{ lt $at (int $storage.metadataServers) | ternary "mds" "chunkserver" }}
+    {{- end }}
+  mds.toml: |
+    replicas = {{ $storage.replicas }}
+    trash_time = {{ $storage.trashTime | quote }}
+    {{- .Values.config.mds | nindent 4 }}
+  chunkserver.toml: {{ .Values.config.chunkserver | quote }}
+  api.toml: {{ .Values.config.api | quote }}
+  {{- if not $storage.workerSecret }}
+  worker.toml: ""
+  {{- end }}
+---
+# One node at a time is replaced, and its new pod is ready only when the cluster is healthy again.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "spline.meta" (list . "storage") | nindent 2 }}
+spec:
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 1}
+  selector:
+    matchLabels:
+      {{- include "spline.selector" "storage" | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "spline.selector" "storage" | nindent 8 }}
+      annotations:
+        checksum/config: {{ list (omit .Values.config "gateway") $storage.trashTime $storage.metadataServers | toJson | sha256sum | quote }}
+    spec:
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      serviceAccountName: spline-storage
+      priorityClassName: system-node-critical
+      hostNetwork: true
+      dnsPolicy: Default
+      terminationGracePeriodSeconds: 120
+      tolerations: {{ toJson $storage.tolerations }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              {{- range $storage.nodes }}
+              - matchFields: [{key: metadata.name, operator: In, values: [{{ quote . }}]}]
+              {{- end }}
+      containers:
+        - name: storage
+          {{- include "spline.container" . | nindent 10 }}
+          {{- include "spline.ready" . | nindent 10 }}
+          {{- include "spline.env" . | nindent 10 }}
+          args:
+            - storage
+            - --node=$(NODE)
+            - --address=$(ADDRESS)
+            - --prefix={{ .Values.volumePrefix }}
+            - --host-prefix={{ .Values.hostPrefix }}
+            - --token-secret=spline-token
+            - --data-account=spline-data
+            - --storage-account=spline-storage
+            {{- range $at, $_ := $storage.disks }}
+            - --disk=/disks/{{ $at }}
+            {{- end }}
+            {{- if .Values.metrics }}
+            - --metrics-listen=0.0.0.0:9762
+            {{- end }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL], add: [CHOWN, DAC_OVERRIDE, FOWNER, IPC_LOCK]}
+            # The runtimes' default profiles forbid io_uring.
+            seccompProfile: {type: Unconfined}
+          resources: {{ toJson $storage.resources }}
+          volumeMounts:
+            - {name: run, mountPath: /run/spline}
+            - {name: state, mountPath: /var/lib/spline}
+            - {name: config, mountPath: /etc/spline, readOnly: true}
+            {{- range $at, $_ := $storage.disks }}
+            - {name: disk{{ $at }}, mountPath: /disks/{{ $at }}}
+            {{- end }}
+      volumes:
+        - name: run
+          emptyDir: {}
+        - name: state
+          hostPath:
+            path: {{ printf "%s/storage" .Values.nodes.stateDir | quote }}
+            type: DirectoryOrCreate
+        - name: config
+          projected:
+            defaultMode: 0600
+            sources:
+              - configMap: {name: spline-storage}
+              {{- with $storage.workerSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: worker.toml, path: worker.toml}]}
+              {{- end }}
+        {{- range $at, $path := $storage.disks }}
+        - name: disk{{ $at }}
+          hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,29 @@
+{{- if .Values.storage.nodes }}
+# An upgrade stops the first storage pod at once, so all others must be healthy before.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "spline.meta" (list . "upgrade-check") | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 0
+  activeDeadlineSeconds: 240
+  template:
+    spec:
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      automountServiceAccountToken: false
+      restartPolicy: Never
+      nodeSelector: {{ toJson .Values.nodes.selector }}
+      tolerations: {{ toJson .Values.controller.tolerations }}
+      containers:
+        - name: check
+          {{- include "spline.container" . | nindent 10 }}
+          {{- include "spline.unprivileged" . | nindent 10 }}
+          args: [check]
+          volumeMounts:
+            - {name: run, mountPath: /run/spline, readOnly: true}
+      volumes:
+        {{- include "spline.runVolume" . | nindent 8 }}
+{{- end }}

@@ -1,0 +1,81 @@
+# Set either external.mds or storage.nodes. docs/guides/kubernetes.md explains both.
+
+image:
+  # `make image` builds it. Push it to a registry, or import it on each node.
+  repository: spline
+  # Empty: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# A cluster outside of Kubernetes.
+external:
+  # Its metadata servers, such as [10.0.0.1:6700]. Also create the Secrets spline-token, with the
+  # key token, and spline-signer-tokens, with signer-token and join-token.
+  mds: []
+
+# A cluster on the nodes' disks.
+storage:
+  # The names of the nodes that store data. Add new ones at the end.
+  nodes: []
+  # So many of the first nodes also run a metadata server, a worker and the console.
+  metadataServers: 3
+  # Copies of the data, each on another node. Only for a new cluster.
+  replicas: 3
+  # How long a deleted volume can be restored.
+  trashTime: 1d
+  # Directories on each of those nodes: one for each disk, which you have mounted there. Add new
+  # ones at the end, because a disk's place in the list decides its port.
+  disks:
+    - /var/lib/spline-kubernetes/disk0
+  # A Secret with the key worker.toml, for the credentials of backup stores.
+  workerSecret: ""
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+  tolerations:
+    - operator: Exists
+
+# What the names of volumes, and of the nodes' hosts, begin with. Kubernetes clusters that share a
+# Spline cluster each need their own, and none may be the beginning of another. Never change them.
+volumePrefix: k8s/
+hostPrefix: k8s-
+
+# The nodes on which pods can use volumes. Each gets a data pod and a node plugin.
+nodes:
+  selector:
+    kubernetes.io/os: linux
+  tolerations:
+    - operator: Exists
+  kubeletDir: /var/lib/kubelet
+  # For keys and metadata. It must outlive a reboot.
+  stateDir: /var/lib/spline-kubernetes
+  volumesMax: 128
+  # RollingUpdate replaces the data pods node by node. With OnDelete you choose the time.
+  dataUpdateStrategy: RollingUpdate
+  # Set no memory limit: volumes pause while a data pod that was killed starts again.
+  dataResources:
+    requests: {cpu: 100m, memory: 128Mi}
+  pluginResources:
+    requests: {cpu: 10m, memory: 32Mi}
+
+controller:
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+  tolerations: []
+
+# By name. Each may have default, reclaimPolicy, volumeBindingMode, mountOptions and parameters.
+storageClasses:
+  spline:
+    default: false
+    reclaimPolicy: Delete
+    parameters: {}
+
+# Further lines for the servers' TOML files, see docs/reference/configuration.md.
+config:
+  gateway: ""
+  mds: ""
+  chunkserver: ""
+  api: ""
+
+# Serve the driver's metrics at ports 9760 to 9762. Data and storage pods use the node's network.
+metrics: false

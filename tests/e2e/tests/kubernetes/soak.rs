@@ -1,0 +1,9 @@
+//! All tests of this program: they need root, and take minutes.
+
+mod chart;
+mod claims;
+mod failover;
+mod objects;
+mod replacement;
+mod snapshots;
+mod storage;
