@@ -213,7 +213,8 @@ impl Cluster {
         Ok(at)
     }
 
-    /// The id of a chunkserver, as soon as it is up.
+    /// The id of a chunkserver, as soon as it is up and has reported. It counts as up from its
+    /// registration on, but commands about disks and pools need its first heartbeat.
     ///
     /// # Errors
     /// If it is not.
@@ -222,7 +223,7 @@ impl Cluster {
             Ok(self
                 .status()?
                 .server(chunkserver)
-                .filter(|server| server.state == "up")
+                .filter(|server| server.state == "up" && server.has_reported)
                 .map(|server| server.id))
         })
     }
@@ -326,6 +327,20 @@ impl Cluster {
         Ok((process, socket))
     }
 
+    /// Restarts the gateway, so that it also serves files in the cluster's directory and has `more`
+    /// at the end of its config.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn with_files(mut self, more: &str) -> anyhow::Result<Self> {
+        let config = self.dir().join("gateway.toml");
+        let text = std::fs::read_to_string(&config)?;
+        std::fs::write(config, format!("file_roots = [{:?}]\n{text}\n{more}", self.dir()))?;
+        self.gateway.restart()?;
+        wait_until("the gateway", START_LIMIT, || self.spline(&["gateway", "status"]).map(Some))?;
+        Ok(self)
+    }
+
     /// Starts a metadata server of another cluster, which assigns the same ids. Returns it and its
     /// address.
     ///
@@ -414,6 +429,7 @@ impl Cluster {
                     id: server["id"].as_u64().unwrap_or(0),
                     number: self.number_of(server["address"].as_str().unwrap_or_default()),
                     state: server["state"].as_str().unwrap_or_default().to_owned(),
+                    has_reported: server["capacity_bytes"].as_u64() > Some(0),
                     full: server["full"].as_bool().unwrap_or(false),
                     heard: Duration::from_millis(
                         server["last_heartbeat_ms"].as_u64().unwrap_or(u64::MAX),
@@ -541,6 +557,8 @@ pub struct Server {
     pub number: Option<usize>,
     /// up, down or gone.
     pub state: String,
+    /// The leader of the metadata has had a heartbeat from it.
+    pub has_reported: bool,
     /// It has no room for another chunk.
     pub full: bool,
     /// Time since it last reported.
