@@ -58,6 +58,10 @@ pub struct Volume {
     pub protected: bool,
     /// The wrapping key of an encrypted volume; empty if it is plain.
     pub key: String,
+    /// Where it has moved; its own content is stale then. Otherwise empty.
+    pub moved_to: String,
+    /// The source of a move to it that is not finished. Otherwise empty.
+    pub moving_from: String,
 }
 
 /// What a new volume gets, however it is made.
@@ -188,6 +192,7 @@ impl MdsClient {
     /// As [`Self::understood`], for a new volume.
     pub(crate) async fn attributes(&self, new: &Attributes) -> Result<(String, Vec<String>, bool)> {
         if new.encrypt {
+            // Fails for an older server, which would ignore the wish and store plain data.
             self.keys().await?;
         }
         let (pool, labels) = self.understood(new.pool.as_ref(), &new.labels).await?;
@@ -356,6 +361,8 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         labels: pb.labels.into_iter().collect(),
         protected: pb.protected,
         key: pb.key,
+        moved_to: pb.moved_to,
+        moving_from: pb.moving_from,
         rollback: pb.rollback.map(rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,

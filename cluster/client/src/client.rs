@@ -16,7 +16,8 @@ use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::metadata_leader::Leader;
 use spline_types::{
-    ChunkserverId, CopysetId, Epoch, Fault, OnUnavailable, SegmentIndex, VolumeId, VolumeName,
+    ChunkserverId, CopysetId, Epoch, Fault, MoveRecord, OnUnavailable, SegmentIndex, VolumeId,
+    VolumeName,
 };
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -215,6 +216,19 @@ impl ClusterClient {
     /// `Refused`, `Unreachable`.
     pub async fn close_session(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
         self.shared.network.mds.close(volume, epoch).await
+    }
+
+    /// Replaces what the volume of a session remembers of moves, if that is `previous`.
+    ///
+    /// # Errors
+    /// `Refused`. After `Unreachable` it may still take effect, until the next session begins.
+    pub async fn record_move(
+        &self,
+        session: (VolumeId, Epoch),
+        previous: &MoveRecord,
+        record: &MoveRecord,
+    ) -> Result<(), MetaError> {
+        self.shared.network.mds.record_move(session, previous, record).await
     }
 
     /// Allocates a segment, unless it is allocated already. Returns the copysets of its chunks, in

@@ -6,7 +6,7 @@ use crate::keyring::UnlockedKey;
 use spline_keys::{KeyError, WrappedKey};
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
-    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, OnUnavailable, SegmentIndex,
+    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, MoveRecord, OnUnavailable, SegmentIndex,
     Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
@@ -34,6 +34,9 @@ pub enum MetaError {
         /// Its words.
         message: String,
     },
+    /// The volume has moved.
+    #[error("the volume has moved; spline volume info shows its new name")]
+    Moved(VolumeId, MoveRecord),
     /// The metadata server refused the call.
     #[error("{message} (mds={address})")]
     Refused {
@@ -82,7 +85,7 @@ impl MetaError {
     /// The fault of a request that fails with this error.
     pub fn fault(&self) -> Fault {
         match self {
-            Self::NotFound { .. } | Self::Replaced { .. } => Fault::Fenced,
+            Self::NotFound { .. } | Self::Replaced { .. } | Self::Moved(..) => Fault::Fenced,
             Self::Refused { fault, .. } => *fault,
             Self::Unreachable { .. } | Self::OtherCluster { .. } | Self::Key(_) => {
                 Fault::Unavailable(Unavailable::Unreachable)
@@ -104,6 +107,8 @@ pub struct SessionOptions {
     pub known: Option<VolumeId>,
     /// Refused unless this is the volume's newest session.
     pub newest: Option<Epoch>,
+    /// Open the volume although it has moved.
+    pub ignores_redirect: bool,
 }
 
 /// A newly opened session.
@@ -139,6 +144,8 @@ pub struct OpenedSession {
     pub layers: Arc<[Layer]>,
     /// The key of an encrypted volume.
     pub key: Option<UnlockedKey>,
+    /// What it remembers of moves.
+    pub move_record: MoveRecord,
 }
 
 /// The snapshot that is to be opened.

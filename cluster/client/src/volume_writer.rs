@@ -75,6 +75,12 @@ impl ClusterClient {
             return Err(MetaError::Refused { address, fault, message });
         }
 
+        if let Err(message) = opened.move_record.ensure_valid(name) {
+            self.close_session(opened.volume, opened.epoch).await?;
+            let address = self.config().mds.join(",");
+            return Err(MetaError::Refused { address, fault: Fault::ReadOnly, message });
+        }
+
         client.follow_eras();
         Ok(VolumeWriter {
             client,

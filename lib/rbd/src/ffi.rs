@@ -93,6 +93,7 @@ functions! {
     rados_notify2: fn(
         Handle, *const c_char, *const c_char, c_int, u64, *mut *mut c_char, *mut size_t
     ) -> c_int;
+    rbd_create: fn(Handle, *const c_char, u64, *mut c_int) -> c_int;
     rbd_open: fn(Handle, *const c_char, *mut Handle, *const c_char) -> c_int;
     rbd_open_read_only: fn(Handle, *const c_char, *mut Handle, *const c_char) -> c_int;
     rbd_close: fn(Handle) -> c_int;

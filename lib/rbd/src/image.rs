@@ -84,8 +84,24 @@ unsafe impl Send for Image {}
 // SAFETY: as above.
 unsafe impl Sync for Image {}
 
-/// Destroys a pool's handle if opening an image fails.
+/// The handle of a pool, until an image owns it.
 struct Io(&'static Functions, Handle);
+
+impl Io {
+    fn of(client: &Client, name: &ImageName) -> Result<Self, RbdError> {
+        let functions = client.functions;
+        let (pool, namespace) = (text(&name.pool)?, text(&name.namespace)?);
+
+        let mut io = ptr::null_mut();
+        // SAFETY: the client is connected, and the call writes the handle.
+        let created =
+            unsafe { (functions.rados_ioctx_create)(client.rados, pool.as_ptr(), &raw mut io) };
+        checked("rados_ioctx_create", created.into())?;
+        // SAFETY: nobody else uses the handle yet.
+        unsafe { (functions.rados_ioctx_set_namespace)(io, namespace.as_ptr()) };
+        Ok(Self(functions, io))
+    }
+}
 
 impl Drop for Io {
     fn drop(&mut self) {
@@ -95,6 +111,18 @@ impl Drop for Io {
 }
 
 impl Image {
+    /// Creates an image with the defaults of Ceph's configuration.
+    ///
+    /// # Errors
+    /// `EXIST` if there is one; otherwise as [`open`](Self::open).
+    pub fn create(client: &Client, name: &ImageName, bytes: u64) -> Result<(), RbdError> {
+        let (io, image) = (Io::of(client, name)?, text(&name.image)?);
+        let mut order = 0;
+        // SAFETY: the text outlives the call, which writes the order. 0 means the default.
+        let created = unsafe { (io.0.rbd_create)(io.1, image.as_ptr(), bytes, &raw mut order) };
+        checked("rbd_create", created.into()).map(drop)
+    }
+
     /// Opens an image or a snapshot. With `read_only`, no right to write is needed, but changes of
     /// the image are not noticed.
     ///
@@ -103,22 +131,13 @@ impl Image {
     /// open it.
     pub fn open(client: Arc<Client>, name: &ImageName, read_only: bool) -> Result<Self, RbdError> {
         let functions = client.functions;
-        let (pool, namespace, image) =
-            (text(&name.pool)?, text(&name.namespace)?, text(&name.image)?);
+        let image = text(&name.image)?;
         let snapshot = name.snapshot.as_deref().map(text).transpose()?;
 
         let changed = eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC);
         let changed = changed.map_err(|errno| RbdError::Call { call: "eventfd", errno })?;
 
-        let mut io = ptr::null_mut();
-        // SAFETY: the client is connected, and the call writes the handle.
-        let created =
-            unsafe { (functions.rados_ioctx_create)(client.rados, pool.as_ptr(), &raw mut io) };
-        checked("rados_ioctx_create", created.into())?;
-        let io = Io(functions, io);
-        // SAFETY: nobody else uses the handle yet.
-        unsafe { (functions.rados_ioctx_set_namespace)(io.1, namespace.as_ptr()) };
-
+        let io = Io::of(&client, name)?;
         let snapshot = snapshot.as_ref().map_or(ptr::null(), |name| name.as_ptr());
         let mut handle = ptr::null_mut();
         let (call, open) = if read_only {

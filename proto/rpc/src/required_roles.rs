@@ -181,6 +181,7 @@ pub const RIGHTS: &[Right] = &[
         "stop waiting for a volume as a gateway",
     ),
     right("spline.mds.v1.Sessions/TakeOver", Role::Gateway, "take a volume over as a gateway"),
+    right("spline.mds.v1.Sessions/RecordMove", Role::Gateway, "move a volume as a gateway"),
     scoped("spline.mds.v1.Tasks/List", Role::Reader, "list tasks"),
     scoped("spline.mds.v1.Tasks/Get", Role::Reader, "look at a task"),
     scoped("spline.mds.v1.Tasks/Flatten", Role::Admin, "flatten a clone"),
@@ -217,6 +218,10 @@ pub const RIGHTS: &[Right] = &[
     right("spline.gateway.v1.Gateway/CloseVolume", Role::Admin, "close a volume of the gateway"),
     right("spline.gateway.v1.Gateway/TakeOver", Role::Admin, "take a volume over"),
     right("spline.gateway.v1.Gateway/Upgrade", Role::Admin, "upgrade the gateway"),
+    right("spline.gateway.v1.Gateway/Locate", Role::Admin, "open a volume to describe it"),
+    right("spline.gateway.v1.Gateway/StartMove", Role::Admin, "move a volume"),
+    right("spline.gateway.v1.Gateway/CancelMove", Role::Admin, "cancel a move"),
+    right("spline.gateway.v1.Gateway/ForgetMove", Role::Admin, "forget that a volume has moved"),
 ];
 
 /// The entry for the path of a request.

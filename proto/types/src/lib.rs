@@ -16,6 +16,7 @@ mod ids;
 mod labels;
 mod level;
 pub mod limits;
+mod move_record;
 mod number_with_unit;
 mod pool;
 mod range;
@@ -35,6 +36,7 @@ pub use ids::{
 };
 pub use labels::{LabelChange, LabelSelector, Labels};
 pub use level::{ClusterLevel, Level, Versions};
+pub use move_record::{DiskTraits, MoveId, MoveRecord, Origin, Redirect};
 pub use pool::{DiskClass, PoolName};
 pub use range::{ByteRange, ChunkRange, Extent};
 pub use request::{BlockOp, BlockRequest, Completion};

@@ -28,8 +28,8 @@ use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, OnUnavailable,
-    SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, MoveRecord,
+    OnUnavailable, SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use std::collections::HashMap;
@@ -123,6 +123,10 @@ impl Mds {
         let told = (request.history, request.revision);
         let (from, mut reply) = ask(request.clone()).await?;
         let bad = |what| MetaError::BadReply { address: from.address.clone(), what };
+        if reply.moved_id != 0 {
+            let record = reply.move_record.parse().map_err(bad)?;
+            return Err(MetaError::Moved(VolumeId::new(reply.moved_id), record));
+        }
         let key = self.unlock(wrapped_key(&reply.wrapped_key).map_err(bad)?).await?;
 
         let mut from = from;
@@ -153,7 +157,7 @@ impl Mds {
         gateway: &str,
         options: SessionOptions,
     ) -> pb::OpenSessionRequest {
-        let SessionOptions { force, resumes, known, newest } = options;
+        let SessionOptions { force, resumes, known, newest, ignores_redirect } = options;
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
             volume: volume.as_str().into(),
@@ -167,6 +171,7 @@ impl Mds {
             history,
             revision,
             unlocked: Some(0),
+            ignores_redirect,
         }
     }
 
@@ -287,6 +292,21 @@ impl Mds {
         .await?;
         self.given_back.store(true, Ordering::Release);
         Ok(())
+    }
+
+    pub(crate) async fn record_move(
+        &self,
+        (volume, epoch): (VolumeId, Epoch),
+        previous: &MoveRecord,
+        record: &MoveRecord,
+    ) -> Result<(), MetaError> {
+        let request = pb::RecordMoveRequest {
+            session: Some(session_ref(volume, epoch)),
+            previous: previous.to_string(),
+            record: record.to_string(),
+        };
+        let send = |channel, request| async move { sessions(channel).record_move(request).await };
+        self.ask("record_move", request, send).await.map(drop).map_err(explained("a move"))
     }
 
     pub(crate) async fn allocate(
@@ -436,6 +456,19 @@ fn refused(address: &str, status: &Status) -> MetaError {
     }
 }
 
+/// Gives the remedy if the server does not know the call that `what` needs.
+fn explained(what: &str) -> impl Fn(MetaError) -> MetaError {
+    move |mut error| {
+        if let MetaError::Refused { fault: Fault::Unsupported, message, .. } = &mut error {
+            *message = format!(
+                "{what} needs a newer metadata server: upgrade all servers, then run `spline \
+                 cluster upgrade`"
+            );
+        }
+        error
+    }
+}
+
 async fn resolve(address: &str) -> Option<SocketAddr> {
     match address.parse() {
         Ok(address) => Some(address),
@@ -474,6 +507,7 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         era: Era::new(reply.era).max(Era::FIRST),
         layers: eras::layers_of(reply.layers)?,
         key: None,
+        move_record: reply.move_record.parse()?,
     })
 }
 

@@ -381,6 +381,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let cluster = ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
     let volume = cluster.session(&OpenedSession {
         key: None,
+        move_record: Default::default(),
         name: "disk".to_owned(),
         history: 0,
         volume: VolumeId::new(1),

@@ -13,11 +13,14 @@ use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, no_such_volume};
 use crate::scheduler::segment_allocation::Allocator;
 use crate::state::MetaState;
+use crate::state::command::pools::AttributeCommand;
 use crate::state::command::{Answer, Command};
 use crate::state::record::{Gateway, Segment, Volume};
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::state::snapshots::LayerLocation;
-use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId, VolumeLimits, VolumeName};
+use spline_types::{
+    CopysetId, Epoch, MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
+};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -305,6 +308,30 @@ impl Sessions {
         self.context.leases().forget(id, epoch);
         tracing::info!(volume = %id, %epoch, "session closed");
         Ok(())
+    }
+
+    /// Replaces what a volume remembers of moves.
+    ///
+    /// # Errors
+    /// `Fenced` if the session is over. `Precondition` for the level, or while an export waits for
+    /// the volume: it would read stale data after the switch.
+    pub(crate) async fn record_move(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        previous: MoveRecord,
+        record: MoveRecord,
+    ) -> Result<(), Refusal> {
+        self.context.may_use_pools("a move").await?;
+        if record.origin == previous.origin
+            && let Some(row) = self.context.meta_log.peek(|state| state.volume(volume).cloned())
+            && let Some(session) = &row.session
+        {
+            self.require_no_other_waiter(&row, &session.gateway)?;
+        }
+
+        let command = AttributeCommand::RecordMove { volume, epoch, previous, record };
+        self.context.meta_log.propose(Command::Attributes(command)).await.map(drop)
     }
 
     /// The copysets of a segment's chunks. Allocates the segment if necessary.

@@ -1,7 +1,7 @@
 //! The service `Sessions`: gateways open, renew and close volumes, and allocate their segments.
 
 use super::volumes::volume;
-use super::{Service, keys, millis, name};
+use super::{Service, keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::session::{OpenedSession, Renewal};
 use crate::service::cuts_and_readers::segment;
@@ -139,6 +139,21 @@ impl pb::sessions_server::Sessions for Service {
         .await
     }
 
+    async fn record_move(
+        &self,
+        request: Request<pb::RecordMoveRequest>,
+    ) -> Result<Response<pb::RecordMoveReply>, Status> {
+        let (leadership, asked) = self.leadership_for_gateway(request).await?;
+        self.serve("sessions.record_move", async {
+            let session = asked.session.unwrap_or_default();
+            let (volume, epoch) = (VolumeId::new(session.volume_id), Epoch::new(session.epoch));
+            let (previous, record) = (parsed(&asked.previous)?, parsed(&asked.record)?);
+            leadership.sessions.record_move(volume, epoch, previous, record).await?;
+            Ok(pb::RecordMoveReply {})
+        })
+        .await
+    }
+
     async fn allocate_segment(
         &self,
         request: Request<pb::AllocateSegmentRequest>,
@@ -164,6 +179,7 @@ struct Opener {
     known: Option<VolumeId>,
     /// The volume key that the caller has; `None` for a build without keys.
     unlocked: Option<KeyId>,
+    ignores_redirect: bool,
 }
 
 impl Opener {
@@ -179,11 +195,12 @@ impl Opener {
             resumes: asked.resumed_epoch.map(Epoch::new),
             known: asked.known_id.map(VolumeId::new),
             unlocked: asked.unlocked.map(KeyId),
+            ignores_redirect: asked.ignores_redirect,
         })
     }
 
-    /// Awaits `open`, unless the caller must unlock the volume first. So a host without the key
-    /// fences nobody.
+    /// Awaits `open`, unless the volume has moved or the caller must unlock it first. So a host
+    /// without the key fences nobody.
     async fn answer(
         &self,
         leadership: &Leadership,
@@ -207,6 +224,12 @@ impl Opener {
 
     /// The answer to a caller that may not use this volume as it has asked.
     fn instead_of(&self, volume: &Volume) -> Result<Option<pb::OpenSessionReply>, Refusal> {
+        let record = &volume.attributes.move_record;
+        if record.redirect.is_some() && !self.ignores_redirect {
+            let (moved_id, move_record) = (volume.id.get(), record.to_string());
+            return Ok(Some(pb::OpenSessionReply { moved_id, move_record, ..Default::default() }));
+        }
+
         let key = keys::key_for(volume, self.unlocked.is_some())?;
         Ok(key.filter(|key| Some(key.id) != self.unlocked).map(|key| pb::OpenSessionReply {
             locked: true,
@@ -236,5 +259,7 @@ fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::O
         layers: opened.layers.iter().map(super::cuts_and_readers::layer).collect(),
         wrapped_key: keys::text(opened.info.volume.attributes.encryption.key()),
         locked: false,
+        move_record: opened.info.volume.attributes.move_record.to_string(),
+        moved_id: 0,
     }
 }

@@ -179,6 +179,12 @@ impl pb::volumes_server::Volumes for Service {
 /// The message for a volume. The answer to an opened session contains it too.
 pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
     let volume = &info.volume;
+    let record = &volume.attributes.move_record;
+    let visible = |name: Option<&spline_types::VolumeName>| match name {
+        Some(name) if !token::covers(name.as_str()) => "(other)".to_owned(),
+        name => name.map(ToString::to_string).unwrap_or_default(),
+    };
+
     pb::Volume {
         id: volume.id.get(),
         name: volume.name.to_string(),
@@ -206,6 +212,8 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         pool: info.pool.to_string(),
         labels: volume.attributes.labels.clone().into_iter().collect(),
         protected: volume.attributes.protected,
+        moved_to: visible(record.redirect.as_ref().map(|redirect| &redirect.to)),
+        moving_from: visible(record.incomplete_from()),
         key: match &volume.attributes.encryption {
             Encryption::Plain => String::new(),
             Encryption::Key(key) => key.name.to_string(),

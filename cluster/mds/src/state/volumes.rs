@@ -68,6 +68,9 @@ impl MetaState {
     pub(super) fn resize_volume(&mut self, id: VolumeId, size: u64) -> Outcome {
         self.may_grow(id, size)?;
         let volume = self.existing(id)?;
+        if volume.attributes.move_record.redirect.is_some() {
+            volume.require_valid_content()?;
+        }
         if size < volume.size {
             return Err(Refusal::precondition(format!(
                 "a volume can not shrink: name={} size={} asked={size}",
@@ -112,6 +115,18 @@ impl MetaState {
                 self.volume_mut(*id)?.attributes.protected = *protected
             }
             AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
+            AttributeCommand::RecordMove { volume, epoch, previous, record } => {
+                let volume = self.volume_mut(*volume)?;
+                volume.require_session(*epoch)?;
+                let stored = &mut volume.attributes.move_record;
+                if stored != previous && stored != record {
+                    return Err(Refusal::precondition(format!(
+                        "the volume's record of moves has changed meanwhile: name={}",
+                        volume.name
+                    )));
+                }
+                *stored = record.clone();
+            }
         }
         Ok(Answer::Done)
     }
@@ -229,12 +244,7 @@ impl MetaState {
         copysets: &[CopysetId],
     ) -> Outcome {
         let volume = self.existing(id)?;
-        if volume.epoch != epoch || volume.session.is_none() {
-            return Err(Refusal::fenced(format!(
-                "the session is not the volume's newest: name={} epoch={epoch} newest={}",
-                volume.name, volume.epoch
-            )));
-        }
+        volume.require_session(epoch)?;
 
         let segments = Geometry { size: volume.size, block_size: volume.block_size }.segments();
         if index.get() >= segments {
@@ -305,6 +315,22 @@ impl MetaState {
 }
 
 impl Volume {
+    fn require_session(&self, epoch: Epoch) -> Result<(), Refusal> {
+        if self.epoch == epoch && self.session.is_some() {
+            return Ok(());
+        }
+        Err(Refusal::fenced(format!(
+            "the session is not the volume's newest: name={} epoch={epoch} newest={}",
+            self.name, self.epoch
+        )))
+    }
+
+    /// Refuses a volume that has moved, or that a move has not filled yet. A backup of it would
+    /// look like one of the guest's disk.
+    pub(super) fn require_valid_content(&self) -> Result<(), Refusal> {
+        self.attributes.move_record.ensure_valid(&self.name).map_err(Refusal::precondition)
+    }
+
     /// Refuses `what`, such as "deleted", if the volume is protected.
     ///
     /// # Errors

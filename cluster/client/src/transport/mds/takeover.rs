@@ -1,10 +1,10 @@
 //! The calls of a migration's destination. Part of the metadata client.
 
-use super::{Mds, described, opened, sessions};
+use super::{Mds, described, explained, opened, sessions};
 use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use spline_rpc::mds as pb;
 use spline_types::limits::SEGMENT_CHUNKS;
-use spline_types::{Fault, VolumeId, VolumeName};
+use spline_types::{VolumeId, VolumeName};
 
 impl Mds {
     /// The answer has neither segments nor layers if the volume has `segments_known` segments.
@@ -22,7 +22,9 @@ impl Mds {
             self.ask("wait", request, send)
         };
         let request = self.opening(volume, gateway, options);
-        self.negotiate(request, ask, |reply| described(unfolded(reply))).await.map_err(explained)
+        self.negotiate(request, ask, |reply| described(unfolded(reply)))
+            .await
+            .map_err(explained("a migration"))
     }
 
     pub(crate) async fn stop_waiting(
@@ -44,7 +46,9 @@ impl Mds {
         let request = self.opening(volume, gateway, options);
         let send = |channel, request| async move { sessions(channel).take_over(request).await };
         let ask = |request| self.ask("take_over", request, send);
-        self.negotiate(request, ask, |reply| opened(unfolded(reply))).await.map_err(explained)
+        self.negotiate(request, ask, |reply| opened(unfolded(reply)))
+            .await
+            .map_err(explained("a migration"))
     }
 }
 
@@ -54,14 +58,4 @@ fn unfolded(mut reply: pb::OpenSessionReply) -> pb::OpenSessionReply {
         *copysets = copysets.iter().copied().cycle().take(SEGMENT_CHUNKS as usize).collect();
     }
     reply
-}
-
-/// An older build does not know these calls, and says no more than that.
-fn explained(mut error: MetaError) -> MetaError {
-    if let MetaError::Refused { fault: Fault::Unsupported, message, .. } = &mut error {
-        *message = "a migration needs a newer metadata server: upgrade all servers, then run \
-                    `spline cluster upgrade`"
-            .into();
-    }
-    error
 }

@@ -183,6 +183,13 @@ impl pb::sessions_server::Sessions for Server {
         Err(Status::unimplemented(""))
     }
 
+    async fn record_move(
+        &self,
+        _: Request<pb::RecordMoveRequest>,
+    ) -> Result<Response<pb::RecordMoveReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn take_over(
         &self,
         _: Request<pb::OpenSessionRequest>,

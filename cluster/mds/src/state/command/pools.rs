@@ -7,7 +7,8 @@ use crate::state::record::pools::Quota;
 use crate::state::record::snapshots::SnapshotId;
 use serde::{Deserialize, Serialize};
 use spline_types::{
-    ChunkserverId, DiskClass, Epoch, LabelChange, PoolId, PoolName, VolumeId, VolumeName,
+    ChunkserverId, DiskClass, Epoch, LabelChange, MoveRecord, PoolId, PoolName, VolumeId,
+    VolumeName,
 };
 
 /// A change of pools. Returns `Done`.
@@ -105,4 +106,19 @@ pub enum AttributeCommand {
     Protect(#[serde(with = "id")] VolumeId, bool),
     /// Sets the quota of a prefix. One without limits is removed.
     SetQuota(String, Quota),
+    /// Replaces what a volume remembers of moves.
+    RecordMove {
+        /// The volume.
+        #[serde(with = "id")]
+        volume: VolumeId,
+        /// The session of the gateway that moves it. Refused if that is over.
+        #[serde(with = "id")]
+        epoch: Epoch,
+        /// The record that the gateway knows, so that a delayed call undoes no later one.
+        #[serde(with = "text")]
+        previous: MoveRecord,
+        /// The new one.
+        #[serde(with = "text")]
+        record: MoveRecord,
+    },
 }

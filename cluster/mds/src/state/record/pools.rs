@@ -4,7 +4,7 @@
 use super::is_zero;
 use crate::state::json_encoding::{id, optional_text, text};
 use serde::{Deserialize, Serialize};
-use spline_types::{DiskClass, Labels, PoolId, PoolName};
+use spline_types::{DiskClass, Labels, MoveRecord, PoolId, PoolName};
 use std::ops::Not;
 
 /// A pool: the disks of one class, and the copysets on them.
@@ -86,6 +86,9 @@ pub struct Attributes {
     /// Whether it is encrypted.
     #[serde(skip_serializing_if = "is_zero")]
     pub encryption: super::keys::Encryption,
+    /// Where its content came from, and where it has gone.
+    #[serde(with = "text", skip_serializing_if = "is_zero")]
+    pub move_record: MoveRecord,
 }
 
 /// How a volume has come into the trash.

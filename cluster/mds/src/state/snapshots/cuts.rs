@@ -99,6 +99,7 @@ impl MetaState {
     /// The volume of a part, unless its epoch has changed or the name was taken.
     fn volume_of(&self, part: &Part) -> Result<&Volume, Refusal> {
         let volume = self.at_epoch(part.id.volume, part.epoch)?;
+        volume.require_valid_content()?;
         part.name.iter().try_for_each(|name| self.may_name(part.id, &volume.name, name))?;
         Ok(volume)
     }

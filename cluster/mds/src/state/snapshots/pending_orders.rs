@@ -115,7 +115,9 @@ impl MetaState {
             return Ok(());
         }
         self.require_no_rollback(to.volume).map_err(Refusal::in_use)?;
-        self.at_epoch(to.volume, epoch)?.require_unprotected("rolled back")?;
+        let volume = self.at_epoch(to.volume, epoch)?;
+        volume.require_unprotected("rolled back")?;
+        volume.require_valid_content()?;
         self.order_rollback(to);
         Ok(())
     }
