@@ -10,6 +10,7 @@ use spline_admin::connection::Service;
 use spline_admin::volume_limits::Limits;
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_client::GatewayClient;
+use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -17,8 +18,8 @@ use tonic::{Code, Status};
 
 /// Longest wait for a gateway's status, which it has in memory.
 const STATUS_LIMIT: Duration = Duration::from_secs(10);
-/// Longest wait for one attempt to take a volume over. The gateway gives up earlier.
-const TAKE_OVER_LIMIT: Duration = Duration::from_secs(30);
+/// Longest wait for one attempt to open a volume. The gateway gives up earlier.
+const OPEN_LIMIT: Duration = Duration::from_secs(30);
 /// The service in error messages.
 const SERVICE: Service = Service { name: "gateway", flag: "--admin or SPLINE_GATEWAY_ADMIN" };
 
@@ -41,6 +42,38 @@ pub(crate) struct GatewayStatus {
     pub(crate) busy: Vec<String>,
     /// The cluster of these volumes; empty before the first one is opened.
     pub(crate) cluster_id: String,
+    /// The moves that are under way, and the last ones that have ended.
+    pub(crate) moves: Vec<VolumeMove>,
+}
+
+/// The move of a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub(crate) struct VolumeMove {
+    pub(crate) source: String,
+    pub(crate) destination: String,
+    /// `preparing`, `copying` or `switching`; then `done`, `cancelled`, `failed` or `interrupted`.
+    pub(crate) state: String,
+    /// Why it has stopped.
+    pub(crate) error: String,
+    pub(crate) size_bytes: u64,
+    /// With holes.
+    pub(crate) done_bytes: u64,
+    /// Without them.
+    pub(crate) copied_bytes: u64,
+    /// 0: no limit.
+    pub(crate) bytes_per_second: u64,
+    /// For how long the switch let no request begin, microseconds.
+    pub(crate) pause_us: u64,
+}
+
+/// The volume to which a name leads.
+#[derive(Debug)]
+pub(crate) struct LocatedVolume {
+    pub(crate) name: VolumeName,
+    pub(crate) size: ByteSize,
+    pub(crate) block_size: u32,
+    pub(crate) on_unavailable: OnUnavailable,
+    pub(crate) limits: VolumeLimits,
 }
 
 /// One volume that a gateway serves.
@@ -48,6 +81,8 @@ pub(crate) struct GatewayStatus {
 pub(crate) struct VolumeSession {
     /// Its name.
     pub(crate) volume: String,
+    /// Names from before a move, by which exports use it.
+    pub(crate) aliases: Vec<String>,
     /// `cluster` or `file`.
     pub(crate) engine: String,
     /// Number of the session; 0 for files.
@@ -108,7 +143,7 @@ pub(crate) struct TakeoverReport {
 /// A failure that may pass.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct TryAgain(String);
+pub(crate) struct TryAgain(pub(crate) String);
 
 /// A connection to the service.
 #[derive(Clone, Debug)]
@@ -151,6 +186,7 @@ impl GatewayAdmin {
             sessions: reply.sessions.into_iter().map(session).collect(),
             busy: reply.busy,
             cluster_id: reply.cluster_id,
+            moves: reply.moves.into_iter().map(volume_move).collect(),
         })
     }
 
@@ -181,11 +217,55 @@ impl GatewayAdmin {
     ) -> anyhow::Result<TakeoverReport> {
         let mut client = self.client.clone();
         let volume = volume.to_owned();
-        let reply = timeout(
-            TAKE_OVER_LIMIT,
-            client.take_over(pb::TakeOverRequest { volume: volume.clone(), force }),
-        )
-        .await;
+        let call = client.take_over(pb::TakeOverRequest { volume: volume.clone(), force });
+        let pb::TakeOverReply { taken, epoch } = self.attempt(call).await?;
+        Ok(TakeoverReport { volume, taken, epoch })
+    }
+
+    /// Describes the volume to which a name leads. This call and the next ones fail like
+    /// [`take_over`](Self::take_over).
+    pub(crate) async fn locate(&self, volume: &str) -> anyhow::Result<LocatedVolume> {
+        let request = pb::LocateRequest { volume: volume.to_owned() };
+        let reply = self.attempt(self.client.clone().locate(request)).await?;
+        Ok(LocatedVolume {
+            name: reply.volume.parse().map_err(anyhow::Error::msg)?,
+            size: ByteSize(reply.size_bytes),
+            block_size: reply.block_size,
+            on_unavailable: reply.on_unavailable.parse().map_err(anyhow::Error::msg)?,
+            limits: reply.limits.parse().map_err(anyhow::Error::msg)?,
+        })
+    }
+
+    /// Begins a move, or changes its rate.
+    pub(crate) async fn start_move(
+        &self,
+        source: &VolumeName,
+        destination: &VolumeName,
+        bytes_per_second: Option<u64>,
+    ) -> anyhow::Result<VolumeMove> {
+        let (source, destination) = (source.to_string(), destination.to_string());
+        let request = pb::StartMoveRequest { source, destination, bytes_per_second };
+        self.attempt(self.client.clone().start_move(request)).await.map(volume_move)
+    }
+
+    /// Ends a move, and returns how it has ended.
+    pub(crate) async fn cancel_move(&self, volume: &str) -> anyhow::Result<VolumeMove> {
+        let request = pb::CancelMoveRequest { volume: volume.to_owned() };
+        self.attempt(self.client.clone().cancel_move(request)).await.map(volume_move)
+    }
+
+    /// Removes the redirect of a volume. Returns where it led; nothing if it had none.
+    pub(crate) async fn forget_move(&self, volume: &str) -> anyhow::Result<String> {
+        let request = pb::ForgetMoveRequest { volume: volume.to_owned() };
+        Ok(self.attempt(self.client.clone().forget_move(request)).await?.moved_to)
+    }
+
+    /// Makes a call that opens a volume.
+    async fn attempt<T>(
+        &self,
+        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    ) -> anyhow::Result<T> {
+        let reply = timeout(OPEN_LIMIT, call).await;
         let reply = reply.unwrap_or_else(|_| Err(Status::unavailable("gateway does not answer")));
         if let Err(status) = &reply {
             let message = status.message().to_owned();
@@ -199,8 +279,7 @@ impl GatewayAdmin {
                 _ => {}
             }
         }
-        let pb::TakeOverReply { taken, epoch } = self.explain(reply)?;
-        Ok(TakeoverReport { volume, taken, epoch })
+        self.explain(reply)
     }
 
     fn explain<T>(&self, result: Result<tonic::Response<T>, Status>) -> anyhow::Result<T> {
@@ -220,6 +299,7 @@ impl GatewayAdmin {
 fn session(pb: pb::VolumeSession) -> VolumeSession {
     VolumeSession {
         volume: pb.volume,
+        aliases: pb.aliases,
         engine: pb.engine,
         epoch: pb.epoch,
         size_bytes: pb.size_bytes,
@@ -233,5 +313,31 @@ fn session(pb: pb::VolumeSession) -> VolumeSession {
         read_only: pb.read_only,
         limits: Limits::read(&pb.limits),
         since_unix_ms: pb.since_unix_ms,
+    }
+}
+
+fn volume_move(pb: pb::VolumeMove) -> VolumeMove {
+    VolumeMove {
+        source: pb.source,
+        destination: pb.destination,
+        state: pb.state,
+        error: pb.error,
+        size_bytes: pb.size_bytes,
+        done_bytes: pb.done_bytes,
+        copied_bytes: pb.copied_bytes,
+        bytes_per_second: pb.bytes_per_second,
+        pause_us: pb.pause_us,
+    }
+}
+
+impl std::fmt::Display for VolumeMove {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "move of {} to {}: {}", self.source, self.destination, self.state)?;
+        let [done, size] = [self.done_bytes, self.size_bytes].map(ByteSize);
+        match self.state.as_str() {
+            "copying" => write!(f, ", {done} of {size}"),
+            "failed" | "interrupted" => write!(f, ", {}", self.error),
+            _ => Ok(()),
+        }
     }
 }

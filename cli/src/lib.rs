@@ -73,7 +73,8 @@ fn tells_why(command: &args::Command) -> bool {
     use args::Command::{
         Authority, Cluster, Dev, Disk, Doctor, Host, Init, Join, Mds, Status, Top, Volume,
     };
-    matches!(command, Volume(commands::volume::VolumeCommand::Transfer(_)))
+    use commands::volume::VolumeCommand::{Move, Transfer};
+    matches!(command, Volume(Transfer(_) | Move(_)))
         || !matches!(
             command,
             Volume(_)

@@ -251,6 +251,11 @@ impl Config {
         path.into()
     }
 
+    /// The file with the aliases of volumes that have moved, likewise.
+    pub fn alias_file(&self) -> PathBuf {
+        self.link_socket.with_added_extension("aliases")
+    }
+
     /// The id under which sessions are opened: the configured one, or host name and link socket.
     pub fn effective_id(&self) -> String {
         if !self.id.is_empty() {

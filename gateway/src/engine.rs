@@ -65,8 +65,8 @@ use futures_util::future::BoxFuture;
 use spline_client::ClusterClient;
 use spline_link::{Identity, Loan};
 use spline_types::{
-    BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, OnUnavailable,
-    VolumeLimits, VolumeName,
+    BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, MoveId, MoveRecord,
+    OnUnavailable, VolumeLimits, VolumeName,
 };
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -77,6 +77,7 @@ pub(crate) mod buffer;
 pub(crate) mod cluster;
 pub(crate) mod doorbell;
 mod file;
+pub(crate) mod range_locks;
 mod rbd;
 
 /// Properties of an open engine, which do not change.
@@ -137,12 +138,30 @@ pub enum OpenError {
     /// The name now belongs to another volume than the one that nebd knows.
     #[error("{0}")]
     Replaced(String),
+    /// The volume with this identity has moved. Its record says where.
+    #[error("the volume has just moved, try again")]
+    Moved(Identity, MoveRecord),
     /// The volume may be available later.
     #[error("{0}")]
     Unavailable(String),
     /// Something failed that should not fail.
     #[error("{0}")]
     Internal(String),
+}
+
+impl OpenError {
+    /// Adds what the caller knows to the text.
+    pub(crate) fn with(mut self, context: impl std::fmt::Display) -> Self {
+        match &mut self {
+            Self::NotFound(text)
+            | Self::Held(text)
+            | Self::Replaced(text)
+            | Self::Unavailable(text)
+            | Self::Internal(text) => *text = format!("{context}: {text}"),
+            Self::Moved(..) => {}
+        }
+        self
+    }
 }
 
 /// Serves the requests of one volume. `engine.rs` shows the order of calls.
@@ -223,6 +242,26 @@ pub trait Engine: Send + Sync + 'static {
     /// reopened.
     fn mark_sync_failed(&self) {}
 
+    /// What the volume remembers of moves. Only the engine that holds the volume changes that.
+    fn move_record(&self) -> MoveRecord {
+        MoveRecord::default()
+    }
+
+    /// Replaces that, durably.
+    ///
+    /// # Errors
+    /// Then only the next open can tell which record the volume has.
+    fn record_move(&self, _record: MoveRecord) -> BoxFuture<'_, Result<(), OpenError>> {
+        let why = "a snapshot can not take part in a move".to_owned();
+        Box::pin(std::future::ready(Err(OpenError::NotFound(why))))
+    }
+
+    /// Whether another gateway has moved the volume. Asked after each read of an engine that does
+    /// not hold its volume, unless it learns that in another way.
+    fn has_moved(&self) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Waits for running requests and gives the volume back. Later requests fail with `Fenced`.
     fn close(&self) -> BoxFuture<'_, ()>;
 
@@ -301,6 +340,35 @@ pub enum OpenMode {
     Take,
 }
 
+/// Which content an open accepts, as the volume's [`MoveRecord`] describes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Content {
+    /// The volume has not moved, and no move is filling it.
+    #[default]
+    Valid,
+    /// It is the destination of this move, which has switched.
+    MovedBy(MoveId),
+    /// Also what a move has only begun to fill.
+    Incomplete,
+    /// Also what a move has left behind.
+    Stale,
+}
+
+impl Content {
+    /// Refuses a volume that has moved. Engines call this before they take a volume, and again once
+    /// they hold it.
+    pub(crate) fn ensure_not_moved(
+        self,
+        identity: Identity,
+        record: &MoveRecord,
+    ) -> Result<(), OpenError> {
+        if record.redirect.is_some() && self != Self::Stale {
+            return Err(OpenError::Moved(identity, record.clone()));
+        }
+        Ok(())
+    }
+}
+
 /// Conditions for opening a volume.
 #[derive(Clone, Debug, Default)]
 pub struct OpenOptions {
@@ -321,6 +389,8 @@ pub struct OpenOptions {
     pub gives_way: bool,
     /// What happens if another gateway has the volume.
     pub mode: OpenMode,
+    /// What happens if the volume has taken part in a move.
+    pub content: Content,
 }
 
 /// The refusal if a name belongs to another volume than the one that nebd knows.
@@ -350,6 +420,16 @@ pub(crate) trait Opener: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
         let why = format!("this gateway can not take volumes over: volume={name}");
         Box::pin(std::future::ready(Err(OpenError::Internal(why))))
+    }
+
+    /// Creates an empty file or image, unless it exists. A gateway has no right to create a volume
+    /// of the cluster.
+    fn create<'a>(
+        &'a self,
+        _: &'a VolumeName,
+        _bytes: u64,
+    ) -> BoxFuture<'a, Result<(), OpenError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Whether a name belongs to a volume of Spline's own cluster.
@@ -449,15 +529,21 @@ impl Engines {
         }
     }
 
-    /// Opens a file with `open`, on a thread that may block.
+    /// Runs `work` on a thread that may block.
+    async fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&file::Files) -> Result<T, OpenError> + Send + 'static,
+    ) -> Result<T, OpenError> {
+        let files = Arc::clone(&self.files);
+        let done = tokio::task::spawn_blocking(move || work(&files)).await;
+        done.map_err(|error| OpenError::Internal(format!("open failed: error={error}")))?
+    }
+
     async fn open_file(
         &self,
         open: impl FnOnce(&file::Files) -> Result<file::FileEngine, OpenError> + Send + 'static,
     ) -> Result<Arc<dyn Engine>, OpenError> {
-        let files = Arc::clone(&self.files);
-        let opened = tokio::task::spawn_blocking(move || open(&files)).await;
-        let engine = opened
-            .map_err(|error| OpenError::Internal(format!("open failed: error={error}")))??;
+        let engine = self.with_files(open).await?;
         self.size_watcher.watch(&engine);
         Ok(Arc::new(engine))
     }
@@ -492,6 +578,22 @@ impl Opener for Engines {
                 }
                 Source::Rbd => self.rbd.adopt(name, &inherited).await,
                 Source::Cluster(cluster) => cluster.adopt(name, &inherited).await,
+            }
+        })
+    }
+
+    fn create<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        bytes: u64,
+    ) -> BoxFuture<'a, Result<(), OpenError>> {
+        Box::pin(async move {
+            match self.source(name)? {
+                Source::File(path) => {
+                    self.with_files(move |files| files.create(&path, bytes)).await
+                }
+                Source::Rbd => self.rbd.create(name, bytes).await,
+                Source::Cluster(_) => Ok(()),
             }
         })
     }

@@ -11,10 +11,12 @@ use crate::link::Links;
 use crate::link::event_loops::EventLoops;
 use crate::link::listener::Listener;
 use crate::metrics::{self, Metrics};
+use crate::mover::Mover;
 use crate::service::watchdog;
 use crate::service::{
     Admin, Service, activity_reporter, serve_people, take_from_parent, wait_report,
 };
+use crate::session::aliases::Aliases;
 use crate::session::registry::{Registry, SessionLimits};
 use crate::upgrade::{
     ExitDecision, Expendable, HandoverSender, Launch, ListeningSockets, Outcome, Predecessor,
@@ -93,6 +95,7 @@ impl Parts {
 
         let links = Arc::new(Links {
             registry: Arc::clone(&registry),
+            aliases: Aliases::at(config.alias_file()),
             metrics: counts,
             buffers,
             loops: EventLoops::start().unwrap_or_else(|error| {
@@ -181,10 +184,11 @@ impl Parts {
             );
             servers.spawn(gone.clone().run_until_cancelled_owned(reports));
         }
+        let mover = Mover::new(Arc::clone(&shared));
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
 
         let admin_address = admin.as_ref().map(Admin::address);
-        let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), handover));
+        let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), mover, handover));
         if let Some(listener) = unix_listener::for_people(&config.admin_socket) {
             servers.spawn(serve_people(
                 listener,

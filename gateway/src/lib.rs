@@ -7,7 +7,8 @@
 //! Must never know: NBD, vhost-user, what is connected to nebd; raft, how chunkservers store data.
 //!
 //! A request passes `link` → `session` (limits, admission) → `engine`, and its answer returns the
-//! same way. `service` serves operators and systemd, and `upgrade` replaces the process.
+//! same way. `service` serves operators and systemd, `mover` moves volumes, and `upgrade` replaces
+//! the process.
 
 #![deny(unsafe_code)]
 
@@ -17,6 +18,7 @@ mod engine;
 mod gateway;
 mod link;
 mod metrics;
+mod mover;
 mod service;
 mod session;
 mod upgrade;
@@ -24,6 +26,6 @@ mod upgrade;
 pub use config::{Config, FileIo};
 // The cluster engine without links, for the simulation.
 pub use engine::cluster::Cluster;
-pub use engine::{Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
+pub use engine::{Content, Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
 pub use gateway::Gateway;
 pub use upgrade::{Launch, Predecessor};

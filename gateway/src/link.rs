@@ -25,6 +25,7 @@ use crate::engine::EngineAnswer;
 use crate::engine::buffer::BufferPool;
 use crate::metrics::Metrics;
 use crate::session::PartedSocket;
+use crate::session::aliases::Aliases;
 pub(crate) use crate::session::frozen_link::LinkFacts;
 use crate::session::registry::Registry;
 use crate::session::{Access, Caller, Membership, Order, Session};
@@ -50,6 +51,7 @@ const FAREWELL_LIMIT: Duration = Duration::from_millis(500);
 /// What all links of a gateway share.
 pub(crate) struct Links {
     pub(crate) registry: Arc<Registry>,
+    pub(crate) aliases: Aliases,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) buffers: BufferPool,
     pub(crate) loops: EventLoops,
@@ -105,7 +107,7 @@ impl std::fmt::Display for Ending {
         f.write_str(match self {
             Self::Detached => "nebd has ended",
             Self::Gone => "the connection ended",
-            Self::Leaving => "the gateway ends, or the volume was closed or is taken over",
+            Self::Leaving => "the gateway ends, or the volume is closed, moved or taken over",
             Self::Lost => "a newer session has the volume",
             Self::Frozen(_) => "the gateway is upgraded",
         })
@@ -234,6 +236,8 @@ enum Signal {
     End(Ending),
     /// The volume has a new size, bytes.
     Resized(u64),
+    /// nebd must return the file, if it has borrowed one.
+    Recall,
 }
 
 /// Waits for the next such event. May be dropped and called again.
@@ -248,19 +252,15 @@ async fn next_signal(membership: &mut Membership) -> Signal {
                 return if now.lost { Signal::End(Ending::Lost) } else { Signal::Resized(now.size) };
             }
             Some(order) = membership.orders.recv() => match order {
+                // The next process learns of the alias when nebd reconnects.
+                Order::Freeze(_) if membership.has_alias() => {}
+                Order::Recall => return Signal::Recall,
                 Order::Freeze(freeze) => return Signal::End(Ending::Frozen(freeze)),
                 // The receiver may be gone.
                 Order::Probe(probe) => drop(probe.send(())),
             }
         }
     }
-}
-
-/// Stops taking orders, because the link ends. It may wait long for its requests, and the watchdog,
-/// which checks whether the link's task makes progress, must not wait that long.
-fn refuse_orders(membership: &mut Membership) {
-    membership.orders.close();
-    while membership.orders.try_recv().is_ok() {}
 }
 
 /// What [`wind_up`] needs of a link.
@@ -339,7 +339,7 @@ async fn predecessors_ended(membership: &mut Membership) -> Result<(), Ending> {
                 // The link can not be handed over while it waits, because its predecessors'
                 // requests run in this process. The order is dropped, and nebd connects to the next
                 // process.
-                Signal::End(Ending::Frozen(_)) | Signal::Resized(_) => {}
+                Signal::End(Ending::Frozen(_)) | Signal::Resized(_) | Signal::Recall => {}
                 Signal::End(ending) => return Err(ending),
             }
         }

@@ -4,6 +4,7 @@
 //! once, not for each request.
 
 mod latency;
+mod moves;
 pub(crate) mod volumes;
 
 use crate::config::Config;
@@ -78,6 +79,7 @@ pub(crate) struct Metrics {
     pub(crate) links_handed_over: Counter,
     /// How often a sleeping nebd was woken for answers.
     pub(crate) link_wakeups: Counter,
+    pub(crate) moves: moves::MoveMetrics,
     upgrades: Family<OutcomeLabel, Counter>,
     stalls: Counter,
 }
@@ -117,6 +119,7 @@ impl Metrics {
             sessions_handed_over: Counter::default(),
             links_handed_over: Counter::default(),
             link_wakeups: Counter::default(),
+            moves: moves::MoveMetrics::new(registry),
             upgrades: Family::default(),
             stalls: Counter::default(),
         };

@@ -1,5 +1,5 @@
-//! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes or takes
-//! over a volume, and runs a planned upgrade.
+//! The administration service (gRPC, `spline.gateway.v1`): reports open volumes, closes, takes over
+//! or moves a volume, and runs a planned upgrade.
 //!
 //! Called by operators through `spline`. The only module that uses generated types. It listens on a
 //! TCP address, and on a unix socket for users of this host. [`spline_rpc::guard`] decides which
@@ -9,9 +9,10 @@ pub(crate) mod activity_reporter;
 pub(crate) mod wait_report;
 pub(crate) mod watchdog;
 
-use crate::engine::OpenError;
-use crate::session::Session;
+use crate::engine::{Engine, OpenError};
+use crate::mover::{Mover, Report, State};
 use crate::session::registry::Registry;
+use crate::session::{MemberKind, Session};
 use crate::upgrade::{HandoverSender, UpgradeError, Upgraded};
 use anyhow::Context;
 use spline_rpc::caller::{Origin, unix};
@@ -21,6 +22,7 @@ use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::server::{self, Connection};
 use spline_trust::Acceptor;
 use spline_types::VolumeName;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
@@ -137,6 +139,7 @@ pub(crate) type Server = Guarded<GatewayServer<Service>>;
 pub(crate) struct Service {
     id: String,
     registry: Arc<Registry>,
+    mover: Arc<Mover>,
     since: SystemTime,
     /// `None` if the gateway can not be replaced by another process.
     handover: Option<Arc<HandoverSender>>,
@@ -146,9 +149,10 @@ impl Service {
     pub(crate) fn new(
         id: String,
         registry: Arc<Registry>,
+        mover: Mover,
         handover: Option<Arc<HandoverSender>>,
     ) -> Self {
-        Self { id, registry, since: SystemTime::now(), handover }
+        Self { id, registry, mover: Arc::new(mover), since: SystemTime::now(), handover }
     }
 
     pub(crate) fn guarded(self: &Arc<Self>, guard: &Guard) -> Server {
@@ -173,6 +177,7 @@ impl GatewayService for Service {
             since_unix_ms: unix_ms(self.since),
             sessions,
             busy,
+            moves: self.mover.reports().into_iter().map(shown_move).collect(),
             cluster_id: self.registry.engines().cluster_id().unwrap_or_default(),
             pid: std::process::id(),
             binary: self
@@ -188,8 +193,7 @@ impl GatewayService for Service {
         request: Request<pb::CloseVolumeRequest>,
     ) -> Result<Response<pb::CloseVolumeReply>, Status> {
         let by = Origin::of(&request);
-        let name: VolumeName =
-            request.into_inner().volume.parse().map_err(Status::invalid_argument)?;
+        let name = self.registry.served_as(&name(&request.get_ref().volume)?);
         let done = self.registry.close_volume(&name).await;
         info!(%by, volume = %name, done, "asked to close a volume");
         if done {
@@ -207,31 +211,62 @@ impl GatewayService for Service {
     ) -> Result<Response<pb::TakeOverReply>, Status> {
         let by = Origin::of(&request);
         let pb::TakeOverRequest { volume, force } = request.into_inner();
-        let name: VolumeName = volume.parse().map_err(Status::invalid_argument)?;
+        let name = name(&volume)?;
 
         let registry = Arc::clone(&self.registry);
-        // Runs as a task of its own, because the caller may disconnect in the middle.
-        let taken = tokio::spawn(async move {
-            let taken = registry.take_over(&name, force).await;
+        let taken = detached(async move {
+            let taken = registry.take_over(&registry.served_as(&name), force).await;
             info!(%by, volume = %name, force, done = taken.is_ok(), "asked to take a volume over");
             taken
         })
-        .await;
+        .await?;
+        Ok(Response::new(pb::TakeOverReply { taken: taken.is_new, epoch: taken.epoch.get() }))
+    }
 
-        match taken
-            .map_err(|error| Status::internal(format!("takeover has ended: error={error}")))?
-        {
-            Ok(taken) => Ok(Response::new(pb::TakeOverReply {
-                taken: taken.is_new,
-                epoch: taken.epoch.get(),
-            })),
-            Err(OpenError::NotFound(why)) => Err(Status::not_found(why)),
-            Err(OpenError::Held(why) | OpenError::Replaced(why)) => {
-                Err(Status::failed_precondition(why))
-            }
-            Err(OpenError::Unavailable(why)) => Err(Status::unavailable(why)),
-            Err(OpenError::Internal(why)) => Err(Status::internal(why)),
-        }
+    async fn locate(
+        &self,
+        request: Request<pb::LocateRequest>,
+    ) -> Result<Response<pb::LocateReply>, Status> {
+        let (name, mover) = (name(&request.get_ref().volume)?, Arc::clone(&self.mover));
+        let describe = |name: &VolumeName, engine: &dyn Engine| pb::LocateReply {
+            volume: name.to_string(),
+            size_bytes: engine.geometry().size,
+            block_size: engine.geometry().block_size.bytes(),
+            on_unavailable: engine.traits().on_unavailable.to_string(),
+            limits: engine.limits().borrow().to_string(),
+        };
+        detached(async move { mover.locate(&name, describe).await }).await.map(Response::new)
+    }
+
+    async fn start_move(
+        &self,
+        request: Request<pb::StartMoveRequest>,
+    ) -> Result<Response<pb::VolumeMove>, Status> {
+        let (by, asked) = (Origin::of(&request), request.into_inner());
+        let (source, destination) = (name(&asked.source)?, name(&asked.destination)?);
+        info!(%by, %source, %destination, "asked to move a volume");
+        let report = self.mover.start(&source, &destination, asked.bytes_per_second);
+        Ok(Response::new(shown_move(report.map_err(status_of)?)))
+    }
+
+    async fn cancel_move(
+        &self,
+        request: Request<pb::CancelMoveRequest>,
+    ) -> Result<Response<pb::VolumeMove>, Status> {
+        let volume = name(&request.get_ref().volume)?;
+        info!(by = %Origin::of(&request), %volume, "asked to cancel a move");
+        Ok(Response::new(shown_move(self.mover.cancel(&volume).await.map_err(status_of)?)))
+    }
+
+    async fn forget_move(
+        &self,
+        request: Request<pb::ForgetMoveRequest>,
+    ) -> Result<Response<pb::ForgetMoveReply>, Status> {
+        let (volume, mover) = (name(&request.get_ref().volume)?, Arc::clone(&self.mover));
+        info!(by = %Origin::of(&request), %volume, "asked to forget a move");
+        let moved_to = detached(async move { mover.forget(&volume).await }).await?;
+        let moved_to = moved_to.map(|name| name.to_string()).unwrap_or_default();
+        Ok(Response::new(pb::ForgetMoveReply { moved_to }))
     }
 
     async fn upgrade(
@@ -273,6 +308,47 @@ impl GatewayService for Service {
     }
 }
 
+fn name(text: &str) -> Result<VolumeName, Status> {
+    text.parse().map_err(Status::invalid_argument)
+}
+
+/// Runs `work` as a task of its own, because the caller may disconnect in the middle.
+async fn detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T, OpenError>> + Send + 'static,
+) -> Result<T, Status> {
+    let ended = |error| Status::internal(format!("the call has ended: error={error}"));
+    tokio::spawn(work).await.map_err(ended)?.map_err(status_of)
+}
+
+fn status_of(error: OpenError) -> Status {
+    let why = error.to_string();
+    match error {
+        OpenError::NotFound(_) => Status::not_found(why),
+        OpenError::Held(_) | OpenError::Replaced(_) => Status::failed_precondition(why),
+        OpenError::Unavailable(_) | OpenError::Moved(..) => Status::unavailable(why),
+        OpenError::Internal(_) => Status::internal(why),
+    }
+}
+
+fn shown_move(report: Report) -> pb::VolumeMove {
+    let (error, pause) = match &report.state {
+        State::Stopped(stop) => (stop.to_string(), Duration::ZERO),
+        State::Done { pause } => (String::new(), *pause),
+        State::Preparing | State::Copying | State::Switching => Default::default(),
+    };
+    pb::VolumeMove {
+        source: report.source.to_string(),
+        destination: report.destination.to_string(),
+        state: report.state.name().to_owned(),
+        error,
+        size_bytes: report.size_bytes,
+        done_bytes: report.done_bytes,
+        copied_bytes: report.copied_bytes,
+        bytes_per_second: report.rate,
+        pause_us: pause.as_micros() as u64,
+    }
+}
+
 fn unix_ms(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
@@ -285,12 +361,19 @@ fn shown(session: &Session) -> pb::VolumeSession {
         (false, true) => "reopening",
         (false, false) => "serving",
     };
+    let members = session.member_kinds();
+    let aliases = BTreeSet::from_iter(members.iter().filter_map(|kind| match kind {
+        MemberKind::Alias(name) => Some(name.to_string()),
+        MemberKind::Link | MemberKind::Mover => None,
+    }));
+
     pb::VolumeSession {
+        aliases: aliases.into_iter().collect(),
         volume: session.name.to_string(),
         engine: session.engine.name().to_owned(),
         epoch: session.engine.traits().epoch.get(),
         size_bytes: session.engine.geometry().size,
-        links: session.links() as u32,
+        links: members.iter().filter(|kind| **kind != MemberKind::Mover).count() as u32,
         inflight_requests: inflight_requests + u64::from(lent_requests),
         inflight_bytes: inflight_bytes + lent_bytes,
         state: state.to_owned(),

@@ -8,18 +8,22 @@
 //! ended).
 
 pub(crate) mod admission;
+pub(crate) mod aliases;
 pub(crate) mod frozen_link;
 mod loans;
+pub(crate) mod mirror;
 pub(crate) mod registry;
 pub(crate) mod throttle;
 
-use crate::engine::{Engine, EngineAnswer, EngineStatus, OpenMode, OpenOptions};
+use crate::engine::{Content, Engine, EngineAnswer, EngineStatus, OpenMode, OpenOptions};
 use crate::metrics::VolumeMetrics;
 use admission::Admission;
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use frozen_link::Freeze;
 use futures_util::future::BoxFuture;
 pub(crate) use loans::Loans;
+use mirror::Mirror;
 use rustix::event::{PollFd, PollFlags, poll};
 use spline_link::InstanceId;
 use spline_types::{BlockOp, BlockRequest, Fault, Invalid, VolumeName};
@@ -61,6 +65,11 @@ pub(crate) struct Session {
     pub(crate) replaced: CancellationToken,
     /// Held while the volume is reopened.
     pub(crate) opening: tokio::sync::Mutex<()>,
+    /// Set while the volume is the source of a move.
+    pub(crate) mirror: ArcSwapOption<Mirror>,
+    /// The engine has a volatile cache, but a guest knows the volume from before a move, when it
+    /// had none. That guest never flushes.
+    pub(crate) writes_through: AtomicBool,
     members: Mutex<Members>,
     /// The nebds that have borrowed the volume's file.
     pub(crate) loans: Arc<Loans>,
@@ -76,7 +85,19 @@ struct Members {
     now: HashMap<u64, Member>,
 }
 
+/// What a member of a session is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum MemberKind {
+    /// A link that knows the volume by its name.
+    Link,
+    /// A link that knows it by this name, from before a move.
+    Alias(VolumeName),
+    /// The gateway's own mover.
+    Mover,
+}
+
 struct Member {
+    kind: MemberKind,
     instance: InstanceId,
     access: Access,
     /// Its requests travel in a ring.
@@ -95,6 +116,8 @@ pub(crate) enum Order {
     /// Wait for running requests and hand the link over. Dropped by a link that can not be handed
     /// over.
     Freeze(Freeze),
+    /// Get the file back that nebd has borrowed, if any.
+    Recall,
     /// Confirm that the task makes progress.
     Probe(oneshot::Sender<()>),
 }
@@ -135,6 +158,7 @@ pub(crate) struct Membership {
     pub(crate) status: watch::Receiver<EngineStatus>,
     /// Orders to the link's task.
     pub(crate) orders: mpsc::UnboundedReceiver<Order>,
+    kind: MemberKind,
     ring: bool,
     _ended: DropGuard,
 }
@@ -176,6 +200,8 @@ impl Session {
             due: AtomicBool::new(false),
             replaced: CancellationToken::new(),
             opening: tokio::sync::Mutex::default(),
+            mirror: ArcSwapOption::empty(),
+            writes_through: AtomicBool::new(false),
             members,
             loans,
             links: watch::Sender::new(0),
@@ -207,8 +233,16 @@ impl Session {
         let socket = Arc::downgrade(socket);
         let (tell, orders) = mpsc::unbounded_channel();
         let (stopped, done) = (stop.clone(), ended.clone());
-        let member =
-            Member { instance, access, ring, orders: tell, socket, stop: stopped, ended: done };
+        let member = Member {
+            kind: MemberKind::Link,
+            instance,
+            access,
+            ring,
+            orders: tell,
+            socket,
+            stop: stopped,
+            ended: done,
+        };
         members.now.insert(id, member);
         self.links.send_replace(members.now.len());
 
@@ -222,6 +256,7 @@ impl Session {
             status,
             orders,
             ring,
+            kind: MemberKind::Link,
             _ended: ended.drop_guard(),
         }
     }
@@ -243,6 +278,23 @@ impl Session {
     /// The number of links.
     pub(crate) fn links(&self) -> usize {
         *self.links.borrow()
+    }
+
+    /// What each member is.
+    pub(crate) fn member_kinds(&self) -> Vec<MemberKind> {
+        self.members().now.values().map(|member| member.kind.clone()).collect()
+    }
+
+    /// Whether nebds may borrow the volume's file now.
+    pub(crate) fn lends(&self) -> bool {
+        self.engine.lends() && self.mirror.load().is_none()
+    }
+
+    /// Ends the links that could borrow the file, so that their nebds reconnect and get it.
+    pub(crate) fn lend_again(&self) {
+        let members = self.members();
+        let could = |it: &&Member| it.ring && it.kind == MemberKind::Link && self.lends();
+        members.now.values().filter(could).for_each(|member| member.stop.cancel());
     }
 
     /// Whether a nebd is connected.
@@ -267,8 +319,13 @@ impl Session {
 
     /// Waits until no link is left.
     pub(crate) async fn deserted(&self) {
+        self.until_links(|links| links == 0).await;
+    }
+
+    /// Waits for such a number of links.
+    pub(crate) async fn until_links(&self, fits: impl Fn(usize) -> bool) {
         // The sender lives as long as the session.
-        let _ = self.links.subscribe().wait_for(|links| *links == 0).await;
+        let _ = self.links.subscribe().wait_for(|links| fits(*links)).await;
     }
 
     /// If there is no link now, the number of links that have ever joined.
@@ -294,6 +351,7 @@ impl Session {
             kept: None,
             gives_way: false,
             mode: OpenMode::Alone,
+            content: Content::Valid,
         }
     }
 
@@ -316,10 +374,20 @@ impl Session {
     /// nothing to flush. It withdraws a change and ends its links, which return for the takeover.
     pub(crate) fn execute(
         &self,
-        request: BlockRequest,
+        mut request: BlockRequest,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
-        if matches!(request.op, BlockOp::Read | BlockOp::Status) || !self.engine.waits() {
+        request.fua |= self.writes_through.load(Ordering::Relaxed) && request.op.modifies();
+        if let Some(mirror) = &*self.mirror.load() {
+            return Box::pin(Arc::clone(mirror).execute(request, payload));
+        }
+
+        let waits = self.engine.waits();
+        let looks = matches!(request.op, BlockOp::Read | BlockOp::Status);
+        if looks && (waits || self.engine.traits().read_only) {
+            return Box::pin(self.look_without_holding(request));
+        }
+        if !waits {
             return self.engine.execute(request, payload);
         }
         if !request.op.modifies() {
@@ -328,6 +396,23 @@ impl Session {
         self.due.store(true, Ordering::Release);
         self.leaving.cancel();
         Box::pin(std::future::ready(Err(Fault::Fenced)))
+    }
+
+    /// Reads a volume that another gateway may move meanwhile. If it has, the request is withdrawn
+    /// and the links end, to return to the destination.
+    fn look_without_holding(
+        &self,
+        request: BlockRequest,
+    ) -> impl Future<Output = Result<EngineAnswer, Fault>> + use<> {
+        let (engine, leaving) = (Arc::clone(&self.engine), self.leaving.clone());
+        async move {
+            let answer = engine.execute(request, Bytes::new()).await?;
+            if engine.has_moved().await {
+                leaving.cancel();
+                return Err(Fault::Fenced);
+            }
+            Ok(answer)
+        }
     }
 
     /// Checks whether the engine may execute a request.
@@ -352,6 +437,31 @@ impl Session {
 }
 
 impl Membership {
+    /// Notes that this is no ordinary link.
+    pub(crate) fn set_kind(&mut self, kind: MemberKind) {
+        if let Some(member) = self.session.members().now.get_mut(&self.id) {
+            member.kind = kind.clone();
+        }
+        self.kind = kind;
+    }
+
+    /// Whether the link knows the volume by a name from before a move.
+    pub(crate) fn has_alias(&self) -> bool {
+        matches!(self.kind, MemberKind::Alias(_))
+    }
+
+    /// Whether its nebd may have the volume's file. A porter passes on only the file of its name.
+    pub(crate) fn may_borrow(&self) -> bool {
+        self.session.lends() && !self.has_alias()
+    }
+
+    /// Stops taking orders, because the member ends. It may wait long for its requests, and the
+    /// watchdog, which checks whether its task makes progress, must not wait that long.
+    pub(crate) fn refuse_orders(&mut self) {
+        self.orders.close();
+        while self.orders.try_recv().is_ok() {}
+    }
+
     /// Whether the link's requests travel in a ring.
     pub(crate) fn has_ring(&self) -> bool {
         self.ring

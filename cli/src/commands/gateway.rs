@@ -49,6 +49,13 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
     if !busy.is_empty() {
         text += &format!("being opened or closed: {}\n", busy.join(", "));
     }
+    for moved in &status.moves {
+        text += &format!("{moved}\n");
+    }
+    for VolumeSession { volume, aliases, .. } in sessions.iter().filter(|it| !it.aliases.is_empty())
+    {
+        text += &format!("{volume} is exported by its old name {}\n", aliases.join(", "));
+    }
     if sessions.is_empty() {
         return text;
     }
@@ -142,6 +149,7 @@ mod tests {
     fn a_status_is_a_line_and_a_table() {
         let session = VolumeSession {
             volume: "disk".into(),
+            aliases: Vec::new(),
             engine: "cluster".into(),
             epoch: 7,
             size_bytes: 1 << 30,
@@ -163,6 +171,7 @@ mod tests {
             binary: "/usr/bin/spline-gateway".into(),
             since_unix_ms: 1000,
             sessions: vec![session],
+            moves: Vec::new(),
             busy: Vec::new(),
             cluster_id: "c".into(),
         };

@@ -3,6 +3,7 @@
 //! Called by `main`. Must not know generated types or how a table is drawn.
 
 mod list;
+mod live_move;
 
 use crate::flags;
 use crate::flags::BlockSizeArg;
@@ -41,6 +42,9 @@ pub(crate) async fn run(
              volume={name}"
         );
         return Err(WrongUsage(why).into());
+    }
+    if let VolumeCommand::Move(flags) = &command {
+        return live_move::run(flags, mds, output).await;
     }
     let changes = changes_of(&command)?;
 
@@ -103,6 +107,7 @@ pub(crate) async fn run(
         VolumeCommand::Rename { name, new_name, force } => {
             output.print(&client.rename(&name, &new_name, force).await?, changed)
         }
+        VolumeCommand::Move(_) => unreachable!("it may need no cluster, and has run above"),
         VolumeCommand::Rm(args) => remove(&client, args, output).await,
     }
 }
@@ -219,6 +224,8 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("snapshots", volume.snapshots.to_string()),
     ];
 
+    let moves = [("moved to", &volume.moved_to), ("moving from", &volume.moving_from)];
+    rows.extend(moves.into_iter().filter(|it| !it.1.is_empty()).map(|it| (it.0, it.1.clone())));
     if !volume.parent.is_empty() {
         rows.extend([("parent", volume.parent.clone()), ("layers", volume.layers.to_string())]);
     }
@@ -362,6 +369,11 @@ pub(crate) enum VolumeCommand {
     /// nothing is deleted and the exit status is 2
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
     Rm(RemoveFlags),
+    /// Move a volume while its guest runs: between a local file, an image of Ceph and the cluster,
+    /// to another pool, or into an encrypted volume. Run it on the host that exports the volume.
+    /// The source is kept, and its name leads to the destination. Snapshots do not move
+    #[command(after_help = live_move::EXAMPLES)]
+    Move(live_move::MoveFlags),
     /// Commands that copy content.
     #[command(flatten)]
     Transfer(crate::transfer::TransferCommand),
@@ -404,11 +416,11 @@ impl Setting {
             ("protected", value) => (value.parse().map(Self::Protected))
                 .map_err(|_| "write protected=true or protected=false".into()),
             ("encrypted", "false") => Ok(Self::Plain),
-            ("encrypted", _) => Err("only a new volume can be encrypted; copy the data into one \
-                                     that is made with --encrypt"
+            ("encrypted", _) => Err("only a new volume can be encrypted; move the data into one \
+                                     with spline volume move --encrypt"
                 .into()),
-            ("pool", _) => Err("a volume stays in its pool; copy it to another with spline clone \
-                                --pool and spline flatten"
+            ("pool", _) => Err("a volume stays in its pool; move the data to another with spline \
+                                volume move --pool"
                 .into()),
             _ => flags::size::limit(text).map(Self::Limit),
         }

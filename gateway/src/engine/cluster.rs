@@ -14,8 +14,8 @@ pub(crate) mod split;
 mod takeover_waiter;
 
 use super::{
-    Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, InheritedVolume, OpenError,
-    OpenMode, OpenOptions,
+    Content, Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, InheritedVolume,
+    OpenError, OpenMode, OpenOptions,
 };
 use crate::config::Config;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ use spline_link::Identity;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{
     BlockRequest, BlockSize, ChunkId, ChunkOp, ChunkserverId, CopysetId, Epoch, Fault, Geometry,
-    SegmentIndex, VolumeId, VolumeLimits, VolumeName,
+    MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
 };
 use split::Span;
 use std::collections::HashMap;
@@ -93,7 +93,9 @@ impl Cluster {
         }
         let known = options.known.map(volume_of).transpose()?;
         let OpenOptions { force, resumes, .. } = options;
-        let session_options = SessionOptions { force, resumes, known, newest: None };
+        let ignores_redirect = options.content == Content::Stale;
+        let session_options =
+            SessionOptions { force, resumes, known, newest: None, ignores_redirect };
         match options.mode {
             OpenMode::Alone => self.open_alone(name, session_options).await,
             OpenMode::Wait => {
@@ -155,6 +157,7 @@ impl Cluster {
             resumes: Some(inherited.epoch),
             known: Some(volume_of(inherited.identity)?),
             newest: Some(inherited.epoch),
+            ignores_redirect: false,
         };
         let opened = self
             .client
@@ -249,6 +252,8 @@ fn refused(error: MetaError) -> OpenError {
     let text = error.to_string();
     match error {
         MetaError::NotFound { .. } | MetaError::Key(_) => OpenError::NotFound(text),
+        MetaError::Moved(volume, record) => Identity::new(0, volume.get())
+            .map_or(OpenError::Internal(text), |identity| OpenError::Moved(identity, record)),
         MetaError::Replaced { .. } => OpenError::Replaced(text),
         MetaError::Refused { fault: Fault::Fenced, .. } => OpenError::Held(text),
         MetaError::Refused { fault: Fault::Invalid(_), .. } => OpenError::NotFound(text),
@@ -285,6 +290,7 @@ struct ClusterSession {
     /// Allocations in progress. Requests for the same segment wait for the same one.
     allocating: Mutex<HashMap<SegmentIndex, Arc<Allocation>>>,
     handover: Handover,
+    move_record: watch::Sender<MoveRecord>,
 }
 
 /// A volume's name as the metadata server last reported it.
@@ -322,6 +328,7 @@ impl ClusterSession {
             segments: RwLock::new(opened.segments.clone()),
             allocating: Mutex::default(),
             handover: Handover::default(),
+            move_record: watch::Sender::new(opened.move_record.clone()),
         }
     }
 
@@ -539,6 +546,20 @@ impl Engine for ClusterEngine {
             }
             session.client.released().await;
             answer
+        })
+    }
+
+    fn move_record(&self) -> MoveRecord {
+        self.session.move_record.borrow().clone()
+    }
+
+    fn record_move(&self, record: MoveRecord) -> BoxFuture<'_, Result<(), OpenError>> {
+        Box::pin(async move {
+            let session = &self.session;
+            let (id, previous) = ((session.id, session.epoch()), self.move_record());
+            session.cluster.record_move(id, &previous, &record).await.map_err(refused)?;
+            session.move_record.send_replace(record);
+            Ok(())
         })
     }
 

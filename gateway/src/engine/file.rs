@@ -11,8 +11,8 @@ mod descriptor;
 mod handover;
 mod image_lock;
 mod loan;
+mod move_record;
 mod open;
-mod range_locks;
 mod shared;
 mod size_watcher;
 #[cfg(test)]
@@ -20,10 +20,10 @@ mod tests;
 
 use super::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, OpenError};
 use crate::engine::buffer::BufferPool;
+use crate::engine::range_locks::RangeLocks;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 pub(crate) use open::Files;
-use range_locks::RangeLocks;
 use rustix::fs::{FlockOperation, flock, fstat};
 use rustix::io::Errno;
 use shared::Role;
@@ -32,7 +32,7 @@ pub(crate) use size_watcher::SizeWatcher;
 use spline_file::{Buffer, DiskError};
 use spline_link::Loan;
 use spline_types::limits::VOLUME_BYTES_MAX;
-use spline_types::{BlockOp, BlockRequest, BlockSize, Fault, Geometry, VolumeLimits};
+use spline_types::{BlockOp, BlockRequest, BlockSize, Fault, Geometry, MoveRecord, VolumeLimits};
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,6 +63,7 @@ struct File {
     /// Bytes; never decreases.
     size: AtomicU64,
     status: watch::Sender<EngineStatus>,
+    move_record: watch::Sender<MoveRecord>,
     /// Requests that run in this process. Closed with the engine.
     running: TaskTracker,
 }
@@ -167,6 +168,33 @@ impl Engine for FileEngine {
 
     fn mark_sync_failed(&self) {
         self.file.disk.damage();
+    }
+
+    fn move_record(&self) -> MoveRecord {
+        self.file.move_record.borrow().clone()
+    }
+
+    fn record_move(&self, record: MoveRecord) -> BoxFuture<'_, Result<(), OpenError>> {
+        let file = Arc::clone(&self.file);
+        Box::pin(async move {
+            if !matches!(self.role, Role::Local) {
+                // Other hosts may cache its attributes.
+                return Err(OpenError::NotFound(format!(
+                    "a file in [[shared_files]] can not take part in a move, copy it with spline \
+                     volume load or save: path={}",
+                    file.path.display()
+                )));
+            }
+
+            let running = file.running.token();
+            let stored = tokio::task::spawn_blocking(move || {
+                let _running = running;
+                move_record::write(&file.disk.buffered, &file.path, &record)?;
+                file.move_record.send_replace(record);
+                Ok(())
+            });
+            stored.await.map_err(|error| OpenError::Internal(error.to_string()))?
+        })
     }
 
     fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {

@@ -10,6 +10,7 @@
 //!   connections of earlier processes.
 //! - `exclusive_lock`: takes an image and gives it back; `session_record`: what it stores there.
 //! - `takeover`: gets an image from the source of a migration, by `takeover_notes`.
+//! - `move_record`: what an image remembers of moves.
 //! - `blocking_calls`: threads for calls that may hang.
 
 mod blocking_calls;
@@ -18,6 +19,7 @@ mod connections;
 mod engine;
 mod exclusive_lock;
 mod image_table;
+mod move_record;
 mod name;
 mod open;
 mod session_record;
@@ -25,7 +27,7 @@ mod takeover;
 mod takeover_notes;
 mod volume;
 
-use super::{Engine, EngineStatus, EngineTraits, InheritedVolume, OpenError, OpenOptions};
+use super::{Content, Engine, EngineStatus, EngineTraits, InheritedVolume, OpenError, OpenOptions};
 use crate::config::{Ceph, Config};
 use crate::engine::buffer::BufferPool;
 use blocking_calls::{DroppedApart, apart};
@@ -166,6 +168,19 @@ impl Rbd {
         }
     }
 
+    /// Creates an image, unless it exists.
+    pub(crate) async fn create(&self, name: &VolumeName, bytes: u64) -> Result<(), OpenError> {
+        let (cluster, at) = self.locate(name)?;
+        let opening = self.images.begin(name)?;
+        let work = move || {
+            let _opening = opening;
+            cluster.connections.create(&at, bytes)
+        };
+        let created =
+            timeout(OPEN_LIMIT, apart(work, drop)).await.map_err(|_| no_answer(name))??;
+        created.map_err(|error| refused(name.as_str(), &error))
+    }
+
     /// Opens an image and takes its lock.
     pub(crate) async fn open(
         &self,
@@ -215,7 +230,15 @@ impl Rbd {
             move || {
                 let _opening = opening;
                 let purpose = if epoch.get() == 0 { Purpose::Read } else { Purpose::Write };
-                let mut ready = inspect(&cluster, &at, &volume, &images, Some(identity), purpose)?;
+                let mut ready = inspect(
+                    &cluster,
+                    &at,
+                    &volume,
+                    &images,
+                    Some(identity),
+                    Content::Valid,
+                    purpose,
+                )?;
                 if purpose == Purpose::Write {
                     let last = holder.last(&ready.opened, &volume)?;
                     let ours = last.filter(|last| last.epoch == epoch);
@@ -278,6 +301,7 @@ impl Rbd {
             status: watch::Sender::new(EngineStatus { size, lost: false }),
             stage: watch::Sender::new(Stage::Adopted(Arc::clone(&opened))),
             left: AtomicBool::new(false),
+            move_record: watch::Sender::new(ready.move_record),
             taking: TaskTracker::new(),
             room: Volume::room(self.inflight_bytes),
             block_statuses: Volume::block_statuses(),
@@ -294,6 +318,7 @@ impl Rbd {
             volume,
             limits: watch::Sender::new(limits),
             entry: Mutex::new(Some(ready.entry)),
+            unmoved_at: tokio::sync::Mutex::new(std::time::Instant::now()),
         })
     }
 }

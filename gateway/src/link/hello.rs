@@ -4,7 +4,8 @@
 //! Called by the link. What nebd sends is not trusted.
 
 use super::{Ending, Links, predecessors_ended, unexpected_end};
-use crate::engine::{OpenError, OpenMode, OpenOptions};
+use crate::engine::{Content, OpenError, OpenMode, OpenOptions};
+use crate::session::aliases::NumberedAlias;
 use crate::session::frozen_link::LinkFacts;
 use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
@@ -97,10 +98,12 @@ pub(super) async fn greet(
             };
             let caller = Caller { instance: hello.instance, access, socket, ring };
             match join(&hello, shown.as_ref(), caller, links).await {
-                Ok(mut membership) => {
+                Ok((mut membership, alias)) => {
                     match lend(&mut membership, &hello, version, access, shown).await {
-                        Ok(None) => Ok((membership, version, carrier, None)),
-                        Ok(Some(lent)) => Ok((membership, version, Carrier::Lent, Some(lent))),
+                        Ok(None) => Ok((membership, alias, version, carrier, None)),
+                        Ok(Some(lent)) => {
+                            Ok((membership, alias, version, Carrier::Lent, Some(lent)))
+                        }
                         Err(refused) => {
                             let session = Arc::clone(&membership.session);
                             drop(membership);
@@ -115,7 +118,7 @@ pub(super) async fn greet(
         Err(error) => Err(Refused { refusal: Refusal::Version, text: error.to_string() }),
     };
 
-    let (membership, version, carrier, lent) = match opened {
+    let (membership, alias, version, carrier, lent) = match opened {
         Ok(opened) => opened,
         Err(refused) => {
             links.metrics.opens_refused.inc();
@@ -125,7 +128,10 @@ pub(super) async fn greet(
         }
     };
 
-    let accepted = accepted(&membership, version, hello.read_only, lent.is_some());
+    let mut accepted = accepted(&membership, version, hello.read_only, lent.is_some());
+    if let Some(alias) = alias {
+        alias.translate(&mut accepted);
+    }
     if !send_with(stream, &Welcome::Accepted(accepted), lent.and_then(Lent::into_loan)).await {
         warn!(volume = %hello.volume, "welcome did not reach nebd");
         let session = Arc::clone(&membership.session);
@@ -180,7 +186,7 @@ async fn lend(
     let later = |text: String| Refused { refusal: Refusal::Unavailable, text };
 
     let borrows =
-        version >= LinkVersion::V5 && hello.features & FEATURE_LEND != 0 && session.engine.lends();
+        version >= LinkVersion::V5 && hello.features & FEATURE_LEND != 0 && membership.may_borrow();
     if borrows || shown.is_some() {
         membership.lent();
         match predecessors_ended(membership).await {
@@ -201,6 +207,16 @@ async fn lend(
         ))
     };
     if let Some(shown) = shown {
+        if let Some(mirror) = session.mirror.load().as_ref().filter(|_| access.writes) {
+            mirror.bypassed();
+        }
+        if membership.has_alias() && access.writes {
+            tracing::error!(
+                volume = %hello.volume,
+                "a nebd was suspended from a restart of the gateway until after the move of its \
+                 file; what it has written since is only in that file"
+            );
+        }
         return session
             .loans
             .begin(hello.instance, shown.watch)
@@ -227,7 +243,15 @@ async fn lend(
         .watch
         .try_clone()
         .map_err(|error| later(format!("no file descriptor left: error={error}")))?;
-    session.loans.begin(hello.instance, watch).then_some(Some(Lent::Now(loan))).ok_or_else(too_many)
+    if !session.loans.begin(hello.instance, watch) {
+        return Err(too_many());
+    }
+    // A move sets its mirror and then waits for the loans, so one of the two sees the other.
+    if session.mirror.load().is_some() {
+        session.loans.returned(hello.instance);
+        return Err(later("a move of the file has just begun; try again".to_owned()));
+    }
+    Ok(Some(Lent::Now(loan)))
 }
 
 /// Sends the welcome, with the descriptors of a borrowed file. Returns whether nebd received it.
@@ -277,7 +301,7 @@ async fn join(
     shown: Option<&LoanProof>,
     caller: Caller<'_>,
     links: &Links,
-) -> Result<Membership, Refused> {
+) -> Result<(Membership, Option<NumberedAlias>), Refused> {
     let resumes = match hello.mode {
         Mode::Open => None,
         Mode::Resume { epoch } => Some(epoch),
@@ -292,9 +316,17 @@ async fn join(
         true => OpenMode::Wait,
         false => OpenMode::Alone,
     };
-    let options =
-        OpenOptions { read_only, force, resumes, known, kept, gives_way: shown.is_some(), mode };
-    links.registry.join(&hello.volume, options, caller).await.map_err(refused)
+    let options = OpenOptions {
+        read_only,
+        force,
+        resumes,
+        known,
+        kept,
+        gives_way: shown.is_some(),
+        mode,
+        content: Content::Valid,
+    };
+    links.aliases.join(&links.registry, &hello.volume, options, caller).await.map_err(refused)
 }
 
 fn refused(error: OpenError) -> Refused {
@@ -302,7 +334,7 @@ fn refused(error: OpenError) -> Refused {
         OpenError::NotFound(_) => Refusal::NotFound,
         OpenError::Held(_) => Refusal::Held,
         OpenError::Replaced(_) => Refusal::Replaced,
-        OpenError::Unavailable(_) => Refusal::Unavailable,
+        OpenError::Unavailable(_) | OpenError::Moved(..) => Refusal::Unavailable,
         OpenError::Internal(_) => Refusal::Internal,
     };
     Refused { refusal, text: error.to_string() }

@@ -5,7 +5,7 @@
 //! kernel may still execute its last operations. The session's [loans](crate::session::Loans)
 //! keep track of both.
 
-use super::{ContractViolation, Ending, FAREWELL_LIMIT, Links, Signal, next_signal, refuse_orders};
+use super::{ContractViolation, Ending, FAREWELL_LIMIT, Links, Signal, next_signal};
 use crate::session::Membership;
 use crate::session::PartedSocket;
 use crate::session::frozen_link::LinkFacts;
@@ -51,9 +51,9 @@ impl LentLink {
         let session = Arc::clone(&membership.session);
         let volume = &session.name;
 
-        if !session.engine.lends() {
-            // `lend_files` was switched off after nebd borrowed the file, or the file goes to
-            // another host.
+        if !membership.may_borrow() {
+            // `lend_files` was switched off after nebd borrowed the file, the file goes to
+            // another host, or it is moved.
             self.say(Message::Recall).await;
         }
 
@@ -77,12 +77,13 @@ impl LentLink {
                 },
                 signal = next_signal(&mut membership) => match signal {
                     Signal::End(ending) => break ending,
+                    Signal::Recall => self.say(Message::Recall).await,
                     Signal::Resized(size) => self.say(Message::Resized { size }).await,
                 }
             }
         };
 
-        refuse_orders(&mut membership);
+        membership.refuse_orders();
         // A gateway that ends, or hands the volume over, does not recall the file, so the guest
         // notices nothing.
         let is_closed = matches!(ending, Ending::Leaving)

@@ -18,8 +18,7 @@ mod requests;
 
 use super::control::{Control, Incoming};
 use super::{
-    ContractViolation, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended,
-    refuse_orders, wind_up,
+    ContractViolation, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended, wind_up,
 };
 use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Doorbell;
@@ -126,7 +125,7 @@ impl RingLink {
             Ok(()) => self.serve_until_ending(&mut membership).await,
             Err(ending) => ending,
         };
-        refuse_orders(&mut membership);
+        membership.refuse_orders();
         let detached = matches!(ending, Ending::Detached);
         if let Ending::Frozen(freeze) = ending {
             self.freeze(freeze).await;
@@ -152,6 +151,7 @@ impl RingLink {
                 ending = poll_fn(|cx| self.poll_serve(cx)) => return ending,
                 signal = next_signal(membership) => match signal {
                     Signal::End(ending) => return ending,
+                    Signal::Recall => {}
                     Signal::Resized(size) => self.control.push(Message::Resized { size }),
                 }
             }

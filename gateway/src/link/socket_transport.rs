@@ -8,7 +8,7 @@ mod frame_writer;
 
 use super::{
     ContractViolation, Ending, Links, Signal, WindsUp, data_of, fitting, next_signal,
-    predecessors_ended, refuse_orders, wind_up,
+    predecessors_ended, wind_up,
 };
 use crate::engine::EngineAnswer;
 use crate::metrics::Metrics;
@@ -71,7 +71,7 @@ impl Link {
             Ok(()) => self.serve_until_ending(&mut membership).await,
             Err(ending) => ending,
         };
-        refuse_orders(&mut membership);
+        membership.refuse_orders();
         if matches!(ending, Ending::Gone) {
             self.writer.discard();
         }
@@ -93,6 +93,7 @@ impl Link {
                     // order is dropped.
                     Signal::End(Ending::Frozen(_)) => {}
                     Signal::End(ending) => return ending,
+                    Signal::Recall => {}
                     Signal::Resized(size) => {
                         self.writer.push(&Header::bare(Message::Resized { size }));
                     }

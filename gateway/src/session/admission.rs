@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Requests and bytes in flight are stored in one number: the bytes in the lower bits, the requests
@@ -28,14 +29,15 @@ struct Limits {
 }
 
 struct Waiter {
-    bytes: u32,
+    weight: u64,
     ready: oneshot::Sender<Permit>,
 }
 
 /// The right to have one request in flight.
 pub(crate) struct Permit {
     limits: Arc<Limits>,
-    bytes: u32,
+    /// Its part of [`Limits::inflight`].
+    weight: u64,
 }
 
 impl Limits {
@@ -43,19 +45,19 @@ impl Limits {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, bytes: u32) -> bool {
+    fn take(&self, weight: u64) -> bool {
         let with_one_more = |inflight: u64| {
-            let (requests, used) = (inflight / ONE_REQUEST, inflight % ONE_REQUEST);
-            let fits = requests < self.requests_max && used + u64::from(bytes) <= self.bytes_max;
-            fits.then_some(inflight + ONE_REQUEST + u64::from(bytes))
+            let requests = inflight / ONE_REQUEST + weight / ONE_REQUEST;
+            let bytes = inflight % ONE_REQUEST + weight % ONE_REQUEST;
+            (requests <= self.requests_max && bytes <= self.bytes_max).then(|| inflight + weight)
         };
         self.inflight.fetch_update(Ordering::SeqCst, Ordering::SeqCst, with_one_more).is_ok()
     }
 
-    fn wait(&self, bytes: u32) -> oneshot::Receiver<Permit> {
+    fn wait(&self, weight: u64) -> oneshot::Receiver<Permit> {
         let (ready, granted) = oneshot::channel();
         let mut queue = self.queue();
-        queue.push_back(Waiter { bytes, ready });
+        queue.push_back(Waiter { weight, ready });
         self.waiting.store(queue.len(), Ordering::SeqCst);
         granted
     }
@@ -70,16 +72,16 @@ impl Limits {
             // Skips requests that no longer wait. Checked only once: if one is dropped after this,
             // it returns its permit.
             let gone = first.ready.is_closed();
-            if !gone && !self.take(first.bytes) {
+            if !gone && !self.take(first.weight) {
                 break;
             }
             granted.extend(queue.pop_front().filter(|_| !gone));
         }
         self.waiting.store(queue.len(), Ordering::SeqCst);
         drop(queue);
-        for Waiter { bytes, ready } in granted {
+        for Waiter { weight, ready } in granted {
             // If the request has just been dropped, its permit is returned at once.
-            drop(ready.send(Permit { limits: Arc::clone(self), bytes }));
+            drop(ready.send(Permit { limits: Arc::clone(self), weight }));
         }
     }
 }
@@ -100,15 +102,36 @@ impl Admission {
     /// Returns a permit for a request with `bytes` of data, if there is room now.
     pub(crate) fn try_acquire(&self, bytes: u32) -> Option<Permit> {
         let first_come = self.0.waiting.load(Ordering::SeqCst) == 0;
-        (first_come && self.0.take(bytes)).then(|| Permit { limits: Arc::clone(&self.0), bytes })
+        let weight = ONE_REQUEST + u64::from(bytes);
+        (first_come && self.0.take(weight)).then(|| Permit { limits: Arc::clone(&self.0), weight })
     }
 
     /// Waits for a permit. `bytes` must not exceed the limit on bytes, which the checks of config
     /// and request ensure.
     pub(crate) fn acquire(&self, bytes: u32) -> BoxFuture<'static, Permit> {
+        self.acquire_weight(ONE_REQUEST + u64::from(bytes))
+    }
+
+    /// Waits up to `limit` until no request is in flight. None begins meanwhile, or while the
+    /// permit exists.
+    pub(crate) async fn acquire_all(&self, limit: Duration) -> Option<Permit> {
+        /// Lets the requests behind a wait go on when it is given up.
+        struct Grant(Arc<Limits>);
+        impl Drop for Grant {
+            fn drop(&mut self) {
+                self.0.grant();
+            }
+        }
+
+        let _grant = Grant(Arc::clone(&self.0));
+        let all = self.acquire_weight(self.0.requests_max * ONE_REQUEST);
+        tokio::time::timeout(limit, all).await.ok()
+    }
+
+    fn acquire_weight(&self, weight: u64) -> BoxFuture<'static, Permit> {
         let limits = Arc::clone(&self.0);
         Box::pin(async move {
-            let granted = limits.wait(bytes);
+            let granted = limits.wait(weight);
             limits.grant();
             granted.await.expect("whoever waits is granted when there is room")
         })
@@ -140,7 +163,7 @@ impl Admission {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limits.inflight.fetch_sub(ONE_REQUEST + u64::from(self.bytes), Ordering::SeqCst);
+        self.limits.inflight.fetch_sub(self.weight, Ordering::SeqCst);
         if self.limits.waiting.load(Ordering::SeqCst) > 0 {
             self.limits.grant();
         }

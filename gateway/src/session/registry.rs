@@ -10,11 +10,11 @@ mod handover;
 mod takeover;
 
 use crate::clock::monotonic_ns;
-use crate::engine::{Engine, OpenError, OpenMode, OpenOptions, Opener, path_of, replaced};
+use crate::engine::{Content, Engine, OpenError, OpenMode, OpenOptions, Opener, path_of, replaced};
 use crate::metrics::Metrics;
-use crate::session::PartedSocket;
 use crate::session::admission::Admission;
 use crate::session::{Access, Caller, Loans, Membership, Session};
+use crate::session::{MemberKind, PartedSocket};
 pub(crate) use handover::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
 use std::collections::HashMap;
@@ -262,6 +262,10 @@ impl Registry {
             return Err(OpenError::Unavailable("this gateway is stopping; try again".to_owned()));
         }
 
+        if let Some(Session { engine, .. }) = session.as_deref() {
+            options.content.ensure_not_moved(engine.traits().identity, &engine.move_record())?;
+        }
+
         self.take_over_if_due(&mut session, &options).await?;
         if options.mode == OpenMode::Take {
             // Only a session that waits is taken over.
@@ -274,6 +278,7 @@ impl Registry {
                 open.engine.traits().read_only && !options.read_only && open.links() == 0;
             if !open.is_over() && !too_narrow {
                 ensure_may_join(name, open.engine.as_ref(), &options)?;
+                ensure_content(name, open.engine.as_ref(), options.content).await?;
                 // An export that has only waited so far has no claim against another writer.
                 one_writer(
                     open,
@@ -305,13 +310,18 @@ impl Registry {
             options.gives_way || (resumes && is_young) || self.table().loans_of(name).any();
         let options = OpenOptions { gives_way, ..options };
 
+        let content = options.content;
         let engine = self.engines.open(name, options).await;
         if matches!(engine, Err(OpenError::Unavailable(_))) && resumes && caller.access.writes {
             self.table().wanted_back().insert(name.clone(), Instant::now());
         }
         let engine = engine?;
 
-        if let Err(refused) = begin_writing(engine.as_ref(), caller.access).await {
+        let accepted = async {
+            ensure_content(name, engine.as_ref(), content).await?;
+            begin_writing(engine.as_ref(), caller.access).await
+        };
+        if let Err(refused) = accepted.await {
             // A file that nebd has kept stays locked.
             if kept {
                 engine.release().await;
@@ -443,7 +453,8 @@ impl Registry {
         });
     }
 
-    async fn close_if_idle(&self, session: &Arc<Session>, joined: u64) {
+    /// Closes a session, unless a link has joined since [`Session::idle_since`] returned `joined`.
+    pub(crate) async fn close_if_idle(&self, session: &Arc<Session>, joined: u64) {
         let Some(cell) = self.table().by_name.get(&session.name).cloned() else { return };
         let mut held = cell.lock().await;
         let mut has_left = false;
@@ -509,10 +520,48 @@ impl Registry {
         table.held.clone().unwrap_or_else(|| table.list())
     }
 
+    /// The name of the session that serves the exports of `name`, which differs after a move.
+    pub(crate) fn served_as(&self, name: &VolumeName) -> VolumeName {
+        let alias = MemberKind::Alias(name.clone());
+        let found = self.sessions().into_iter().find(|it| it.member_kinds().contains(&alias));
+        found.map_or_else(|| name.clone(), |session| session.name.clone())
+    }
+
     /// The open sessions, without those that are being opened or closed.
     pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
         self.listed().sessions
     }
+}
+
+/// Refuses content that the caller does not accept (`one_valid_copy`). The first one that a source
+/// leads here notes that the move is complete.
+pub(crate) async fn ensure_content(
+    name: &VolumeName,
+    engine: &dyn Engine,
+    content: Content,
+) -> Result<(), OpenError> {
+    let (mut record, traits) = (engine.move_record(), engine.traits());
+    content.ensure_not_moved(traits.identity, &record)?;
+
+    match (content, &mut record.origin) {
+        (Content::Valid, _) => record.ensure_valid(name).map_err(OpenError::NotFound),
+        (Content::Incomplete | Content::Stale, _) => Ok(()),
+        (Content::MovedBy(id), Some(origin)) if origin.id == id => {
+            let is_known = std::mem::replace(&mut origin.is_complete, true);
+            if is_known || traits.read_only || engine.waits() {
+                return Ok(());
+            }
+            engine.record_move(record).await.map_err(|it| OpenError::Unavailable(it.to_string()))
+        }
+        (Content::MovedBy(_), _) => Err(not_the_destination(name)),
+    }
+}
+
+/// The refusal if a source leads to a name that another volume has got since.
+pub(super) fn not_the_destination(name: &VolumeName) -> OpenError {
+    OpenError::Replaced(format!(
+        "another volume has that name now, export the right one by its own name: volume={name}"
+    ))
 }
 
 /// Tells the engine about a link that may write.

@@ -387,7 +387,7 @@ async fn open(
             let inherited = InheritedVolume { epoch, identity, read_only, state: passed };
             match registry.engines().adopt(&name, inherited).await {
                 Ok(engine) => Ok(Some((number, registry.reserve(&name, engine).await?))),
-                Err(error @ OpenError::Held(_)) => {
+                Err(error @ (OpenError::Held(_) | OpenError::Moved(..))) => {
                     warn!(
                         volume = %name,
                         %error,

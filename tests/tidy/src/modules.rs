@@ -17,7 +17,7 @@ const ORDERS: &[(&str, &str)] = &[
         "cluster/mds/src/",
         "service node ops scheduler storage metrics config condition state activity clock",
     ),
-    ("gateway/src/", "gateway service upgrade link session engine metrics config clock"),
+    ("gateway/src/", "gateway service mover upgrade link session engine metrics config clock"),
     ("nebd/src/", "frontend backend sandbox metrics config sys"),
 ];
 

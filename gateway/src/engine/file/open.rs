@@ -6,21 +6,23 @@
 mod shared;
 
 use super::descriptor::{direct, geometry, identity, reopen, retried, rotational};
-use super::range_locks::RangeLocks;
 use super::shared::{Role, SharedDirectories, SharedFile};
-use super::{File, FileEngine};
+use super::{File, FileEngine, move_record};
 use crate::config::FileIo;
 use crate::engine::buffer::BufferPool;
-use crate::engine::{EngineStatus, EngineTraits, OpenError, OpenMode, OpenOptions, replaced};
+use crate::engine::range_locks::RangeLocks;
+use crate::engine::{
+    Content, EngineStatus, EngineTraits, OpenError, OpenMode, OpenOptions, replaced,
+};
 use rustix::fs::{
     FileType, FlockOperation, Mode, OFlags, ResolveFlags, fcntl_getfl, fcntl_setfl, flock, fstat,
-    open, openat2,
+    fsync, ftruncate, open, openat2,
 };
 use rustix::io::Errno;
 use spline_file::Disk;
 use spline_link::Identity;
 use spline_types::limits::VOLUME_BYTES_MAX;
-use spline_types::{Epoch, Geometry, OnUnavailable, VolumeLimits};
+use spline_types::{Epoch, Geometry, MoveRecord, OnUnavailable, VolumeLimits};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,6 +56,7 @@ pub(super) struct OpenFile {
     rotational: bool,
     geometry: Geometry,
     identity: Identity,
+    move_record: MoveRecord,
 }
 
 impl Files {
@@ -109,6 +112,8 @@ impl Files {
     /// `NotFound` if the file does not exist or is not below a root, `Held` if somebody else uses
     /// it, `Replaced` if it is not the known one, `Internal` otherwise.
     pub(crate) fn open(&self, path: &Path, options: &OpenOptions) -> Result<FileEngine, OpenError> {
+        self.ensure_not_moved(path, options.content)?;
+
         let shared_file = self.shared_file(path)?;
         if let Some(kept) = options.kept.as_ref().and_then(|kept| self.recognise(path, kept)) {
             let opened = self.lock_and_inspect(path, kept, true, options.known)?;
@@ -146,6 +151,35 @@ impl Files {
         }
     }
 
+    /// Needs neither the lock nor the right to write.
+    fn ensure_not_moved(&self, path: &Path, content: Content) -> Result<(), OpenError> {
+        // The open itself reports what is wrong with the path.
+        let Ok(file) = self.resolve(path, OFlags::RDONLY) else { return Ok(()) };
+        let Ok(Some(identity)) = fstat(&file).map(|it| identity(&it, false)) else { return Ok(()) };
+
+        let record = move_record::read(&file, path)?;
+        match record.redirect {
+            None => {}
+            Some(_) if content == Content::Stale => move_record::make_writable(&file),
+            Some(_) => move_record::ensure_original(&file, path)?,
+        }
+        content.ensure_not_moved(identity, &record)
+    }
+
+    /// Creates a sparse file, unless one with a size exists. Blocks.
+    pub(crate) fn create(&self, path: &Path, bytes: u64) -> Result<(), OpenError> {
+        let create = || {
+            if self.resolve(path, OFlags::PATH).and_then(fstat).is_ok_and(|it| it.st_size > 0) {
+                return Ok(());
+            }
+            let file = self.resolve(path, OFlags::RDWR | OFlags::CREATE)?;
+            ftruncate(&file, bytes)?;
+            let directory = path.parent().ok_or(Errno::ISDIR)?;
+            fsync(open(directory, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+        };
+        create().map_err(|error| refused(path, error))
+    }
+
     pub(super) fn serve(&self, path: &Path, opened: OpenFile) -> FileEngine {
         info!(path = %path.display(), direct = opened.disk.direct.is_some(), "file is open");
         let limits = self.limits_of(path);
@@ -163,6 +197,7 @@ impl Files {
             lock_limit: self.lock_limit,
             size: AtomicU64::new(opened.geometry.size),
             status: watch::Sender::new(EngineStatus { size: opened.geometry.size, lost: false }),
+            move_record: watch::Sender::new(opened.move_record),
             running: TaskTracker::new(),
         };
 
@@ -300,6 +335,7 @@ impl Files {
 
         let rotational = rotational(if device { stat.st_rdev } else { stat.st_dev });
         Ok(OpenFile {
+            move_record: move_record::read(&disk.buffered, path)?,
             disk,
             is_device: device,
             read_only: !writable,
@@ -327,13 +363,15 @@ impl Files {
         if !access.contains(OFlags::PATH) {
             flags |= OFlags::NOCTTY | OFlags::NONBLOCK;
         }
+        let mode = Mode::from_raw_mode(if access.contains(OFlags::CREATE) { 0o600 } else { 0 });
+
         for root in &self.roots {
             let Ok(inside) = path.strip_prefix(root) else { continue };
             let root =
                 open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
             // With `..` in a link, the kernel gives up if anything is renamed or mounted meanwhile.
-            return retried(LOCK_LIMIT, || openat2(&root, inside, flags, Mode::empty(), resolve));
+            return retried(LOCK_LIMIT, || openat2(&root, inside, flags, mode, resolve));
         }
         Err(Errno::XDEV)
     }

@@ -201,6 +201,14 @@ impl Connections {
         }
     }
 
+    /// Creates an image, unless it exists.
+    pub(super) fn create(&self, at: &ImageName, bytes: u64) -> Result<(), RbdError> {
+        match Image::create(&self.connect(&self.choose().0)?.client, at, bytes) {
+            Err(RbdError::Call { errno: Errno::EXIST, .. }) => Ok(()),
+            created => created,
+        }
+    }
+
     fn try_open(&self, at: &ImageName, read_only: bool) -> Result<OpenImage, RbdError> {
         let share = self.choose();
         let connection = self.connect(&share.0)?;

@@ -1,24 +1,26 @@
 //! The [`Engine`] of an open image: passes requests to its [`Volume`], checks that the image is
 //! still ours, and gives it back at the end.
 
-use super::CLOSE_LIMIT;
 use super::blocking_calls::apart;
 use super::connections::refused;
 use super::image_table::ImageEntry;
 use super::volume::{Stage, Volume};
+use super::{CLOSE_LIMIT, move_record};
 use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, OpenError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_rbd::{Errno, RbdError};
-use spline_types::{BlockRequest, BlockSize, Fault, Geometry, VolumeLimits};
+use spline_types::{BlockRequest, BlockSize, Fault, Geometry, MoveRecord, VolumeLimits};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Longest wait for Ceph to tell who has an image.
 const VERIFY_LIMIT: Duration = Duration::from_secs(5);
+/// For how long a read-only export may read an image that another host has moved.
+const STALE_MAX: Duration = Duration::from_secs(1);
 
 /// Serves an RBD image as a volume.
 pub(super) struct RbdEngine {
@@ -26,6 +28,8 @@ pub(super) struct RbdEngine {
     pub(super) limits: watch::Sender<VolumeLimits>,
     /// Removed when the image is closed.
     pub(super) entry: Mutex<Option<ImageEntry>>,
+    /// When the image was last known not to have moved.
+    pub(super) unmoved_at: tokio::sync::Mutex<Instant>,
 }
 
 impl RbdEngine {
@@ -150,6 +154,49 @@ impl Engine for RbdEngine {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         Box::pin(Arc::clone(&self.volume).execute(request, payload))
+    }
+
+    fn move_record(&self) -> MoveRecord {
+        self.volume.move_record.borrow().clone()
+    }
+
+    fn record_move(&self, record: MoveRecord) -> BoxFuture<'_, Result<(), OpenError>> {
+        let volume = Arc::clone(&self.volume);
+        Box::pin(async move {
+            let lost = |fault| OpenError::Held(format!("{fault}: volume={}", volume.name));
+            let opened = volume.serving().await.map_err(lost)?;
+            let running = opened.running.token();
+            let store = move || {
+                let _running = running;
+                move_record::write(&opened, &volume.name, &record)?;
+                volume.move_record.send_replace(record);
+                Ok(())
+            };
+            apart(store, drop).await?
+        })
+    }
+
+    /// Reads that end together share one look. A guest that has migrated here gets no stale byte.
+    fn has_moved(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let volume = Arc::clone(&self.volume);
+            let asked = Instant::now();
+            let tolerance = if volume.waits { Duration::ZERO } else { STALE_MAX };
+            let mut unmoved_at = self.unmoved_at.lock().await;
+            if volume.at.snapshot.is_some() || *unmoved_at + tolerance >= asked {
+                return false;
+            }
+
+            let Ok(opened) = volume.serving().await else { return false };
+            let begun = Instant::now();
+            let record = apart(move || move_record::read(&opened, &volume.name), drop).await;
+            // If that is unknown, the next open finds out.
+            let has_moved = !record.flatten().is_ok_and(|record| record.redirect.is_none());
+            if !has_moved {
+                *unmoved_at = begun;
+            }
+            has_moved
+        })
     }
 
     /// The next process opens the image, but can take the lock only after

@@ -182,7 +182,7 @@ impl Holder {
         last: Option<Record>,
         force: bool,
     ) -> Result<Plan, OpenError> {
-        let open = last.as_ref().filter(|last| last.state != State::Closed);
+        let open = last.as_ref().filter(|last| !matches!(last.state, State::Closed | State::Moved));
         let owner = open.map(|last| (Owner(last.client.clone()), self.origin_of(last)));
         let lock_state = LockState { owner, is_watched: true, last, is_closed: true };
         lock_state
@@ -232,7 +232,7 @@ impl Holder {
         self.client_file.note(image, record.epoch, false);
         let given_back = match record.state {
             State::Locked => opened.image.unlock(),
-            State::Open | State::Closed => {
+            State::Open | State::Closed | State::Moved => {
                 self.store(opened, &Record { state: State::Closed, ..record.clone() })
             }
         };
@@ -240,6 +240,13 @@ impl Holder {
             warn!(%volume, %error, "image can not be given back");
             // The lock may have been taken away before.
             self.client_file.note(image, record.epoch, true);
+        }
+    }
+
+    /// Keeps older gateways, which do not read the record of a move, away from its source.
+    pub(super) fn mark_moved(&self, opened: &OpenImage, volume: &VolumeName, record: &Record) {
+        if let Err(error) = self.store(opened, &Record { state: State::Moved, ..record.clone() }) {
+            warn!(%volume, %error, "image has moved, but a gateway of an older build may serve it");
         }
     }
 

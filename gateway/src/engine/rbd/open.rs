@@ -3,19 +3,19 @@
 //!
 //! Everything here blocks.
 
-use super::Cluster;
 use super::connections::{OpenImage, refused};
 use super::exclusive_lock::Holder;
 use super::image_table::{ImageEntry, ImageTable};
 use super::session_record::Record;
 use super::takeover::{Takeover, epoch_of};
 use super::volume::usable;
-use crate::engine::{OpenError, OpenMode, OpenOptions, replaced};
+use super::{Cluster, move_record};
+use crate::engine::{Content, OpenError, OpenMode, OpenOptions, replaced};
 use fnv::FnvHasher;
 use spline_link::Identity;
 use spline_rbd::{Errno, ImageName, RbdError};
 use spline_types::limits::VOLUME_BYTES_MAX;
-use spline_types::{Epoch, VolumeName};
+use spline_types::{Epoch, MoveRecord, VolumeName};
 use std::hash::Hasher;
 use std::sync::Arc;
 
@@ -40,6 +40,15 @@ pub(super) struct ReadyImage {
     without_lock: bool,
     pub(super) volatile_cache: bool,
     pub(super) length: u64,
+    pub(super) move_record: MoveRecord,
+}
+
+impl ReadyImage {
+    /// The image once it is taken. Its last holder may have moved it since it was inspected.
+    fn held(self, record: Record, volume: &VolumeName) -> Result<Self, OpenError> {
+        let move_record = move_record::read(&self.opened, volume)?;
+        Ok(Self { record: Some(record), move_record, ..self })
+    }
 }
 
 /// Opens an image and takes its lock. If it can not be written and nobody wants to write, only
@@ -52,7 +61,8 @@ pub(super) fn open(
     images: &Arc<ImageTable>,
     options: &OpenOptions,
 ) -> Result<ReadyImage, OpenError> {
-    let reader = || inspect(cluster, at, volume, images, options.known, Purpose::Read);
+    let reader =
+        || inspect(cluster, at, volume, images, options.known, options.content, Purpose::Read);
 
     if at.snapshot.is_some() {
         return if options.read_only {
@@ -67,7 +77,7 @@ pub(super) fn open(
     if options.mode != OpenMode::Alone {
         let purpose = if options.mode == OpenMode::Wait { Purpose::Wait } else { Purpose::Write };
         return migrate(
-            inspect(cluster, at, volume, images, options.known, purpose)?,
+            inspect(cluster, at, volume, images, options.known, options.content, purpose)?,
             at,
             volume,
             holder,
@@ -76,16 +86,17 @@ pub(super) fn open(
     }
 
     let taken =
-        inspect(cluster, at, volume, images, options.known, Purpose::Write).and_then(|ready| {
-            let record = holder.take(
-                &ready.opened,
-                volume,
-                ready.entry.identity,
-                options,
-                ready.without_lock,
-            )?;
-            Ok(ReadyImage { record: Some(record), ..ready })
-        });
+        inspect(cluster, at, volume, images, options.known, options.content, Purpose::Write)
+            .and_then(|ready| {
+                let record = holder.take(
+                    &ready.opened,
+                    volume,
+                    ready.entry.identity,
+                    options,
+                    ready.without_lock,
+                )?;
+                ready.held(record, volume)
+            });
     match taken {
         Err(OpenError::Held(_) | OpenError::NotFound(_)) if options.read_only => reader(),
         taken => taken,
@@ -109,7 +120,8 @@ fn migrate(
     }
     let takeover = Takeover { holder, opened: &ready.opened, volume, seen: options.resumes };
     if options.mode == OpenMode::Take {
-        return Ok(ReadyImage { record: Some(takeover.run(ready.entry.identity)?), ..ready });
+        let record = takeover.run(ready.entry.identity)?;
+        return ready.held(record, volume);
     }
     let last = takeover.source()?;
     takeover.ensure_source_can_yield(last.as_ref())?;
@@ -125,6 +137,7 @@ pub(super) fn inspect(
     volume: &VolumeName,
     images: &Arc<ImageTable>,
     known: Option<Identity>,
+    content: Content,
     purpose: Purpose,
 ) -> Result<ReadyImage, OpenError> {
     let read_only = purpose == Purpose::Read;
@@ -136,6 +149,12 @@ pub(super) fn inspect(
     if let Some(known) = known.filter(|known| *known != identity) {
         return Err(replaced(volume, identity, known));
     }
+
+    let move_record = match at.snapshot {
+        Some(_) => MoveRecord::default(),
+        None => move_record::read(&opened, volume)?,
+    };
+    content.ensure_not_moved(identity, &move_record)?;
 
     let without_lock = !read_only && !image.has_lock().map_err(failed)?;
     if without_lock && !cluster.config.without_lock.iter().any(|allowed| *allowed == path(at)) {
@@ -169,6 +188,7 @@ pub(super) fn inspect(
         without_lock,
         volatile_cache,
         length,
+        move_record,
     })
 }
 

@@ -39,11 +39,17 @@ pub(super) enum State {
     Open,
     /// The image has no lock, and the session is closed.
     Closed,
+    /// The session is closed, and the image has moved. Builds without moves refuse this state.
+    Moved,
 }
 
 impl State {
-    const ALL: [(Self, &str); 3] =
-        [(Self::Locked, "locked"), (Self::Open, "open"), (Self::Closed, "closed")];
+    const ALL: [(Self, &str); 4] = [
+        (Self::Locked, "locked"),
+        (Self::Open, "open"),
+        (Self::Closed, "closed"),
+        (Self::Moved, "moved"),
+    ];
 }
 
 /// The text is not a record of a known version.

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use spline_link::extents::EXTENTS_MAX;
 use spline_rbd::{Errno, ImageName, Op, RbdError};
 use spline_types::{
-    BlockOp, BlockRequest, ByteRange, Extent, Fault, Invalid, OnUnavailable, Unavailable,
-    VolumeName,
+    BlockOp, BlockRequest, ByteRange, Extent, Fault, Invalid, MoveRecord, OnUnavailable,
+    Unavailable, VolumeName,
 };
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -72,6 +72,7 @@ pub(super) struct Volume {
     /// Bytes of the image.
     pub(super) length: AtomicU64,
     pub(super) status: watch::Sender<EngineStatus>,
+    pub(super) move_record: watch::Sender<MoveRecord>,
     pub(super) stage: watch::Sender<Stage>,
     /// Attempts to take the image or to hand it over, one at a time.
     pub(super) taking: TaskTracker,
@@ -183,7 +184,7 @@ impl Volume {
     }
 
     /// Waits until the lock is ours.
-    async fn serving(&self) -> Result<Shared, Fault> {
+    pub(super) async fn serving(&self) -> Result<Shared, Fault> {
         if let Stage::Serving(opened) = &*self.stage.borrow() {
             return Ok(Arc::clone(opened));
         }
@@ -456,6 +457,9 @@ impl Volume {
     pub(super) fn give_back(&self, opened: &OpenImage) {
         if let Some(record) = &self.record {
             self.holder.give_back(opened, &self.name, self.traits.identity, record);
+            if self.move_record.borrow().redirect.is_some() {
+                self.holder.mark_moved(opened, &self.name, record);
+            }
         }
     }
 

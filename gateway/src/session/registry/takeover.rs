@@ -8,7 +8,7 @@
 //! its requests.
 
 use super::{RETURN_LIMIT, Registry, SessionCell, verify_ownership};
-use crate::engine::{OpenError, OpenMode, OpenOptions};
+use crate::engine::{Content, OpenError, OpenMode, OpenOptions};
 use crate::session::Session;
 use spline_types::{Epoch, VolumeName};
 use std::sync::Arc;
@@ -150,6 +150,13 @@ impl Registry {
                 return Err(error);
             }
         };
+        if let Err(moved) =
+            Content::Valid.ensure_not_moved(engine.traits().identity, &engine.move_record())
+        {
+            engine.close().await;
+            return Err(moved);
+        }
+
         let epoch = engine.traits().epoch;
         let took = begun.elapsed();
         self.metrics.takeover.observe(took.as_secs_f64());

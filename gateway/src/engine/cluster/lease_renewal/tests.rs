@@ -14,6 +14,7 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
     );
     let opened = OpenedSession {
         key: None,
+        move_record: Default::default(),
         name: "disk".to_owned(),
         history: 0,
         volume: ID,

@@ -4,7 +4,8 @@
 //! (`no_late_duplicate`). And the page cache works with whole pages: a small buffered write that
 //! ran beside a direct write of the same page could restore the page's old bytes.
 //!
-//! Called by the file engine. Requests that do not overlap do not wait for each other.
+//! Called by the file engine, and by the mirror of a move, whose two copies need the same order.
+//! Requests that do not overlap do not wait for each other.
 
 #[cfg(test)]
 mod tests;
@@ -15,12 +16,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
-/// The ranges of one file that are in use.
+/// The ranges of one volume that are in use.
 #[derive(Clone, Default)]
-pub(super) struct RangeLocks(Arc<Mutex<Table>>);
+pub(crate) struct RangeLocks(Arc<Mutex<Table>>);
 
 /// The right to use a range, until this is dropped.
-pub(super) struct RangeGuard {
+pub(crate) struct RangeGuard {
     range_locks: RangeLocks,
     index: usize,
 }
@@ -114,7 +115,7 @@ impl RangeLocks {
     }
 
     /// Waits until no conflicting request uses the range's pages.
-    pub(super) async fn hold(&self, range: ByteRange, alone: bool) -> RangeGuard {
+    pub(crate) async fn hold(&self, range: ByteRange, alone: bool) -> RangeGuard {
         let claim = Claim::of(range, alone);
         let waiting = {
             let mut table = self.table();

@@ -1,0 +1,330 @@
+//! `spline volume move`. The gateway does the work. The command creates a destination in the
+//! cluster, shows progress, and starts the move again if the gateway is replaced.
+
+use crate::flags::attributes::LabelFlags;
+use crate::flags::value::{self, is_of_cluster};
+use crate::flags::{GatewayAddress, size};
+use crate::gateway_admin::{GatewayAdmin, LocatedVolume, TryAgain, VolumeMove};
+use crate::mds_connection;
+use crate::ui::confirmation;
+use crate::ui::exit_status::{Refusal, if_found};
+use crate::ui::output::{Output, WrongUsage};
+use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
+use anyhow::{Context, bail, ensure};
+use spline_admin::volumes::{Attributes, Volume};
+use spline_types::{LabelChange, PoolName, VolumeName};
+use std::time::{Duration, Instant};
+
+pub(super) const EXAMPLES: &str = "Examples:\n  \
+    spline volume move rbd:vms/web1 web1 --rate 200M\n  \
+    spline volume move web1 web1-fast --pool fast --encrypt\n  \
+    spline volume move web1 file:/var/lib/spline/images/web1.img\n  \
+    spline volume move --cancel web1";
+
+/// Time between two looks at a move, and between two attempts to start it.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// For how long a move may fail to get under way.
+const START_LIMIT: Duration = Duration::from_mins(1);
+/// How often the copy may begin.
+const COPIES_MAX: u32 = 10;
+
+/// What to move, and how.
+#[derive(clap::Args, Debug)]
+pub(crate) struct MoveFlags {
+    /// A volume of the cluster, file:/abs/path or rbd:pool/image
+    #[arg(value_parser = volume)]
+    source: VolumeName,
+    /// Likewise. It is created; if it exists, it must be empty and have the same size
+    #[arg(value_parser = destination, required_unless_present_any = ["cancel", "forget"])]
+    destination: Option<VolumeName>,
+    /// The pool of a destination in the cluster (default: that of the source, or the pool named
+    /// default)
+    #[arg(long, value_name = "NAME", requires = "destination")]
+    pool: Option<PoolName>,
+    /// Encrypt a destination in the cluster, as it is anyway if the source is encrypted
+    #[arg(long, requires = "destination")]
+    encrypt: bool,
+    #[command(flatten)]
+    labels: LabelFlags,
+    /// Copy at most this much in a second, such as 100M, or none. Repeat the command to change it
+    /// (default: none; the copy always gives way to a busy guest)
+    #[arg(long, value_name = "SIZE", value_parser = rate, requires = "destination")]
+    rate: Option<u64>,
+    /// Return when the copy has begun. It goes on, as it does after Ctrl-C, but then nobody starts
+    /// it again if the gateway is replaced
+    #[arg(long, requires = "destination")]
+    no_wait: bool,
+    /// Stop the move of SOURCE, unless it has switched
+    #[arg(long, conflicts_with_all = ["destination", "forget"])]
+    cancel: bool,
+    /// Let the name SOURCE mean the kept source again, which lacks all writes since the switch.
+    /// Asks for confirmation first
+    #[arg(long, conflicts_with = "destination")]
+    forget: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    progress: ProgressFlags,
+    #[command(flatten)]
+    at: GatewayAddress,
+}
+
+fn volume(text: &str) -> Result<VolumeName, String> {
+    if text.contains('@') {
+        return Err("a snapshot does not move, this needs a volume".into());
+    }
+    value::exported(text)?.parse()
+}
+
+fn destination(text: &str) -> Result<VolumeName, String> {
+    if is_of_cluster(text) { value::new_volume(text) } else { volume(text) }
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    match text {
+        "none" => Ok(0),
+        _ => Some(size::total(text)?.0)
+            .filter(|rate| *rate >= 1024)
+            .ok_or_else(|| "write at least 1K, such as 100M, or none".into()),
+    }
+}
+
+pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let MoveFlags { source, pool, encrypt, labels, .. } = flags;
+    let Some(destination) = &flags.destination else {
+        return if flags.cancel {
+            cancel(flags, output).await
+        } else {
+            forget(flags, output).await
+        };
+    };
+    let usage = |why| WrongUsage(format!("{why}: destination={destination}"));
+    ensure!(source != destination, usage("the destination needs a name of its own"));
+    ensure!(
+        is_of_cluster(destination.as_str())
+            || (pool.is_none() && !encrypt && labels.labels.is_empty()),
+        usage("--pool, --encrypt and --label are for a destination in the cluster")
+    );
+
+    let mut follower = Follower {
+        flags,
+        destination,
+        mds,
+        output,
+        gateway: GatewayAdmin::connect(&flags.at.admin).await?,
+        progress: Progress::new(format!("moving {source}"), Unit::Bytes, flags.progress, output),
+        rate: flags.rate,
+        is_prepared: false,
+        has_copied: false,
+    };
+    let moved = Interrupt::catch()?.or(follower.until_done()).await.with_context(|| {
+        format!(
+            "interrupted, but a move that has begun goes on; repeat the command to follow it, or \
+             run spline volume move --cancel {source}"
+        )
+    })??;
+    drop(follower);
+
+    output.print(&moved, |moved| match moved.state.as_str() {
+        "done" => format!(
+            "moved {0} to {destination}\n{0} is kept and leads there; delete it when all exports \
+             use the new name",
+            moved.source
+        ),
+        _ => format!("{moved}; spline gateway status shows how far it is"),
+    })
+}
+
+async fn cancel(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
+    let gateway = GatewayAdmin::connect(&flags.at.admin).await?;
+    let ended = gateway.cancel_move(flags.source.as_str()).await?;
+    let VolumeMove { source, destination, state, .. } = &ended;
+    ensure!(
+        state != "done",
+        Refusal::Differs(format!(
+            "too late, the move has switched: {source} leads to {destination}"
+        ))
+    );
+    ensure!(
+        state != "interrupted",
+        "{ended}; a command that waits for it starts it again, end that"
+    );
+
+    output.print(&ended, |_| match state.as_str() {
+        "cancelled" => format!("{ended}; delete {destination}, or repeat the move later"),
+        _ => ended.to_string(),
+    })
+}
+
+async fn forget(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
+    let name = flags.source.as_str();
+    if !flags.yes {
+        let why =
+            format!("can not ask for confirmation without a terminal, add --yes: volume={name}");
+        ensure!(confirmation::can_ask(), WrongUsage(why));
+        let question = format!("let {name} mean the content that it had before its move?");
+        ensure!(confirmation::confirmed(&question)?, "nothing was changed: volume={name}");
+    }
+
+    let moved_to = GatewayAdmin::connect(&flags.at.admin).await?.forget_move(name).await?;
+    let json = serde_json::json!({ "source": name, "destination": moved_to });
+    output.print(&json, |_| format!("{name} leads to its own content"))
+}
+
+/// Takes one move to its end.
+struct Follower<'a> {
+    flags: &'a MoveFlags,
+    destination: &'a VolumeName,
+    mds: &'a [String],
+    output: Output,
+    gateway: GatewayAdmin,
+    progress: Progress,
+    /// As last seen, because another command may change it.
+    rate: Option<u64>,
+    is_prepared: bool,
+    /// The last attempt has got as far as the copy.
+    has_copied: bool,
+}
+
+impl Follower<'_> {
+    async fn until_done(&mut self) -> anyhow::Result<VolumeMove> {
+        let (mut copies, mut since) = (0, Instant::now());
+        let mut told = String::new();
+        loop {
+            let why = match self.attempt().await {
+                Err(error) if error.is::<TryAgain>() => format!("{error:#}"),
+                ended => return ended,
+            };
+            if std::mem::take(&mut self.has_copied) {
+                (copies, since) = (copies + 1, Instant::now());
+            }
+            ensure!(
+                copies < COPIES_MAX && since.elapsed() < START_LIMIT,
+                "the move is interrupted again and again; delete neither volume, and repeat the \
+                 command later: {why}"
+            );
+
+            if why != told {
+                self.progress.clear();
+                self.output.warn(&format!("the move is interrupted, and is started again: {why}"));
+                told = why;
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+            if let Ok(gateway) = GatewayAdmin::connect(&self.flags.at.admin).await {
+                self.gateway = gateway;
+            }
+        }
+    }
+
+    async fn attempt(&mut self) -> anyhow::Result<VolumeMove> {
+        let source = self.gateway.locate(self.flags.source.as_str()).await;
+        let source = source.context("the gateway of this host can not open the source")?;
+        if source.name == *self.destination {
+            return Ok(VolumeMove {
+                source: self.flags.source.to_string(),
+                destination: source.name.to_string(),
+                state: "done".into(),
+                size_bytes: source.size.0,
+                done_bytes: source.size.0,
+                ..VolumeMove::default()
+            });
+        }
+        if !std::mem::replace(&mut self.is_prepared, true) {
+            self.prepare(&source).await?;
+        }
+
+        let mut now = self.gateway.start_move(&source.name, self.destination, self.rate).await?;
+        loop {
+            self.rate = Some(now.bytes_per_second);
+            self.has_copied |= now.done_bytes > 0 || now.state == "copying";
+            match now.state.as_str() {
+                "done" => return Ok(now),
+                "interrupted" => bail!(TryAgain(now.error)),
+                "failed" | "cancelled" => bail!("{} has not moved: {}", now.source, now.error),
+                "preparing" => {}
+                _ if self.flags.no_wait => return Ok(now),
+                _ => self.progress.show(now.done_bytes, Some(now.size_bytes)),
+            }
+
+            tokio::time::sleep(LOOK_EVERY).await;
+            let status = self.gateway.status().await.map_err(|it| TryAgain(it.to_string()))?;
+            let is_it =
+                |it: &VolumeMove| (&it.source, &it.destination) == (&now.source, &now.destination);
+            let found = status.moves.into_iter().find(is_it);
+            now = found.ok_or_else(|| TryAgain("the gateway was replaced".into()))?;
+        }
+    }
+
+    /// Says what stays behind, and creates a destination in the cluster.
+    async fn prepare(&self, source: &LocatedVolume) -> anyhow::Result<()> {
+        let Self { destination, output, .. } = *self;
+        let name = &source.name;
+        let mut old = None;
+        if is_of_cluster(name.as_str()) {
+            old = Some(mds_connection::connect(self.mds, output).await?.get(name).await?);
+        }
+
+        if let Some(Volume { snapshots, .. }) = old {
+            output.warn(&format!(
+                "snapshots and schedules do not move, they stay with {name}: snapshots={snapshots}"
+            ));
+        } else if name.as_str().starts_with("rbd:") {
+            output.warn(&format!("snapshots do not move, they stay with {name}"));
+        }
+
+        if is_of_cluster(destination.as_str()) {
+            return self.create(source, old.unwrap_or_default()).await;
+        }
+        if old.is_some_and(|old| !old.key.is_empty()) {
+            output.warn(&format!("{name} is encrypted, but {destination} will be plain"));
+        }
+        if source.block_size != 512 {
+            output.warn(&format!(
+                "a guest keeps its blocks of {} bytes only under the name {name}; {destination} has 512",
+                source.block_size
+            ));
+        }
+        if source.limits.is_limited() {
+            output.warn(&format!(
+                "{destination} has limits only by [[limit]] in the gateway's config"
+            ));
+        }
+        Ok(())
+    }
+
+    /// `old` is what the cluster knows of the source.
+    async fn create(&self, source: &LocatedVolume, old: Volume) -> anyhow::Result<()> {
+        let Self { flags, destination, .. } = *self;
+        let client = mds_connection::connect(self.mds, self.output).await?;
+        let encrypt = flags.encrypt || !old.key.is_empty();
+
+        if let Some(Volume { pool, key, block_size, .. }) = if_found(client.get(destination).await)?
+        {
+            let fits = flags.pool.as_ref().is_none_or(|asked| asked.to_string() == pool)
+                && block_size == source.block_size
+                && !(encrypt && key.is_empty());
+            let why = format!(
+                "the destination exists, but differs in pool, block size or encryption; choose \
+                 another name: destination={destination} pool={pool}"
+            );
+            ensure!(fits, Refusal::Differs(why));
+            return Ok(());
+        }
+
+        let inherited = (old.labels.iter())
+            .filter_map(|(key, value)| LabelChange::setting(&format!("{key}={value}")).ok());
+        let attributes = Attributes {
+            pool: flags.pool.clone().or(old.pool.parse().ok()),
+            labels: inherited.chain(flags.labels.labels.clone()).collect(),
+            encrypt,
+        };
+        let LocatedVolume { size, block_size, on_unavailable, limits, .. } = *source;
+        client.create(destination, size, block_size, on_unavailable, limits, &attributes).await?;
+        if old.protected {
+            client.protect(destination, true).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! The mover as a member of a session. So the session stays open without an export, and an upgrade
+//! or a shutdown ends the mover and waits for it, as for a link.
+
+use super::report::Stop;
+use crate::engine::{Content, OpenError, OpenOptions};
+use crate::session::registry::{HeldSession, Registry};
+use crate::session::{Access, Caller, MemberKind, Membership, Order, Session, aliases};
+use rustix::event::{EventfdFlags, eventfd};
+use spline_link::InstanceId;
+use spline_types::VolumeName;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest wait for a volume to be given back. That goes on afterwards.
+const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+
+/// If it is dropped, the session ends as after a link.
+pub(super) struct Participant {
+    pub(super) session: Arc<Session>,
+    registry: Arc<Registry>,
+    /// Taken only by the drop.
+    membership: Option<Membership>,
+    /// In the place of a link's socket. It never hangs up.
+    _socket: Arc<OwnedFd>,
+}
+
+fn socket() -> Result<Arc<OwnedFd>, OpenError> {
+    let failed = |error| OpenError::Unavailable(format!("no file descriptor left: error={error}"));
+    eventfd(0, EventfdFlags::CLOEXEC).map(Arc::new).map_err(failed)
+}
+
+fn caller(socket: &Arc<OwnedFd>) -> Caller<'_> {
+    // Without a process it is no rival of an export. It is one of a QEMU that opens the file.
+    let access = Access { process: None, writes: true, shared: false };
+    Caller { instance: InstanceId(rand::random()), access, socket, ring: false }
+}
+
+impl Participant {
+    /// Joins the session of the volume with this very name.
+    pub(super) async fn join(
+        registry: &Arc<Registry>,
+        name: &VolumeName,
+        content: Content,
+    ) -> Result<Self, OpenError> {
+        let (socket, options) = (socket()?, OpenOptions { content, ..OpenOptions::default() });
+        Self::new(registry, registry.join(name, options, caller(&socket)).await?, socket)
+    }
+
+    /// Joins the session to which a name leads.
+    pub(super) async fn follow(
+        registry: &Arc<Registry>,
+        name: &VolumeName,
+    ) -> Result<Self, OpenError> {
+        let socket = socket()?;
+        let found = aliases::follow(registry, name, OpenOptions::default(), caller(&socket)).await;
+        Self::new(registry, found?.0, socket)
+    }
+
+    fn new(
+        registry: &Arc<Registry>,
+        mut membership: Membership,
+        socket: Arc<OwnedFd>,
+    ) -> Result<Self, OpenError> {
+        membership.set_kind(MemberKind::Mover);
+        let (session, registry) = (Arc::clone(&membership.session), Arc::clone(registry));
+        let joined = Self { session, registry, membership: Some(membership), _socket: socket };
+
+        if joined.session.engine.traits().read_only {
+            return Err(OpenError::Held(format!(
+                "this gateway can only read the volume, which is not enough for a move: volume={}",
+                joined.session.name
+            )));
+        }
+        Ok(joined)
+    }
+
+    /// Answers the watchdog, and returns when the session needs the move to end.
+    pub(super) async fn stopped(&mut self) -> Stop {
+        let volume = &self.session.name;
+        while let Some(membership) = &mut self.membership {
+            tokio::select! {
+                () = self.session.leaving.cancelled() => break,
+                Ok(()) = membership.status.changed() => {
+                    let is_lost = membership.status.borrow().lost;
+                    let what = if is_lost { "gone to another gateway" } else { "grown" };
+                    return Stop::Failed(format!("{volume} has {what}"));
+                }
+                Some(order) = membership.orders.recv() => match order {
+                    Order::Freeze(_) => break,
+                    Order::Probe(probe) => drop(probe.send(())),
+                    Order::Recall => {}
+                },
+            }
+        }
+        Stop::Interrupted(format!("the gateway is upgraded or stopped, or {volume} was closed"))
+    }
+
+    /// For steps that can not be interrupted.
+    pub(super) fn without_orders(mut self) -> Self {
+        self.membership.iter_mut().for_each(Membership::refuse_orders);
+        self
+    }
+
+    /// See [`hold`].
+    pub(super) async fn hold(&self) -> Result<HeldSession, OpenError> {
+        hold(&self.registry, &self.session).await
+    }
+
+    /// Leaves, and gives the volume back unless an export has used the session.
+    pub(super) async fn leave(self) {
+        let (registry, session) = (Arc::clone(&self.registry), Arc::clone(&self.session));
+        drop(self);
+        if let Some(joined) = session.idle_since().filter(|it| *it == 1 || session.is_over()) {
+            let closed =
+                tokio::spawn(async move { registry.close_if_idle(&session, joined).await });
+            // A volume that hangs shows in the gateway's status.
+            let _ = tokio::time::timeout(CLOSE_LIMIT, closed).await;
+        }
+    }
+}
+
+impl Drop for Participant {
+    fn drop(&mut self) {
+        self.membership = None;
+        self.registry.link_left(Arc::clone(&self.session), None);
+    }
+}
+
+/// Keeps links, upgrades and a close away from a session, as a change of its record needs.
+pub(super) async fn hold(
+    registry: &Registry,
+    session: &Arc<Session>,
+) -> Result<HeldSession, OpenError> {
+    // A close has the cell, and waits for all members.
+    let held = session.leaving.run_until_cancelled(registry.hold_one(session)).await.flatten();
+    held.filter(|_| !session.is_over()).ok_or_else(|| {
+        OpenError::Unavailable(format!("the volume was closed meanwhile: volume={}", session.name))
+    })
+}

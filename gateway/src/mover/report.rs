@@ -1,0 +1,90 @@
+//! What an operator sees of a move.
+
+use crate::engine::OpenError;
+use crate::session::mirror::CopyError;
+use spline_types::{Fault, VolumeName};
+use std::time::Duration;
+
+/// One move.
+#[derive(Clone, Debug)]
+pub(crate) struct Report {
+    pub(crate) source: VolumeName,
+    pub(crate) destination: VolumeName,
+    pub(crate) state: State,
+    /// Most bytes that are copied in a second; 0: no limit.
+    pub(crate) rate: u64,
+    pub(crate) size_bytes: u64,
+    /// With holes.
+    pub(crate) done_bytes: u64,
+    /// Without them.
+    pub(crate) copied_bytes: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum State {
+    Preparing,
+    Copying,
+    Switching,
+    Done { pause: Duration },
+    Stopped(Stop),
+}
+
+/// Why a move has not reached its end.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Stop {
+    #[error("it was cancelled")]
+    Cancelled,
+    /// It may succeed if it is started again.
+    #[error("{0}")]
+    Interrupted(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Report {
+    pub(super) const fn new(source: VolumeName, destination: VolumeName, rate: u64) -> Self {
+        let state = State::Preparing;
+        Self { source, destination, state, rate, size_bytes: 0, done_bytes: 0, copied_bytes: 0 }
+    }
+}
+
+impl State {
+    pub(super) const fn has_ended(&self) -> bool {
+        matches!(self, Self::Done { .. } | Self::Stopped(_))
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::Preparing => "preparing",
+            Self::Copying => "copying",
+            Self::Switching => "switching",
+            Self::Done { .. } => "done",
+            Self::Stopped(Stop::Cancelled) => "cancelled",
+            Self::Stopped(Stop::Interrupted(_)) => "interrupted",
+            Self::Stopped(Stop::Failed(_)) => "failed",
+        }
+    }
+}
+
+impl From<OpenError> for Stop {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Unavailable(_) | OpenError::Moved(..) => {
+                Self::Interrupted(error.to_string())
+            }
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl From<CopyError> for Stop {
+    fn from(error: CopyError) -> Self {
+        match error {
+            // An upgrade fences too. The next attempt finds out who has the volume.
+            CopyError::Bypassed
+            | CopyError::Source(Fault::Fenced)
+            | CopyError::Destination(Fault::Fenced) => Self::Interrupted(error.to_string()),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}

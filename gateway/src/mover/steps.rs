@@ -1,0 +1,318 @@
+//! The course of one move. A kill at any step leaves one valid copy (`one_valid_copy`):
+//!
+//! | step | stores | valid |
+//! |---|---|---|
+//! | prepare | in the destination: it is incomplete | source |
+//! | copy, and mirror new writes | | source |
+//! | pause the guests, and flush the destination | | source |
+//! | switch | in the source: where it has gone | destination |
+//! | end the links, which reconnect | in the destination: it is complete | destination |
+
+use super::copy::{copy, next_data};
+use super::participant::{Participant, hold};
+use super::report::{Report, State, Stop};
+use crate::engine::{Content, OpenError, path_of};
+use crate::link::Links;
+use crate::session::admission::Permit;
+use crate::session::mirror::{CopyError, DESTINATION_LIMIT, Mirror, STALL_LIMIT, ZERO, request};
+use crate::session::registry::{HeldSession, ensure_content};
+use crate::session::{MemberKind, Order, Session};
+use bytes::Bytes;
+use spline_types::{BlockOp, ByteRange, DiskTraits, MoveId, MoveRecord, Origin, Redirect};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Longest wait for nebds to return the source's file, and the time between two looks.
+const RECALL_LIMIT: Duration = Duration::from_secs(30);
+const RECALL_LOOK: Duration = Duration::from_millis(5);
+/// For how long after the switch the source's session leads links on without an open.
+const RETURN_LIMIT: Duration = Duration::from_secs(1);
+
+/// A move whose volumes are open.
+struct Steps<'a> {
+    links: &'a Links,
+    report: &'a watch::Sender<Report>,
+    id: MoveId,
+    source: Arc<Session>,
+    destination: Arc<Session>,
+    mirror: Arc<Mirror>,
+}
+
+/// Both volumes are equal and durable, and stay so while this exists.
+struct Pause {
+    since: Instant,
+    held: HeldSession,
+    requests: Permit,
+}
+
+/// Moves a volume. Returns for how long its guests were paused.
+pub(super) async fn run(
+    links: &Links,
+    report: &watch::Sender<Report>,
+    cancelled: &CancellationToken,
+) -> Result<Duration, Stop> {
+    let name = report.borrow().source.clone();
+    links.aliases.ensure_room()?;
+    let mut source = Participant::join(&links.registry, &name, Content::Valid).await?;
+    let session = Arc::clone(&source.session);
+    report.send_modify(|report| report.size_bytes = session.engine.geometry().size);
+
+    let opened = tokio::select! {
+        stop = source.stopped() => Err(stop),
+        () = cancelled.cancelled() => Err(Stop::Cancelled),
+        opened = open_destination(links, &session, report) => opened,
+    };
+    let mut destination = match opened {
+        Ok(destination) => destination,
+        Err(stop) => {
+            source.leave().await;
+            return Err(stop);
+        }
+    };
+
+    let steps = Steps::new(links, report, session, Arc::clone(&destination.session));
+    let paused = tokio::select! {
+        biased;
+        () = cancelled.cancelled() => Err(Stop::Cancelled),
+        stop = source.stopped() => Err(stop),
+        stop = destination.stopped() => Err(stop),
+        error = steps.mirror.failure() => Err(error.into()),
+        paused = steps.until_equal() => paused,
+    };
+
+    let (source, destination) = (source.without_orders(), destination.without_orders());
+    let outcome = match paused {
+        Ok(pause) => steps.switch(pause).await,
+        Err(stop) => {
+            steps.give_up();
+            Err(stop)
+        }
+    };
+    tokio::join!(source.leave(), destination.leave());
+    outcome
+}
+
+async fn open_destination(
+    links: &Links,
+    source: &Arc<Session>,
+    report: &watch::Sender<Report>,
+) -> Result<Participant, Stop> {
+    let registry = &links.registry;
+    let Report { destination: name, size_bytes, .. } = report.borrow().clone();
+
+    // Finds out now, and not after the copy, whether the source can store its record.
+    let held = hold(registry, source).await?;
+    source.engine.record_move(source.engine.move_record()).await?;
+    drop(held);
+
+    registry.engines().create(&name, size_bytes).await?;
+    Participant::join(registry, &name, Content::Incomplete).await.map_err(|error| match error {
+        OpenError::Moved(..) => Stop::Failed(format!(
+            "the destination is the kept source of an earlier move; delete or rename it, or choose \
+             another name: destination={name}"
+        )),
+        error => error.into(),
+    })
+}
+
+/// Refuses a file that was deleted or replaced. Its engine does not notice that.
+async fn ensure_same_file(session: &Session) -> Result<(), Stop> {
+    let Some(path) = path_of(&session.name) else { return Ok(()) };
+    let identity = session.engine.traits().identity.parts();
+    if tokio::fs::metadata(path).await.is_ok_and(|file| (file.dev(), file.ino()) == identity) {
+        return Ok(());
+    }
+    Err(Stop::Failed(format!("{} was deleted, renamed or replaced meanwhile", session.name)))
+}
+
+impl<'a> Steps<'a> {
+    fn new(
+        links: &'a Links,
+        report: &'a watch::Sender<Report>,
+        source: Arc<Session>,
+        destination: Arc<Session>,
+    ) -> Self {
+        let (from, to) = (Arc::clone(&source.engine), Arc::clone(&destination.engine));
+        let mirror = Arc::new(Mirror::new(from, to, links.metrics.moves.mirrored.clone()));
+        Self { links, report, id: MoveId(rand::random()), source, destination, mirror }
+    }
+
+    /// All steps that can be given up.
+    async fn until_equal(&self) -> Result<Pause, Stop> {
+        self.claim_destination().await?;
+        self.clear_destination().await?;
+        self.begin_mirror().await?;
+
+        self.report.send_modify(|report| report.state = State::Copying);
+        copy(&self.mirror, self.report, &self.links.metrics.moves.copied).await?;
+
+        self.report.send_modify(|report| report.state = State::Switching);
+        self.pause().await
+    }
+
+    fn ensure_equal_sizes(&self) -> Result<u64, Stop> {
+        let [from, to] = [&self.source, &self.destination].map(|it| it.engine.geometry().size);
+        if from == to && from == self.report.borrow().size_bytes {
+            return Ok(from);
+        }
+        Err(Stop::Failed(format!(
+            "the destination has another size, resize or delete it: destination={} bytes={to} \
+             source_bytes={from}",
+            self.destination.name
+        )))
+    }
+
+    /// Accepts only a destination that is empty, or that the same move has begun to fill before.
+    async fn claim_destination(&self) -> Result<(), Stop> {
+        let Session { name, engine, loans, .. } = &*self.destination;
+        let refused = |why| {
+            Stop::Failed(format!("the destination {why}, choose another name: destination={name}"))
+        };
+
+        let _held = hold(&self.links.registry, &self.destination).await?;
+        if self.destination.links() > 1 || loans.any() {
+            return Err(refused("is in use"));
+        }
+        let record = engine.move_record();
+        if record.incomplete_from() != Some(&self.source.name) {
+            let mut all = 0..engine.geometry().size;
+            if record.origin.is_some() || !next_data(&self.mirror, &mut all).await?.is_empty() {
+                return Err(refused("has data"));
+            }
+        }
+        self.ensure_equal_sizes()?;
+
+        let origin = Origin { from: self.source.name.clone(), id: self.id, is_complete: false };
+        let record = MoveRecord { origin: Some(Box::new(origin)), redirect: None };
+        let stored = timeout(DESTINATION_LIMIT, engine.record_move(record)).await;
+        Ok(stored.map_err(|_| CopyError::Silent(DESTINATION_LIMIT))??)
+    }
+
+    /// Removes what an earlier attempt has copied. Nobody knows what guests have changed since.
+    async fn clear_destination(&self) -> Result<(), Stop> {
+        let mut rest = 0..self.ensure_equal_sizes()?;
+        while !rest.is_empty() {
+            for range in next_data(&self.mirror, &mut rest).await? {
+                self.mirror.at_destination(ZERO, range, Bytes::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns when every change of the source passes the mirror.
+    async fn begin_mirror(&self) -> Result<(), Stop> {
+        let source = &self.source;
+        source.mirror.store(Some(Arc::clone(&self.mirror)));
+        drop(source.admission.acquire_all(STALL_LIMIT).await.ok_or(CopyError::Stalled)?);
+
+        for link in source.links_orders() {
+            // A link that has ended has no file to recall.
+            let _ = link.send(Order::Recall);
+        }
+        let returned = async {
+            while source.loans.any() {
+                sleep(RECALL_LOOK).await;
+            }
+        };
+        timeout(RECALL_LIMIT, returned).await.map_err(|_| {
+            Stop::Failed(format!(
+                "a nebd does not return the file; is it suspended, or does its disk hang? \
+                 volume={} limit={RECALL_LIMIT:?}",
+                source.name
+            ))
+        })
+    }
+
+    async fn flush_destination(&self) -> Result<(), CopyError> {
+        self.mirror.catch_up().await;
+        self.mirror.at_destination(BlockOp::Flush, ByteRange::EMPTY, Bytes::new()).await.map(drop)
+    }
+
+    async fn pause(&self) -> Result<Pause, Stop> {
+        // What may take long is done once while the guests still run.
+        let flush = request(BlockOp::Flush, ByteRange::EMPTY);
+        self.source.engine.execute(flush, Bytes::new()).await.map_err(CopyError::Source)?;
+        self.flush_destination().await?;
+        for session in [&self.source, &self.destination] {
+            session.engine.verify_ownership(true).await?;
+        }
+
+        let held = hold(&self.links.registry, &self.source).await?;
+        let since = Instant::now();
+        let requests = self.source.admission.acquire_all(STALL_LIMIT).await;
+        let requests = requests.ok_or(CopyError::Stalled)?;
+        let flushed = self.mirror.for_guest(self.flush_destination()).await;
+
+        self.mirror.ensure_intact()?;
+        flushed.transpose()?;
+        ensure_same_file(&self.source).await?;
+        ensure_same_file(&self.destination).await?;
+        self.ensure_equal_sizes()?;
+        if self.source.is_over() || self.destination.is_over() {
+            return Err(Stop::Interrupted("a volume was closed or lost meanwhile".to_owned()));
+        }
+        Ok(Pause { since, held, requests })
+    }
+
+    fn redirect(&self) -> Redirect {
+        let traits = self.source.engine.traits();
+        Redirect {
+            to: self.destination.name.clone(),
+            id: self.id,
+            run: traits.run_since..=traits.epoch,
+            next_epoch: self.destination.engine.traits().epoch,
+            disk: DiskTraits {
+                block_size: self.source.engine.geometry().block_size,
+                volatile_cache: traits.volatile_cache,
+                rotational: traits.rotational,
+                discard_bytes: traits.discard_bytes,
+            },
+        }
+    }
+
+    /// Ends the source's session in any case: if the record's fate is unknown, the next open tells.
+    async fn switch(&self, Pause { since, held, requests }: Pause) -> Result<Duration, Stop> {
+        let Self { source, destination, .. } = self;
+        let links = source.member_kinds().iter().filter(|it| **it != MemberKind::Mover).count();
+
+        tracing::info!(source = %source.name, destination = %destination.name, "move switches");
+        let redirect = Some(Box::new(self.redirect()));
+        let record = MoveRecord { redirect, ..source.engine.move_record() };
+        let stored = source.engine.record_move(record).await;
+        source.leaving.cancel();
+        drop(held);
+
+        let ended = Arc::clone(source);
+        tokio::spawn(async move {
+            ended.deserted().await;
+            drop(requests);
+        });
+        stored.map_err(|error| Stop::Interrupted(format!("the switch is in doubt: {error}")))?;
+
+        // After a failure, whatever the source leads here next does the same.
+        let held = hold(&self.links.registry, destination).await?;
+        let content = Content::MovedBy(self.id);
+        ensure_content(&destination.name, destination.engine.as_ref(), content).await?;
+        drop(held);
+
+        // A nebd that is slower opens the source once more.
+        let _ = timeout(RETURN_LIMIT, destination.until_links(|count| count > links)).await;
+        Ok(since.elapsed())
+    }
+
+    /// Leaves the source as it was before the move.
+    fn give_up(&self) {
+        self.mirror.fail(CopyError::Over);
+        if self.source.mirror.swap(None).is_some() {
+            self.source.lend_again();
+        }
+        // The next attempt needs a new session, which no late write of this one can reach.
+        if self.destination.engine.move_record().is_destination_of(self.id) {
+            self.destination.leaving.cancel();
+        }
+    }
+}
