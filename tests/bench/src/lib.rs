@@ -13,7 +13,7 @@
 //! [`disk_baseline`] measures the disk, [`report`] makes tables and [`page`] a page of them.
 //! `src/main.rs` uses all of them. [`metadata`] measures three metadata servers, [`drain`] the move
 //! of a disk, [`snapshots`] cuts and backups, [`migration`] the pause of a guest that moves,
-//! [`tls`] the cost of encryption, [`grey`] what one sick server costs.
+//! [`moves`] a volume that moves, [`encryption`] what that costs, [`grey`] one sick server.
 
 pub mod ceph;
 pub mod cpu;
@@ -34,6 +34,7 @@ pub mod large_disk;
 pub mod load;
 pub mod metadata;
 pub mod migration;
+pub mod moves;
 pub mod nbd_tls;
 mod opener;
 pub mod page;

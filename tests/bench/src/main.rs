@@ -10,7 +10,7 @@ use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::{
     ceph, cpu, disk_baseline, drain, encryption, failover, grey, guest, idle, large_cluster,
-    large_disk, load, metadata, migration, nbd_tls, replicated, snapshots, upgrade,
+    large_disk, load, metadata, migration, moves, nbd_tls, replicated, snapshots, upgrade,
 };
 use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
@@ -21,12 +21,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 22] = [
+const PARTS: [&str; 23] = [
     "replicated",
     "sustained",
     "cluster",
     "tls",
     "encryption",
+    "moves",
     "vhost",
     "file",
     "nbd-tls",
@@ -66,7 +67,7 @@ struct Args {
     /// replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of the
     /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
     /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration,
-    /// encryption (of volumes) or tls (at most five rounds of a second)
+    /// moves, encryption (of volumes) or tls (at most five rounds of a second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
@@ -199,6 +200,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "cluster" => cluster(args),
         "tls" => encryption::tls(workload, &run),
         "encryption" => encryption::at_rest(workload, &run),
+        "moves" => moves::section(&run),
         "vhost" => vhost_on_a_file(args),
         "file" => file_engine(args),
         "nbd-tls" => nbd_tls::section(rounds),

@@ -35,6 +35,7 @@ pub mod loop_device;
 pub mod machine;
 pub mod metrics;
 pub mod migrating_guest;
+pub mod moves;
 pub mod nbd;
 pub mod nbds;
 pub mod network;

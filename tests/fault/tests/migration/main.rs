@@ -3,6 +3,7 @@
 mod cancelled;
 mod cluster;
 mod hook;
+mod moves;
 mod proxmox;
 mod system;
 mod takeover_rules;
