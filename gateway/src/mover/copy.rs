@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 
-/// Bytes of one request, and how many run at once while no guest uses the volume.
+/// Bytes of one request, and how many run at once.
 const PIECE_BYTES: u64 = 1 << 20;
 const DEPTH: usize = 16;
 /// Bytes whose allocation is asked for at once. Guests' writes are mirrored that far ahead of the
@@ -24,8 +24,12 @@ const WINDOW_MIN: u64 = 32 << 20;
 const WINDOW_MAX: u64 = 4 << 30;
 /// Smaller holes are copied too: the cluster writes whole parts fastest.
 const GRAIN_BYTES: u64 = CHUNK_PART_BYTES as u64;
-/// For how long a guest's request makes the copy give way.
-const BUSY_TIME: Duration = Duration::from_millis(20);
+/// Bytes after which the copy rests, if a guest has sent a request meanwhile.
+const BATCH_BYTES: u64 = 4 << 20;
+/// A batch that took longer has met a fault, which says nothing about the load.
+const REST_MAX: Duration = Duration::from_secs(1);
+/// For how much lost time the rate makes up, because timers are late.
+const RATE_SLACK: Duration = Duration::from_millis(20);
 
 /// The allocation of a window.
 #[derive(PartialEq, Eq, Debug)]
@@ -89,7 +93,7 @@ pub(super) async fn copy(
     copied: &Counter,
 ) -> Result<(), CopyError> {
     let size = report.borrow().size_bytes;
-    let mut pieces = Pieces { mirror, running: JoinSet::new(), busy_until: Instant::now() };
+    let mut pieces = Pieces { mirror, running: JoinSet::new(), batch_bytes: 0 };
     let (mut at, mut window_bytes) = (0, WINDOW_MIN);
     let mut paid_until = Instant::now();
 
@@ -120,8 +124,7 @@ pub(super) async fn copy(
 
 /// Waits until the rate, which may change meanwhile, allows `bytes` more. Returns that time.
 async fn pay(report: &watch::Sender<Report>, paid_until: Instant, bytes: u64) -> Instant {
-    // Timers are late. Beyond that, time in which nothing was copied is not made up for.
-    let paid_until = paid_until.max(Instant::now() - BUSY_TIME);
+    let paid_until = paid_until.max(Instant::now() - RATE_SLACK);
     let mut changes = report.subscribe();
     loop {
         let rate = changes.borrow_and_update().rate;
@@ -137,23 +140,23 @@ async fn pay(report: &watch::Sender<Report>, paid_until: Instant, bytes: u64) ->
 struct Pieces<'a> {
     mirror: &'a Arc<Mirror>,
     running: JoinSet<Result<(), CopyError>>,
-    busy_until: Instant,
+    batch_bytes: u64,
 }
 
 impl Pieces<'_> {
-    /// Beside a busy guest there is one piece at a time, and after each a rest of the same length.
+    /// Beside a busy guest the copy waits for each batch, and then rests as long again.
     async fn begin(&mut self, piece: ByteRange) -> Result<(), CopyError> {
-        let now = Instant::now();
-        if self.mirror.take_use() {
-            self.busy_until = now + BUSY_TIME;
+        if self.batch_bytes >= BATCH_BYTES {
+            self.batch_bytes = 0;
+            if self.mirror.take_use() {
+                let begun = Instant::now();
+                self.until_at_most(0).await?;
+                sleep(begun.elapsed().min(REST_MAX)).await;
+            }
         }
+        self.batch_bytes += piece.length();
+        self.until_at_most(DEPTH - 1).await?;
 
-        if now < self.busy_until {
-            self.until_at_most(0).await?;
-            sleep_until(now + 2 * now.elapsed()).await;
-        } else {
-            self.until_at_most(DEPTH - 1).await?;
-        }
         let mirror = Arc::clone(self.mirror);
         self.running.spawn(async move {
             mirror.copy(piece).await.inspect_err(|error| mirror.fail(*error))

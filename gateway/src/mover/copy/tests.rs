@@ -8,7 +8,6 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use spline_types::{BlockRequest, BlockSize, Extent, Geometry};
 use std::sync::Mutex;
-use tokio::time::sleep;
 
 const SIZE: u64 = WINDOW_MIN + 2 * PIECE_BYTES;
 
