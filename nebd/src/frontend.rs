@@ -1,10 +1,12 @@
-//! The side of the guests: the NBD server, the vhost-user-blk device, and `/dev/nbdX`.
+//! The side of the guests: the NBD server, the vhost-user-blk device, `/dev/nbdX`, and NVMe/TCP.
 
 pub mod connection_id;
 pub mod kernel_nbd;
 pub(crate) mod listener;
 pub mod nbd;
+pub mod nvme;
 pub mod resources;
+pub mod stream;
 pub mod vhost;
 
 use crate::backend::export_info::Export;

@@ -2,7 +2,7 @@
 //! stands between a guest, which must never notice a gap in service, and a gateway, which may be
 //! upgraded or die at any moment.
 //!
-//! Knows: NBD, vhost-user-blk, the link, the in-flight table, replay. Must never know: the cluster,
+//! Knows: NBD, vhost-user-blk, NVMe over TCP, the link, replay. Must never know: the cluster,
 //! its clients and servers, gRPC, raft, tokio. nebd is rarely released and an upgrade never
 //! restarts it, so it stays small: one thread for NBD, a few for a device, a handful of
 //! descriptors, under 8 MiB resident.

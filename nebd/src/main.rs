@@ -5,9 +5,9 @@ use clap::Parser;
 use prometheus_client::registry::Registry;
 use spline_nebd::Config;
 use spline_nebd::config::ExportConfig;
-use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::kernel_nbd::{self, supervisor};
 use spline_nebd::frontend::resources::Resources;
+use spline_nebd::frontend::{Nebd, nvme};
 use spline_nebd::metrics::Families;
 use spline_nebd::sandbox::confinement::{self, Reach};
 use spline_nebd::sandbox::notifier::Notifier;
@@ -61,6 +61,9 @@ struct Flags {
     /// knows of the volume, as JSON, or empty
     #[arg(long, hide = true)]
     kept: Option<String>,
+    /// Serve NVMe over TCP for the portal to which standard input leads
+    #[arg(long, hide = true, value_parser = ["listener", "subsystem"])]
+    nvme: Option<String>,
     #[command(flatten)]
     export: ExportFlags,
 }
@@ -186,6 +189,10 @@ fn main() -> ExitCode {
 }
 
 fn run(flags: &Flags) -> anyhow::Result<()> {
+    if let Some(part) = &flags.nvme {
+        return run_for_portal(flags, part);
+    }
+
     let overrides = |config: &mut Config| {
         flags.apply(config)?;
         config.expand_paths()
@@ -272,6 +279,27 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     }
     drop(tell);
     tend(&events, parts, notifier)
+}
+
+fn run_for_portal(flags: &Flags, part: &str) -> anyhow::Result<()> {
+    spline_process::logs::init("nebd", flags.common.log_json)?;
+    let (user, reach) = (flags.user.as_deref(), Reach::default());
+    if part == "listener" {
+        confinement::enter(user, true, &reach)?;
+        return nvme::listener::run();
+    }
+
+    let volume = flags.export.volume.as_deref().unwrap_or_default();
+    let volume: VolumeName = volume.parse().map_err(anyhow::Error::msg)?;
+    let gateway = flags.gateway_socket.clone().unwrap_or(Config::default().gateway_socket);
+    let grants = vec![Grant::to_write(volume.clone())];
+    let orders = Orders { gateway: gateway.clone(), grants, nebd: std::process::id() };
+    // SAFETY: no other thread was started yet.
+    let mut porter =
+        unsafe { porter::process::start(orders, user) }.context("start nebd's porter")?;
+    porter.brief(&reach).context("start nebd's porter")?;
+    confinement::enter(user, true, &reach)?;
+    nvme::subsystem::run(gateway, volume)
 }
 
 fn listen_for_scrapers(address: SocketAddr) -> anyhow::Result<TcpListener> {

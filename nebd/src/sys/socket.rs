@@ -2,7 +2,7 @@
 //! message.
 //!
 //! Called by [`link`](crate::backend::link) and by the NBD server
-//! ([`nbd::socket_reader`](crate::frontend::nbd::socket_reader)). Must not know: what the bytes
+//! ([`stream::socket_reader`](crate::frontend::stream::socket_reader)). Must not know: what the bytes
 //! mean.
 
 use rustix::io::Errno;

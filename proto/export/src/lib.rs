@@ -1,10 +1,11 @@
 //! What nebd, `spline-nbds` and `spline` must agree on about an export: the numbers of NBD, the
-//! address at which it listens, and its status file.
+//! address at which it listens, and its status file. [`nvme`] is the same for `spline-nvme`.
 //!
 //! Pure. Must not know: sockets, files, volumes.
 
 mod address;
 pub mod nbd;
+pub mod nvme;
 pub mod status;
 
 pub use address::NbdAddress;

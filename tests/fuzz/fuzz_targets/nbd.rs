@@ -18,7 +18,7 @@ use spline_nebd::backend::inflight::{Inflight, Limits, Outcome};
 use spline_nebd::frontend::connection_id::ConnectionId;
 use spline_nebd::frontend::nbd::connection::{Connection, Disconnect};
 use spline_nebd::frontend::nbd::memory_budget::Budget;
-use spline_nebd::frontend::nbd::socket_reader::SCRATCH_BYTES;
+use spline_nebd::frontend::stream::socket_reader::SCRATCH_BYTES;
 use spline_nebd::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
 use spline_nebd::metrics::Families;
 use spline_types::{BlockOp, BlockRequest, BlockSize, Completion, Extent, Fault, Geometry};

@@ -13,12 +13,12 @@ use crate::frontend::nbd::handshake::{Handshake, Step};
 use crate::frontend::nbd::long_request;
 use crate::frontend::nbd::memory_budget::{CLIENT_BYTES, SHARE_BYTES};
 use crate::frontend::nbd::reply::{self, ReplyTarget};
-use crate::frontend::nbd::send_queue::SendQueue;
-use crate::frontend::nbd::socket_reader::{DIRECT_MIN, read_direct};
 use crate::frontend::nbd::transmission::{
     Allowance, Event, Incoming, Negotiated, Style, Ticket, Transmission,
 };
 use crate::frontend::nbd::volume::{Answer, Origin, PendingRequest, Volume};
+use crate::frontend::stream::send_queue::SendQueue;
+use crate::frontend::stream::socket_reader::{DIRECT_MIN, read_direct};
 use crate::sys::socket::{READS_PER_ITERATION, Received, read_after};
 use rustix::event::epoll::EventFlags;
 use spline_export::nbd::EXTENDED_REQUEST_BYTES;

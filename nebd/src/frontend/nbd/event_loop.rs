@@ -15,13 +15,13 @@ use crate::config::{ExportSettings, NbdSettings};
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::kernel_nbd::attachment::Attachment;
 use crate::frontend::listener::{ACCEPT_PAUSE, Listener};
-use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::connection::{Connection, Disconnect};
-use crate::frontend::nbd::ring_transport::RingTransport;
-use crate::frontend::nbd::socket_reader::SCRATCH_BYTES;
-use crate::frontend::nbd::splice_pipes::Pipes;
 use crate::frontend::nbd::volume::{Answer, Origin, Volume, area_for};
 use crate::frontend::resources::NbdResources;
+use crate::frontend::stream::buffer_area::Buffer;
+use crate::frontend::stream::ring_transport::RingTransport;
+use crate::frontend::stream::socket_reader::SCRATCH_BYTES;
+use crate::frontend::stream::splice_pipes::Pipes;
 use crate::frontend::{STOP_LIMIT, Serving};
 use crate::sys::allocator;
 use crate::sys::poller::Poller;
@@ -258,7 +258,7 @@ impl EventLoop {
         let Self { backend, volume, connections, scratch, .. } = self;
         let received = match backend.ring() {
             Some((ring, link)) => {
-                ring.receive_frames(link, volume, scratch, &mut |volume, origin, result| {
+                volume.receive_frames(link, ring.link(), scratch, &mut |volume, origin, result| {
                     answer(connections, volume, &origin, result);
                 })
             }
@@ -276,7 +276,7 @@ impl EventLoop {
 
         let Some((ring, _)) = self.backend.ring() else { return Ok(()) };
         ring.link().ring.wake();
-        let received = ring.receive(&mut self.volume, &mut |volume, origin, result| {
+        let received = self.volume.receive(ring.link(), &mut |volume, origin, result| {
             answer(&mut self.connections, volume, &origin, result);
         });
         received.or_else(|why| self.link_failed(&why))
@@ -545,7 +545,9 @@ impl EventLoop {
             self.update_budget();
             self.resume_stalled();
             let mut caught_up = self.begin_all()?;
-            let send = |ring: &mut RingTransport, link: &Link| ring.flush(link, &mut self.volume);
+            let send = |ring: &mut RingTransport, link: &Link| {
+                ring.flush(link, &mut self.volume.inflight, |it| it.data.as_deref())
+            };
             if let Err(why) = self.backend.flush(&self.poller, send) {
                 self.link_failed(&why)?;
             }

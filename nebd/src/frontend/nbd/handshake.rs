@@ -8,8 +8,8 @@
 //! checked before use.
 
 use crate::backend::export_info::Export;
-use crate::frontend::nbd::send_queue::SendQueue;
 use crate::frontend::nbd::transmission::{Negotiated, Style};
+use crate::frontend::stream::send_queue::SendQueue;
 use spline_export::nbd::*;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, REQUEST_BYTES_MAX};
 use std::fmt;

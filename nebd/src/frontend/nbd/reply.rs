@@ -5,12 +5,12 @@
 //! structured replies were negotiated, all reads and errors use them. Other successes stay simple,
 //! as the specification allows. With extended headers every reply is made of chunks.
 
-use crate::frontend::nbd::buffer_area::Buffer;
 use crate::frontend::nbd::errno::NbdError;
 use crate::frontend::nbd::handshake::ALLOCATION_CONTEXT;
-use crate::frontend::nbd::send_queue::SendQueue;
-use crate::frontend::nbd::splice_pipes::PipedData;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Style, Ticket};
+use crate::frontend::stream::buffer_area::Buffer;
+use crate::frontend::stream::send_queue::SendQueue;
+use crate::frontend::stream::splice_pipes::PipedData;
 use spline_export::nbd::*;
 use spline_types::Extent;
 use std::ops::Range;

@@ -7,8 +7,8 @@
 //! request's buffer is taken only within the connection's [`Allowance`].
 
 use crate::backend::export_info::Export;
-use crate::frontend::nbd::buffer_area::{Area, Buffer, page_bytes};
 use crate::frontend::nbd::errno::{NbdError, nbd_error};
+use crate::frontend::stream::buffer_area::{Area, Buffer, page_bytes};
 use spline_export::nbd::*;
 use spline_types::limits::REQUEST_BYTES_MAX;
 use spline_types::{BlockOp, ByteRange, Extent, Fault, Invalid};

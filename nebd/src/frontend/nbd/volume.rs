@@ -6,12 +6,13 @@
 
 use crate::backend::export_info::Export;
 use crate::backend::inflight::{Entry, Inflight, Outcome};
-use crate::backend::link::LinkDown;
+use crate::backend::link::frames::{LinkRing, News};
+use crate::backend::link::{Link, LinkDown};
 use crate::frontend::connection_id::ConnectionId;
-use crate::frontend::nbd::buffer_area::{Area, Buffer};
 use crate::frontend::nbd::memory_budget::{Budget, COMMON_BYTES, SHARE_BYTES};
-use crate::frontend::nbd::splice_pipes::PipedData;
 use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Ticket};
+use crate::frontend::stream::buffer_area::{Area, Buffer};
+use crate::frontend::stream::splice_pipes::PipedData;
 use crate::metrics::Metrics;
 use spline_link::shared_memory::MemoryError;
 use spline_link::{Accepted, extents};
@@ -232,5 +233,53 @@ impl Volume {
             &result,
         );
         result.map(|()| Answer::Done).inspect_err(|fault| self.metrics.log(*fault))
+    }
+
+    /// Takes completions. Each answered request goes to `answer`, exactly once (`complete_once`).
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub(crate) fn receive(
+        &mut self,
+        ring: &mut LinkRing,
+        answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
+    ) -> Result<(), LinkDown> {
+        while let Some(ended) = ring.ring.pop()? {
+            if let Some((origin, result)) =
+                self.complete(ended.id, ended.completion, ended.payload as usize)?
+            {
+                answer(self, origin, result);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads frames from the socket.
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub(crate) fn receive_frames(
+        &mut self,
+        link: &mut Link,
+        ring: &mut LinkRing,
+        scratch: &mut [u8],
+        answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
+    ) -> Result<(), LinkDown> {
+        let mut reads = 0;
+        while let Some(news) = ring.next_news(link, scratch, self.now, &mut reads)? {
+            match news {
+                News::Resized(size) => self.resized(size),
+                News::Renewed(epoch) => {
+                    self.receive(ring, answer)?;
+                    link.renewed(epoch);
+                    self.renewed();
+                }
+                News::Ended(why) => {
+                    self.receive(ring, answer)?;
+                    return Err(why);
+                }
+            }
+        }
+        Ok(())
     }
 }

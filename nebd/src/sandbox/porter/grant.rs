@@ -67,6 +67,11 @@ impl Grant {
         Self { volume: export.volume.clone(), read_only, shared, force, migrate, known }
     }
 
+    /// The right to write a volume that nobody else has.
+    pub const fn to_write(volume: VolumeName) -> Self {
+        Self { volume, read_only: false, shared: false, force: false, migrate: false, known: None }
+    }
+
     /// The hello to say instead of `hello`, which names this grant's volume. A right that is used
     /// up is left out instead of refused: a sound thread asks for it if it has not heard of another
     /// thread's welcome yet.

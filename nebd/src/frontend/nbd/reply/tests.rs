@@ -1,7 +1,7 @@
 //! Tests the bytes of replies. Puts reads with holes together again like a client would.
 
 use super::*;
-use crate::frontend::nbd::buffer_area::Area;
+use crate::frontend::stream::buffer_area::Area;
 use proptest::prelude::*;
 use spline_types::{BlockOp, ByteRange};
 

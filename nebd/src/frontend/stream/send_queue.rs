@@ -1,12 +1,12 @@
 //! Bytes on their way to one socket. Small pieces are copied together, the data of requests stays
 //! in its buffers, and one writev sends many pieces.
 //!
-//! Used by [`connection`](super::connection), which limits the queue by checking
+//! Used by a connection, which limits the queue by checking
 //! [`SendQueue::bytes`] (`bounded`). Must not know: what the bytes mean.
 
-use crate::frontend::nbd::buffer_area::Buffer;
-use crate::frontend::nbd::splice_pipes::PipedData;
-use crate::frontend::nbd::vectored_io::Outgoing;
+use crate::frontend::stream::buffer_area::Buffer;
+use crate::frontend::stream::splice_pipes::PipedData;
+use crate::frontend::stream::vectored_io::Outgoing;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
@@ -243,7 +243,7 @@ impl SendQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::nbd::buffer_area::Area;
+    use crate::frontend::stream::buffer_area::Area;
     use std::io::Read;
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;

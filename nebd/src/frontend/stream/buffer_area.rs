@@ -1,6 +1,6 @@
-//! The area: memory for the data of NBD clients' requests, which the gateway maps too.
+//! The area: memory for the data of clients' requests, which the gateway maps too.
 //!
-//! Each link of an export has its own area, made by [`volume`](super::volume). A request with data
+//! Each link of an export has its own area. A request with data
 //! takes a [`Buffer`] when it is accepted. A write's data is received into it; a read's data is
 //! sent from it. The link names the buffer's [`pieces`](Buffer::pieces), so neither nebd nor a
 //! replay copies data. [`pages`] records which pages are free.

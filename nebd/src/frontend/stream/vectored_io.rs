@@ -4,7 +4,7 @@
 //! [`buffer_area`](super::buffer_area) at any time. So no reference to an area's bytes is ever made
 //! here; the kernel copies whatever they are. One of the few places with `unsafe`.
 
-use crate::frontend::nbd::buffer_area::Buffer;
+use crate::frontend::stream::buffer_area::Buffer;
 use std::io;
 use std::marker::PhantomData;
 use std::ops::Range;

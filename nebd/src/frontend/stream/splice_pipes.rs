@@ -127,7 +127,7 @@ impl Drop for PipedData {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::nbd::send_queue::SendQueue;
+    use crate::frontend::stream::send_queue::SendQueue;
     use std::fs::File;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;

@@ -1,7 +1,7 @@
 //! Reads the payloads of large requests from a client's socket directly into the area, without a
 //! copy.
 //!
-//! Called by [`connection`](super::connection), which reads everything else through one shared
+//! Called by a connection, which reads everything else through one shared
 //! buffer ([`read_after`](crate::sys::socket::read_after)). Must not know: what the bytes mean.
 
 use super::buffer_area::Buffer;
@@ -51,7 +51,7 @@ pub fn read_direct(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::nbd::buffer_area::Area;
+    use crate::frontend::stream::buffer_area::Area;
     use crate::sys::socket::read_after;
     use std::io::Write;
     use std::os::fd::AsFd;

@@ -1,19 +1,17 @@
-//! NBD clients' requests over a link's ring. Requests and completions are in shared memory; their
+//! Clients' requests over a link's ring. Requests and completions are in shared memory; their
 //! data is in an area that the gateway maps.
 //!
-//! Called by [`event_loop`](super::event_loop) once the link is up. An area is shared as a region
+//! Called by an event loop once the link is up. An area is shared as a region
 //! before the first request that names it. That may be the area of an earlier link too, if it holds
-//! the data of unanswered writes. Must not know: NBD's bytes, clients. `complete_once`: a
-//! completion that matches no sent request ends the link.
+//! the data of unanswered writes. Must not know: protocols, clients.
 
-use super::buffer_area::Area;
-use super::volume::{Answer, Origin, Volume};
+use super::buffer_area::{Area, Buffer};
 use crate::backend::Transport;
-use crate::backend::link::frames::{LinkRing, News};
+use crate::backend::inflight::Inflight;
+use crate::backend::link::frames::LinkRing;
 use crate::backend::link::{Link, LinkDown};
 use spline_link::ring::Piece;
 use spline_link::{Header, Message};
-use spline_types::Fault;
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 
@@ -43,12 +41,17 @@ impl RingTransport {
     ///
     /// # Errors
     /// The link ended; the caller calls [`Link::fail`].
-    pub(crate) fn flush(&mut self, link: &Link, volume: &mut Volume) -> Result<(), LinkDown> {
+    pub(crate) fn flush<C>(
+        &mut self,
+        link: &Link,
+        inflight: &mut Inflight<C>,
+        data_of: impl Fn(&C) -> Option<&Buffer>,
+    ) -> Result<(), LinkDown> {
         self.link.frames.full = false;
         while let Some(window) = link.window() {
-            let Some(entry) = volume.inflight.peek_to_send(window) else { break };
+            let Some(entry) = inflight.peek_to_send(window) else { break };
             let request = entry.request;
-            let data = entry.context.data.as_ref();
+            let data = data_of(&entry.context);
             self.pieces.clear();
             if let Some(data) = data {
                 let Some(number) = self.number_of(data.area(), link)? else { break };
@@ -58,7 +61,7 @@ impl RingTransport {
                 break;
             }
             self.link.ring.push(&request, &self.pieces);
-            volume.inflight.next_to_send(window);
+            inflight.next_to_send(window);
         }
         self.link.ring.publish();
         Ok(())
@@ -107,53 +110,5 @@ impl RingTransport {
         link: &Link,
     ) -> Result<bool, LinkDown> {
         self.link.frames.tell(link, &Header::bare(message).encode(), fds)
-    }
-
-    /// Takes completions. Each answered request goes to `answer`, exactly once (`complete_once`).
-    ///
-    /// # Errors
-    /// The link ended; the caller calls [`Link::fail`].
-    pub(crate) fn receive(
-        &mut self,
-        volume: &mut Volume,
-        answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
-    ) -> Result<(), LinkDown> {
-        while let Some(ended) = self.link.ring.pop()? {
-            if let Some((origin, result)) =
-                volume.complete(ended.id, ended.completion, ended.payload as usize)?
-            {
-                answer(volume, origin, result);
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads frames from the socket.
-    ///
-    /// # Errors
-    /// The link ended; the caller calls [`Link::fail`].
-    pub(crate) fn receive_frames(
-        &mut self,
-        link: &mut Link,
-        volume: &mut Volume,
-        scratch: &mut [u8],
-        answer: &mut impl FnMut(&mut Volume, Origin, Result<Answer, Fault>),
-    ) -> Result<(), LinkDown> {
-        let mut reads = 0;
-        while let Some(news) = self.link.next_news(link, scratch, volume.now, &mut reads)? {
-            match news {
-                News::Resized(size) => volume.resized(size),
-                News::Renewed(epoch) => {
-                    self.receive(volume, answer)?;
-                    link.renewed(epoch);
-                    volume.renewed();
-                }
-                News::Ended(why) => {
-                    self.receive(volume, answer)?;
-                    return Err(why);
-                }
-            }
-        }
-        Ok(())
     }
 }
