@@ -5,6 +5,8 @@
 # make test-system  runs the tests that need root, guests, systemd or Ceph
 # make test-kubernetes
 #                   runs the tests of the CSI driver and the chart in Kubernetes; needs root
+# make test-openstack
+#                   runs Cinder with the driver against a cluster, and os-brick in a guest; needs root
 # make sim          runs the cluster in a simulation with faults, for SIM_SECONDS; SPLINE_SEED=N replays one run, with its trace
 # make sim-pgo      does the same faster, after a long build; needs llvm-profdata
 # make deny         checks the dependencies for known vulnerabilities, their licences and their sources; needs the internet
@@ -34,18 +36,19 @@ SIM ?= --seconds $(SIM_SECONDS)
 LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 # For make upgrade: the last released commit, its binaries, and their directory.
 RELEASED ?= d05b7a7
-RELEASED_BINARIES = $(filter-out spline-api,$(BINARIES))
+RELEASED_BINARIES = $(filter-out spline-api spline-nvme,$(BINARIES))
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
 FUZZ_TOOLCHAIN ?= nightly
-FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight
+FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight nvme
 # Programs that `make test` uses, each with its Debian package.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
 	/usr/lib/python3/dist-packages/cryptography/__init__.py:python3-cryptography \
-	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm
+	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm \
+	pip3:python3-pip
 # Those that `make test-system`, `make soak` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
 	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver
@@ -64,13 +67,13 @@ PREFIX ?= /usr
 DEBUG_DIR = /usr/lib/debug$(PREFIX)/bin
 # The binaries to install.
 BIN_DIR ?= $(TARGET)/release
-BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api
+BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api spline-nvme
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
 	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service \
-	spline-api.service spline.target
+	spline-api.service spline-nvme.service spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
 # which only root may read.
-CONFIGS = gateway.toml mds.toml api.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
+CONFIGS = gateway.toml mds.toml api.toml nvme.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $(TARGET)/debian
 # The archive that `make image` writes.
@@ -83,6 +86,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 	done
 
 .PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
+	lint-openstack test-openstack \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
 
 demo: toolchain
@@ -97,7 +101,7 @@ quick: nextest
 	$(CARGO) fmt --all --check
 	$(NEXTEST) --lib --profile quick --test-threads $(JOBS) $(TESTS)
 
-test: tools test-programs eslint
+test: tools test-programs eslint lint-openstack
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	$(CARGO) test --workspace --doc --locked --quiet
@@ -138,13 +142,14 @@ soak: export SPLINE_ROUNDS = $(ROUNDS)
 soak: export SPLINE_CUTS = $(CUTS)
 soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
 soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
-soak: TOOLS += $(NODE_TOOLS)
+soak: TOOLS += $(NODE_TOOLS) tshark:tshark
 soak: root system-tools kubernetes-tools nextest upgrade schemathesis
 	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
 	$(CARGO) build --release --workspace --bins --tests --locked
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
 	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
 	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::)'
+	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/release")"
 	$(SEPARATE_DEBUG)
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git.
@@ -301,6 +306,16 @@ eslint: tools
 	@test -x "$(TOOLS_DIR)/node_modules/.bin/eslint" || npm install --prefix "$(TOOLS_DIR)" --ignore-scripts --no-audit --no-fund \
 		eslint@9.39.1 @eslint/js@9.39.1 globals@16.5.0
 	cd api && NODE_PATH="$(TOOLS_DIR)/node_modules" "$(TOOLS_DIR)/node_modules/.bin/eslint" --max-warnings 0 console
+
+OPENSTACK = $(MAKE) -C integrations/openstack TOOLS_DIR="$(TOOLS_DIR)"
+
+# Lints the Cinder driver, and checks its types.
+lint-openstack: tools
+	$(OPENSTACK) lint
+
+test-openstack: root system-tools toolchain
+	$(CARGO) build --workspace --bins --locked
+	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/debug")"
 
 # For the soak test of the HTTP API.
 schemathesis:

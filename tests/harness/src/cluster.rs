@@ -4,6 +4,7 @@
 mod api;
 mod encryption;
 pub mod metadata;
+pub mod nvme;
 mod snapshots;
 
 use crate::export::Export;
@@ -578,7 +579,7 @@ pub fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::R
     let has_keys = (!crate::network::ADDRESS.get().is_loopback()
         || dir.join("trust/host.pem").exists())
         && !text.contains("trust_dir")
-        && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker"]
+        && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker", "spline-nvme"]
             .contains(&binary);
     let keys =
         if has_keys { format!("trust_dir = {:?}\n", dir.join("trust")) } else { String::new() };

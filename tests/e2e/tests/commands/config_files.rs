@@ -34,6 +34,7 @@ impl Sandbox {
             "spline-gateway" => {
                 &["link_socket = \"g.sock\"", "admin_listen = \"\"", "metrics_listen = \"\"", &mds]
             }
+            "spline-nvme" => &["gateway_socket = \"g.sock\"", &mds],
             _ => &[
                 "gateway_socket = \"g.sock\"",
                 "runtime_dir = \"run\"",
@@ -65,6 +66,8 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
     let (zone, id) = (format!("zone = \"{long}\""), format!("id = \"{long}\""));
 
     for (name, line, key, remedy) in [
+        ("spline-nvme", "advertise = \"0.0.0.0:4420\"", "advertise", "name one of this host"),
+        ("spline-nvme", "listen = \"127.0.0.1:0\"", "advertise", "with its port"),
         ("spline-chunkserver", "capacity = \"lots\"", "capacity", "such as 10G"),
         ("spline-chunkserver", "listen = \"localhost:0\"", "listen", "IP:PORT"),
         ("spline-chunkserver", "mds = [\"127.0.0.1:0\"]", "mds", "HOST:PORT"),

@@ -14,7 +14,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 8] = [
+const PROGRAMS: [&str; 9] = [
     "spline",
     "spline-chunkserver",
     "spline-gateway",
@@ -23,6 +23,7 @@ const PROGRAMS: [&str; 8] = [
     "spline-nebd",
     "spline-worker",
     "spline-api",
+    "spline-nvme",
 ];
 
 type Names = BTreeSet<String>;

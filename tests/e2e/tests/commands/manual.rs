@@ -79,6 +79,7 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         ("spline-mds", "spline-mds", ""),
         ("spline-worker", "spline-worker", ""),
         ("spline-api", "spline-api", ""),
+        ("spline-nvme", "spline-nvme", ""),
     ] {
         let section_of = |table: &Table| {
             ["export", "limit", "ceph", "shared_files"]

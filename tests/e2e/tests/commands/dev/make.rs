@@ -83,6 +83,7 @@ fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
         "spline-nebd",
         "spline-worker",
         "spline-api",
+        "spline-nvme",
         "spline-nbds",
     ] {
         std::fs::write(dir.path().join(name), "")?;

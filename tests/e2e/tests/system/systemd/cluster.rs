@@ -12,6 +12,7 @@ const BEATS: u64 = 3;
 const CHUNKSERVERS: [&str; 3] = ["disk0", "disk1", "disk2"];
 const MDS: &str = "copysets = 3\n";
 const NEBD: &str = "spline-nebd@guest0.service";
+const PORTAL: &str = "spline-nvme.service";
 const GUEST: &str =
     "[[export]]\nvolume = \"disk0\"\nlisten_unix = \"/run/spline/nebd/first.sock\"\n";
 
@@ -56,6 +57,21 @@ fn wait_until_served(machine: &Machine) -> anyhow::Result<()> {
     machine.wait_for(NEBD, "ActiveState", "active", LIMIT)
 }
 
+/// The unit of a portal lets its nebds confine themselves, and reach the gateway.
+fn export_by_nvme(machine: &Machine) -> anyhow::Result<()> {
+    host::write(machine, "/etc/spline/nvme.toml", "listen = \"127.0.0.1:4420\"\n")?;
+    machine.systemctl(&["enable", "--now", PORTAL])?;
+    machine.run("spline", &["volume", "create", "disk1", "64M"])?;
+
+    wait_until("a confined nebd to serve the export", LIMIT, || {
+        let export = machine.run("spline", &["nvme", "export", "disk1", "--json"])?;
+        let journal = machine.journal(PORTAL)?;
+        let is_served = export.contains("\"serving\"");
+        ensure!(is_served && journal.contains("seccomp=true"), "{export}\n{journal}");
+        Ok(Some(()))
+    })
+}
+
 #[test]
 fn units_make_a_cluster_that_survives_kills_upgrades_and_a_reboot() -> anyhow::Result<()> {
     let mut machine = start()?;
@@ -92,6 +108,7 @@ fn units_make_a_cluster_that_survives_kills_upgrades_and_a_reboot() -> anyhow::R
     machine.systemctl(&["enable", "--now", "spline-worker"])?;
     machine.run("spline", &["backup", "store", "add", "local", "/var/lib/spline/backups"])?;
     machine.run("spline", &["backup", "create", "disk0"])?;
+    export_by_nvme(&machine)?;
     load.wait_for_beats(BEATS)?;
     load.finish()?;
     let sum = machine.run(

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Time limit for a start or restart of a unit on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 /// The programs that `make install` installs.
-pub(crate) const BINARIES: [&str; 8] = [
+pub(crate) const BINARIES: [&str; 9] = [
     "spline",
     "spline-mds",
     "spline-chunkserver",
@@ -22,6 +22,7 @@ pub(crate) const BINARIES: [&str; 8] = [
     "spline-nebd",
     "spline-worker",
     "spline-api",
+    "spline-nvme",
     "spline-nbds",
 ];
 pub(crate) const GATEWAY: &str = "spline-gateway.service";

@@ -83,6 +83,7 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
         ("spline-mds", "mds.toml"),
         ("spline-worker", "worker.toml"),
         ("spline-api", "api.toml"),
+        ("spline-nvme", "nvme.toml"),
         ("spline-chunkserver", "chunkserver/disk0.toml.example"),
         ("spline-nebd", "nebd/guest0.toml.example"),
     ] {
