@@ -1,0 +1,1 @@
+"""A Cinder driver for Spline: `volume_driver = spline_cinder.driver.SplineDriver`."""
