@@ -44,7 +44,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 53] = [
+    pub(crate) const KINDS: [&'static str; 55] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -98,6 +98,8 @@ impl Warning {
         "trash_purged",
         "no_pool",
         "outside_pool",
+        "nvme_unserved",
+        "nvme_one_portal",
     ];
 }
 

@@ -95,6 +95,9 @@ pub(crate) struct Metrics {
     deletions: Gauge,
     sessions: Gauge,
     waiters: Gauge,
+    nvme_exports: Gauge,
+    nvme_unserved: Gauge,
+    nvme_portals: Gauge,
     operators: Gauge,
     chunkservers: Family<State, Gauge>,
     copysets: Family<State, Gauge>,
@@ -131,6 +134,12 @@ pub(crate) struct Levels {
     pub sessions: usize,
     /// Leases of gateways that wait for a volume.
     pub waiters: usize,
+    /// NVMe exports.
+    pub nvme_exports: usize,
+    /// NVMe exports that no portal serves.
+    pub nvme_unserved: usize,
+    /// NVMe portals that are up.
+    pub nvme_portals: usize,
     /// Replacements and transfers in progress.
     pub operators: usize,
     /// Number of chunkservers in each state.
@@ -162,6 +171,9 @@ impl Metrics {
             deletions: Gauge::default(),
             sessions: Gauge::default(),
             waiters: Gauge::default(),
+            nvme_exports: Gauge::default(),
+            nvme_unserved: Gauge::default(),
+            nvme_portals: Gauge::default(),
             operators: Gauge::default(),
             chunkservers: Family::default(),
             copysets: Family::default(),
@@ -190,6 +202,13 @@ impl Metrics {
         mds.register("deletions", "Deleted volumes whose chunks are not all removed", m.deletions);
         mds.register("sessions", "Sessions with a live lease", m.sessions);
         mds.register("waiters", "Gateways that wait for a volume, once for each volume", m.waiters);
+        mds.register("nvme_exports", "NVMe exports", m.nvme_exports);
+        mds.register(
+            "nvme_exports_unserved",
+            "NVMe exports that no portal serves",
+            m.nvme_unserved,
+        );
+        mds.register("nvme_portals_up", "NVMe portals that are up", m.nvme_portals);
         mds.register("operators", "Operators in flight", m.operators);
         mds.register("chunkservers", "Chunkservers, by state", m.chunkservers);
         mds.register("copysets", "Copysets, by state", m.copysets);
@@ -249,6 +268,9 @@ impl Metrics {
         self.pools.set(&levels.pools, levels.trash);
         self.sessions.set(levels.sessions as i64);
         self.waiters.set(levels.waiters as i64);
+        self.nvme_exports.set(levels.nvme_exports as i64);
+        self.nvme_unserved.set(levels.nvme_unserved as i64);
+        self.nvme_portals.set(levels.nvme_portals as i64);
         self.operators.set(levels.operators as i64);
         for (state, count) in &levels.chunkservers {
             self.chunkservers.get_or_create(&State { state }).set(*count as i64);

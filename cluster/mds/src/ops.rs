@@ -9,6 +9,7 @@ pub(crate) mod health;
 pub(crate) mod hosts;
 pub(crate) mod keys;
 pub(crate) mod leadership;
+pub(crate) mod nvme;
 pub(crate) mod quotas;
 pub(crate) mod recovery;
 pub(crate) mod session;

@@ -24,6 +24,7 @@ mod failure_domains;
 pub(crate) mod leader_balance;
 pub(crate) mod obstacle;
 pub(crate) mod pool_space;
+pub(crate) mod portal_choice;
 mod projected_load;
 mod rebuild;
 pub(crate) mod removal_safety;

@@ -17,6 +17,7 @@ mod hosts;
 mod keys;
 pub(crate) mod listener;
 mod members;
+mod nvme;
 mod pools;
 mod recovery;
 pub(crate) mod restore_server;
@@ -127,6 +128,8 @@ impl Service {
         let schedules = pb::schedules_server::SchedulesServer::new(self.clone());
         let workers = pb::workers_server::WorkersServer::new(self.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX);
+        let nvme = pb::nvme_server::NvmeServer::new(self.clone())
+            .max_decoding_message_size(REQUEST_BYTES_MAX);
         let cluster = pb::cluster_server::ClusterServer::new(self)
             .max_decoding_message_size(REQUEST_BYTES_MAX);
 
@@ -150,6 +153,7 @@ impl Service {
             .add_service(layers.around(backups))
             .add_service(layers.around(schedules))
             .add_service(layers.around(workers))
+            .add_service(layers.around(nvme))
             .add_service(layers.around(cluster))
     }
 

@@ -16,6 +16,7 @@ pub(crate) mod hosts;
 pub(crate) mod json_encoding;
 mod keys;
 pub(crate) mod members;
+pub(crate) mod nvme;
 pub(crate) mod pools;
 mod quotas;
 pub mod record;
@@ -58,6 +59,7 @@ pub struct MetaState {
     pools: pools::PoolTable,
     quotas: quotas::Quotas,
     tokens: tokens::Tokens,
+    nvme: nvme::NvmeTable,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
     /// The deletions by copyset.
@@ -100,6 +102,7 @@ impl MetaState {
             Command::Attributes(command) => self.change_attributes(command),
             Command::Tokens(command) => self.change_tokens(command),
             Command::Keys(command) => self.change_keys(command),
+            Command::Nvme(volume, command) => self.change_nvme(*volume, command),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),

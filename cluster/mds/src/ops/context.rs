@@ -2,12 +2,13 @@
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
-//! reports of hosts.
+//! reports of hosts, portals.
 
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::soft_state::host_reports::Reports;
 use crate::ops::soft_state::leases::Leases;
+use crate::ops::soft_state::portal_registry::PortalRegistry;
 use crate::ops::soft_state::takeover_leases::Waiters;
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::scheduler::topology::Topology;
@@ -58,6 +59,7 @@ pub(crate) struct Context {
     worker_registry: Mutex<WorkerRegistry>,
     reports: Mutex<Reports>,
     waiters: Mutex<Waiters>,
+    portals: Mutex<PortalRegistry>,
     /// Notified of each report.
     reported: Notify,
     freshness: Arc<Freshness>,
@@ -89,6 +91,7 @@ impl Context {
             reported: Notify::new(),
             worker_registry: Mutex::new(WorkerRegistry::new(now)),
             reports: Mutex::new(Reports::new(now)),
+            portals: Mutex::new(PortalRegistry::new(now)),
             freshness,
         }
     }
@@ -203,6 +206,11 @@ impl Context {
     /// Locks what is known of workers.
     pub(crate) fn worker_registry(&self) -> MutexGuard<'_, WorkerRegistry> {
         self.worker_registry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks what is known of the portals of NVMe/TCP.
+    pub(crate) fn portals(&self) -> MutexGuard<'_, PortalRegistry> {
+        self.portals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases of waiting gateways.

@@ -8,11 +8,12 @@
 //! warnings of that, with the help of `phrases`; [`rebuild_estimate`] reckons the time that copies
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
-//! links, `pool_warnings` of pools.
+//! links, `pool_warnings` of pools, `nvme_warnings` of exports.
 
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
+mod nvme_warnings;
 mod phrases;
 mod pool_warnings;
 pub(crate) mod rebuild_estimate;

@@ -139,6 +139,9 @@ impl Snapshots {
             ))
         })?;
         info.volume.require_unprotected("rolled back")?;
+        self.context
+            .meta_log
+            .peek(|state| state.ensure_unexported(info.volume.id, "rolled back"))?;
         require_unused(&info, force)?;
         self.context.meta_log.peek(|state| require_heard(state, &info.volume, force))?;
         let is_counted = |state: &MetaState| {

@@ -7,6 +7,7 @@ mod found_pools;
 pub(crate) mod host_reports;
 pub(crate) mod inventory;
 pub(crate) mod leases;
+pub(crate) mod portal_registry;
 pub(crate) mod recovery_progress;
 pub(crate) mod store_query;
 pub(crate) mod takeover_leases;

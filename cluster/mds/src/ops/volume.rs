@@ -329,6 +329,7 @@ impl Volumes {
         check_name(&new_name)?;
         self.context.may_decide().await?;
         let info = self.get(name).await?;
+        self.context.meta_log.peek(|state| state.ensure_unexported(info.volume.id, "renamed"))?;
         require_unused(&info, force)?;
         let volume = info.volume;
         self.context
@@ -361,6 +362,7 @@ impl Volumes {
         self.context.may_decide().await?;
         let info = self.get(name).await?;
         info.volume.require_unprotected("deleted")?;
+        self.context.meta_log.peek(|state| state.ensure_unexported(info.volume.id, "deleted"))?;
         require_unused(&info, force)?;
 
         let Volume { id: volume, epoch, lineage, .. } = info.volume;

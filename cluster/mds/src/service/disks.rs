@@ -85,6 +85,7 @@ fn reply(disks: Disks) -> pb::DisksReply {
         in_doubt: disks.in_doubt,
         complete: disks.is_complete,
         dependent_copysets: disks.dependent as u32,
+        dependent_exports: disks.dependent_exports as u32,
         obstacles: disks.obstacles,
     }
 }

@@ -5,6 +5,7 @@
 //! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
 pub(crate) mod keys;
+pub(crate) mod nvme;
 pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod replicas;
@@ -85,6 +86,8 @@ pub enum Command {
     Tokens(tokens::TokenCommand),
     /// Changes keys.
     Keys(keys::KeyCommand),
+    /// Changes the export of a volume over NVMe/TCP.
+    Nvme(#[serde(with = "id")] VolumeId, nvme::NvmeCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -403,6 +406,7 @@ impl Command {
             Self::Attributes(_) => "attributes",
             Self::Tokens(_) => "tokens",
             Self::Keys(_) => "keys",
+            Self::Nvme(..) => "nvme",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

@@ -6,6 +6,7 @@
 pub(crate) mod audit;
 pub(crate) mod keys;
 pub(crate) mod members;
+pub(crate) mod nvme;
 pub mod pools;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;

@@ -39,4 +39,6 @@ pub enum Key {
     TaskTable(super::record::tasks::RowId),
     /// An entry of the audit log.
     Audit(u64),
+    /// The export of a volume over NVMe/TCP.
+    NvmeExport(#[serde(with = "id")] VolumeId),
 }

@@ -55,6 +55,7 @@ impl MetaState {
             .chain(self.snapshots.pending_orders.keys().copied().map(Key::PendingOrders))
             .chain(self.task_table.keys())
             .chain(self.audit.keys())
+            .chain(self.nvme.iter().map(|(id, _)| Key::NvmeExport(id)))
     }
 
     /// The JSON of a row; `None` if it does not exist.
@@ -69,6 +70,7 @@ impl MetaState {
             Key::Snapshot(id) => self.snapshots.get(id).map(write),
             Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
             Key::Audit(number) => self.audit.row(number),
+            Key::NvmeExport(id) => self.nvme.get(id).map(write),
             Key::TaskTable(id) => self.task_table.row(id).as_ref().map(write),
             Key::Segment(id, index) => {
                 Some(write(&SegmentRow(self.segment(id, index)?.written(self.format_level()))))
@@ -101,6 +103,7 @@ impl MetaState {
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
             Key::PendingOrders(id) => self.snapshots.put_pending_orders(id, read(key, row)?),
             Key::Audit(number) => self.audit.put(number, &read(key, row)?, row),
+            Key::NvmeExport(id) => self.put_export(id, read(key, row)?),
             Key::TaskTable(id) => self.task_table.put(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(stripe) = read(key, row)?;

@@ -26,7 +26,7 @@ fn replicas(raw: &[u32]) -> Vec<ReplicaId> {
     raw.iter().map(|raw| ReplicaId::new(server(*raw), 0)).collect()
 }
 
-fn create(name: u8, segments: u64) -> Command {
+pub(super) fn create(name: u8, segments: u64) -> Command {
     Command::CreateVolume {
         name: format!("v{name}").parse().expect("name"),
         size: segments * SEGMENT_BYTES,

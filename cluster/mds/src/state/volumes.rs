@@ -87,6 +87,7 @@ impl MetaState {
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
         let volume = self.existing(id)?;
         if volume.name != *name {
+            self.ensure_unexported(id, "renamed")?;
             self.ensure_name_is_free(name)?;
             self.may_rename(id, name)?;
             self.may_promise(name, volume.size, Some(volume))?;
@@ -116,6 +117,12 @@ impl MetaState {
             }
             AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
             AttributeCommand::RecordMove { volume, epoch, previous, record } => {
+                // The record of a finished move may still be completed or forgotten.
+                if record == previous || record.ensure_valid(&self.existing(*volume)?.name).is_err()
+                {
+                    self.ensure_unexported(*volume, "moved")?;
+                }
+
                 let volume = self.volume_mut(*volume)?;
                 volume.require_session(*epoch)?;
                 let stored = &mut volume.attributes.move_record;
@@ -289,7 +296,7 @@ impl MetaState {
         self.changed.insert(Key::Segment(id, index));
     }
 
-    fn existing(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+    pub(super) fn existing(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         self.volumes.get(&id).ok_or_else(|| Refusal::not_found(format!("no such volume: id={id}")))
     }
 

@@ -117,6 +117,7 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Pools => (11, None, None),
         Key::Quotas => (12, None, None),
         Key::Tokens => (13, None, None),
+        Key::NvmeExport(id) => (14, Some(id), None),
     };
 
     dump.put_u8(kind);
@@ -153,6 +154,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         11 => Key::Pools,
         12 => Key::Quotas,
         13 => Key::Tokens,
+        14 => Key::NvmeExport(VolumeId::new(rest.try_get_u64_le()?)),
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }
@@ -222,6 +224,24 @@ mod tests {
         ROWS.iter().for_each(|(key, _)| put_key(&mut keys, *key));
         let golden = b"\0\x01\x07\0\0\0\0\0\0\0\x02\x07\0\0\0\0\0\0\0\x05\0\0\0\x03\x08\0\0\0\0\0\0\0\x04\x01\0\0\0\x05\x09\0\0\0";
         assert_eq!(keys, golden);
+        put_key(&mut keys, Key::NvmeExport(VolumeId::new(7)));
+        assert!(keys.ends_with(b"\x0e\x07\0\0\0\0\0\0\0"));
+    }
+
+    #[test]
+    fn tokens_and_exports_are_dumped_and_replaced() {
+        let samples = include_str!("../state/rows/rows.tsv").lines();
+        let rows = samples.filter_map(|sample| {
+            let (key, row) = sample.split_once('\t')?;
+            let key = serde_json::from_str(key).expect(key);
+            matches!(key, Key::Tokens | Key::NvmeExport(_)).then(|| (key, row.into()))
+        });
+
+        let (without, store, _dir) = filled();
+        for state in [MetaState::from_rows(rows).expect("sound"), without] {
+            store.replace(&state, None).expect("written");
+            assert_eq!(read(&store.dump(|_| true).expect("dumps")).expect("reads").0, state);
+        }
     }
 
     #[test]

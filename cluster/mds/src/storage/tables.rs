@@ -25,7 +25,7 @@ use std::path::Path;
 const FORMATS: Versions = Versions::new(&[
     // There are rows for pools and quotas. Chunkservers have classes, copysets and volumes have
     // pools, volumes and snapshots have labels. A volume may be protected, encrypted, or in the
-    // trash. The counters contain the wrapping keys.
+    // trash. The counters contain the wrapping keys. There is a table for NVMe exports.
     (8, Level::POOLS),
     // Hosts may have the role of a worker. The rows of stores and schedules have more settings.
     (7, Level::WORKERS),
@@ -62,6 +62,7 @@ const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snap
 const PENDING_ORDERS: TableDefinition<u64, &[u8]> = TableDefinition::new("errands");
 const TASK_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
 const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
+const NVME_EXPORTS: TableDefinition<u64, &[u8]> = TableDefinition::new("nvme_exports");
 
 /// Keys of [`META`].
 const FORMAT: &str = "format";
@@ -136,6 +137,7 @@ impl Store {
             write.open_table(PENDING_ORDERS).map_err(|e| failed("tables", e))?;
             write.open_table(TASK_TABLE).map_err(|e| failed("tables", e))?;
             write.open_table(AUDIT).map_err(|e| failed("tables", e))?;
+            write.open_table(NVME_EXPORTS).map_err(|e| failed("tables", e))?;
         }
         commit(write)
     }
@@ -214,7 +216,7 @@ impl Store {
     pub fn replace(&self, state: &MetaState, applied: Option<LogPosition>) -> io::Result<()> {
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
-            for name in [HOSTS, POOLS, QUOTAS] {
+            for name in [HOSTS, POOLS, QUOTAS, TOKENS] {
                 write.open_table(META)?.remove(name)?;
             }
             write.delete_table(VOLUMES)?;
@@ -226,6 +228,7 @@ impl Store {
             write.delete_table(PENDING_ORDERS)?;
             write.delete_table(TASK_TABLE)?;
             write.delete_table(AUDIT)?;
+            write.delete_table(NVME_EXPORTS)?;
             put_format(&write, state.format_level())?;
             put(&write, state.keys().map(|key| (key, state.row(key))))?;
             put_applied(&write, applied)
@@ -279,7 +282,8 @@ impl Reading {
         self.each(SNAPSHOTS, |(id, era), row| visit(Key::Snapshot(SnapshotId::new(id, era)), row))?;
         self.each(PENDING_ORDERS, |id, row| visit(Key::PendingOrders(VolumeId::new(id)), row))?;
         self.each(TASK_TABLE, |id, row| visit(Key::TaskTable(RowId(id)), row))?;
-        self.each(AUDIT, |number, row| visit(Key::Audit(number), row))
+        self.each(AUDIT, |number, row| visit(Key::Audit(number), row))?;
+        self.each(NVME_EXPORTS, |id, row| visit(Key::NvmeExport(VolumeId::new(id)), row))
     }
 
     fn each<K: redb::Key + 'static>(
@@ -327,6 +331,7 @@ fn put(
     let mut pending_orders = write.open_table(PENDING_ORDERS)?;
     let mut task_table = write.open_table(TASK_TABLE)?;
     let mut audit = write.open_table(AUDIT)?;
+    let mut nvme_exports = write.open_table(NVME_EXPORTS)?;
 
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
@@ -349,6 +354,7 @@ fn put(
             Key::PendingOrders(id) => put_row(&mut pending_orders, id.get(), row)?,
             Key::TaskTable(id) => put_row(&mut task_table, id.0, row)?,
             Key::Audit(number) => put_row(&mut audit, number, row)?,
+            Key::NvmeExport(id) => put_row(&mut nvme_exports, id.get(), row)?,
         }
     }
     Ok(())

@@ -5,6 +5,7 @@
 mod authority;
 mod chunkservers;
 mod heartbeats;
+mod nvme;
 mod restarts;
 mod sessions;
 mod snapshots;

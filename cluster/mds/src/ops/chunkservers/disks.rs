@@ -63,6 +63,8 @@ pub(crate) struct Disks {
     pub in_doubt: bool,
     /// See [`removal_safety::dependent`].
     pub dependent: usize,
+    /// NVMe exports that have yet to leave those of their hosts that are in maintenance.
+    pub dependent_exports: usize,
     /// See [`crate::scheduler::Plan::obstacles`].
     pub obstacles: Vec<String>,
 }
@@ -95,8 +97,16 @@ impl Cluster {
                     leads: held().filter(|copyset| copyset.leader == Some(*id)).count(),
                 })
             };
+            let disks = Vec::from_iter(ids.iter().filter_map(disk));
+
+            let mut hosts = state.maintained_hosts(unix_ms());
+            hosts.retain(|host| {
+                disks.iter().any(|it| it.host == *host || it.row.address_host() == Some(host))
+            });
+            let dependent_exports = self.context.portals().dependent(state, &hosts, Instant::now());
             Ok(Disks {
-                disks: ids.iter().filter_map(disk).collect(),
+                disks,
+                dependent_exports,
                 is_complete: view.is_complete,
                 in_doubt: !view.is_complete
                     || ids.iter().any(|id| {

@@ -115,6 +115,8 @@ impl Cluster {
             let servers_in = |wanted| {
                 state.chunkservers().filter(|server| state_of(&scene, server) == wanted).count()
             };
+            let portals = self.context.portals();
+            let unserved = state.nvme().iter().filter(|(_, it)| !portals.is_served(it, now));
             let levels = Levels {
                 volumes: state.volume_count(),
                 deletions: state.deletions().count(),
@@ -122,6 +124,9 @@ impl Cluster {
                 pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
                 sessions,
                 waiters,
+                nvme_exports: state.nvme().iter().count(),
+                nvme_unserved: if portals.is_starting(now) { 0 } else { unserved.count() },
+                nvme_portals: portals.staying(now).count(),
                 operators: survey.changing + transfers,
                 chunkservers: [ServerState::Up, ServerState::Down, ServerState::Gone]
                     .map(|wanted| (wanted.name(), servers_in(wanted)))
@@ -219,6 +224,7 @@ impl Cluster {
             &View { state: scene.state, reports: &self.context.reports(), now: scene.now },
             scene.now_ms,
         );
+        condition.warn_of_exports(scene.state, &self.context.portals(), scene.now);
         self.context.recovery.amend(scene.state, condition)
     }
 

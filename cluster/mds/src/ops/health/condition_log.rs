@@ -67,6 +67,8 @@ fn remedied(kind: &str) -> &str {
         "trash_purged" => "no trash has been purged early for a day",
         "no_pool" => "every disk has a pool",
         "outside_pool" => "all replicas lie in their pools",
+        "nvme_unserved" => "all NVMe exports are served",
+        "nvme_one_portal" => "no NVMe export is served by its last portal",
         "no_place" => "every change of replicas has a place",
         "unknown_servers" => "no unknown chunkserver reports any more",
         "builds" => "all chunkservers run the build of this metadata server",

@@ -36,3 +36,7 @@ pub(super) fn span(time: Duration) -> String {
         seconds => format!("{} days", seconds / 86_400),
     }
 }
+
+pub(super) fn and_more(text: &str, more: usize) -> String {
+    if more == 0 { text.to_owned() } else { format!("{text}, and {more} more") }
+}

@@ -1,6 +1,6 @@
 //! Warnings about workers, tasks, backups and schedules.
 
-use super::phrases::LINES_MAX;
+use super::phrases::{LINES_MAX, and_more};
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::state::MetaState;
@@ -188,8 +188,4 @@ impl Condition {
             self.warn_about(kind, subject.to_string(), and_more(&text, lines.count()));
         }
     }
-}
-
-fn and_more(text: &str, more: usize) -> String {
-    if more == 0 { text.to_owned() } else { format!("{text}, and {more} more") }
 }

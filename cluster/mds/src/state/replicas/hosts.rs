@@ -4,7 +4,7 @@
 use crate::state::MetaState;
 use crate::state::record::Chunkserver;
 use spline_types::ChunkserverId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Chunkserver {
     /// The host in its address, if it has an address.
@@ -31,6 +31,22 @@ impl MetaState {
             (server.id, self.register.host_name(server.id).or(by_address).unwrap_or_default())
         });
         hosts.collect()
+    }
+
+    /// The names and IP addresses of the hosts whose chunkservers are all in maintenance.
+    pub fn maintained_hosts(&self, now_ms: u64) -> BTreeSet<String> {
+        let is_maintained = |server: &Chunkserver| server.maintained_until_ms > now_ms;
+        if !self.chunkservers().any(is_maintained) {
+            return BTreeSet::new();
+        }
+
+        let (mut maintained, mut working) = (BTreeSet::new(), BTreeSet::new());
+        let servers = self.chunkservers().zip(self.hosts_by_chunkserver().into_values());
+        for (server, host) in servers.filter(|(server, _)| !server.gone) {
+            let hosts = if is_maintained(server) { &mut maintained } else { &mut working };
+            hosts.extend(server.address_host().into_iter().chain([host]));
+        }
+        maintained.difference(&working).map(ToString::to_string).collect()
     }
 }
 

@@ -68,5 +68,6 @@ fn each_kind_has_a_sample() {
     assert_complete::<AttributeCommand>(COMMANDS);
     assert_complete::<crate::state::command::tokens::TokenCommand>(COMMANDS);
     assert_complete::<crate::state::command::keys::KeyCommand>(COMMANDS);
+    assert_complete::<crate::state::command::nvme::NvmeCommand>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
 }

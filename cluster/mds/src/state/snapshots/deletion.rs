@@ -63,6 +63,7 @@ impl MetaState {
     ) -> Result<(), Refusal> {
         let volume = self.at_epoch(id, epoch)?;
         volume.require_unprotected("deleted")?;
+        self.ensure_unexported(id, "deleted")?;
 
         if let (None, count @ 1..) = (fate, self.snapshots.listed_of(id).count()) {
             return Err(Refusal::in_use(format!(
@@ -97,6 +98,8 @@ impl MetaState {
 
     /// Deletes a volume, but not its snapshots.
     pub(in crate::state) fn retire(&mut self, id: VolumeId) {
+        // A recovery may find that an exported volume was deleted.
+        self.remove_export(id);
         if self.snapshots.of_volume(id).next().is_none() {
             return self.erase_volume(id);
         }
@@ -112,6 +115,7 @@ impl MetaState {
         self.snapshots.ids_of(id).into_iter().for_each(|snapshot| self.snapshots.remove(snapshot));
         self.snapshots.put_pending_orders(id, Vec::new());
         self.free_segments(id);
+        self.remove_export(id);
         self.take_volume(id);
     }
 }

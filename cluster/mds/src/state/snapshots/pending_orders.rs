@@ -117,6 +117,7 @@ impl MetaState {
         self.require_no_rollback(to.volume).map_err(Refusal::in_use)?;
         let volume = self.at_epoch(to.volume, epoch)?;
         volume.require_unprotected("rolled back")?;
+        self.ensure_unexported(to.volume, "rolled back")?;
         volume.require_valid_content()?;
         self.order_rollback(to);
         Ok(())

@@ -1,0 +1,257 @@
+//! What operators do with exports over NVMe/TCP. A change returns when the portals follow it, so
+//! that a host can connect at once.
+//!
+//! Called by [`crate::service`]. Must never know: generated types, the protocol of NVMe.
+
+pub(crate) mod portal_poll;
+
+use crate::ops::context::Context;
+use crate::ops::soft_state::portal_registry::PortalRegistry;
+use crate::ops::volume::no_such_volume;
+use crate::scheduler::portal_choice::{Candidate, Presence};
+use crate::state::MetaState;
+use crate::state::command::Command;
+use crate::state::command::nvme::NvmeCommand;
+use crate::state::nvme::{PORTAL_EXPORTS_MAX, PORTALS_MAX};
+use crate::state::record::Volume;
+use crate::state::record::nvme::{AllowedHosts, NvmeExport};
+use crate::state::refusal::Refusal;
+use spline_types::{VolumeId, VolumeName};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// Longest wait before a change for what portals have yet to report: two polls.
+const REPORT_LIMIT: Duration = Duration::from_secs(2);
+/// Longest wait after it. A silent portal is down by then, and callers wait for 10 s.
+const FOLLOW_LIMIT: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Most exports of a page: 32 MiB if all have the most hosts and networks.
+const PAGE_MAX: usize = 500;
+
+/// An export as operators see it.
+pub(crate) struct ExportInfo {
+    pub id: VolumeId,
+    pub name: VolumeName,
+    pub row: NvmeExport,
+    /// Each with its state, and its obstacle.
+    pub portals: Vec<(SocketAddr, &'static str, String)>,
+    /// Host NQNs.
+    pub connected: BTreeSet<String>,
+}
+
+/// A page of the exports whose volumes have a prefix, by id, and whether more follow.
+pub(crate) async fn list(
+    context: &Context,
+    prefix: &str,
+    after: VolumeId,
+) -> Result<(Vec<ExportInfo>, bool), Refusal> {
+    let page = |state: &MetaState| {
+        let all = state.nvme().after(after).filter_map(|(id, row)| Some((state.volume(id)?, row)));
+        let mut own = all.filter(|(volume, _)| volume.name.as_str().starts_with(prefix));
+        let page = own.by_ref().take(PAGE_MAX).map(|(volume, row)| info(context, volume, row));
+        (page.collect(), own.next().is_some())
+    };
+    context.meta_log.read(page).await
+}
+
+/// The export of a volume, or `NotFound`.
+pub(crate) async fn get(context: &Context, name: &VolumeName) -> Result<ExportInfo, Refusal> {
+    let look = |state: &MetaState| {
+        let volume = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
+        Ok(info(context, volume, state.export_of(volume)?))
+    };
+    context.meta_log.read(look).await?
+}
+
+/// Creates or changes an export. Without `portals` it keeps those that it has, or gets live ones.
+/// It is no error if nobody serves it yet.
+pub(crate) async fn export(
+    context: &Context,
+    name: &VolumeName,
+    mut portals: Vec<SocketAddr>,
+    hosts: AllowedHosts,
+) -> Result<ExportInfo, Refusal> {
+    let (id, old) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
+    let replaces = !portals.is_empty();
+    if !replaces {
+        portals = match old {
+            Some(old) => old.addresses().collect(),
+            None => least_loaded(context, id).await?,
+        };
+    }
+
+    let is_ready = |state: &MetaState, portals: &PortalRegistry, now| {
+        state.nvme().get(id).is_none_or(|export| {
+            let all = || portals.candidates(export, now).filter(|it| it.presence.is_live());
+            all().all(|it| portals.report(it.address, export, now).is_some())
+                && (all().any(|it| it.serves) || all().next().is_none())
+        })
+    };
+    change(context, id, NvmeCommand::Export { portals, replaces, hosts }, is_ready).await?;
+    get(context, name).await
+}
+
+/// Allows or denies hosts.
+///
+/// # Errors
+/// `Unavailable` if a live portal does not follow.
+pub(crate) async fn change_hosts(
+    context: &Context,
+    name: &VolumeName,
+    command: NvmeCommand,
+) -> Result<ExportInfo, Refusal> {
+    let (id, _) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
+    if !change(context, id, command, |_, _, _| true).await? {
+        return Err(Refusal::unavailable(format!(
+            "the change is stored, but a portal does not follow it yet; see the log of \
+             spline-nvme, and try again: name={name}"
+        )));
+    }
+    get(context, name).await
+}
+
+/// Removes an export, and waits for its portal to close the volume. Returns whether it existed.
+///
+/// # Errors
+/// `InUse` while hosts are connected, unless it is forced.
+pub(crate) async fn remove(
+    context: &Context,
+    name: &VolumeName,
+    force: bool,
+) -> Result<bool, Refusal> {
+    let Some((id, Some(export))) = find(context, name).await? else { return Ok(false) };
+    if !force {
+        ensure_disconnected(context, name, &export).await?;
+    }
+
+    let was_held = context.portals().candidates(&export, Instant::now()).any(|it| it.holds);
+    change(context, id, NvmeCommand::Remove, |state, _, _| {
+        !was_held || state.volume(id).is_none_or(|volume| volume.session.is_none())
+    })
+    .await?;
+    Ok(true)
+}
+
+async fn ensure_disconnected(
+    context: &Context,
+    name: &VolumeName,
+    export: &NvmeExport,
+) -> Result<(), Refusal> {
+    let is_unused = until(context, REPORT_LIMIT, |_, portals, now| {
+        portals.candidates(export, now).all(|it| it.presence != Presence::Unheard)
+            && portals.connected(export, now).is_empty()
+    });
+    if is_unused.await {
+        return Ok(());
+    }
+
+    Err(match context.portals().connected(export, Instant::now()).first() {
+        Some(host) => Refusal::in_use(format!(
+            "a host is connected; run nvme disconnect -n {} there, or use --force: name={name} \
+             host={host}",
+            export.nqn
+        )),
+        None => Refusal::unavailable("not all portals have reported yet, try again"),
+    })
+}
+
+/// A volume and its export, for a change.
+async fn find(
+    context: &Context,
+    name: &VolumeName,
+) -> Result<Option<(VolumeId, Option<NvmeExport>)>, Refusal> {
+    context.may_use_pools("an NVMe export").await?;
+    let look = |state: &MetaState| {
+        state.volume_named(name).map(|it| (it.id, state.nvme().get(it.id).cloned()))
+    };
+    context.meta_log.read(look).await
+}
+
+async fn least_loaded(context: &Context, id: VolumeId) -> Result<Vec<SocketAddr>, Refusal> {
+    until(context, REPORT_LIMIT, |_, portals, now| {
+        !portals.is_starting(now) || portals.staying(now).count() >= PORTALS_MAX
+    })
+    .await;
+
+    let mut portals = Vec::from_iter(context.portals().staying(Instant::now()));
+    context.meta_log.peek(|state| {
+        portals.retain(|portal| state.nvme().count_at(*portal) < PORTAL_EXPORTS_MAX);
+        portals.sort_by_key(|portal| state.nvme().count_at(*portal));
+    });
+    portals.truncate(PORTALS_MAX);
+
+    // The first one serves, so they take turns.
+    let first = id.get().checked_rem(portals.len() as u64).ok_or_else(|| {
+        Refusal::precondition(format!(
+            "no portal is up that has fewer than {PORTAL_EXPORTS_MAX} exports: start spline-nvme \
+             on two or three hosts that have a gateway"
+        ))
+    })?;
+    portals.rotate_left(first as usize);
+    Ok(portals)
+}
+
+/// Logs a command. Returns whether the old and new portals have followed it and `is_done` has held
+/// in time.
+async fn change(
+    context: &Context,
+    id: VolumeId,
+    command: NvmeCommand,
+    is_done: impl Fn(&MetaState, &PortalRegistry, Instant) -> bool,
+) -> Result<bool, Refusal> {
+    let addresses = |state: &MetaState| {
+        Vec::from_iter(state.nvme().get(id).into_iter().flat_map(NvmeExport::addresses))
+    };
+    let old = context.meta_log.peek(addresses);
+    context.meta_log.propose(Command::Nvme(id, command)).await?;
+    let (logged, new) = (Instant::now(), context.meta_log.peek(addresses));
+    if new.is_empty() {
+        context.portals().forget(id);
+    }
+
+    let concerned = [old, new].concat();
+    context.portals().wake(concerned.iter().copied());
+    let followed = until(context, FOLLOW_LIMIT, |state, portals, now| {
+        !concerned.iter().any(|it| portals.is_behind(*it, logged, now))
+            && is_done(state, portals, now)
+    });
+    Ok(followed.await)
+}
+
+/// Waits for a condition. Returns whether it holds.
+async fn until(
+    context: &Context,
+    limit: Duration,
+    holds: impl Fn(&MetaState, &PortalRegistry, Instant) -> bool,
+) -> bool {
+    let start = Instant::now();
+    while !context.meta_log.peek(|state| holds(state, &context.portals(), Instant::now())) {
+        if start.elapsed() >= limit {
+            return false;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    true
+}
+
+fn info(context: &Context, volume: &Volume, row: &NvmeExport) -> ExportInfo {
+    let (portals, now) = (context.portals(), Instant::now());
+    let portal = |it: Candidate| {
+        let report = portals.report(it.address, row, now);
+        let state = match (portals.ordered(volume.id) == Some(it.address), it.serves) {
+            _ if !it.presence.is_live() => "down",
+            (true, true) => "serving",
+            (false, _) if report.is_some() => "standby",
+            _ => "waiting",
+        };
+        (it.address, state, report.map(|it| it.obstacle.clone()).unwrap_or_default())
+    };
+    ExportInfo {
+        id: volume.id,
+        name: volume.name.clone(),
+        row: row.clone(),
+        portals: portals.candidates(row, now).map(portal).collect(),
+        connected: portals.connected(row, now),
+    }
+}

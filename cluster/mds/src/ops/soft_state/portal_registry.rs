@@ -1,0 +1,234 @@
+//! What the leader knows of the portals of NVMe/TCP, and which one it has chosen for each export.
+//!
+//! Called by [`crate::ops::nvme`], which passes the time. The work for a poll grows only with the
+//! exports of that portal. Must never know: the log, generated types.
+
+use crate::scheduler::portal_choice::{Candidate, Choice, Presence, choose};
+use crate::state::MetaState;
+use crate::state::record::nvme::NvmeExport;
+use crate::state::refusal::Refusal;
+use spline_types::VolumeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// A portal that has missed about three polls is down.
+const DOWN_AFTER: Duration = Duration::from_secs(4);
+/// Most live portals: more than a cluster has hosts.
+const LIVE_MAX: usize = 4096;
+
+/// What a portal says.
+pub(crate) struct Poll {
+    /// The name in its certificate, if it has one, and its IP address.
+    pub host_names: Vec<String>,
+    /// The version of the orders that it follows.
+    pub known_version: u64,
+    pub is_leaving: bool,
+    /// By the NQN of the export.
+    pub reports: BTreeMap<String, Report>,
+}
+
+/// The state of one export at one portal.
+pub(crate) struct Report {
+    pub serves: bool,
+    pub holds: bool,
+    pub obstacle: String,
+    /// Host NQNs.
+    pub connected: Vec<String>,
+}
+
+struct Portal {
+    poll: Poll,
+    heard: Instant,
+    wake: Arc<Notify>,
+    /// The version of its newest orders, and when they were made.
+    offered: Option<(u64, Instant)>,
+    /// It follows all that was decided before this moment.
+    followed: Option<Instant>,
+}
+
+/// The portals of one leadership.
+pub(crate) struct PortalRegistry {
+    started: Instant,
+    portals: BTreeMap<SocketAddr, Portal>,
+    choices: BTreeMap<VolumeId, Choice>,
+    /// See [`MetaState::maintained_hosts`].
+    maintained: BTreeSet<String>,
+}
+
+impl PortalRegistry {
+    pub(crate) fn new(now: Instant) -> Self {
+        let (portals, choices, maintained) = Default::default();
+        Self { started: now, portals, choices, maintained }
+    }
+
+    /// Whether live portals may not have found this leader yet.
+    pub(crate) fn is_starting(&self, now: Instant) -> bool {
+        now < self.started + DOWN_AFTER
+    }
+
+    /// Notes a poll. Returns what is notified when the portal's orders may have changed.
+    pub(crate) fn hear(
+        &mut self,
+        address: SocketAddr,
+        poll: Poll,
+        now: Instant,
+    ) -> Result<Arc<Notify>, Refusal> {
+        if let Some(portal) = self.portals.get_mut(&address) {
+            (portal.poll, portal.heard) = (poll, now);
+            portal.confirm();
+            return Ok(Arc::clone(&portal.wake));
+        }
+
+        self.portals.retain(|_, portal| portal.is_live(now));
+        if self.portals.len() >= LIVE_MAX {
+            return Err(Refusal::no_space(format!(
+                "too many portals, stop some: limit={LIVE_MAX}"
+            )));
+        }
+        let portal =
+            Portal { poll, heard: now, wake: Arc::default(), offered: None, followed: None };
+        Ok(Arc::clone(&self.portals.entry(address).or_insert(portal).wake))
+    }
+
+    /// Chooses again for the exports of a portal, and wakes the portals that this concerns.
+    pub(crate) fn decide(&mut self, state: &MetaState, at: SocketAddr, now: Instant, now_ms: u64) {
+        self.maintained = state.maintained_hosts(now_ms);
+        for (id, export) in state.nvme().at(at) {
+            let before = self.ordered(id);
+            let all = Vec::from_iter(self.candidates(export, now));
+            match choose(self.choices.get(&id), &all, now) {
+                Some(choice) => self.choices.insert(id, choice),
+                None => self.choices.remove(&id),
+            };
+
+            if self.ordered(id) != before {
+                self.wake(export.addresses());
+                if let (Some(portal), Some(volume)) = (self.ordered(id), state.volume(id)) {
+                    tracing::info!(name = %volume.name, %portal, "a portal is told to serve");
+                }
+            }
+        }
+    }
+
+    /// Notes the version of a portal's orders as of `now`.
+    pub(crate) fn offer(&mut self, address: SocketAddr, version: u64, now: Instant) {
+        if let Some(portal) = self.portals.get_mut(&address) {
+            portal.offered = Some((version, now));
+            portal.confirm();
+        }
+    }
+
+    pub(crate) fn wake(&self, addresses: impl Iterator<Item = SocketAddr>) {
+        addresses.filter_map(|it| self.portals.get(&it)).for_each(|it| it.wake.notify_waiters());
+    }
+
+    /// Forgets an export that was removed.
+    pub(crate) fn forget(&mut self, id: VolumeId) {
+        self.choices.remove(&id);
+    }
+
+    /// The portal that is told to serve a volume.
+    pub(crate) fn ordered(&self, id: VolumeId) -> Option<SocketAddr> {
+        self.choices.get(&id).filter(|choice| choice.is_ordered).map(|choice| choice.portal)
+    }
+
+    /// Whether a portal that is not down has yet to follow what was decided before `moment`.
+    pub(crate) fn is_behind(&self, address: SocketAddr, moment: Instant, now: Instant) -> bool {
+        self.presence(address, now) != Presence::Down
+            && self.portals.get(&address).and_then(|portal| portal.followed) < Some(moment)
+    }
+
+    /// The portals that are live, and not about to stop.
+    pub(crate) fn staying(&self, now: Instant) -> impl Iterator<Item = SocketAddr> {
+        self.portals.keys().copied().filter(move |it| self.presence(*it, now) < Presence::Leaving)
+    }
+
+    /// What a portal says of an export, unless it is down.
+    pub(crate) fn report(&self, at: SocketAddr, of: &NvmeExport, now: Instant) -> Option<&Report> {
+        self.portals.get(&at).filter(|portal| portal.is_live(now))?.poll.reports.get(&of.nqn)
+    }
+
+    pub(crate) fn candidates(
+        &self,
+        export: &NvmeExport,
+        now: Instant,
+    ) -> impl Iterator<Item = Candidate> {
+        export.addresses().map(move |address| {
+            let report = self.report(address, export, now);
+            let (serves, holds, hosts) =
+                report.map(|it| (it.serves, it.holds, it.connected.len())).unwrap_or_default();
+            Candidate { address, presence: self.presence(address, now), serves, holds, hosts }
+        })
+    }
+
+    pub(crate) fn is_served(&self, export: &NvmeExport, now: Instant) -> bool {
+        self.candidates(export, now).any(|it| it.serves)
+    }
+
+    /// The allowed hosts that are connected to any portal.
+    pub(crate) fn connected(&self, export: &NvmeExport, now: Instant) -> BTreeSet<String> {
+        let reports = export.addresses().filter_map(|at| self.report(at, export, now));
+        let all = reports.flat_map(|report| &report.connected);
+        all.filter(|host| export.hosts.contains_key(*host)).cloned().collect()
+    }
+
+    /// Whether a portal is leaving, and others serve each of its exports that has any others.
+    pub(crate) fn may_leave(&self, state: &MetaState, address: SocketAddr, now: Instant) -> bool {
+        let stays = |it: &Candidate| !matches!(it.presence, Presence::Leaving | Presence::Down);
+        self.presence(address, now) == Presence::Leaving
+            && state.nvme().at(address).all(|(_, export)| {
+                let mut others = self.candidates(export, now).filter(stays).peekable();
+                others.peek().is_none() || others.any(|it| it.serves)
+            })
+    }
+
+    /// The number of exports that may have a live portal on these hosts, and that no other serves.
+    pub(crate) fn dependent(
+        &self,
+        state: &MetaState,
+        hosts: &BTreeSet<String>,
+        now: Instant,
+    ) -> usize {
+        if hosts.is_empty() {
+            return 0;
+        }
+
+        let is_there = |it: &Candidate| match self.portals.get(&it.address) {
+            Some(portal) => portal.is_live(now) && portal.is_on(hosts),
+            None => it.presence == Presence::Unheard,
+        };
+        let depends = |(_, export): &(_, &NvmeExport)| {
+            self.candidates(export, now).any(|it| is_there(&it))
+                && !self.candidates(export, now).any(|it| it.serves && !is_there(&it))
+        };
+        state.nvme().iter().filter(depends).count()
+    }
+
+    fn presence(&self, address: SocketAddr, now: Instant) -> Presence {
+        match self.portals.get(&address).filter(|portal| portal.is_live(now)) {
+            None if self.is_starting(now) => Presence::Unheard,
+            None => Presence::Down,
+            Some(portal) if portal.poll.is_leaving => Presence::Leaving,
+            Some(portal) if portal.is_on(&self.maintained) => Presence::Maintained,
+            Some(_) => Presence::Up,
+        }
+    }
+}
+
+impl Portal {
+    fn is_live(&self, now: Instant) -> bool {
+        now < self.heard + DOWN_AFTER
+    }
+
+    fn is_on(&self, hosts: &BTreeSet<String>) -> bool {
+        self.poll.host_names.iter().any(|name| hosts.contains(name))
+    }
+
+    fn confirm(&mut self) {
+        let known = self.offered.filter(|(version, _)| *version == self.poll.known_version);
+        self.followed = self.followed.max(known.map(|(_, made)| made));
+    }
+}

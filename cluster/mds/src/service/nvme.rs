@@ -1,0 +1,198 @@
+//! The service `Nvme`. For the command line, the HTTP API and portals.
+
+use super::{Service, name, optional_name};
+use crate::ops::nvme::{self, ExportInfo, portal_poll};
+use crate::ops::soft_state::portal_registry::{Poll, Report};
+use crate::state::command::nvme::NvmeCommand;
+use crate::state::nvme::{HOSTS_MAX, PORTAL_EXPORTS_MAX, PORTALS_MAX};
+use crate::state::record::Volume;
+use crate::state::record::nvme::{AllowedHosts, NvmeExport};
+use crate::state::refusal::Refusal;
+use spline_rpc::caller::Origin;
+use spline_rpc::{mds as pb, token};
+use spline_trust::Network;
+use spline_types::VolumeId;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use tonic::{Request, Response, Status};
+
+/// The limit of the NVMe specification.
+const NQN_BYTES_MAX: usize = 223;
+/// Most networks of a host. They fit into one message to a nebd.
+const NETWORKS_MAX: usize = 16;
+/// Most characters of an obstacle that are kept.
+const OBSTACLE_MAX: usize = 500;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl pb::nvme_server::Nvme for Service {
+    async fn list(&self, request: Request<pb::ListNvmeRequest>) -> Reply<pb::ListNvmeReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("nvme.list", async {
+            let (context, after) = (&leadership.context, VolumeId::new(asked.after));
+            let (page, has_more) = match optional_name(&asked.volume)? {
+                Some(name) => (vec![nvme::get(context, &name).await?], false),
+                None => nvme::list(context, &token::prefix(), after).await?,
+            };
+            let next = page.last().filter(|_| has_more).map(|last| last.id.get());
+            Ok(pb::ListNvmeReply { exports: page.into_iter().map(message).collect(), next })
+        })
+        .await
+    }
+
+    async fn export(&self, request: Request<pb::ExportNvmeRequest>) -> Reply<pb::NvmeExport> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("nvme.export", async {
+            let (name, portals) = (name(&asked.volume)?, portals(&asked.portals)?);
+            let hosts = allowed_hosts(&asked.hosts, &asked.networks)?;
+            nvme::export(&leadership.context, &name, portals, hosts).await.map(message)
+        })
+        .await
+    }
+
+    async fn allow(&self, request: Request<pb::AllowNvmeRequest>) -> Reply<pb::NvmeExport> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("nvme.allow", async {
+            let name = name(&asked.volume)?;
+            let command = NvmeCommand::Allow(allowed_hosts(&[asked.host], &asked.networks)?);
+            nvme::change_hosts(&leadership.context, &name, command).await.map(message)
+        })
+        .await
+    }
+
+    async fn deny(&self, request: Request<pb::DenyNvmeRequest>) -> Reply<pb::NvmeExport> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("nvme.deny", async {
+            let (name, command) = (name(&asked.volume)?, NvmeCommand::Deny(host_nqn(&asked.host)?));
+            nvme::change_hosts(&leadership.context, &name, command).await.map(message)
+        })
+        .await
+    }
+
+    async fn remove(&self, request: Request<pb::RemoveNvmeRequest>) -> Reply<pb::RemoveNvmeReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("nvme.remove", async {
+            let name = name(&asked.volume)?;
+            let existed = nvme::remove(&leadership.context, &name, asked.force).await?;
+            Ok(pb::RemoveNvmeReply { existed })
+        })
+        .await
+    }
+
+    async fn poll(&self, request: Request<pb::PortalPollRequest>) -> Reply<pb::PortalPollReply> {
+        let host = Origin::of(&request).host.map(|host| host.name.to_string());
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("nvme.poll", async {
+            let address = portal(&asked.address)?;
+            // The nebds of removed exports may still run.
+            let reports = asked.reports.into_iter().take(2 * PORTAL_EXPORTS_MAX);
+            let poll = Poll {
+                host_names: host.into_iter().chain([address.ip().to_string()]).collect(),
+                known_version: asked.known_version,
+                is_leaving: asked.leaving,
+                reports: reports.map(report).collect(),
+            };
+
+            let portal_poll::Orders { version, exports, may_leave } =
+                portal_poll::poll(&leadership.context, address, poll).await?;
+            let orders = exports.into_iter().map(|export| order(address, export)).collect();
+            Ok(pb::PortalPollReply { version, orders, may_leave })
+        })
+        .await
+    }
+}
+
+fn portal(text: &str) -> Result<SocketAddr, Refusal> {
+    let address = text.parse::<SocketAddr>().ok();
+    let address = address.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+    address.filter(|it| !it.ip().is_unspecified() && it.port() != 0).ok_or_else(|| {
+        Refusal::invalid(format!(
+            "name a portal by the address that hosts reach, like 192.0.2.1:4420: portal={text:.64}"
+        ))
+    })
+}
+
+fn portals(texts: &[String]) -> Result<Vec<SocketAddr>, Refusal> {
+    let all = texts.iter().map(|text| portal(text)).collect::<Result<Vec<_>, _>>()?;
+    if all.len() > PORTALS_MAX || BTreeSet::from_iter(&all).len() < all.len() {
+        let why = format!("name at most {PORTALS_MAX} portals, each once: count={}", all.len());
+        return Err(Refusal::invalid(why));
+    }
+    Ok(all)
+}
+
+fn host_nqn(text: &str) -> Result<String, Refusal> {
+    let is_printable = text.bytes().all(|byte| byte.is_ascii_graphic());
+    if text.starts_with("nqn.") && text.len() <= NQN_BYTES_MAX && is_printable {
+        return Ok(text.to_owned());
+    }
+    Err(Refusal::invalid(format!(
+        "a host NQN begins with \"nqn.\", and has at most {NQN_BYTES_MAX} ASCII characters and no \
+         space; see /etc/nvme/hostnqn on the host: host={:?}",
+        format!("{text:.64}")
+    )))
+}
+
+fn allowed_hosts(hosts: &[String], networks: &[String]) -> Result<AllowedHosts, Refusal> {
+    let are_too_many = hosts.len() > HOSTS_MAX || networks.len() > NETWORKS_MAX;
+    if are_too_many || hosts.is_empty() != networks.is_empty() {
+        return Err(Refusal::invalid(format!(
+            "name 1 to {HOSTS_MAX} hosts, and 1 to {NETWORKS_MAX} networks from which they may \
+             connect: hosts={} networks={}",
+            hosts.len(),
+            networks.len()
+        )));
+    }
+
+    let networks: Result<Vec<_>, _> = networks.iter().map(|it| it.parse::<Network>()).collect();
+    let networks = networks.map_err(|why| Refusal::invalid(format!("{:.200}", why.to_string())))?;
+    hosts.iter().map(|host| Ok((host_nqn(host)?, networks.clone()))).collect()
+}
+
+/// Its texts come from a process that faces the network.
+fn report(report: pb::PortalReport) -> (String, Report) {
+    let pb::PortalReport { nqn, serves, holds, obstacle, connected } = report;
+    let obstacle = obstacle.chars().filter(|it| !it.is_control()).take(OBSTACLE_MAX).collect();
+    let hosts = BTreeSet::from_iter(connected).into_iter().filter(|it| it.len() <= NQN_BYTES_MAX);
+    (nqn, Report { serves, holds, obstacle, connected: hosts.take(HOSTS_MAX).collect() })
+}
+
+fn hosts(allowed: AllowedHosts, connected: &BTreeSet<String>) -> Vec<pb::NvmeHost> {
+    let host = |(nqn, networks): (String, Vec<Network>)| pb::NvmeHost {
+        connected: connected.contains(&nqn),
+        networks: networks.iter().map(ToString::to_string).collect(),
+        nqn,
+    };
+    allowed.into_iter().map(host).collect()
+}
+
+fn message(ExportInfo { name, row, portals, connected, .. }: ExportInfo) -> pb::NvmeExport {
+    let portals = portals.into_iter().map(|(address, state, obstacle)| pb::NvmePortal {
+        address: address.to_string(),
+        state: state.to_owned(),
+        obstacle,
+    });
+    pb::NvmeExport {
+        volume: name.to_string(),
+        nqn: row.nqn,
+        uuid: row.uuid,
+        portals: portals.collect(),
+        hosts: hosts(row.hosts, &connected),
+    }
+}
+
+fn order(at: SocketAddr, (volume, export, serve): (Volume, NvmeExport, bool)) -> pb::PortalOrder {
+    pb::PortalOrder {
+        volume: volume.name.to_string(),
+        volume_id: volume.id.get(),
+        uuid: export.uuid_bytes().into(),
+        size_bytes: volume.size,
+        block_size: volume.block_size.bytes(),
+        portals: export.addresses().map(|address| address.to_string()).collect(),
+        portal_number: export.number_of(at).unwrap_or_default().into(),
+        nqn: export.nqn,
+        hosts: hosts(export.hosts, &BTreeSet::new()),
+        serve,
+    }
+}

@@ -1,0 +1,183 @@
+//! Exports over NVMe/TCP. Portals are played by polls that report whatever was ordered.
+
+use super::*;
+use spline_rpc::mds::disks_client::DisksClient;
+use spline_rpc::mds::nvme_client::NvmeClient;
+use tokio::sync::watch;
+
+const HOST: &str = "nqn.2026-01.com.example:a";
+
+fn channel(lab: &Lab) -> Channel {
+    Channel::from_shared(format!("http://{}", lab.mds.address())).expect("address").connect_lazy()
+}
+
+fn address(host: u32) -> String {
+    format!("127.0.0.{host}:4420")
+}
+
+/// Falls silent when it is dropped. Every allowed host is connected to it.
+struct Portal {
+    leaving: watch::Sender<bool>,
+    told: watch::Receiver<pb::PortalPollReply>,
+}
+
+impl Portal {
+    async fn start(lab: &Lab, host: u32) -> Self {
+        let (leaving, is_leaving) = watch::channel(false);
+        let (tell, told) = watch::channel(pb::PortalPollReply::default());
+        let mut client = NvmeClient::new(channel(lab));
+        tokio::spawn(async move {
+            while !tell.is_closed() {
+                let last = tell.borrow().clone();
+                let request = pb::PortalPollRequest {
+                    address: address(host),
+                    known_version: last.version,
+                    leaving: *is_leaving.borrow(),
+                    reports: last.orders.iter().map(report).collect(),
+                };
+                let Ok(reply) = client.poll(request).await else { continue };
+
+                let mut reply = reply.into_inner();
+                if reply.version == last.version {
+                    assert_eq!(reply.orders, [], "known orders are not sent again");
+                    reply.orders = last.orders;
+                }
+                tell.send_replace(reply);
+            }
+        });
+
+        let mut portal = Self { leaving, told };
+        portal.until(|reply| reply.version > 0).await;
+        portal
+    }
+
+    async fn until(&mut self, holds: impl Fn(&pb::PortalPollReply) -> bool) {
+        tokio::time::timeout(LIMIT, self.told.wait_for(holds))
+            .await
+            .expect("in time")
+            .expect("polls");
+    }
+
+    async fn until_serving(&mut self) {
+        self.until(|reply| reply.orders.iter().any(|order| order.serve)).await;
+    }
+}
+
+fn report(order: &pb::PortalOrder) -> pb::PortalReport {
+    pb::PortalReport {
+        nqn: order.nqn.clone(),
+        serves: order.serve,
+        holds: order.serve,
+        obstacle: String::new(),
+        connected: order.hosts.iter().map(|host| host.nqn.clone()).collect(),
+    }
+}
+
+fn export(portals: &[u32]) -> pb::ExportNvmeRequest {
+    pb::ExportNvmeRequest {
+        volume: "a".into(),
+        portals: portals.iter().copied().map(address).collect(),
+        hosts: vec![HOST.into()],
+        networks: vec!["127.0.0.1".into()],
+    }
+}
+
+#[tokio::test]
+async fn changes_reach_the_portals_and_outlast_a_restart() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut lab = Lab::start(config(dir.path())).await;
+    let mut nvme = NvmeClient::new(channel(&lab));
+    lab.create("a", GIB).await.expect("created");
+    let [mut one, two, three] =
+        [Portal::start(&lab, 1).await, Portal::start(&lab, 2).await, Portal::start(&lab, 3).await];
+
+    let made = nvme.export(export(&[])).await.expect("exported").into_inner();
+    assert_eq!(made.portals.len(), 3);
+    one.until(|it| it.orders.iter().any(|it| it.hosts[0].networks == ["127.0.0.1/32"])).await;
+
+    let grow = pb::ResizeVolumeRequest { name: "a".into(), size_bytes: 2 * GIB };
+    lab.volumes.resize(grow).await.expect("grown");
+    nvme.deny(pb::DenyNvmeRequest { volume: "a".into(), host: HOST.into() }).await.expect("denied");
+    one.until(|it| it.orders[0].hosts.is_empty() && it.orders[0].size_bytes == 2 * GIB).await;
+
+    let remove = pb::RemoveNvmeRequest { volume: "a".into(), force: false };
+    for existed in [true, false] {
+        assert_eq!(nvme.remove(remove.clone()).await.expect("removed").get_ref().existed, existed);
+    }
+    one.until(|reply| reply.orders.is_empty()).await;
+
+    nvme.export(export(&[2])).await.expect("exported");
+    drop((one, two, three));
+    lab.mds.shutdown().await;
+    let lab = Lab::start(config(dir.path())).await;
+    Portal::start(&lab, 2)
+        .await
+        .until(|it| it.orders[0].nqn == made.nqn && it.orders[0].serve)
+        .await;
+}
+
+mod soak {
+    use super::*;
+
+    async fn until_dependent(disks: &mut DisksClient, count: u32) {
+        let start = Instant::now();
+        let look = pb::LookAtDisksRequest::default;
+        while disks.look(look()).await.expect("looks").get_ref().dependent_exports != count {
+            assert!(start.elapsed() < LIMIT, "expected={count}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn until_warned(lab: &Lab, kind: &str) {
+        let (start, mut text) = (Instant::now(), String::new());
+        while !text.contains(&format!("spline_warning{{kind=\"{kind}\"}} 1")) {
+            assert!(start.elapsed() < LIMIT, "{kind}: {text}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            text.clear();
+            encode(&mut text, &lab.registry).expect("encodes");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_export_leaves_maintained_leaving_and_silent_portals() {
+        let dir = tempfile::tempdir().expect("directory");
+        let mut lab = Lab::start(config(dir.path())).await;
+        let (mut nvme, mut disks) =
+            (NvmeClient::new(channel(&lab)), DisksClient::new(channel(&lab)));
+        lab.create("a", GIB).await.expect("created");
+        let [mut one, mut two, mut three] = [
+            Portal::start(&lab, 1).await,
+            Portal::start(&lab, 2).await,
+            Portal::start(&lab, 3).await,
+        ];
+        nvme.export(export(&[1])).await.expect("exported");
+
+        let remove = pb::RemoveNvmeRequest { volume: "a".into(), force: false };
+        let refused = nvme.remove(remove).await.expect_err("is connected");
+        assert!(refused.message().contains(HOST), "{refused}");
+
+        // Both chunkservers are on the host of the first portal.
+        for port in [7001, 7002] {
+            let id = lab.register(&format!("store{port}"), port, "z").await;
+            lab.heartbeat(id, port, Vec::new()).await;
+        }
+        for (id, dependent) in [(1, 0), (2, 1)] {
+            let request = pb::MaintainDisksRequest { what: id.to_string(), seconds: 600 };
+            disks.maintain(request).await.expect("maintained");
+            until_dependent(&mut disks, dependent).await;
+        }
+        nvme.export(export(&[1, 2, 3])).await.expect("has more portals");
+        until_dependent(&mut disks, 0).await;
+        two.until_serving().await;
+
+        two.leaving.send_replace(true);
+        two.until(|reply| reply.may_leave).await;
+        three.until_serving().await;
+
+        drop((two, three));
+        one.until_serving().await;
+        until_warned(&lab, "nvme_one_portal").await;
+        drop(one);
+        until_warned(&lab, "nvme_unserved").await;
+    }
+}
