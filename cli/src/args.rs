@@ -88,6 +88,15 @@ pub(crate) enum Command {
         after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock"
     )]
     Nbd(NbdCommand),
+    /// Serve volumes over NVMe/TCP, to hosts that have nothing of Spline installed
+    #[command(
+        subcommand,
+        after_help = format!(
+            "Example:\n  spline nvme export disk0\n\n{}",
+            crate::ui::exit_status::HELP
+        )
+    )]
+    Nvme(crate::commands::nvme::NvmeCommand),
     /// Serve volumes to virtual machines, as vhost-user-blk disks
     #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
     Vhost(VhostCommand),

@@ -20,6 +20,7 @@ pub(crate) mod libvirt;
 pub(crate) mod manual;
 pub(crate) mod mds;
 pub(crate) mod nbd;
+pub(crate) mod nvme;
 pub(crate) mod pool;
 pub(crate) mod quota;
 pub(crate) mod schedule;

@@ -147,6 +147,7 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
         args::Command::Top(args) => block_on(commands::top::run(args, &mds()?, output)),
         args::Command::Nbd(command) => commands::nbd::run(command, output),
+        args::Command::Nvme(command) => block_on(commands::nvme::run(command, &mds()?, output)),
         args::Command::Vhost(command) => commands::vhost::run(command, output),
         args::Command::Export(command) => commands::export::run(command, output),
         args::Command::Libvirt(command) => commands::libvirt::run(command, output),

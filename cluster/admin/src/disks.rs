@@ -30,6 +30,8 @@ pub struct Disks {
     pub chunkservers: Vec<Disk>,
     /// Changes for which no chunkserver is suitable, and why.
     pub obstacles: Vec<String>,
+    /// NVMe exports that have yet to leave those of their hosts that are in maintenance.
+    pub nvme_exports: u32,
     /// The metadata server knows which chunkservers are up.
     #[serde(skip)]
     pub is_complete: bool,
@@ -140,6 +142,7 @@ fn disks(reply: pb::DisksReply) -> Disks {
     Disks {
         chunkservers: reply.disks.into_iter().map(disk).collect(),
         obstacles: reply.obstacles,
+        nvme_exports: reply.dependent_exports,
         is_complete: reply.complete,
         in_doubt: reply.in_doubt,
         dependent: reply.dependent_copysets,

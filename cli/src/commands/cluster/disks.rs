@@ -62,8 +62,8 @@ pub(crate) enum Command {
         #[arg(long)]
         lost: bool,
     },
-    /// Prepare chunkservers for a restart. Succeeds when they lead nothing and every copyset has a
-    /// majority without them
+    /// Prepare chunkservers for a restart. Succeeds when they lead nothing, every copyset has a
+    /// majority without them, and NVMe exports have left the hosts that are named as a whole
     #[command(
         after_help = "Example:\n  spline cluster maintain host4 --for 30m && ssh host4 reboot"
     )]
@@ -254,6 +254,13 @@ async fn maintain(
              up; see spline cluster status, then try again, or end the maintenance with spline \
              cluster keep {}",
             disks.dependent,
+            quoted(what)
+        );
+        ensure!(
+            disks.nvme_exports == 0,
+            "{} NVMe exports have a portal there, and no other portal serves them; see spline \
+             nvme ls, repair or add one, run spline cluster keep {}, and try again",
+            disks.nvme_exports,
             quoted(what)
         );
         Ok(disks)

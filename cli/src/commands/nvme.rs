@@ -1,0 +1,197 @@
+//! `spline nvme …`
+//!
+//! These exports are stored in the cluster, so the commands work on any host.
+
+use crate::mds_connection;
+use crate::ui::output::{Output, pairs, table};
+use crate::ui::shell_quoting::quoted;
+use serde_json::json;
+use spline_admin::nvme::{NewNvmeExport, NvmeExport, NvmeHost, NvmePortal};
+use spline_trust::Network;
+use spline_types::VolumeName;
+use std::net::SocketAddr;
+
+/// Commands on exports over NVMe/TCP.
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum NvmeCommand {
+    /// Export a volume of the cluster, and print the commands that connect a host to it. May be
+    /// repeated. The traffic is not encrypted
+    #[command(after_help = "Examples:\n  \
+        spline nvme export disk0 --allow nqn.2026-01.com.example:web1 --from 192.0.2.0/24\n  \
+        spline nvme export disk0 --portal 192.0.2.1:4420 --portal 192.0.2.2:4420")]
+    Export {
+        /// The volume
+        volume: VolumeName,
+        /// The address of a spline-nvme, up to three times. By default an export keeps its portals,
+        /// and a new one gets the three that have the fewest exports
+        #[arg(long, value_name = "IP:PORT")]
+        portal: Vec<SocketAddr>,
+        /// Also allow the host that has this name in /etc/nvme/hostnqn. May be repeated
+        #[arg(long, value_name = "HOSTNQN", requires = "from")]
+        allow: Vec<String>,
+        /// The addresses or networks from which these hosts may connect
+        #[arg(long, value_name = "NETWORK", num_args = 1.., requires = "allow")]
+        from: Vec<Network>,
+    },
+    /// Let a host discover an export and connect to it
+    #[command(after_help = "Example:\n  \
+        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17")]
+    Allow {
+        /// The volume
+        volume: VolumeName,
+        /// The host's name in its /etc/nvme/hostnqn
+        #[arg(value_name = "HOSTNQN")]
+        host: String,
+        /// The addresses or networks from which it may connect. They replace those that it had
+        #[arg(long, value_name = "NETWORK", num_args = 1.., required = true)]
+        from: Vec<Network>,
+    },
+    /// Take a host off the list of an export, and disconnect it
+    #[command(after_help = "Example:\n  spline nvme deny disk0 nqn.2026-01.com.example:web1")]
+    Deny {
+        /// The volume
+        volume: VolumeName,
+        /// The host, as `spline nvme ls VOLUME` shows it
+        #[arg(value_name = "HOSTNQN")]
+        host: String,
+    },
+    /// List the exports, or show the portals and hosts of one
+    #[command(after_help = "Examples:\n  spline nvme ls\n  spline nvme ls disk0")]
+    Ls {
+        /// The volume
+        volume: Option<VolumeName>,
+    },
+    /// End an export. The volume stays
+    #[command(after_help = "Example:\n  spline nvme rm disk0")]
+    Rm {
+        /// The volume
+        volume: VolumeName,
+        /// Also while hosts are connected. They lose the disk
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// Executes one command on exports.
+///
+/// # Errors
+/// What the metadata server says.
+pub(crate) async fn run(
+    command: NvmeCommand,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
+    let client = mds_connection::connect(mds, output).await?;
+    match command {
+        NvmeCommand::Export { volume, portal, allow, from } => {
+            let new =
+                NewNvmeExport { portals: texts(&portal), hosts: allow, networks: texts(&from) };
+            let export = client.export_nvme(&volume, new).await?;
+            warn_of_gaps(&export, output);
+            output.print(&export, connect_commands)
+        }
+        NvmeCommand::Allow { volume, host, from } => {
+            let export = client.allow_nvme_host(&volume, host, texts(&from)).await?;
+            output.print(&export, connect_commands)
+        }
+        NvmeCommand::Deny { volume, host } => {
+            let export = client.deny_nvme_host(&volume, host).await?;
+            for NvmePortal { address, .. } in export.portals.iter().filter(|it| is_down(it)) {
+                output
+                    .warn(&format!("portal {address} is down, and learns of this when it is back"));
+            }
+            output.print(&export, details)
+        }
+        NvmeCommand::Ls { volume: Some(volume) } => {
+            output.print(&[client.nvme_export(&volume).await?], |[export]| details(export))
+        }
+        NvmeCommand::Ls { volume: None } => {
+            output.print(&client.nvme_exports().await?, |all| list(all))
+        }
+        NvmeCommand::Rm { volume, force } => {
+            let existed = client.remove_nvme_export(&volume, force).await?;
+            let text = if existed { "is removed" } else { "does not exist" };
+            let json = json!({"volume": volume.to_string(), "existed": existed});
+            output.print(&json, |_| format!("the NVMe export of {volume} {text}"))
+        }
+    }
+}
+
+fn texts(values: &[impl ToString]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect()
+}
+
+fn is_down(portal: &NvmePortal) -> bool {
+    portal.state == "down"
+}
+
+fn warn_of_gaps(export: &NvmeExport, output: Output) {
+    for portal in export.portals.iter().filter(|it| is_down(it) || it.state == "waiting") {
+        output.warn(&format!("portal {} is {}", portal.address, state(portal)));
+    }
+    if export.portals.len() < 2 {
+        output.warn(
+            "the export has one portal, so its hosts wait whenever that is down; start spline-nvme \
+             on another host, and name both with --portal",
+        );
+    }
+    if export.hosts.is_empty() {
+        output.warn(&format!(
+            "no host may connect yet, run: spline nvme allow {} HOSTNQN --from NETWORK",
+            quoted(&export.volume)
+        ));
+    }
+}
+
+/// With these options the kernel never gives up, so a fault is latency.
+fn connect_commands(export: &NvmeExport) -> String {
+    let line = |address: SocketAddr| {
+        format!(
+            "nvme connect -t tcp -a {} -s {} -n {} --ctrl-loss-tmo -1 --reconnect-delay 1\n",
+            address.ip(),
+            address.port(),
+            export.nqn
+        )
+    };
+    export.portals.iter().filter_map(|portal| portal.address.parse().ok()).map(line).collect()
+}
+
+fn state(NvmePortal { state, obstacle, .. }: &NvmePortal) -> String {
+    if obstacle.is_empty() { state.clone() } else { format!("{state}: {obstacle}") }
+}
+
+fn details(export: &NvmeExport) -> String {
+    let portal = |it: &NvmePortal| ("portal", format!("{} {}", it.address, state(it)));
+    let host = |it: &NvmeHost| {
+        let state = if it.connected { "connected" } else { "not connected" };
+        ("host", format!("{} from {}, {state}", it.nqn, it.networks.join(" ")))
+    };
+
+    let mut rows = vec![
+        ("volume", export.volume.clone()),
+        ("nqn", export.nqn.clone()),
+        ("device", format!("/dev/disk/by-id/nvme-uuid.{}", export.uuid)),
+    ];
+    rows.extend(export.portals.iter().map(portal));
+    rows.extend(export.hosts.iter().map(host));
+    pairs(&rows)
+}
+
+fn list(exports: &[NvmeExport]) -> String {
+    let row = |NvmeExport { volume, portals, hosts, .. }: &NvmeExport| {
+        let in_state = |state| portals.iter().find(|it| it.state == state);
+        let chosen = in_state("serving").or_else(|| in_state("waiting"));
+        vec![
+            volume.clone(),
+            format!("{} of {}", portals.iter().filter(|it| !is_down(it)).count(), portals.len()),
+            format!("{} of {}", hosts.iter().filter(|it| it.connected).count(), hosts.len()),
+            chosen.map_or("-".into(), |it| it.address.clone()),
+            chosen.map_or("not served".into(), state),
+        ]
+    };
+    table(
+        &["volume", "portals up", "hosts connected", "portal", "state"],
+        &[],
+        exports.iter().map(row),
+    )
+}

@@ -1,0 +1,112 @@
+//! The calls on exports over NVMe/TCP. Each may be repeated.
+
+use crate::MdsClient;
+use crate::error::{Error, Result};
+use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use serde::{Deserialize, Serialize};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::nvme_client::NvmeClient;
+use spline_types::VolumeName;
+use utoipa::ToSchema;
+
+/// A volume as an NVMe subsystem with one namespace.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct NvmeExport {
+    /// The volume's name.
+    pub volume: String,
+    /// The NQN of the subsystem.
+    pub nqn: String,
+    /// The UUID of the namespace.
+    pub uuid: String,
+    /// Hosts connect to all of them. Each is `serving`, `standby`, `waiting` or `down`.
+    pub portals: Vec<NvmePortal>,
+    /// Who may connect.
+    pub hosts: Vec<NvmeHost>,
+}
+
+plain_message!(NvmePortal { address: String, state: String, obstacle: String });
+plain_message!(NvmeHost { nqn: String, networks: Vec<String>, connected: bool });
+
+/// What an export is to have.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NewNvmeExport {
+    /// Up to three, as `IP:PORT`. By default those that it has, or the least loaded ones.
+    pub portals: Vec<String>,
+    /// The NQNs of hosts to allow, beside those that are allowed already.
+    pub hosts: Vec<String>,
+    /// From where these hosts may connect, such as `192.0.2.0/24`.
+    pub networks: Vec<String>,
+}
+
+impl From<pb::NvmeExport> for NvmeExport {
+    fn from(pb::NvmeExport { volume, nqn, uuid, portals, hosts }: pb::NvmeExport) -> Self {
+        Self { volume, nqn, uuid, portals: plain_list(portals), hosts: plain_list(hosts) }
+    }
+}
+
+impl MdsClient {
+    /// All exports, by the names of their volumes.
+    pub async fn nvme_exports(&self) -> Result<Vec<NvmeExport>> {
+        let (mut all, mut next) = (Vec::new(), Some(0));
+        while let Some(after) = next {
+            let page = self.nvme_page(String::new(), after).await?;
+            all.extend(page.exports);
+            next = page.next;
+        }
+        all.sort_by(|a, b| a.volume.cmp(&b.volume));
+        Ok(plain_list(all))
+    }
+
+    /// The export of a volume.
+    pub async fn nvme_export(&self, volume: &VolumeName) -> Result<NvmeExport> {
+        let found = self.nvme_page(volume.to_string(), 0).await?.exports.pop().map(Into::into);
+        found.ok_or_else(|| Error::NotFound(format!("no such NVMe export: name={volume}")))
+    }
+
+    async fn nvme_page(&self, volume: String, after: u64) -> Result<pb::ListNvmeReply> {
+        self.look(pb::ListNvmeRequest { volume, after }, |to, request| async {
+            NvmeClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
+        })
+        .await
+    }
+
+    /// Creates or changes an export, and waits some seconds for a portal to serve it.
+    pub async fn export_nvme(&self, volume: &VolumeName, new: NewNvmeExport) -> Result<NvmeExport> {
+        let NewNvmeExport { portals, hosts, networks } = new;
+        let request =
+            pb::ExportNvmeRequest { volume: volume.to_string(), portals, hosts, networks };
+        let asked =
+            self.ensure(request, |to, request| async { NvmeClient::new(to).export(request).await });
+        asked.await.map(Into::into)
+    }
+
+    /// Lets a host connect from these networks, and from no others.
+    pub async fn allow_nvme_host(
+        &self,
+        volume: &VolumeName,
+        host: String,
+        networks: Vec<String>,
+    ) -> Result<NvmeExport> {
+        let request = pb::AllowNvmeRequest { volume: volume.to_string(), host, networks };
+        let asked =
+            self.ensure(request, |to, request| async { NvmeClient::new(to).allow(request).await });
+        asked.await.map(Into::into)
+    }
+
+    /// Takes a host off the list, and disconnects it.
+    pub async fn deny_nvme_host(&self, volume: &VolumeName, host: String) -> Result<NvmeExport> {
+        let request = pb::DenyNvmeRequest { volume: volume.to_string(), host };
+        let asked =
+            self.ensure(request, |to, request| async { NvmeClient::new(to).deny(request).await });
+        asked.await.map(Into::into)
+    }
+
+    /// Removes an export; with `force` also while hosts are connected. Returns whether it existed.
+    pub async fn remove_nvme_export(&self, volume: &VolumeName, force: bool) -> Result<bool> {
+        let request = pb::RemoveNvmeRequest { volume: volume.to_string(), force };
+        let asked =
+            self.ensure(request, |to, request| async { NvmeClient::new(to).remove(request).await });
+        Ok(asked.await?.existed)
+    }
+}
