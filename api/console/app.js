@@ -9,6 +9,7 @@ import { Audit } from "./pages/audit.js";
 import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
 import { Login } from "./pages/login.js";
+import { NvmeExports } from "./pages/nvme.js";
 import { Overview } from "./pages/overview.js";
 import { Reference } from "./pages/reference.js";
 import { Tasks } from "./pages/tasks.js";
@@ -21,6 +22,7 @@ import { Volumes } from "./pages/volumes.js";
 const PAGES = [
   ["overview", "Overview", Overview, (token) => !token.prefix],
   ["volumes", "Volumes", Volumes, () => true],
+  ["nvme", "NVMe exports", NvmeExports, () => true],
   ["disks", "Disks and hosts", Disks, (token) => !token.prefix],
   ["backups", "Backups", Backups, (token) => hasRole(token, "operator")],
   ["tasks", "Tasks", Tasks, () => true],

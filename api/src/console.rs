@@ -26,6 +26,7 @@ const FILES: &[(&str, &[u8])] = files![
     "pages/backups.js",
     "pages/disks.js",
     "pages/login.js",
+    "pages/nvme.js",
     "pages/overview.js",
     "pages/reference.js",
     "pages/tasks.js",

@@ -63,7 +63,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// What the path names. For `-` it is in the parameter `name`, because some proxies refuse `%2F`.
+/// What the path names first. For `-` it is in the parameter `name`: some proxies refuse `%2F`.
 pub(crate) struct Target<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: FromStr<Err: Display>> FromRequestParts<S> for Target<T> {
@@ -81,10 +81,9 @@ async fn target_of(request: &mut Parts) -> Result<String, Problem> {
         name: String,
     }
 
-    match Path::<String>::from_request_parts(request, &()).await.map_err(invalid)? {
-        Path(text) if text == "-" => {
-            Ok(Query::<Named>::from_request_parts(request, &()).await?.0.name)
-        }
-        Path(text) => Ok(text),
+    let Path(all) = Path::<Vec<String>>::from_request_parts(request, &()).await.map_err(invalid)?;
+    match all.into_iter().next().unwrap_or_default() {
+        text if text == "-" => Ok(Query::<Named>::from_request_parts(request, &()).await?.0.name),
+        text => Ok(text),
     }
 }

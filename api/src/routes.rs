@@ -3,6 +3,7 @@
 
 mod backups;
 mod cluster;
+mod nvme;
 mod pools;
 mod session;
 mod snapshots;
@@ -44,6 +45,7 @@ pub(crate) fn guarded() -> OpenApiRouter {
         pools::routes(),
         volumes::routes(),
         snapshots::routes(),
+        nvme::routes(),
         trash::routes(),
         backups::routes(),
         tasks::routes(),

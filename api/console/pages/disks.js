@@ -19,7 +19,7 @@ const drain = (what, name) => ({
 
 const maintain = (what, name) => ({
   title: `Maintain ${name}`,
-  text: "Its leaders move away, and its replicas are not rebuilt for this time. Stop it when it leads nothing, and all copysets are healthy.",
+  text: "Its leaders move away, and its replicas are not rebuilt for this time. Stop it when it leads nothing, serves no NVMe export, and all copysets are healthy.",
   fields: [{ name: "minutes", label: "Minutes", value: "30" }],
   command: ({ minutes }) => command("cluster maintain", what, "--for", `${minutes}min`),
   run: ({ minutes }) => mark(what, "maintain", { seconds: 60 * parseCount(minutes) }),

@@ -7,6 +7,7 @@ import { bytes, count, rate, time } from "../format.js";
 import { LoadCard } from "../plot.js";
 import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeLink, html, none, useRole } from "../widgets.js";
 import { BackupList } from "./backups.js";
+import { NvmeCard } from "./nvme.js";
 import * as actions from "./volume_actions.js";
 import { Holder } from "./volumes.js";
 
@@ -108,6 +109,7 @@ function Sections({ volume, details }) {
     <${LoadCard} poll=${load} />
     <div class="columns">${details}<${Schedules} volume=${volume} /></div>
     <${Card} title="Snapshots and clones" poll=${tree}>${(data) => html`<${Tree} volume=${volume} tree=${data} />`}<//>
+    <${NvmeCard} volume=${volume.name} />
     ${useRole("operator") && html`<${BackupList} title="Backups" volume=${volume.name} />`}`;
 }
 

@@ -105,7 +105,7 @@ struct Maintenance {
     seconds: u32,
 }
 
-/// Begin a maintenance. The chunkservers may be stopped when `leads` is 0
+/// Begin a maintenance. The chunkservers may be stopped when `leads` and `nvme_exports` are 0
 #[utoipa::path(post, path = "/disks/{disks}/maintain", request_body = Maintenance,
     responses((status = 200, description = "OK", body = Disks)))]
 async fn maintain_disks(

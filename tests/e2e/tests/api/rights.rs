@@ -50,6 +50,13 @@ create_snapshot       operator 403 PUT /snapshots/hidden@u
 label_snapshot        operator 403 PATCH /snapshots/hidden@s {"labels":{"a":"b"}}
 roll_back             operator 403 POST /snapshots/hidden@s/rollback
 delete_snapshot       operator 403 DELETE /snapshots/hidden@s
+list_nvme_exports     viewer   200 GET /nvme
+list_nvme_exports     viewer   403 GET /nvme?volume=hidden-clone
+get_nvme_export       viewer   403 GET /volumes/hidden-clone/nvme
+put_nvme_export       operator 403 PUT /volumes/hidden-clone/nvme
+allow_nvme_host       operator 403 PUT /volumes/hidden-clone/nvme/hosts/nqn.b {"networks":["::1"]}
+deny_nvme_host        operator 403 DELETE /volumes/hidden-clone/nvme/hosts/nqn.a
+delete_nvme_export    operator 403 DELETE /volumes/hidden-clone/nvme?force=true
 list_trash            viewer   200 GET /trash
 list_trash            viewer   403 GET /trash?volume=hidden-old
 purge_volume          operator 204 DELETE /trash/TRASHED
@@ -102,6 +109,8 @@ fn rules(fixture: &Fixture) -> anyhow::Result<Vec<Rule>> {
         "clone a/own@s hidden-clone",
         "snapshot schedule hidden monthly keep 2",
         "quota set hidden --volumes 99",
+        // No portal runs, so the volume stays closed.
+        "nvme export hidden-clone --portal 127.0.0.1:1 --allow nqn.a --from ::1",
     ] {
         fixture.spline(line)?;
     }
@@ -131,7 +140,8 @@ fn ensure_complete(api: &Api, rules: &[Rule]) -> anyhow::Result<()> {
 
 /// What can be listed, and does not change by itself.
 fn everything(fixture: &Fixture) -> anyhow::Result<Vec<String>> {
-    let lists = ["volumes", "snapshots", "trash", "backups", "schedules", "quotas", "tokens"];
+    let lists =
+        ["volumes", "snapshots", "trash", "backups", "schedules", "quotas", "tokens", "nvme"];
     lists.iter().map(|list| Ok(fixture.json(&format!("GET /{list}"))?.to_string())).collect()
 }
 
@@ -200,6 +210,9 @@ fn within_the_prefix(api: &Api, token: &str) -> anyhow::Result<()> {
     api.json(token, r#"PUT /volumes/a%2Fnew {"size_bytes":1048576}"#)?;
     assert_eq!(column(&api.json(token, "GET /volumes")?, "name"), "a/child a/new a/own");
     assert_eq!(column(&api.json(token, "GET /trash")?, "name"), "a/old");
+
+    api.json(token, r#"PUT /volumes/a%2Fnew/nvme {"portals":["127.0.0.1:1"]}"#)?;
+    assert_eq!(column(&api.json(token, "GET /nvme")?, "volume"), "a/new");
 
     let backup = column(&api.json(token, "GET /backups")?, "id");
     let made =

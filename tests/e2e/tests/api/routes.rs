@@ -57,6 +57,7 @@ fn routes_do_what_commands_do() -> anyhow::Result<()> {
     ] {
         assert_eq!(paged(&fixture, list)?, names, "{list}");
     }
+    crate::nvme::exports(&fixture)?;
     refusals(&fixture)
 }
 

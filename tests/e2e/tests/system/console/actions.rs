@@ -22,7 +22,9 @@ fn every_action_works_in_a_browser() -> anyhow::Result<()> {
     let mut worker = cluster.start_worker("")?;
     let console = Console::open(cluster)?;
 
-    for step in [create, change, snapshots, backups, lists, trash, disks, text_stays_text, tokens] {
+    for step in
+        [create, change, snapshots, backups, nvme, lists, trash, disks, text_stays_text, tokens]
+    {
         step(&console)?;
         console.log_has_only(&[])?;
     }
@@ -100,6 +102,31 @@ fn backups(console: &Console) -> anyhow::Result<()> {
     console.browser.see("//h1[.='restored']")?;
     console.go("Backups")?;
     console.act(&row("vm/web"), "Delete", &["confirm=vm/web"], "backup rm")
+}
+
+fn nvme(console: &Console) -> anyhow::Result<()> {
+    const HOST: &str = "nqn.2026-01.com.example:web1";
+    let portal = console.cluster.start_portal("portal", &console.cluster.gateway_socket())?;
+    console.browser.open(&format!("{}/#/volumes/restored", console.api.url()))?;
+    console.act("", "Export", &[], "nvme export restored")?;
+    console.reads(&format!("{} serving", portal.address))?;
+
+    let portals = format!("portals={}, [::1]:1", portal.address);
+    console.act("", "Set portals", &[&portals], "nvme export restored --portal")?;
+    console.reads("nvme connect -t tcp -a ::1 -s 1 -n nqn.")?;
+    let fields = [&format!("nqn={HOST}"), "networks=127.0.0.0/8, ::1"];
+    let command = format!("nvme allow restored {HOST} --from 127.0.0.0/8 ::1");
+    console.act("", "Allow host", &fields, &command)?;
+    console.browser.click(&format!("{}//code", row(HOST)))?;
+    console.look("nvme-export")?;
+
+    console.go("NVMe exports")?;
+    console.look("nvme-exports")?;
+    console.browser.click("//td/a[.='restored']")?;
+    console.act(&row(HOST), "Deny", &[], "nvme deny restored nqn.")?;
+    console.reads("No host is allowed")?;
+    console.act("", "End export", &[], "nvme rm restored")?;
+    console.reads("Not exported")
 }
 
 fn lists(console: &Console) -> anyhow::Result<()> {

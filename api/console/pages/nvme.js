@@ -1,0 +1,115 @@
+// Exports over NVMe/TCP: the list of all, and the box on a volume's page.
+
+import { change, path, usePages, usePoll } from "../api.js";
+import { Action } from "../dialog.js";
+import { command, flag } from "../format.js";
+import { Badge, Card, Code, Empty, Facts, Page, Table, VolumeLink, html, none } from "../widgets.js";
+
+const TONES = { serving: "good", waiting: "warn", down: "bad" };
+
+const words = (text) => text.split(/[\s,]+/).filter(Boolean);
+
+const put = (volume, portals = []) => ({
+  title: `Export ${volume} over NVMe/TCP`,
+  text: "Only hosts that you allow can connect. The traffic is not encrypted.",
+  fields: [{
+    name: "portals", label: "Portals", optional: !portals.length, value: portals.map((it) => it.address).join(", "),
+    placeholder: "192.0.2.1:4420, 192.0.2.2:4420",
+    hint: portals.length ? "Up to three. Connect the hosts to each new one." : "By default the three that have the fewest exports.",
+  }],
+  command: (typed) => command("nvme export", volume, ...words(typed.portals).map((it) => flag("--portal", it))),
+  run: (typed) => change("PUT", path`/volumes/${volume}/nvme`, { portals: words(typed.portals) }),
+});
+
+const allow = (volume) => ({
+  title: `Allow a host to use ${volume}`,
+  fields: [
+    { name: "nqn", label: "Host NQN", hint: "It is in /etc/nvme/hostnqn on the host." },
+    { name: "networks", label: "From these addresses or networks", placeholder: "192.0.2.0/24" },
+  ],
+  command: ({ nqn, networks }) => command("nvme allow", volume, nqn, "--from", words(networks)),
+  run: ({ nqn, networks }) => change("PUT", path`/volumes/${volume}/nvme/hosts/${nqn}`, { networks: words(networks) }),
+});
+
+const deny = (volume, { nqn, connected }) => ({
+  title: `Deny a host the use of ${volume}`,
+  text: connected ? "The host is connected, and loses the disk at once." : "The host can no longer connect.",
+  confirm: connected && volume,
+  command: () => command("nvme deny", volume, nqn),
+  run: () => change("DELETE", path`/volumes/${volume}/nvme/hosts/${nqn}`),
+});
+
+function remove({ volume, hosts }) {
+  const force = hosts.some((host) => host.connected);
+  return {
+    title: `End the export of ${volume}`,
+    text: force ? "Hosts are connected, and lose the disk at once. The volume stays." : "The volume stays.",
+    confirm: force && volume,
+    command: () => command("nvme rm", volume, force && "--force"),
+    run: () => change("DELETE", path`/volumes/${volume}/nvme`, undefined, { force }),
+  };
+}
+
+const Portals = ({ portals }) => html`
+  <span class="labels">${portals.map((it) => html`<${Badge} tone=${TONES[it.state]}>${it.address} ${it.state}<//>`)}</span>
+  ${portals.map((it) => it.obstacle && html`<p class="notice warn">${it.address}: ${it.obstacle}</p>`)}`;
+
+function connectLine(address, nqn) {
+  const [, ip, port] = address.match(/^\[?(.*?)\]?:(\d+)$/);
+  return `nvme connect -t tcp -a ${ip} -s ${port} -n ${nqn} --ctrl-loss-tmo -1 --reconnect-delay 1`;
+}
+
+function Details({ volume, nqn, uuid, portals, hosts }) {
+  const rows = [
+    ["Portals", html`<${Portals} portals=${portals} />`],
+    ["Connect", html`<div class="stack">${portals.map((it) => html`<${Code} text=${connectLine(it.address, nqn)} />`)}</div>`],
+    ["Device", html`<code>/dev/disk/by-id/nvme-uuid.${uuid}</code>`],
+  ];
+  const columns = [
+    ["Host", (host) => html`<code>${host.nqn}</code>`, "tight"],
+    ["From", (host) => host.networks.join(", ")],
+    ["State", (host) => (host.connected ? html`<${Badge} tone="good">connected<//>` : "not connected"), "tight"],
+    ["", (host) => html`<span class="actions small"><${Action} label="Deny" kind="danger" of=${() => deny(volume, host)} /></span>`],
+  ];
+  const empty = html`<${Empty} title="No host is allowed">Allow a host, then run each of these commands on it.<//>`;
+  return html`
+    <div class="stack">
+      <${Facts} rows=${rows} />
+      <${Table} columns=${columns} rows=${hosts} id=${(host) => host.nqn} empty=${empty} />
+    </div>`;
+}
+
+export function NvmeCard({ volume }) {
+  const poll = usePoll("/nvme", { volume }, 4000);
+  const found = poll.data?.items[0];
+  const buttons = found
+    ? html`
+      <${Action} label="Allow host" of=${() => allow(volume)} />
+      <${Action} label="Set portals" of=${() => put(volume, found.portals)} />
+      <${Action} label="End export" kind="danger" of=${() => remove(found)} />`
+    : poll.data && html`<${Action} label="Export" of=${() => put(volume)} />`;
+
+  return html`
+    <${Card} title="NVMe/TCP" poll=${poll} actions=${buttons}>
+      ${() => (found
+        ? html`<${Details} ...${found} />`
+        : html`<${Empty} title="Not exported">An export serves the volume to hosts that have nothing of Spline installed.<//>`)}
+    <//>`;
+}
+
+const COLUMNS = [
+  ["Volume", (row) => html`<${VolumeLink} name=${row.volume} />`],
+  ["Portals", (row) => html`<${Portals} portals=${row.portals} />`],
+  ["Hosts connected", ({ hosts }) => (hosts.length ? `${hosts.filter((it) => it.connected).length} of ${hosts.length}` : none), "number"],
+];
+
+export function NvmeExports() {
+  const poll = usePages("/nvme", {}, 6000);
+  const empty = html`<${Empty} title="No exports">Export a volume on its own page.<//>`;
+  return html`
+    <${Page} title="NVMe exports">
+      <${Card} title="Exported volumes" poll=${poll}>
+        ${({ items }) => html`<${Table} columns=${COLUMNS} rows=${items} id=${(row) => row.volume} empty=${empty} />`}
+      <//>
+    <//>`;
+}
