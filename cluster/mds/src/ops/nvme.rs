@@ -84,8 +84,7 @@ pub(crate) async fn export(
     let is_ready = |state: &MetaState, portals: &PortalRegistry, now| {
         state.nvme().get(id).is_none_or(|export| {
             let all = || portals.candidates(export, now).filter(|it| it.presence.is_live());
-            all().all(|it| portals.report(it.address, export, now).is_some())
-                && (all().any(|it| it.serves) || all().next().is_none())
+            all().all(|it| it.runs) && (all().any(|it| it.serves) || all().next().is_none())
         })
     };
     change(context, id, NvmeCommand::Export { portals, replaces, hosts }, is_ready).await?;
@@ -95,18 +94,22 @@ pub(crate) async fn export(
 /// Allows or denies hosts.
 ///
 /// # Errors
-/// `Unavailable` if a live portal does not follow.
+/// `Unavailable` if a live portal does not follow, or a denied host may still be served.
 pub(crate) async fn change_hosts(
     context: &Context,
     name: &VolumeName,
     command: NvmeCommand,
 ) -> Result<ExportInfo, Refusal> {
     let (id, _) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
+    let denies = matches!(command, NvmeCommand::Deny(_));
     if !change(context, id, command, |_, _, _| true).await? {
         return Err(Refusal::unavailable(format!(
             "the change is stored, but a portal does not follow it yet; see the log of \
              spline-nvme, and try again: name={name}"
         )));
+    }
+    if denies {
+        ensure_no_silent_holder(context, id)?;
     }
     get(context, name).await
 }
@@ -114,7 +117,8 @@ pub(crate) async fn change_hosts(
 /// Removes an export, and waits for its portal to close the volume. Returns whether it existed.
 ///
 /// # Errors
-/// `InUse` while hosts are connected, unless it is forced.
+/// `InUse` while hosts are connected, unless it is forced. `Unavailable` while a portal that is
+/// down may serve them. `Precondition` if the export is gone, but the volume stays open.
 pub(crate) async fn remove(
     context: &Context,
     name: &VolumeName,
@@ -124,13 +128,42 @@ pub(crate) async fn remove(
     if !force {
         ensure_disconnected(context, name, &export).await?;
     }
+    ensure_no_silent_holder(context, id)?;
 
-    let was_held = context.portals().candidates(&export, Instant::now()).any(|it| it.holds);
-    change(context, id, NvmeCommand::Remove, |state, _, _| {
-        !was_held || state.volume(id).is_none_or(|volume| volume.session.is_none())
-    })
-    .await?;
-    Ok(true)
+    let portals = Vec::from_iter(context.portals().candidates(&export, Instant::now()));
+    let is_closed = |state: &MetaState, _: &PortalRegistry, _| {
+        !portals.iter().any(|it| it.holds) || state.volume(id).is_none_or(|it| it.session.is_none())
+    };
+    let is_done = change(context, id, NvmeCommand::Remove, is_closed).await?;
+    match portals.iter().find(|it| it.serves && !is_done) {
+        None => Ok(true),
+        Some(Candidate { address, .. }) => Err(Refusal::precondition(format!(
+            "the export is removed, but its portal may still have the volume open; see spline \
+             volume info, and the log of spline-nvme there: name={name} portal={address}"
+        ))),
+    }
+}
+
+/// The nebd of a portal that hangs goes on serving by its old orders.
+fn ensure_no_silent_holder(context: &Context, id: VolumeId) -> Result<(), Refusal> {
+    let now = Instant::now();
+    let refusal = context.meta_log.peek(|state| {
+        let (volume, export) = (state.volume(id)?, state.nvme().get(id)?);
+        let lease = context.leases().left(id, volume.epoch, now);
+        let portals = context.portals();
+        let silent = portals.candidates(export, now).find(|it| !it.presence.is_live())?;
+
+        (volume.session.is_some() && !lease.is_zero() && !portals.is_served(export, now)).then(
+            || {
+                Refusal::unavailable(format!(
+                    "the volume is open, perhaps by a portal that does not report; restart \
+                 spline-nvme there or end the volume's other use, and try again: name={} portal={}",
+                    volume.name, silent.address
+                ))
+            },
+        )
+    });
+    refusal.map_or(Ok(()), Err)
 }
 
 async fn ensure_disconnected(
@@ -242,7 +275,7 @@ fn info(context: &Context, volume: &Volume, row: &NvmeExport) -> ExportInfo {
         let state = match (portals.ordered(volume.id) == Some(it.address), it.serves) {
             _ if !it.presence.is_live() => "down",
             (true, true) => "serving",
-            (false, _) if report.is_some() => "standby",
+            (false, _) if it.runs => "standby",
             _ => "waiting",
         };
         (it.address, state, report.map(|it| it.obstacle.clone()).unwrap_or_default())

@@ -37,6 +37,8 @@ impl Presence {
 pub(crate) struct Candidate {
     pub address: SocketAddr,
     pub presence: Presence,
+    /// The export's nebd runs there.
+    pub runs: bool,
     /// Requests reach its gateway.
     pub serves: bool,
     /// It has the volume, or tries to get it.
@@ -65,11 +67,14 @@ pub(crate) fn choose(last: Option<&Choice>, all: &[Candidate], now: Instant) -> 
         return None;
     }
 
+    // Serving is of no use where no host arrives.
+    let is_reached = |it: &Candidate| it.hosts > 0 || live().all(|other| other.hosts == 0);
+    let works = |it: &Candidate| it.serves && is_reached(it);
     let is_last = |it: &Candidate| last.is_some_and(|last| last.portal == it.address);
     let mut since = last.map_or(now, |last| last.since);
     let mut failed = last.map(|last| last.failed.clone()).unwrap_or_default();
-    failed.retain(|address| live().any(|it| it.address == *address && !it.serves));
-    if let Some(idle) = live().find(|it| is_last(it) && !it.serves && now >= since + PATIENCE) {
+    failed.retain(|address| live().any(|it| it.address == *address && !works(it)));
+    if let Some(idle) = live().find(|it| is_last(it) && !works(it) && now >= since + PATIENCE) {
         failed.retain(|address| *address != idle.address);
         failed.push(idle.address);
         since = now;
@@ -77,14 +82,15 @@ pub(crate) fn choose(last: Option<&Choice>, all: &[Candidate], now: Instant) -> 
 
     let best = live().min_by_key(|it| {
         let turn = failed.iter().position(|address| *address == it.address);
-        let fitness = (it.presence == Presence::Leaving, turn, it.presence);
+        let is_ready = is_last(it) || it.holds || (it.runs && is_reached(it));
+        let fitness = (it.presence == Presence::Leaving, turn, !is_ready, it.presence);
         (fitness, !it.serves, !is_last(it), !it.holds, Reverse(it.hosts))
     })?;
-    if best.serves || !is_last(best) {
+    if works(best) || !is_last(best) {
         since = now;
     }
     // A maintained portal that has had to step in must not try the others again and again.
-    if best.serves && best.presence == Presence::Up {
+    if works(best) && best.presence == Presence::Up {
         failed.clear();
     }
 
@@ -98,7 +104,7 @@ mod tests {
 
     /// Each step has a second, a word for each portal, and the index of the one that is ordered to
     /// serve. A word has the first letter of the presence (`?` for unheard), and `s` if the portal
-    /// serves, `h` if it only holds, `c` for each connected host.
+    /// serves, `h` if it only holds, `c` for each connected host, `n` if no nebd runs.
     #[track_caller]
     fn check(steps: &[(u64, &str, Option<u16>)]) {
         let candidate = |(port, word): (u16, &str)| Candidate {
@@ -110,6 +116,7 @@ mod tests {
                 "D" => Presence::Down,
                 _ => Presence::Unheard,
             },
+            runs: !word.contains('n'),
             serves: word.contains('s'),
             holds: word.contains(['s', 'h']),
             hosts: word.matches('c').count(),
@@ -128,7 +135,7 @@ mod tests {
     fn a_dead_portal_gives_way_to_one_with_hosts_for_good() {
         check(&[
             (0, "U U U", Some(0)),
-            (60, "Us U Uc", Some(0)),
+            (60, "Usc U Uc", Some(0)),
             (64, "D U Uc", Some(2)),
             (70, "D U Usc", Some(2)),
             // It does not know yet that it is fenced.
@@ -153,6 +160,24 @@ mod tests {
     fn a_planned_move_waits_for_the_release_but_not_for_ever() {
         check(&[(0, "Us U", Some(0)), (1, "Ms U", None), (1, "Mh U", None), (1, "M U", Some(1))]);
         check(&[(0, "Ls M", None), (3, "Lh M", None), (4, "Lh M", Some(1))]);
+    }
+
+    #[test]
+    fn a_portal_that_no_host_reaches_gives_way() {
+        check(&[
+            (0, "Us U Uc", Some(0)),
+            (11, "Us U Uc", Some(0)),
+            (12, "Us U Uc", None),
+            (12, "U U Uc", Some(2)),
+            (99, "Uc U Usc", Some(2)),
+        ]);
+        check(&[(0, "Us U", Some(0)), (99, "Us U", Some(0))]);
+    }
+
+    #[test]
+    fn a_maintenance_moves_only_to_a_portal_with_a_nebd_and_hosts() {
+        check(&[(0, "Ms Un", Some(0)), (1, "Msc U", Some(0)), (2, "Msc Uc", None)]);
+        check(&[(0, "D Un U", Some(2))]);
     }
 
     #[test]

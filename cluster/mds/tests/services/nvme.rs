@@ -141,7 +141,7 @@ mod soak {
     #[tokio::test]
     async fn an_export_leaves_maintained_leaving_and_silent_portals() {
         let dir = tempfile::tempdir().expect("directory");
-        let mut lab = Lab::start(config(dir.path())).await;
+        let mut lab = Lab::start(Config { lease: LIMIT, ..config(dir.path()) }).await;
         let (mut nvme, mut disks) =
             (NvmeClient::new(channel(&lab)), DisksClient::new(channel(&lab)));
         lab.create("a", GIB).await.expect("created");
@@ -179,5 +179,13 @@ mod soak {
         until_warned(&lab, "nvme_one_portal").await;
         drop(one);
         until_warned(&lab, "nvme_unserved").await;
+
+        // As if the nebd of a silent portal went on.
+        lab.open("a", "g", false).await.expect("opens");
+        let deny = pb::DenyNvmeRequest { volume: "a".into(), host: HOST.into() };
+        let remove = pb::RemoveNvmeRequest { volume: "a".into(), force: true };
+        for refused in [nvme.deny(deny).await.err(), nvme.remove(remove).await.err()] {
+            assert_eq!(refused.map(|status| status.code()), Some(Code::Unavailable));
+        }
     }
 }

@@ -37,7 +37,8 @@ pub(crate) async fn poll(context: &Context, at: SocketAddr, poll: Poll) -> Resul
     context.may_decide().await?;
 
     loop {
-        let (woken, now) = (wake.notified(), Instant::now());
+        // A stall of this server must not count as the silence of portals.
+        let (woken, now) = (wake.notified(), Instant::now().min(start + hold));
         let orders =
             context.meta_log.read(|state| orders(context, state, at, known, now)).await??;
         let left = hold.saturating_sub(start.elapsed());

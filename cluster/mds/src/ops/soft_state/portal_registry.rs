@@ -160,7 +160,8 @@ impl PortalRegistry {
             let report = self.report(address, export, now);
             let (serves, holds, hosts) =
                 report.map(|it| (it.serves, it.holds, it.connected.len())).unwrap_or_default();
-            Candidate { address, presence: self.presence(address, now), serves, holds, hosts }
+            let presence = self.presence(address, now);
+            Candidate { address, presence, runs: report.is_some(), serves, holds, hosts }
         })
     }
 
