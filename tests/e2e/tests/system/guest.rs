@@ -11,6 +11,7 @@ mod file_systems;
 mod moves;
 mod nbd_client;
 mod nbd_device;
+mod nvme;
 mod partitioned;
 mod rbd;
 pub(crate) mod scripts;

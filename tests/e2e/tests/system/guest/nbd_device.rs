@@ -15,11 +15,11 @@ const BEATS: usize = 5;
 /// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 1;
 
-/// A disk with the programs under test.
-fn programs(rig: &Rig) -> anyhow::Result<String> {
+/// A disk with the usual programs under test, and `more`.
+pub(super) fn programs(rig: &Rig, more: &[&str]) -> anyhow::Result<String> {
     let dir = rig.dir().join("programs");
     std::fs::create_dir(&dir)?;
-    for name in ["spline", "spline-gateway", "spline-nebd"] {
+    for name in ["spline", "spline-gateway", "spline-nebd"].iter().chain(more) {
         // Without what only a debugger needs, which is most of them.
         Tool::new("strip")
             .args(["-o"])
@@ -48,7 +48,7 @@ fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
 
 fn outlives(suite: Suite) -> anyhow::Result<()> {
     let rig = Rig::file()?;
-    let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
+    let disk = rig.export_to_guest(&programs(&rig, &[])?, DeviceOptions::default())?;
     let text = script(&[], include_str!("scripts/nbd_device.sh"));
     let machine = Machine { suite, ..Machine::new([(Path::new(&disk.socket), 2)]) };
     let mut guest = Guest::start(rig.dir(), "nbd-device", &machine, &text)?;
@@ -98,7 +98,7 @@ mod soak {
     #[test]
     fn a_device_takes_its_volume_over_once_whatever_is_killed() -> anyhow::Result<()> {
         let rig = Rig::file()?;
-        let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
+        let disk = rig.export_to_guest(&programs(&rig, &[])?, DeviceOptions::default())?;
         let text = script(&[], include_str!("scripts/nbd_migration.sh"));
         let machine = Machine {
             suite: Suite::Trixie,
@@ -115,7 +115,7 @@ mod soak {
 
 fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
     let rig = Rig::file()?;
-    let disk = rig.export_to_guest(&programs(&rig)?, DeviceOptions::default())?;
+    let disk = rig.export_to_guest(&programs(&rig, &[])?, DeviceOptions::default())?;
     let text = script(&[], include_str!("scripts/nbd_snapshot.sh"));
     let machine = Machine { memory_kib: 2 << 20, ..Machine::new([(Path::new(&disk.socket), 2)]) };
     let mut guest = Guest::start(rig.dir(), "nbd-snapshot", &machine, &text)?;
