@@ -59,3 +59,39 @@ fn refusals(fixture: &Fixture) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_maintenance_waits_until_another_portal_serves() -> anyhow::Result<()> {
+        let mut fixture = Fixture::start()?;
+        let cluster = &mut fixture.cluster;
+        let (_gateway, socket) = cluster.second_gateway()?;
+        let other = cluster.start_portal("other", &cluster.gateway_socket())?;
+        let mut portal = cluster.start_portal("portal", &socket)?;
+
+        // A chunkserver and a portal move to a host of their own.
+        let ports = spline_harness::ports::free(2)?;
+        let [disk, first] = [0, 1].map(|at| format!("127.0.0.2:{}", ports[at].port()));
+        for (process, address) in
+            [(&mut cluster.chunkservers[0], &disk), (&mut portal.process, &first)]
+        {
+            process.add_arguments(&["--listen", address, "--advertise", address]);
+            process.restart()?;
+        }
+
+        fixture.spline("volume create a 1M")?;
+        fixture.spline(&format!("nvme export a --portal {first}"))?;
+        wait_until("the export alone to hinder the maintenance", START_LIMIT, || {
+            let refused = fixture.spline("cluster maintain 127.0.0.2 --wait 1s").err();
+            Ok(refused.filter(|why| format!("{why:#}").contains("1 NVMe exports")))
+        })?;
+
+        fixture.spline("cluster keep 127.0.0.2")?;
+        fixture.spline(&format!("nvme export a --portal {first} --portal {}", other.address))?;
+        fixture.spline("cluster maintain 127.0.0.2")?;
+        assert_eq!(fixture.spline("nvme ls a")?[0]["portals"][1]["state"], "serving");
+        Ok(())
+    }
+}
