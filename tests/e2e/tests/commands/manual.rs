@@ -142,7 +142,7 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
         if !code.contains("prometheus_client::registry::") {
             continue;
         }
-        let texts: Vec<&str> = code.split('"').collect();
+        let texts: Vec<&str> = code.split('"').chain([""]).collect();
         for found in texts.windows(3) {
             let has_help = found[1].starts_with(", help,")
                 || (found[1].trim() == "," && is_sentence(found[2]));
