@@ -1,4 +1,6 @@
 # The initiator $host of the export $nqn. Runs each line of its input, and answers "ok".
+# nvme-tcp may send from within the process that has made a request, which gets SIGPIPE if the connection has just broken.
+trap '' PIPE
 modprobe nvme-tcp
 mount -t tmpfs none /etc/nvme
 echo "$host" >/etc/nvme/hostnqn
