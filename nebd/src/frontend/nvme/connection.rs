@@ -41,7 +41,7 @@ pub enum Disconnect {
 }
 
 /// A command that can be executed. It must go back to [`Connection::complete`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Task {
     /// What to do.
     pub command: Command,
@@ -262,6 +262,9 @@ impl Connection {
             let transfer = match capsule {
                 None => Err(Status::TRANSIENT_TRANSPORT_ERROR),
                 Some(_) if self.is_transferring(command.id()) => Err(Status::SEQUENCE_ERROR),
+                Some(_) if self.handshake.is_some() && bytes > HANDSHAKE_BYTES_MAX => {
+                    Err(Status::SEQUENCE_ERROR)
+                }
                 Some(capsule) => command.transfer(capsule.len()),
             };
             let data = match transfer {

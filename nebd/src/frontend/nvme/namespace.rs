@@ -1,5 +1,5 @@
 //! The volume of a subsystem: executes IO commands over a link, which exists only while this portal
-//! should serve. The namespace is accessible exactly while the link has the volume (`one_writer`).
+//! should serve. The namespace is accessible only while the link has the volume (`one_writer`).
 //!
 //! `no_late_duplicate`: a host repeats the commands of a connection that has ended. So nothing
 //! begins while the gateway still has a change of such a connection.
@@ -19,7 +19,7 @@ use crate::metrics::{Families, Metrics};
 use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use spline_export::nvme::{Report, Subsystem};
-use spline_link::{FEATURE_RING, Hello, Identity, Mode, VersionRange};
+use spline_link::{FEATURE_RING, Header, Hello, Identity, Message, Mode, VersionRange};
 use spline_types::{BlockOp, ByteRange, Completion, VolumeName};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -37,6 +37,11 @@ const DISCARD_BYTES_MAX: u64 = 1 << 30;
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Longest wait for running requests before the volume is given back.
 const DRAIN_LIMIT: Duration = Duration::from_millis(300);
+/// Time without any answer after which hosts are sent elsewhere. A gateway that is cut off from the
+/// cluster does not learn that another has the volume.
+const STALL_AFTER: Duration = Duration::from_secs(12);
+/// Of a command whose host has its answer already.
+const NO_QUEUE: ConnectionId = ConnectionId(0);
 
 /// A command that the gateway executes.
 #[derive(Debug)]
@@ -79,6 +84,9 @@ pub(super) struct Namespace {
     /// The next attempt to open the volume, and the end of the wait before it is given back.
     open_at: Option<Instant>,
     close_at: Option<Instant>,
+    stall_at: Option<Instant>,
+    /// Hosts will repeat all that is in flight, so there is no access until it has ended.
+    is_stalled: bool,
     metrics: Metrics,
     report: Report,
 }
@@ -103,6 +111,8 @@ impl Namespace {
             size: 0,
             open_at: None,
             close_at: None,
+            stall_at: None,
+            is_stalled: false,
             report: Report::default(),
         }
     }
@@ -121,7 +131,7 @@ impl Namespace {
 
     pub(super) fn deadline(&self) -> Option<Instant> {
         let link = self.backend.as_ref().and_then(|backend| backend.deadline(|| None));
-        [link, self.open_at, self.close_at].into_iter().flatten().min()
+        [link, self.open_at, self.close_at, self.stall_at].into_iter().flatten().min()
     }
 
     fn set_access(&mut self, is_optimized: bool, queues: &mut Queues) {
@@ -135,6 +145,25 @@ impl Namespace {
         }
     }
 
+    fn check_progress(&mut self, queues: &mut Queues, now: Instant) {
+        if self.inflight.is_empty() {
+            self.stall_at = None;
+            if std::mem::take(&mut self.is_stalled) {
+                let is_up = self.backend.as_ref().is_some_and(Backend::is_up);
+                self.set_access(is_up && self.close_at.is_none(), queues);
+            }
+        } else if self.stall_at.take_if(|at| *at <= now).is_some() {
+            self.is_stalled = true;
+            self.report.obstacle = "the gateway answers no requests".into();
+            self.set_access(false, queues);
+            self.inflight.contexts_mut(|Running { queue, task, rest, .. }| {
+                rest.clear();
+                let queue = std::mem::replace(queue, NO_QUEUE);
+                queues.complete(queue, task.clone(), Err(Status::ANA_INACCESSIBLE));
+            });
+        }
+    }
+
     /// Opens the volume with this id, or without one gives it back, step by step.
     pub(super) fn tick(
         &mut self,
@@ -142,6 +171,8 @@ impl Namespace {
         queues: &mut Queues,
         now: Instant,
     ) -> anyhow::Result<()> {
+        self.check_progress(queues, now);
+
         if let Some(backend) = &mut self.backend
             && let Some(limit) = self.close_at.or(wanted.is_none().then(|| now + DRAIN_LIMIT))
         {
@@ -152,7 +183,12 @@ impl Namespace {
                 self.set_access(false, queues);
                 return Ok(());
             }
-            backend.detach(&self.metrics, self.inflight.load());
+            if let Some((ring, link)) = backend.ring().filter(|_| is_busy) {
+                // The gateway would confirm only after those requests, and hosts can not wait.
+                let _ = ring.link().frames.tell(link, &Header::bare(Message::Detach).encode(), &[]);
+            } else {
+                backend.detach(&self.metrics, self.inflight.load());
+            }
             backend.ring().into_iter().for_each(|(ring, _)| ring.link().close(&self.poller));
             self.replace_area()?;
             self.end_link(queues);
@@ -241,7 +277,7 @@ impl Namespace {
         {
             backend.attach(accepted.version, &self.poller)?;
             self.size = accepted.geometry.size;
-            self.set_access(self.close_at.is_none(), queues);
+            self.set_access(self.close_at.is_none() && !self.is_stalled, queues);
         }
 
         let mut reads = 0;
@@ -276,6 +312,7 @@ impl Namespace {
                 Outcome::Unknown => return Err(LinkDown::WrongAnswer(answer.id)),
             };
             self.orphans -= usize::from(running.is_orphan);
+            self.stall_at = Some(now + STALL_AFTER);
 
             if let Completion::Failed(fault) = answer.completion {
                 self.report.failed_commands += 1;
@@ -331,6 +368,7 @@ impl Namespace {
         let fua = op.modifies() && op != BlockOp::Discard && task.command.dword(12) & 1 << 30 != 0;
         let mut running = Running { queue, task, op, rest, is_orphan: false };
         self.report.commands += 1;
+        self.stall_at.get_or_insert(now + STALL_AFTER);
         match running.next_range() {
             Some(range) => {
                 self.inflight.admit_of(queue.0 as u16, op, range, fua, running, now);
