@@ -36,6 +36,7 @@ pub mod metadata;
 pub mod migration;
 pub mod moves;
 pub mod nbd_tls;
+pub mod nvme;
 mod opener;
 pub mod page;
 pub mod peers;

@@ -1,5 +1,5 @@
-//! The load generator for NBD: one connection, one thread, and a fixed number of requests in
-//! flight.
+//! The load generator for NBD and NVMe/TCP: one connection, one thread, and a fixed number of
+//! requests in flight.
 //!
 //! Called by `main` in addition to fio, so that no result depends on the behaviour of one client.
 //! It sends the next request as soon as an answer arrives, so the number in flight is always the
@@ -42,13 +42,49 @@ pub fn run_while(
     goes_on: impl Fn(Duration) -> bool,
 ) -> anyhow::Result<Measurement> {
     let connection = Connection::open(socket, export, HANDSHAKE)?;
-    let blocks = span_bytes.min(connection.size()) / u64::from(workload.block_bytes);
+    let span_bytes = span_bytes.min(connection.size());
+    let mut client = connection.split()?;
+    let figures = run_on(&mut client, workload, span_bytes, goes_on)?;
+    client.0.send(Kind::Disconnect, 0, 0, 0, &[]).map(|()| figures)
+}
+
+/// A connection of some protocol.
+pub(crate) trait Client {
+    /// Begins a read or a write of as many bytes as `data` has.
+    fn send(&mut self, kind: Kind, slot: usize, offset: u64, data: &[u8]) -> anyhow::Result<()>;
+    /// Waits for a success, and returns its slot.
+    fn receive(&mut self, kind: Kind, data: &mut [u8]) -> anyhow::Result<usize>;
+}
+
+impl Client for (Sender, Receiver) {
+    fn send(&mut self, kind: Kind, slot: usize, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+        let sent = if kind == Kind::Write { data } else { &[] };
+        self.0.send(kind, slot as u64, offset, data.len() as u32, sent)
+    }
+
+    fn receive(&mut self, kind: Kind, data: &mut [u8]) -> anyhow::Result<usize> {
+        let reply = self.1.reply()?.context("the server closed the connection")?;
+        ensure!(reply.errno == 0, "request failed: kind={kind:?} errno={}", reply.errno);
+        if kind == Kind::Read {
+            self.1.data(data)?;
+        }
+        Ok(reply.cookie as usize)
+    }
+}
+
+/// Like [`run_while`], on any connection.
+pub(crate) fn run_on(
+    client: &mut dyn Client,
+    workload: &Workload,
+    span_bytes: u64,
+    goes_on: impl Fn(Duration) -> bool,
+) -> anyhow::Result<Measurement> {
+    let blocks = span_bytes / u64::from(workload.block_bytes);
     ensure!(
         blocks > 0,
         "the span holds no block: span={span_bytes} block={}",
         workload.block_bytes
     );
-    let (sender, receiver) = connection.split()?;
 
     // A reader must not follow a writer beside it from block to block.
     let mut random = StdRng::seed_from_u64(0x5eed + u64::from(workload.rw.contains("read")));
@@ -56,8 +92,7 @@ pub fn run_while(
     random.fill(&mut data[..]);
 
     let load = Load {
-        sender,
-        receiver,
+        client,
         kind: if workload.rw.contains("read") { Kind::Read } else { Kind::Write },
         is_random: workload.rw.starts_with("rand"),
         block_bytes: workload.block_bytes,
@@ -70,9 +105,8 @@ pub fn run_while(
     load.run(goes_on)
 }
 
-struct Load {
-    sender: Sender,
-    receiver: Receiver,
+struct Load<'a> {
+    client: &'a mut dyn Client,
     kind: Kind,
     is_random: bool,
     block_bytes: u32,
@@ -84,7 +118,7 @@ struct Load {
     begun: Vec<Instant>,
 }
 
-impl Load {
+impl Load<'_> {
     fn run(mut self, goes_on: impl Fn(Duration) -> bool) -> anyhow::Result<Measurement> {
         let mut latencies = Vec::new();
         let started = Instant::now();
@@ -93,7 +127,7 @@ impl Load {
         }
         let mut in_flight = self.begun.len();
         while in_flight > 0 {
-            let slot = self.receive()?;
+            let slot = self.client.receive(self.kind, &mut self.data)?;
             let now = Instant::now();
             latencies.push((now - self.begun[slot]).as_secs_f64() * 1e6);
             if goes_on(now - started) {
@@ -102,7 +136,6 @@ impl Load {
                 in_flight -= 1;
             }
         }
-        self.sender.send(Kind::Disconnect, 0, 0, 0, &[])?;
         Ok(figures(latencies, started.elapsed()))
     }
 
@@ -114,18 +147,8 @@ impl Load {
         };
         self.sent += 1;
         let offset = block * u64::from(self.block_bytes);
-        let data: &[u8] = if self.kind == Kind::Write { &self.data } else { &[] };
         self.begun[slot] = Instant::now();
-        self.sender.send(self.kind, slot as u64, offset, self.block_bytes, data)
-    }
-
-    fn receive(&mut self) -> anyhow::Result<usize> {
-        let reply = self.receiver.reply()?.context("the server closed the connection")?;
-        ensure!(reply.errno == 0, "request failed: kind={:?} errno={}", self.kind, reply.errno);
-        if self.kind == Kind::Read {
-            self.receiver.data(&mut self.data)?;
-        }
-        Ok(reply.cookie as usize)
+        self.client.send(self.kind, slot, offset, &self.data)
     }
 }
 

@@ -10,7 +10,7 @@ use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::{
     ceph, cpu, disk_baseline, drain, encryption, failover, grey, guest, idle, large_cluster,
-    large_disk, load, metadata, migration, moves, nbd_tls, replicated, snapshots, upgrade,
+    large_disk, load, metadata, migration, moves, nbd_tls, nvme, replicated, snapshots, upgrade,
 };
 use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
@@ -21,13 +21,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 23] = [
+const PARTS: [&str; 24] = [
     "replicated",
     "sustained",
     "cluster",
     "tls",
     "encryption",
     "moves",
+    "nvme",
     "vhost",
     "file",
     "nbd-tls",
@@ -67,7 +68,7 @@ struct Args {
     /// replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of the
     /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
     /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration,
-    /// moves, encryption (of volumes) or tls (at most five rounds of a second)
+    /// moves, nvme, encryption (of volumes) or tls (at most five rounds of a second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
@@ -200,6 +201,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "cluster" => cluster(args),
         "tls" => encryption::tls(workload, &run),
         "encryption" => encryption::at_rest(workload, &run),
+        "nvme" => nvme::section(workload, &run),
         "moves" => moves::section(&run),
         "vhost" => vhost_on_a_file(args),
         "file" => file_engine(args),

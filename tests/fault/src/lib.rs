@@ -28,6 +28,7 @@ pub mod history;
 mod in_flight;
 pub mod large_load;
 pub mod load_thread;
+pub mod nvme_load;
 pub mod operator;
 pub mod ownership;
 pub mod schedule;

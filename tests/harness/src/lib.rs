@@ -39,6 +39,7 @@ pub mod moves;
 pub mod nbd;
 pub mod nbds;
 pub mod network;
+pub mod nvme;
 mod partition;
 pub mod ports;
 mod process;

@@ -72,8 +72,20 @@ impl Connection {
     /// # Errors
     /// If the server refuses, or breaks the protocol.
     pub fn open(socket: &Path, export: &str, timeout: Duration) -> anyhow::Result<Self> {
-        let mut stream =
-            UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
+        let stream = UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
+        Self::over(stream.into(), export, timeout)
+    }
+
+    /// The same over a connected stream socket of any family.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn over(
+        socket: std::os::fd::OwnedFd,
+        export: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        let mut stream = UnixStream::from(socket);
         stream.set_read_timeout(Some(timeout))?;
 
         let mut greeting = [0; 18];

@@ -6,6 +6,7 @@ mod frozen_gateway;
 mod kill9;
 mod late_messages;
 mod lent_files;
+mod nvme;
 mod one_writer_per_host;
 mod renamed_volume;
 mod resized_volume;
