@@ -181,6 +181,7 @@ pub struct Link {
     shown: Option<LoanProof>,
     /// The last logged reason for a failed attempt. Each reason is logged once.
     logged_reason: Option<String>,
+    is_silent: bool,
     /// For the destination of a migration.
     takeover: Option<Arc<Takeover>>,
     /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway
@@ -207,6 +208,7 @@ impl Link {
             loan: None,
             shown: None,
             logged_reason: None,
+            is_silent: false,
             takeover: None,
             hurried: false,
             hello,
@@ -217,6 +219,12 @@ impl Link {
     #[must_use]
     pub fn sharing(self, takeover: Option<Arc<Takeover>>) -> Self {
         Self { takeover, ..self }
+    }
+
+    /// Leaves it to the owner to log failures, because its clients have other paths.
+    #[must_use]
+    pub fn silent(self) -> Self {
+        Self { is_silent: true, ..self }
     }
 
     /// Whether the link carries requests.
@@ -609,7 +617,7 @@ impl Link {
     /// Logs why the volume is not served, once for each reason.
     fn tell(&mut self, why: &LinkDown, next: &Next, waiting: usize) {
         let reason = why.to_string();
-        if self.logged_reason.as_ref() == Some(&reason) {
+        if self.is_silent || self.logged_reason.as_ref() == Some(&reason) {
             return;
         }
 

@@ -258,6 +258,9 @@ impl Volumes {
         check_size(size, volume.block_size)?;
         self.context.meta_log.propose(Command::ResizeVolume { volume: volume.id, size }).await?;
         tracing::info!(%name, size, "volume resized");
+        // An NVMe host pauses while its portals show different sizes.
+        let export = self.context.meta_log.peek(|state| state.nvme().get(volume.id).cloned());
+        self.context.portals().wake(export.iter().flat_map(|it| it.addresses()));
         self.get(name).await
     }
 

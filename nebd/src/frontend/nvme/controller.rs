@@ -48,7 +48,7 @@ pub(super) struct Controller {
     pub(super) heard: Instant,
     /// The access that the host knows. `None` until it has had any.
     known: Option<Access>,
-    has_grown: bool,
+    has_new_size: bool,
     /// Notices that the host wants, and those that it has not got yet.
     wanted: u32,
     owed: u32,
@@ -69,7 +69,7 @@ impl Controller {
             keep_alive: connect.keep_alive,
             heard: now,
             known: access.is_optimized.then_some(access),
-            has_grown: false,
+            has_new_size: false,
             wanted: 0,
             owed: 0,
             event_requests: Vec::new(),
@@ -96,11 +96,16 @@ impl Controller {
     /// Returns false if the controller must end, because it has missed that it had no access.
     pub(super) fn access_changed(&mut self, access: Access) -> bool {
         self.owed |= ACCESS_NOTICE;
+        if access.is_optimized {
+            self.announce_size();
+        }
         !access.is_optimized || self.known.get_or_insert(access).changes + 1 >= access.changes
     }
 
-    pub(super) const fn namespace_grown(&mut self) {
-        self.has_grown = true;
+    /// Makes the host read the size again. Linux stops using a path when it reads another size at
+    /// another portal, and only this brings the path back.
+    pub(super) const fn announce_size(&mut self) {
+        self.has_new_size = true;
         self.owed |= NAMESPACE_NOTICE;
     }
 
@@ -202,7 +207,7 @@ impl Controller {
                 self.known = self.known.and(Some(access));
                 pages::access(access, command.dword(10) & 1 << 8 != 0)
             }
-            (CHANGED_NAMESPACES_LOG, _) if std::mem::take(&mut self.has_grown) => {
+            (CHANGED_NAMESPACES_LOG, _) if std::mem::take(&mut self.has_new_size) => {
                 NAMESPACE.to_le_bytes().into()
             }
             // Errors, health and firmware have nothing to tell.

@@ -20,7 +20,7 @@ use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use spline_export::nvme::{Report, Subsystem};
 use spline_link::{FEATURE_RING, Header, Hello, Identity, Message, Mode, VersionRange};
-use spline_types::{BlockOp, ByteRange, Completion, VolumeName};
+use spline_types::{BlockOp, ByteRange, Completion, Fault, VolumeName};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -196,7 +196,7 @@ impl Namespace {
 
         self.open_at.take_if(|at| *at <= now || wanted.is_none());
         if let (Some(id), None, None) = (wanted, &self.backend, self.open_at) {
-            let link = Some(Link::new(self.gateway.clone(), self.hello(id), now));
+            let link = Some(Link::new(self.gateway.clone(), self.hello(id), now).silent());
             self.backend =
                 Some(Backend::new(link, self.volume.to_string(), None, &self.poller, now)?);
         }
@@ -252,7 +252,13 @@ impl Namespace {
         let was_up = backend.is_up();
         // No request fails: the host repeats them elsewhere.
         let next = backend.fail(why, 0, now, &self.poller);
-        self.report.obstacle = format!("no link to the gateway: {why}");
+        // What follows a semicolon is advice about flags of other exports.
+        let mut obstacle = format!("no link to the gateway: {why}");
+        obstacle.truncate(obstacle.find(';').unwrap_or(obstacle.len()));
+        if was_up || self.report.obstacle != obstacle {
+            tracing::info!(volume = %self.volume, obstacle, "hosts wait, or use another portal");
+            self.report.obstacle = obstacle;
+        }
 
         if was_up {
             self.inflight.link_lost();
@@ -315,8 +321,11 @@ impl Namespace {
             self.stall_at = Some(now + STALL_AFTER);
 
             if let Completion::Failed(fault) = answer.completion {
-                self.report.failed_commands += 1;
-                self.metrics.log(fault);
+                // A host repeats a fenced command at another portal.
+                if fault != Fault::Fenced {
+                    self.report.failed_commands += 1;
+                    self.metrics.log(fault);
+                }
                 queues.complete(running.queue, running.task, Err(fault.into()));
             } else if let Some(range) = running.next_range().filter(|_| !running.is_orphan) {
                 self.inflight.admit_of(

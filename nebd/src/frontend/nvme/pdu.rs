@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn golden_header_with_padding() {
-        let mut sent = Vec::new();
+        let mut sent: Vec<u8> = Vec::new();
         let format = Format { digests: DATA_DIGEST, alignment: 7 };
         format.header(DATA_TO_HOST, [5, 0, 512, 0], 512, |bytes| sent.extend(bytes));
         let head = [7, 6, 24, 32, 0x24, 2, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 2];

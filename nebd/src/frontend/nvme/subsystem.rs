@@ -17,6 +17,7 @@ use anyhow::{Context, ensure};
 use rustix::event::epoll::EventFlags;
 use spline_export::nvme::{Report, Subsystem, SubsystemOrder};
 use spline_types::{BlockSize, VolumeName};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,9 @@ const QUEUES_MAX: usize = CONTROLLERS_MAX * (1 + IO_QUEUES_MAX as usize);
 const AREA_BYTES: usize = QUEUES_MAX * (IO_QUEUE_BYTES + DATA_BYTES_MAX);
 /// Time without IO after which memory is given back.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// Seconds after a growth at which it is announced. Another portal may learn of it later, and show
+/// the old size until then.
+const ANNOUNCE_AFTER: [u64; 4] = [0, 2, 10, 60];
 
 struct EventLoop {
     /// `None` until the first order.
@@ -40,6 +44,7 @@ struct EventLoop {
     namespace: Namespace,
     scratch: Vec<u8>,
     idle_at: Option<Instant>,
+    announce_at: VecDeque<Instant>,
     iteration: usize,
     now: Instant,
 }
@@ -66,6 +71,7 @@ pub fn run(gateway: PathBuf, volume: VolumeName) -> anyhow::Result<()> {
         poller,
         scratch: vec![0; SCRATCH_BYTES],
         idle_at: None,
+        announce_at: VecDeque::new(),
         iteration: 0,
         now: Instant::now(),
     };
@@ -104,6 +110,11 @@ impl EventLoop {
         let wanted = self.subsystem.as_ref().filter(|_| self.should_serve).map(|it| it.volume_id);
         self.namespace.tick(wanted, &mut self.queues, now)?;
 
+        if self.announce_at.front().is_some_and(|at| *at <= now) {
+            self.announce_at.pop_front();
+            self.queues.controllers.values_mut().for_each(Controller::announce_size);
+        }
+
         self.serve_queues();
         let sent = self.namespace.flush();
         self.unless_link_failed(sent)?;
@@ -118,7 +129,8 @@ impl EventLoop {
         if has_work || !self.namespace.sleep() {
             return Ok(Some(now));
         }
-        Ok([self.queues.deadline(), self.namespace.deadline(), self.idle_at]
+        let announce_at = self.announce_at.front().copied();
+        Ok([self.queues.deadline(), self.namespace.deadline(), self.idle_at, announce_at]
             .into_iter()
             .flatten()
             .min())
@@ -137,7 +149,7 @@ impl EventLoop {
                     controller.is_some_and(|it| !subsystem.allows(&it.host.nqn, queue.peer))
                 });
 
-                let size_bytes = self.subsystem.as_ref().map_or(0, |old| old.size_bytes);
+                let size_bytes = self.subsystem.as_ref().map_or(size, |old| old.size_bytes);
                 self.subsystem = Some(Subsystem { size_bytes, ..subsystem });
                 self.grow(size);
                 (self.should_serve, self.reported) = (serve, None);
@@ -166,7 +178,7 @@ impl EventLoop {
     fn grow(&mut self, size: u64) {
         if let Some(subsystem) = self.subsystem.as_mut().filter(|it| it.size_bytes < size) {
             subsystem.size_bytes = size;
-            self.queues.controllers.values_mut().for_each(Controller::namespace_grown);
+            self.announce_at = ANNOUNCE_AFTER.map(|it| self.now + Duration::from_secs(it)).into();
         }
     }
 

@@ -105,7 +105,12 @@ fn growth(cluster: &Cluster, Controller { admin, io }: &mut Controller) -> anyho
 
     assert_eq!(admin.complete(&mut [])?.result, 0x04_00_02);
     assert_eq!(admin.fetch(Command::new(6, &[0], 4096))?[..8], (1u64 << 21).to_le_bytes());
-    io.succeed(Command::io(1, (1 << 30) - 512, 512), &mut [1; 512]).map(drop)
+    io.succeed(Command::io(1, (1 << 30) - 512, 512), &mut [1; 512])?;
+
+    // Once more, for a host that has read the old size at another portal meanwhile.
+    admin.fetch(Command::log(0x04, 4096))?;
+    assert_eq!(admin.call(Command::new(0x0c, &[], 0), &mut [])?.result, 0x04_00_02);
+    Ok(())
 }
 
 fn strangers(cluster: &Cluster, path: &Path) -> anyhow::Result<()> {

@@ -11,8 +11,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// How long a poll waits for news. Nothing wakes it for a new size, a maintenance or the silence of
-/// another portal, so those take up to this long.
+/// How long a poll waits for news. Nothing wakes it for a maintenance or the silence of another
+/// portal, so those take up to this long.
 const HOLD: Duration = Duration::from_secs(1);
 /// The same for a portal that waits to leave.
 const HOLD_LEAVING: Duration = Duration::from_millis(100);
