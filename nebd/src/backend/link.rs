@@ -2,10 +2,10 @@
 //! for ever.
 //!
 //! Used by the event loop and by vhost workers; each has its own link. Requests of NBD clients
-//! travel over it through [`stream::ring_transport`](crate::frontend::stream::ring_transport), those of
-//! guests through [`vhost::ring_transport`](crate::frontend::vhost::ring_transport). If the gateway
-//! has lent the volume's file, the link carries no requests ([`lent_file`]). Must not know: NBD,
-//! virtio, requests.
+//! travel over it through [`stream::ring_transport`](crate::frontend::stream::ring_transport),
+//! those of guests through [`vhost::ring_transport`](crate::frontend::vhost::ring_transport). If
+//! the gateway has lent the volume's file, the link carries no requests ([`lent_file`]). Must not
+//! know: NBD, virtio, requests.
 //!
 //! `replay_before_new`: when a link is lost, its owner makes the in-flight table send all
 //! unanswered requests again, oldest first, before new ones.

@@ -2,8 +2,8 @@
 //! message.
 //!
 //! Called by [`link`](crate::backend::link) and by the NBD server
-//! ([`stream::socket_reader`](crate::frontend::stream::socket_reader)). Must not know: what the bytes
-//! mean.
+//! ([`stream::socket_reader`](crate::frontend::stream::socket_reader)). Must not know: what the
+//! bytes mean.
 
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};

@@ -66,6 +66,7 @@ const SIMULATED: &[&str] = &[
 const PAST_THE_SIMULATION: &[&str] = &["rustix", "rdtsc", "rdrand", "asm!", "quanta::"];
 /// Parts of the paths that the simulation does not reach, or where it is refused as by a kernel.
 const NOT_SIMULATED: &[&str] = &[
+    "cluster/nvme/",
     "/tests",
     "/examples/",
     "cluster/disk/src/uring_engine.rs",

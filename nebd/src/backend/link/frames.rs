@@ -1,8 +1,8 @@
 //! Frames without a payload over a link's socket, and a link's ring: the part that NBD clients'
 //! requests and guests' requests share.
 //!
-//! Used by `stream::ring_transport`, `vhost::ring_transport` and [`lent_file`](super::lent_file). Must
-//! not know: requests and their data.
+//! Used by `stream::ring_transport`, `vhost::ring_transport` and [`lent_file`](super::lent_file).
+//! Must not know: requests and their data.
 
 use super::{Link, LinkDown, not_ours};
 use crate::sys::poller::Poller;
