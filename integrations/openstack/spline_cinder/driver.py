@@ -2,6 +2,7 @@
 
 import ipaddress
 import logging
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, cast
@@ -21,6 +22,9 @@ from .transport import ApiError, Transport, unless_gone
 
 LOG = logging.getLogger(__name__)
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
+
+# Time for Cinder to store the host of an attachment, which it does after the driver has allowed it.
+STORE_SECONDS = 1
 
 Reference = Mapping[str, str]
 
@@ -129,8 +133,8 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
 
     def _create(self, volume: Volume, source: str | None) -> None:
         name, limits = self._name(volume), qos.limits(volume.volume_type_id)
-        self._api.create(name, volume.size * GIB, _pool(volume.host), source, MANAGED)
         try:
+            self._api.create(name, volume.size * GIB, _pool(volume.host), source, MANAGED)
             self._api.change(name, {"limits": limits})
         except ApiError:
             # Cinder tries another pool next, and forgets this one.
@@ -154,6 +158,15 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
         return True
 
     def delete_volume(self, volume: Volume) -> None:
+        # A manage that broke off may have renamed somebody's volume.
+        found = self._api.volume(self._name(volume))
+        if found and (
+            volume.status == "error_managing_deleting" or MANAGED.keys().isdisjoint(found["labels"])
+        ):
+            LOG.warning("the volume is not Cinder's, so it is kept: name=%s", found["name"])
+            self.unmanage(volume)
+            return
+
         try:
             self._api.unexport(self._name(volume))
             self._api.delete(self._name(volume))
@@ -241,6 +254,11 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
                 self._api.delete_snapshot(self._image_snapshot(volume))
             networks = self.configuration.spline_networks
             export = self._api.allow(self._name(volume), connector["nqn"], networks)
+
+            # Two detaches of one host at once each count the other, and leave it allowed.
+            if _is_first_attach(volume):
+                for nqn in {host["nqn"] for host in export["hosts"]} - {connector["nqn"]}:
+                    self._api.deny(self._name(volume), nqn)
         return connection.describe(export)
 
     def terminate_connection(
@@ -292,6 +310,7 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
             raise
 
     def unmanage(self, volume: Volume) -> None:
+        self._api.unexport(self._name(volume))
         self._api.delete_snapshot(self._image_snapshot(volume))
         with unless_gone():
             self._api.change(self._name(volume), {"labels": UNMANAGED})
@@ -381,8 +400,17 @@ def _may_write(volume: Volume, connector: Connector) -> bool:
     return connector.get("mode") != "ro" or not _is_read_only(volume)
 
 
+def _is_first_attach(volume: Volume) -> bool:
+    stored = _stored(volume)
+    return stored.status == "reserved" and len(stored.volume_attachment) == 1
+
+
 def _attachments(volume: Volume, nqn: str) -> int:
     """The number of a host's attachments, including one that is being deleted."""
+    stored = _stored(volume)
+    if stored.multiattach and not all(each.connector for each in stored.volume_attachment):
+        time.sleep(STORE_SECONDS)
+
     connectors = (each.connector or {} for each in _stored(volume).volume_attachment)
     return sum(connector.get("nqn") == nqn for connector in connectors)
 

@@ -7,6 +7,7 @@ class Volume(Protocol):
     id: str
     name: str
     host: str
+    status: str
     size: int  # GiB
     volume_type_id: str | None
     source_volid: str | None

@@ -56,7 +56,7 @@ class Transport:
         while True:
             at = self._current
             try:
-                return self._send(self._servers[at], method, path, body)
+                return self._send(self._servers[at], method, path, body, deadline)
             except (OSError, HTTPException, ValueError) as error:
                 self._current = (at + 1) % len(self._servers)
                 if time.monotonic() > deadline:
@@ -65,7 +65,9 @@ class Transport:
                     raise ApiError("unavailable", detail) from error
             time.sleep(PAUSE_SECONDS)
 
-    def _send(self, server: SplitResult, method: str, path: str, body: object) -> Any:
+    def _send(
+        self, server: SplitResult, method: str, path: str, body: object, deadline: float
+    ) -> Any:
         connection = (
             HTTPSConnection(server.netloc, timeout=CONNECT_SECONDS, context=self._tls)
             if server.scheme == "https"
@@ -74,7 +76,8 @@ class Transport:
         with closing(connection):
             text = None if body is None else json.dumps(body)
             connection.request(method, f"{server.path}/api/v1{path}", text, self._headers)
-            connection.sock.settimeout(ANSWER_SECONDS)
+            left = max(deadline - time.monotonic(), CONNECT_SECONDS)
+            connection.sock.settimeout(min(ANSWER_SECONDS, left))
             response = connection.getresponse()
             answer = response.read(ANSWER_BYTES_MAX)
 

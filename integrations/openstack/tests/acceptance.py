@@ -13,6 +13,7 @@ from cinder.volume import configuration
 from oslo_config import cfg
 
 from spline_cinder.driver import SplineDriver
+from spline_cinder.manageable import MANAGED
 from spline_cinder.options import OPTIONS
 
 from .cloud import HOST, Cloud, RefusedError
@@ -259,6 +260,14 @@ class Existing(TestCase):
             cloud.delete("volume", self.manage("volume", source, "error", host=f"{HOST}#default"))
             self.assertEqual(cluster.succeeds("volume", "info", source), "missing" not in source)
 
+    def test_a_manage_that_broke_off_deletes_nothing(self) -> None:
+        record = self.manage("volume", "cinder/missing", "error", host=f"{HOST}#default")
+        labels = (f"--label={key}={value}" for key, value in MANAGED.items())
+        cluster.spline("volume", "create", name(record), "1G", *labels)
+
+        cloud.delete("volume", record)
+        self.assertEqual(self.listed("volume", name(record)), (True, None))
+
 
 class Images(TestCase):
     def test_volumes_of_an_image_share_one_snapshot(self) -> None:
@@ -303,6 +312,15 @@ class Attachments(TestCase):
         detach(other)
         self.assertIsNone(export(volume))
         self.assertIsNone(info(volume)["session"])
+
+    def test_a_host_that_was_left_allowed_is_denied_at_the_next_attach(self) -> None:
+        volume = cloud.create("volume", size=1)
+        stale = ("--allow", connector("a")["nqn"], "--from", "127.0.0.0/8")
+        cluster.spline("nvme", "export", name(volume), *stale)
+
+        attachment = attach(volume, connector("b"))
+        self.assertEqual(hosts(volume), ["b"])
+        detach(attachment)
 
     def test_both_hosts_of_a_migration_get_one_namespace(self) -> None:
         volume = cloud.create("volume", size=1)
