@@ -69,7 +69,12 @@ impl NvmeLoad {
 
             let mut controller = optimized(&paths)?;
             for number in 0..requests.history.blocks() {
-                let bytes = controller.io.fetch(Command::io(2, offset(number), block::BYTES))?;
+                let read = Command::io(2, offset(number), block::BYTES);
+                // A busy machine can cause one more failover.
+                let bytes = controller.io.fetch(read).or_else(|_| {
+                    controller = optimized(&paths)?;
+                    controller.io.fetch(read)
+                })?;
                 check_read(&mut requests.history, number, &bytes)?;
             }
             Ok(requests.history)

@@ -20,7 +20,7 @@ use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use spline_export::nvme::{Report, Subsystem};
 use spline_link::{FEATURE_RING, Header, Hello, Identity, Message, Mode, VersionRange};
-use spline_types::{BlockOp, ByteRange, Completion, Fault, VolumeName};
+use spline_types::{BlockOp, ByteRange, Completion, Fault, OnUnavailable, VolumeName};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -85,6 +85,7 @@ pub(super) struct Namespace {
     open_at: Option<Instant>,
     close_at: Option<Instant>,
     stall_at: Option<Instant>,
+    stall_after: Duration,
     /// Hosts will repeat all that is in flight, so there is no access until it has ended.
     is_stalled: bool,
     metrics: Metrics,
@@ -112,6 +113,7 @@ impl Namespace {
             open_at: None,
             close_at: None,
             stall_at: None,
+            stall_after: STALL_AFTER,
             is_stalled: false,
             report: Report::default(),
         }
@@ -283,6 +285,11 @@ impl Namespace {
         {
             backend.attach(accepted.version, &self.poller)?;
             self.size = accepted.geometry.size;
+            self.stall_after = match accepted.on_unavailable {
+                OnUnavailable::Wait => STALL_AFTER,
+                // Or the host would never see the error.
+                OnUnavailable::FailAfter(limit) => STALL_AFTER + limit,
+            };
             self.set_access(self.close_at.is_none() && !self.is_stalled, queues);
         }
 
@@ -318,7 +325,7 @@ impl Namespace {
                 Outcome::Unknown => return Err(LinkDown::WrongAnswer(answer.id)),
             };
             self.orphans -= usize::from(running.is_orphan);
-            self.stall_at = Some(now + STALL_AFTER);
+            self.stall_at = Some(now + self.stall_after);
 
             if let Completion::Failed(fault) = answer.completion {
                 // A host repeats a fenced command at another portal.
@@ -377,7 +384,7 @@ impl Namespace {
         let fua = op.modifies() && op != BlockOp::Discard && task.command.dword(12) & 1 << 30 != 0;
         let mut running = Running { queue, task, op, rest, is_orphan: false };
         self.report.commands += 1;
-        self.stall_at.get_or_insert(now + STALL_AFTER);
+        self.stall_at.get_or_insert(now + self.stall_after);
         match running.next_range() {
             Some(range) => {
                 self.inflight.admit_of(queue.0 as u16, op, range, fua, running, now);

@@ -273,6 +273,19 @@ mod soak {
         Ok(())
     }
 
+    #[test]
+    fn a_long_fail_after_reaches_the_host() -> anyhow::Result<()> {
+        let (mut cluster, portal) = start("")?;
+        cluster.spline(&["volume", "create", "db", "64M", "--on-unavailable=fail-after:15"])?;
+        let mut controller = optimized(&nvme_load::export(&cluster, "db", &[portal.address])?)?;
+        let write = Command::io(1, 0, 512);
+        controller.io.succeed(write, &mut [1; 512])?;
+
+        cluster.chunkservers.iter_mut().try_for_each(spline_harness::Process::kill9)?;
+        assert_eq!(controller.io.call(write, &mut [2; 512])?.status, 0x06);
+        Ok(())
+    }
+
     /// Its host may have repeated its commands at the other portal meanwhile.
     #[test]
     fn a_controller_that_has_missed_a_failover_gets_no_access_back() -> anyhow::Result<()> {
