@@ -59,5 +59,7 @@ nvmet() {
 	spline nbd unmap "$device"
 }
 
-for target in nvmet portal portal nvmet; do $target; done
+for _ in 1 2 3; do
+	for target in nvmet portal portal nvmet; do $target; done
+done
 echo "result end"
