@@ -41,6 +41,8 @@ use prometheus_client::registry::Registry;
 use service::Service;
 use spline_process::unix_listener;
 use spline_raft::{Group, RaftHost};
+use spline_rpc::cluster_id::ClusterId;
+use spline_rpc::guard::Guard;
 use spline_rpc::metadata_leader::Failure;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -50,6 +52,7 @@ use storage::meta_log::MetaLog;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
+use tonic::service::Routes;
 
 /// How long a shutdown waits for requests in progress.
 const DRAIN_LIMIT: Duration = Duration::from_secs(2);
@@ -74,10 +77,20 @@ impl Mds {
     /// directory; if the raft log is missing although the tables exist.
     pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
         // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
-        Box::pin(Self::open(config, registry))
+        Box::pin(Self::open(config, registry, Service::router))
     }
 
-    async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
+    /// Starts without the gRPC services, so that the unit tests do not compile them a second time.
+    #[cfg(test)]
+    async fn start_without_services(config: Config) -> anyhow::Result<Self> {
+        Self::open(config, &mut Registry::default(), |_, _, _| Routes::default()).await
+    }
+
+    async fn open(
+        config: Config,
+        registry: &mut Registry,
+        router: fn(Service, &ClusterId, Guard) -> Routes,
+    ) -> anyhow::Result<Self> {
         config.check().map_err(anyhow::Error::msg)?;
         let listener = TcpListener::bind(config.listen).await.with_context(|| {
             format!("can not listen for metadata requests: listen={}", config.listen)
@@ -125,9 +138,9 @@ impl Mds {
 
         let id = identity.cluster.parse().map_err(anyhow::Error::msg)?;
         let guard = service::listener::guard(address, group.clone(), registry);
-        let router =
-            Service::new(Arc::clone(&leaderships), Arc::clone(&members), Arc::clone(&hosts))
-                .router(&id, guard);
+        let service =
+            Service::new(Arc::clone(&leaderships), Arc::clone(&members), Arc::clone(&hosts));
+        let router = router(service, &id, guard);
         let peers = service::listener::Peers {
             host: host.clone(),
             identity: identity.on_the_wire(),
@@ -223,7 +236,7 @@ mod tests {
             admin_socket: "".into(),
             ..Config::default()
         };
-        let mds = Mds::start(config(), &mut Registry::default()).await.expect("starts");
+        let mds = Mds::start_without_services(config()).await.expect("starts");
         assert!(tokio::time::timeout(2 * TICK, mds.failed()).await.is_err(), "all is well");
         // A newer version may have written this to the log. It can not be applied, so the group
         // stops.
@@ -234,8 +247,7 @@ mod tests {
             tokio::time::timeout(Duration::from_secs(30), mds.failed()).await.expect("is told");
         assert!(why.starts_with("metadata group has stopped: ") && why.contains("999"), "{why}");
         mds.shutdown().await;
-        let refused =
-            Mds::start(config(), &mut Registry::default()).await.err().expect("can not start");
+        let refused = Mds::start_without_services(config()).await.err().expect("can not start");
         assert!(format!("{refused:#}").contains("999"), "{refused:#}");
     }
 }

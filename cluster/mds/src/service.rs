@@ -42,8 +42,9 @@ use spline_types::VolumeName;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
-use tonic::{Response, Status};
+use tonic::{Extensions, Response, Status};
 
 /// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its
 /// sender leads.
@@ -164,22 +165,33 @@ impl Service {
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<Response<T>, Status> {
         let start = Instant::now();
-        let result = work.await;
-        let code = result.as_ref().map_or_else(|refusal| refusal.kind.name(), |_| "ok");
-        self.leaderships.metrics.request(method, code, start.elapsed());
-        let respond = |message| {
-            let mut response = Response::new(message);
-            metadata_leader::name_servers(response.metadata_mut(), &self.members.addresses());
-            response
-        };
-        result.map(respond).map_err(|refusal| {
-            if refusal.kind == RefusalKind::Internal {
-                tracing::error!(method, %refusal, "request failed");
-            } else {
-                tracing::debug!(method, %refusal, "request refused");
+        // This function is compiled once for each handler, so the rest has no type parameters.
+        match work.await {
+            Ok(message) => {
+                let metadata = self.answered(method, start.elapsed());
+                Ok(Response::from_parts(metadata, message, Extensions::new()))
             }
-            Status::from(refusal)
-        })
+            Err(refusal) => Err(self.refused(method, start.elapsed(), refusal)),
+        }
+    }
+
+    /// Counts a request that has succeeded, and returns the headers of its answer.
+    fn answered(&self, method: &'static str, took: Duration) -> MetadataMap {
+        self.leaderships.metrics.request(method, "ok", took);
+        let mut metadata = MetadataMap::new();
+        metadata_leader::name_servers(&mut metadata, &self.members.addresses());
+        metadata
+    }
+
+    /// Counts and logs a request that was refused.
+    fn refused(&self, method: &'static str, took: Duration, refusal: Refusal) -> Status {
+        self.leaderships.metrics.request(method, refusal.kind.name(), took);
+        if refusal.kind == RefusalKind::Internal {
+            tracing::error!(method, %refusal, "request failed");
+        } else {
+            tracing::debug!(method, %refusal, "request refused");
+        }
+        refusal.into()
     }
 }
 

@@ -290,10 +290,8 @@ mod tests {
         trust.store(&own.expect("made")).expect("stored");
         trust.set_servers(&["one:6700".into()]).expect("stored");
 
-        let refused = crate::Mds::start(config.clone(), &mut Registry::default())
-            .await
-            .err()
-            .expect("does not start");
+        let refused =
+            crate::Mds::start_without_services(config.clone()).await.err().expect("does not start");
         let remedy =
             r#"spline host add two --role mds and its line here, and set join = ["one:6700"]"#;
         assert!(refused.to_string().contains(remedy), "{refused:#}");
@@ -326,10 +324,8 @@ mod tests {
             futures_util::FutureExt::now_or_never(&mut restoring).is_none(),
             "it waits for chunkservers"
         );
-        let refused = crate::Mds::start(config.clone(), &mut Registry::default())
-            .await
-            .err()
-            .expect("does not start");
+        let refused =
+            crate::Mds::start_without_services(config.clone()).await.err().expect("does not start");
         assert!(refused.to_string().contains("a restore"), "{refused:#}");
         assert!(!dir.path().join(TABLES).exists());
     }

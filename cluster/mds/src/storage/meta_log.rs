@@ -2,6 +2,9 @@
 //!
 //! Called by the operations ([`crate::ops::volume`], [`crate::ops::session`],
 //! [`crate::ops::chunkservers`]). Must never know: what commands mean, who requests them.
+//!
+//! The futures that reach into Raft are boxed. Otherwise the compiler proves again for each
+//! operation and each handler that all of openraft's futures are `Send`.
 
 use crate::state::MetaState;
 use crate::state::command::{Command, Outcome};
@@ -11,6 +14,7 @@ use crate::storage::state_machine::SharedState;
 use crate::storage::tables::Store;
 use crate::storage::voters::Voters;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use spline_raft::{Group, LogCommand, ProposeError, ReadLease};
 use spline_types::ClusterLevel;
 use std::sync::Arc;
@@ -89,10 +93,12 @@ impl MetaLog {
         Some(Voters::of(&self.group)).filter(|voters| voters.all.len() > 1)?.warning()
     }
 
-    async fn lease(&self) -> Result<ReadLease, ProposeError> {
-        tokio::time::timeout(LEASE_LIMIT, self.group.read_lease())
-            .await
-            .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+    fn lease(&self) -> BoxFuture<'_, Result<ReadLease, ProposeError>> {
+        Box::pin(async {
+            tokio::time::timeout(LEASE_LIMIT, self.group.read_lease())
+                .await
+                .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+        })
     }
 
     async fn until_deposed(&self) {
@@ -110,7 +116,11 @@ impl MetaLog {
     /// # Errors
     /// The refusal of `apply`; `Unavailable` if this server does not lead or the outcome is
     /// unknown; `NoSpace` if the log is full.
-    pub(crate) async fn propose(&self, command: Command) -> Outcome {
+    pub(crate) fn propose(&self, command: Command) -> BoxFuture<'_, Outcome> {
+        Box::pin(self.log_and_apply(command))
+    }
+
+    async fn log_and_apply(&self, command: Command) -> Outcome {
         let level = self.level.get();
         let command = audited_call::carry(command, level);
         let logged = LogCommand::new(Bytes::from(command.encode(level)), Bytes::new());
