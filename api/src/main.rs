@@ -13,7 +13,8 @@ use std::process::ExitCode;
 
 /// HTTP API and web console of a Spline cluster. It keeps no state; run one or more
 #[derive(Parser)]
-#[command(name = "spline-api", version, after_help = EXAMPLE)]
+#[command(name = "spline-api", after_help = EXAMPLE)]
+#[command(version = spline_process::build!().text())]
 struct Flags {
     #[command(flatten)]
     common: CommonFlags,

@@ -23,6 +23,7 @@ mod volume_names;
 
 use crate::commands::block_on;
 use clap::CommandFactory;
+use spline_process::version::Build;
 use spline_process::{VERSION, environment};
 use std::process::ExitCode;
 use ui::output::{Output, WrongUsage};
@@ -32,7 +33,7 @@ const WRONG_USAGE: u8 = 2;
 
 /// Parses the command line and runs the command. Returns the exit status: 0 success, 1 failure, 2
 /// wrong usage, or one of `ui::exit_status`.
-pub fn main() -> ExitCode {
+pub fn main(build: Build) -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     if let [_, first, rest @ ..] = &arguments[..]
         && first == commands::manual::NAME
@@ -46,13 +47,14 @@ pub fn main() -> ExitCode {
         .iter()
         .take_while(|argument| *argument != "--")
         .any(|argument| argument == "--json");
-    let cli: args::Cli = match environment::parse_from(arguments) {
+    let command = args::Cli::command().version(build.text());
+    let cli: args::Cli = match environment::parse_with(command, arguments) {
         Ok(cli) => cli,
         Err(error) => return refuse(&error, json),
     };
     let output = Output { json: cli.global.json };
     let tells_why = tells_why(&cli.command);
-    match run(cli, output) {
+    match run(cli, build, output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<commands::cluster::NotServing>() => {
             ExitCode::from(commands::cluster::NOT_SERVING)
@@ -103,7 +105,7 @@ fn refuse(error: &clap::Error, json: bool) -> ExitCode {
     u8::try_from(error.exit_code()).unwrap_or(WRONG_USAGE).into()
 }
 
-fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
+fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
     let mds = || mds_addresses::prepare(&cli.global);
     if let Some(volume) = exported(&cli.command) {
         transfer::warn_unless_raw(volume, output);
@@ -152,8 +154,10 @@ fn run(cli: args::Cli, output: Output) -> anyhow::Result<()> {
         args::Command::Export(command) => commands::export::run(command, output),
         args::Command::Libvirt(command) => commands::libvirt::run(command, output),
         args::Command::Dev(args) => commands::dev::run(&args, output),
-        args::Command::Version => output
-            .print(&serde_json::json!({ "version": VERSION }), |_| format!("spline {VERSION}")),
+        args::Command::Version => {
+            let json = serde_json::json!({ "version": VERSION, "commit": build.commit });
+            output.print(&json, |_| format!("spline {}", build.text()))
+        }
         args::Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut args::Cli::command(), "spline", &mut script);

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    spline::main()
+    spline::main(spline_process::build!())
 }

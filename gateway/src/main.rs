@@ -15,7 +15,7 @@ use std::process::ExitCode;
 #[derive(Parser)]
 #[command(
     name = "spline-gateway",
-    version,
+    version = spline_process::build!().text(),
     after_help = "Example:\n  \
                   spline-gateway --link-socket /run/spline/gateway.sock --mds 10.0.0.1:6700 --mds \
                   10.0.0.2:6700\n  \

@@ -32,7 +32,7 @@ const WAITER_STACK_BYTES: usize = 256 << 10;
 #[derive(Parser)]
 #[command(
     name = "spline-nebd",
-    version,
+    version = spline_process::build!().text(),
     after_help = "The flags describe one export; a config file may hold several.\n\n\
                   Examples:\n  \
                   spline-nebd --volume disk0 --listen-unix /run/spline/disk0.sock\n  \

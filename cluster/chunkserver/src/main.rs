@@ -16,7 +16,8 @@ use tokio::net::UnixStream;
 
 /// Chunkserver of a Spline cluster: one per disk
 #[derive(Parser)]
-#[command(name = "spline-chunkserver", version, after_help = EXAMPLE)]
+#[command(name = "spline-chunkserver", after_help = EXAMPLE)]
+#[command(version = spline_process::build!().text())]
 struct Flags {
     #[command(flatten)]
     common: CommonFlags,

@@ -21,7 +21,8 @@ const RETIRED: u8 = 4;
 
 /// Metadata server of a Spline cluster: volumes, sessions, placement
 #[derive(Parser)]
-#[command(name = "spline-mds", version, after_help = EXAMPLE)]
+#[command(name = "spline-mds", after_help = EXAMPLE)]
+#[command(version = spline_process::build!().text())]
 struct Flags {
     #[command(flatten)]
     common: CommonFlags,

@@ -15,7 +15,8 @@ use std::process::ExitCode;
 /// Portal of a Spline cluster: serves exported volumes by NVMe over TCP. It keeps no state; run
 /// one beside the gateway on two or more hosts
 #[derive(Parser)]
-#[command(name = "spline-nvme", version, after_help = EXAMPLE)]
+#[command(name = "spline-nvme", after_help = EXAMPLE)]
+#[command(version = spline_process::build!().text())]
 struct Flags {
     #[command(flatten)]
     common: CommonFlags,

@@ -15,7 +15,8 @@ use std::process::ExitCode;
 /// Worker of a Spline cluster: flattens clones, makes backups and reads them. It keeps no state;
 /// run one or more
 #[derive(Parser)]
-#[command(name = "spline-worker", version, after_help = EXAMPLE)]
+#[command(name = "spline-worker", after_help = EXAMPLE)]
+#[command(version = spline_process::build!().text())]
 struct Flags {
     #[command(flatten)]
     common: CommonFlags,

@@ -26,8 +26,19 @@ pub fn parse<T: Parser>() -> T {
 pub fn parse_from<T: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
+    parse_with(T::command(), arguments)
+}
+
+/// Like [`parse_from`], with the command of `T` as the caller has changed it.
+///
+/// # Errors
+/// As [`parse_from`].
+pub fn parse_with<T: Parser>(
+    command: Command,
+    arguments: impl IntoIterator<Item = OsString>,
+) -> Result<T, clap::Error> {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    let mut command = without(T::command(), &is_empty);
+    let mut command = without(command, &is_empty);
     let matches = command.try_get_matches_from_mut(arguments)?;
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }

@@ -10,7 +10,8 @@
 //! [`logs`] → [`open_files`] → [`socket_activation`] → [`unix_listener`] → [`metrics`] →
 //! [`readiness`] → [`watchdog`] → [`signals`]. A process that replaces another one uses
 //! [`standard_streams`]. [`resource_shortage`] explains errors of the system, [`allocator`]
-//! configures the allocator, [`text_decoder`] decodes the files that people type.
+//! configures the allocator, [`text_decoder`] decodes the files that people type, and [`version`]
+//! names the build.
 
 #![deny(unsafe_code)]
 
@@ -28,9 +29,8 @@ pub mod socket_activation;
 pub mod standard_streams;
 pub mod text_decoder;
 pub mod unix_listener;
+pub mod version;
 pub mod watchdog;
 
 pub use flags::CommonFlags;
-
-/// The version that every process reports: that of the workspace.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub use version::VERSION;

@@ -15,7 +15,8 @@ const NAME: &str = "spline-nbds";
 
 /// Serves this host's NBD exports over TLS, to the clients of `spline nbd client add`
 #[derive(Parser, Debug)]
-#[command(name = NAME, version, after_help = "Examples:\n  \
+#[command(version = spline_process::build!().text())]
+#[command(name = NAME, after_help = "Examples:\n  \
                                               systemctl enable --now spline-nbds.socket\n  \
                                               spline-nbds --listen 0.0.0.0:10809")]
 struct Flags {

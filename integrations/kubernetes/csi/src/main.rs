@@ -40,7 +40,8 @@ const EXAMPLE: &str = "Example:\n  \
 
 /// Spline's CSI driver, and the other programs that its Helm chart runs
 #[derive(Parser)]
-#[command(name = "spline-csi", version, after_help = EXAMPLE)]
+#[command(name = "spline-csi", after_help = EXAMPLE)]
+#[command(version = spline_process::build!().text())]
 struct Flags {
     /// Log one JSON object per line instead of text
     #[arg(long, global = true)]

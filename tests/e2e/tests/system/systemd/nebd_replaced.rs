@@ -28,7 +28,7 @@ const WAYS: [(&str, &[&str]); 2] = [
 fn running(machine: &Machine) -> anyhow::Result<String> {
     let program = format!("/proc/{}/exe", host::main_pid(machine, NEBD)?);
     let said = machine.run(&program, &["--version"])?;
-    said.split_whitespace().last().map(str::to_owned).context("a version")
+    said.split_whitespace().nth(1).map(str::to_owned).context("a version")
 }
 
 #[test]
