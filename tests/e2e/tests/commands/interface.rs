@@ -110,6 +110,21 @@ fn commands_and_flags_stay() -> Result<()> {
     ensure_pinned("commands.txt", &names)
 }
 
+/// `make` gives the compiler and the tests the same `SPLINE_COMMIT`.
+#[test]
+fn each_program_names_its_version_and_commit() -> Result<()> {
+    let commit = std::env::var("SPLINE_COMMIT").ok().filter(|commit| !commit.is_empty());
+    for program in PROGRAMS.into_iter().chain(["spline-csi"]) {
+        let said = tool::run(Command::new(binaries::find(program)?).arg("--version"))?;
+        let words = Vec::from_iter(said.split_whitespace());
+        ensure!(words.starts_with(&[program, env!("CARGO_PKG_VERSION")]), "{said}");
+        if let Some(commit) = &commit {
+            ensure!(words[2..] == [format!("({commit})")], "commit={commit} said={said}");
+        }
+    }
+    Ok(())
+}
+
 /// The tests of `manual` show that the pages name just the settings and metrics that the programs
 /// have.
 #[test]
@@ -213,6 +228,7 @@ fn json_fields_stay() -> Result<()> {
         ("mds status", ""),
         ("host ls", ""),
         ("audit", ""),
+        ("version", ""),
         ("token add", "t --role viewer"),
         ("token ls", ""),
         ("token rm", "t"),
@@ -222,6 +238,18 @@ fn json_fields_stay() -> Result<()> {
         add_fields(command, &dev.spline(&words).with_context(|| command.to_owned())?, &mut names);
     }
     ensure_pinned("json.txt", &names)
+}
+
+/// A test of `api` shows that the file describes just the routes that are served.
+#[test]
+fn routes_stay() -> Result<()> {
+    let description: Value = serde_json::from_slice(&fs::read(root().join("api/openapi.json"))?)?;
+    let mut names = Names::new();
+    for (path, methods) in description["paths"].as_object().context("no paths")? {
+        let methods = methods.as_object().context("no methods")?.keys();
+        names.extend(methods.map(|method| format!("route {} {path}", method.to_uppercase())));
+    }
+    ensure_pinned("routes.txt", &names)
 }
 
 #[test]

@@ -18,21 +18,23 @@
 //!
 //! d05b7a7 has level 3 and is closed. Its archive also has the keys of its host in `trust`, which
 //! serve nothing else, and a backup store in `store`. Its list has size and SHA-256 of volumes, of
-//! snapshots, and of backups (`backup:NAME`).
+//! snapshots, and of backups (`backup:NAME`). f350413f, release 0.1.0, has level 5 and the same
+//! layout, with a wrapping key in `keys`.
 //!
 //! Later builds connect to the addresses in an archive at first, so new archives should use
 //! loopback addresses that nothing else uses.
 
 use anyhow::{Context, ensure};
+use serde_json::json;
 use spline_fault::block;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::tool::Tool;
 use spline_harness::vhost::{DeviceOptions, VhostExport};
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
-use spline_harness::{Cluster, Export, Shape, cluster, wait_until};
+use spline_harness::{Cluster, Export, Process, Shape, cluster, wait_until};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A release with each set of formats, oldest first.
 const RELEASES: [&str; 4] = ["8c08398", "849f11a", "688561f", "3d88c48"];
@@ -105,11 +107,10 @@ fn block_bytes(cluster: &Cluster, volume: &str) -> anyhow::Result<u64> {
 }
 
 fn opens_whole(release: &str) -> anyhow::Result<()> {
-    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
-    let data = Some(files.join(format!("{release}.tar.gz")));
+    let data = Some(released(&format!("{release}.tar.gz")));
     let cluster = Cluster::start_as(&Shape { data, lease: "2s", ..Shape::default() })?;
 
-    let expected = std::fs::read_to_string(files.join(format!("{release}.expected")))?;
+    let expected = std::fs::read_to_string(released(&format!("{release}.expected")))?;
     let listed = cluster.spline(&["volume", "ls"])?;
     let names = listed.as_array().context("a list")?.iter().map(|volume| volume["name"].as_str());
     ensure!(
@@ -195,21 +196,26 @@ fn reads_as(cluster: &Cluster, name: &str, bytes: &str, sha256: &str) -> anyhow:
     Ok(std::fs::remove_file(&file)?)
 }
 
-#[test]
-fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> {
-    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
-    let cluster =
-        Cluster::start_as(&Shape { data: Some(files.join("d05b7a7.tar.gz")), ..Shape::default() })?;
-    let _worker = cluster.start_worker("")?;
+fn released(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(file)
+}
+
+/// Starts the cluster of an archive that has a store, with a worker and that store.
+fn start_with_store(release: &str) -> anyhow::Result<(Cluster, Process)> {
+    let data = Some(released(&format!("{release}.tar.gz")));
+    let cluster = Cluster::start_as(&Shape { data, ..Shape::default() })?.with_key_dir()?;
+    let worker = cluster.start_worker("")?;
     let store = cluster.dir().join("store");
     wait_until("a worker to test the store", cluster::START_LIMIT, || {
         cluster.spline(&["backup", "store", "add", "moved", &store.to_string_lossy()]).map(Some)
     })?;
-    // Where the store was when the archive was made.
-    cluster.spline(&["backup", "store", "rm", "local"])?;
+    Ok((cluster, worker))
+}
 
+/// Compares each volume, snapshot and backup of the release's list.
+fn all_reads_as_listed(cluster: &Cluster, release: &str) -> anyhow::Result<()> {
     let backups = cluster.spline(&["backup", "ls"])?;
-    for line in std::fs::read_to_string(files.join("d05b7a7.expected"))?.lines() {
+    for line in std::fs::read_to_string(released(&format!("{release}.expected")))?.lines() {
         let [mut name, bytes, sha256] = line.split(' ').collect::<Vec<_>>()[..] else {
             anyhow::bail!("not name, bytes, digest: {line:?}");
         };
@@ -222,8 +228,45 @@ fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> 
             cluster.spline(&["backup", "restore", id, backup, "--lazy"])?;
             name = backup;
         }
-        reads_as(&cluster, name, bytes, sha256)?;
+        reads_as(cluster, name, bytes, sha256)?;
     }
+    Ok(())
+}
+
+#[test]
+fn volumes_keys_and_backups_of_f350413f_are_complete() -> anyhow::Result<()> {
+    let (cluster, _worker) = start_with_store("f350413f")?;
+    all_reads_as_listed(&cluster, "f350413f")?;
+
+    for (command, field, expected) in [
+        ("cluster status", "/level", json!(5)),
+        ("volume info base", "/labels/env", json!("prod")),
+        ("volume info base", "/protected", json!(true)),
+        ("volume info rolled", "/limits/iops", json!(5000)),
+        ("volume info secret-clone", "/key", json!("main")),
+        ("volume info third", "/key", json!("main")),
+        ("snapshot schedule", "/0/rule", json!("every day at 03:00 keep 2 daily")),
+        ("quota ls", "/0/prefix", json!("team-a/")),
+        ("quota ls", "/0/max_bytes", json!(1 << 30)),
+        ("token ls", "/0/name", json!("look")),
+        ("token ls", "/0/role", json!("viewer")),
+    ] {
+        let said = cluster.spline(&Vec::from_iter(command.split(' ')))?;
+        ensure!(said.pointer(field) == Some(&expected), "{command}: {field}!={expected} in {said}");
+    }
+
+    cluster.spline(&["backup", "create", "secret"])?;
+    cluster.spline(&["backup", "sweep"])?;
+    cluster.spline(&["backup", "verify"]).map(drop)
+}
+
+#[test]
+fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> {
+    let (cluster, _worker) = start_with_store("d05b7a7")?;
+    // Where the store was when the archive was made.
+    cluster.spline(&["backup", "store", "rm", "local"])?;
+
+    all_reads_as_listed(&cluster, "d05b7a7")?;
     ensure!(
         cluster.spline(&["cluster", "status"])?["level"] == 3,
         "the level has changed by itself"
