@@ -10,6 +10,7 @@ use spline_conformance::raw::{
 
 const WITH_DATA: [u32; 4] = [opt::INFO, opt::GO, opt::LIST_META_CONTEXT, opt::SET_META_CONTEXT];
 const UNKNOWN: [u32; 5] = [0, 4, 12, 12_345, u32::MAX];
+const OPTIONS_AT_ONCE: usize = 200;
 
 #[test]
 fn no_data_where_some_must_be() -> anyhow::Result<()> {
@@ -49,8 +50,6 @@ fn data_where_none_may_be() -> anyhow::Result<()> {
 fn lengths_inside_the_data_that_do_not_fit() -> anyhow::Result<()> {
     play(|fixture| {
         let name = fixture.name();
-        let mut raw = Raw::haggling(fixture.socket())?;
-        raw.expect(opt::STRUCTURED_REPLY, &[], &[rep::ACK])?;
         let (info, contexts) = (info_data(name, &[1, 3]), context_data(name, &[BASE_ALLOCATION]));
         for (options, good) in [(&WITH_DATA[..2], &info), (&WITH_DATA[2..], &contexts)] {
             let patched = |at: usize, count: u32| {
@@ -67,15 +66,23 @@ fn lengths_inside_the_data_that_do_not_fit() -> anyhow::Result<()> {
             bad.extend([2, 1 << 16, 1 << 31, u32::MAX].map(|count| patched(4 + name.len(), count)));
             // Truncated at any point.
             bad.extend((0..good.len()).map(|end| good[..end].to_vec()));
-            for (option, data) in
-                options.iter().flat_map(|option| bad.iter().map(move |data| (*option, data)))
+
+            // The name is a path of any length, and nebd limits the options of a connection.
+            for (&option, some) in options
+                .iter()
+                .flat_map(|option| bad.chunks(OPTIONS_AT_ONCE).map(move |some| (option, some)))
             {
-                let reply = raw.expect(option, data, &[rep::ERR_INVALID]);
-                ensure!(reply.is_ok(), "option={option} data={data:?}: {reply:?}");
+                let mut raw = Raw::haggling(fixture.socket())?;
+                raw.expect(opt::STRUCTURED_REPLY, &[], &[rep::ACK])?;
+                for data in some {
+                    let reply = raw.expect(option, data, &[rep::ERR_INVALID]);
+                    ensure!(reply.is_ok(), "option={option} data={data:?}: {reply:?}");
+                }
+                raw.expect(opt::SET_META_CONTEXT, &contexts, &[rep::META_CONTEXT, rep::ACK])?;
+                raw.go(name, &[])?;
             }
         }
-        raw.expect(opt::SET_META_CONTEXT, &contexts, &[rep::META_CONTEXT, rep::ACK])?;
-        raw.go(name, &[]).map(drop)
+        Ok(())
     })
 }
 
