@@ -42,10 +42,12 @@ const MASTER_BOOT_RECORD: [u8; 0x32] = [
     0, 0, 0, 0, 0, 0, 0, 0,       // from this sector
 ];
 
-/// Loaded at 0x7e00. Writes the text after it to the serial port.
+/// Loaded at 0x7e00. Writes the text after it to the serial port. The BIOS writes the rest of its
+/// own output there from the timer's interrupt, which would split the text.
 #[rustfmt::skip]
-const BOOT_SECTOR: [u8; 15] = [
-    0xbe, 0x0f, 0x7e, // mov si, 0x7e0f
+const BOOT_SECTOR: [u8; 16] = [
+    0xfa,             // cli
+    0xbe, 0x10, 0x7e, // mov si, 0x7e10
     0xba, 0xf8, 0x03, // mov dx, 0x3f8
     0xac,             // next: lodsb
     0xee,             // out dx, al
