@@ -14,6 +14,7 @@ use crate::tool::Tool;
 use crate::{binaries, metrics, ports, tool, wait_until};
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -78,7 +79,7 @@ pub struct Shape {
     pub wired: bool,
     /// The first chunkserver advertises an address where nobody listens.
     pub astray: bool,
-    /// Chunkservers report, and count as down, after the default times instead of shorter ones.
+    /// Chunkservers report, and count as down or as stalled, after the default times.
     pub default_times: bool,
     /// Number of metadata servers; `None`: one. The others join when everything else runs.
     pub metadata_servers: Option<usize>,
@@ -89,6 +90,8 @@ pub struct Shape {
     /// Directory with the binaries of another build, with which the first servers, the gateway and
     /// all nebds start.
     pub build: Option<PathBuf>,
+    /// Settings that this other build refuses. The configs lack them for the first start only.
+    pub unknown_to_build: &'static [&'static str],
 }
 
 impl Cluster {
@@ -181,14 +184,34 @@ impl Cluster {
             all.for_each(|process| process.install(build));
         }
 
-        cluster.mds.start()?;
-        cluster.chunkservers.iter_mut().try_for_each(Process::start)?;
-        cluster.gateway.start()?;
-        cluster.wait_until_led()?;
+        cluster.start_without(shape.unknown_to_build)?;
         if let Some(count) = shape.metadata_servers {
             cluster.grow_metadata(count)?;
         }
         Ok(cluster)
+    }
+
+    /// Starts all processes without some of their settings, and waits until they serve.
+    fn start_without(&mut self, settings: &[&str]) -> anyhow::Result<()> {
+        let is_known = |line: &&str| !settings.iter().any(|setting| line.starts_with(setting));
+        let mut configs = BTreeMap::new();
+        for process in [&self.mds, &self.gateway].into_iter().chain(&self.chunkservers) {
+            let path = self.dir().join(format!("{}.toml", process.name()));
+            let text = std::fs::read_to_string(&path)?;
+            std::fs::write(&path, String::from_iter(text.split_inclusive('\n').filter(is_known)))?;
+            configs.insert(path, text);
+        }
+
+        self.mds.start()?;
+        self.chunkservers.iter_mut().try_for_each(Process::start)?;
+        self.gateway.start()?;
+        self.wait_until_led()?;
+
+        if !settings.is_empty() {
+            wait_until("the gateway", START_LIMIT, || Ok(Some(self.gateway_socket().metadata()?)))?;
+            configs.iter().try_for_each(|(path, text)| std::fs::write(path, text))?;
+        }
+        Ok(())
     }
 
     /// Starts one more chunkserver, in a zone of its own. Returns its index in

@@ -1,12 +1,13 @@
-//! Rehearses the rolling upgrade from the last released build to this one, and the way back, while
-//! clients verify their data. In each mixed state it kills leaders and replaces a disk, so that
-//! members change and replicas are copied from one build to the other.
+//! Rehearses the rolling upgrade from a released build to this one, and the way back, while clients
+//! verify their data. In each mixed state it kills leaders and replaces a disk, so that members
+//! change and replicas are copied from one build to the other. A build of level 0 is upgraded with
+//! all servers stopped.
 //!
-//! Called by `make upgrade`, with the directory of the released binaries. It is a program, not a
-//! test of cargo, because it can not run without them. Knows: the harness, the procedure in the
-//! docs. Must never know: the libraries of the processes.
+//! Called by `make upgrade`, with the directory and the level of the released binaries. It is a
+//! program, not a test of cargo, because it can not run without them. Knows: the harness, the
+//! procedure in the docs. Must never know: the libraries of the processes.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
@@ -15,12 +16,17 @@ use spline_fault::operator::{
 };
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Process, Shape, Tool, binaries};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// The newest level that the released build knows.
-const RELEASED_LEVEL: u64 = 3;
-/// That of this build.
+const USAGE: &str = "usage: spline-upgrade DIR LEVEL, see make upgrade";
+/// The newest level that this build knows.
 const NEWEST_LEVEL: u64 = 5;
+/// Builds that know this level give a new cluster their newest level. Older builds give it level 0.
+const FOUNDS_AT_NEWEST: u64 = 4;
+/// From this level on, a schedule may have months.
+const MONTHLY_LEVEL: u64 = 4;
+/// Settings of the harness that are younger than level 0.
+const UNKNOWN_AT_LEVEL_0: [&str; 2] = ["admin_socket", "scrub_rate"];
 /// So little log that new replicas need a snapshot.
 const CONFIG: &str = "checkpoint_log = \"256K\"\n";
 /// After so many answers, the logs have lost their beginnings.
@@ -38,52 +44,38 @@ struct Rehearsal<'a> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let old = PathBuf::from(
-        std::env::args_os().nth(1).context("usage: spline-upgrade DIR, see make upgrade")?,
-    );
+    let [old, known] = &Vec::from_iter(std::env::args().skip(1))[..] else { bail!(USAGE) };
+    let known: u64 = known.parse().context(USAGE)?;
     ensure!(
-        old.join("spline-mds").is_file(),
-        "no released build, run make released: dir={}",
-        old.display()
+        Path::new(old).join("spline-mds").is_file(),
+        "no released build, run make released: dir={old}"
     );
-    let (old, new) = (old.canonicalize()?, binaries::find("spline")?.canonicalize()?);
+    let (old, new) = (Path::new(old).canonicalize()?, binaries::find("spline")?.canonicalize()?);
+    let new = new.parent().context("a directory")?;
+    ensure!(version(&old)? != version(new)?, "this build, not a release: dir={}", old.display());
     Process::adopt_orphans()?;
 
     // The usual level first: most faults show there too.
-    for level in [RELEASED_LEVEL, 0] {
+    let levels = if (1..FOUNDS_AT_NEWEST).contains(&known) { vec![known, 0] } else { vec![known] };
+    for level in levels {
         println!("a cluster of the released build at level {level}");
-        let shape = Shape {
-            build: Some(old.clone()),
-            copysets: Some(3),
-            chunkserver_config: CONFIG,
-            ..Shape::default()
-        };
-        let cluster = Cluster::start_as(&shape)?;
-        let known = &insist(&cluster, &["cluster", "status"])?["newest_level"];
-        ensure!(
-            *known == RELEASED_LEVEL,
-            "not the released build: dir={} newest_level={known}",
-            old.display()
-        );
-        let worker = (level > 0).then(|| old_worker(&cluster, &old)).transpose()?;
-        let clients = Clients::start(&cluster, level)?;
-        clients.steady.wait_for_progress(PURGED_AFTER)?;
-        let mut run = Rehearsal {
-            clients,
-            worker,
-            cluster,
-            old: &old,
-            new: new.parent().context("a directory")?,
-        };
-        run.there_and_back()
-            .and_then(|()| run.for_good(level))
-            .with_context(|| run.cluster.logs())?;
+        let mut run = Rehearsal::start(&old, new, known, level)?;
+        match known {
+            0 => run.with_servers_stopped(),
+            _ => run.there_and_back(level).and_then(|()| run.for_good(level)),
+        }
+        .and_then(|()| run.use_the_newest_level())
+        .with_context(|| run.cluster.logs())?;
         run.clients.finish(&mut run.cluster)?;
         check_all_sound(&mut run.cluster)?;
     }
 
     println!("no client got an error, and all data is there");
     Ok(())
+}
+
+fn version(build: &Path) -> anyhow::Result<String> {
+    Tool::new(&build.join("spline-mds").to_string_lossy()).args(["--version"]).run()
 }
 
 /// Raises the level of the released build, and starts its worker with a store.
@@ -101,8 +93,47 @@ fn reinstall(process: &mut Process, build: &Path) -> anyhow::Result<()> {
     process.start()
 }
 
-impl Rehearsal<'_> {
-    fn there_and_back(&mut self) -> anyhow::Result<()> {
+impl<'a> Rehearsal<'a> {
+    /// Starts clients on a cluster of `level`, from the build in `old` that knows level `known`.
+    fn start(old: &'a Path, new: &'a Path, known: u64, level: u64) -> anyhow::Result<Self> {
+        let shape = Shape {
+            build: Some(old.to_owned()),
+            unknown_to_build: if known == 0 { &UNKNOWN_AT_LEVEL_0 } else { &[] },
+            copysets: Some(3),
+            chunkserver_config: CONFIG,
+            ..Shape::default()
+        };
+        let cluster = Cluster::start_as(&shape)?;
+        let found = &insist(&cluster, &["cluster", "status"])?["newest_level"];
+        ensure!(
+            *found == known,
+            "the build has another level, set RELEASED_LEVEL: dir={} newest_level={found}",
+            old.display()
+        );
+
+        let worker = (level > 0).then(|| old_worker(&cluster, old)).transpose()?;
+        let clients = Clients::start(&cluster, level)?;
+        clients.steady.wait_for_progress(PURGED_AFTER)?;
+        Ok(Self { clients, worker, cluster, old, new })
+    }
+
+    /// "Skip a release" of docs/install/upgrade.md.
+    fn with_servers_stopped(&mut self) -> anyhow::Result<()> {
+        println!("  all servers are stopped, and start with this build");
+        let Cluster { mds, chunkservers, .. } = &mut self.cluster;
+        let mut servers = Vec::from_iter([mds].into_iter().chain(chunkservers));
+        servers.iter_mut().try_for_each(|server| stop(server))?;
+        for server in servers {
+            server.install(self.new);
+            server.start()?;
+        }
+        self.settle()?;
+
+        self.reload_gateway(self.new)?;
+        self.raise_level(0)
+    }
+
+    fn there_and_back(&mut self, level: u64) -> anyhow::Result<()> {
         self.install_mds(self.new)?;
         self.shake("new metadata server", 1)?;
         self.install_chunkserver(0, self.new)?;
@@ -114,9 +145,11 @@ impl Rehearsal<'_> {
         self.reload_gateway(self.new)?;
         self.shake("all new", 0)?;
         check_all_sound(&mut self.cluster)?;
-        // This would close the way back.
-        let monthly = ["snapshot", "schedule", &self.clients.volumes()[0], "monthly keep 1"];
-        ensure_refused(&self.cluster, &monthly, "spline cluster upgrade")?;
+        if level < MONTHLY_LEVEL {
+            // This would close the way back.
+            let monthly = ["snapshot", "schedule", &self.clients.volumes()[0], "monthly keep 1"];
+            ensure_refused(&self.cluster, &monthly, "spline cluster upgrade")?;
+        }
 
         // Not in the reverse order, which would repeat the states. After a kill, the old build must
         // also read the new one's log.
@@ -133,22 +166,36 @@ impl Rehearsal<'_> {
     }
 
     fn for_good(&mut self, from: u64) -> anyhow::Result<()> {
-        println!("  the level is raised");
+        println!("  this build is installed for good");
+        let is_raised = from < NEWEST_LEVEL;
+        let must_wait_for = |cluster: &Cluster, older: &str| match is_raised {
+            true => ensure_refused(cluster, &UPGRADE, older),
+            false => Ok(()),
+        };
         self.install_mds(self.new)?;
         if let Some(worker) = &mut self.worker {
-            ensure_refused(&self.cluster, &UPGRADE, "workers=")?;
+            must_wait_for(&self.cluster, "workers=")?;
             reinstall(worker, self.new)?;
         }
         for at in 0..3 {
-            ensure_refused(&self.cluster, &UPGRADE, "chunkservers=")?;
+            must_wait_for(&self.cluster, "chunkservers=")?;
             self.install_chunkserver(at, self.new)?;
         }
-        ensure_refused(&self.cluster, &UPGRADE, "(gateway gateway)")?;
+        must_wait_for(&self.cluster, "(gateway gateway)")?;
         self.reload_gateway(self.new)?;
+
+        self.raise_level(from)?;
+        if is_raised { self.old_build_is_refused() } else { Ok(()) }
+    }
+
+    fn raise_level(&self, from: u64) -> anyhow::Result<()> {
         let told = insist(&self.cluster, &UPGRADE)?;
         ensure!(told["from"] == from && told["level"] == NEWEST_LEVEL, "{told}");
+        Ok(())
+    }
 
-        println!("  the old build is refused");
+    fn old_build_is_refused(&mut self) -> anyhow::Result<()> {
+        println!("  the level is raised, and the old build is refused");
         let builds = (self.old, self.new);
         stop(&mut self.cluster.mds)?;
         ensure_too_old(&mut self.cluster.mds, builds, "newer")?;
@@ -161,8 +208,10 @@ impl Rehearsal<'_> {
             &self.cluster,
             &["gateway", "upgrade", "--binary", &binary.to_string_lossy()],
             "too old",
-        )?;
+        )
+    }
 
+    fn use_the_newest_level(&mut self) -> anyhow::Result<()> {
         println!("  a volume of the old build is cut while an old nebd serves it");
         insist(&self.cluster, &["snapshot", "create", &self.snapshot()])?;
         self.cluster.grow_metadata(3)?;
