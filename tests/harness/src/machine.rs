@@ -2,15 +2,12 @@
 //! reboot and power off.
 //!
 //! Called by tests/e2e. Needs root. The machine has its own overlay over the file system from
-//! [`root`], and its own loopback network. Commands run in it by `nsenter`, and tests reach its
-//! unix sockets through `/proc`. Nothing remains after a test, even if it is killed: mounts and
-//! processes are in namespaces of a process that ends with the thread that started it. Must never
-//! know: what is installed in it.
+//! `qemu/guest-image`, and its own loopback network. Commands run in it by `nsenter`, and tests
+//! reach its unix sockets through `/proc`. Nothing remains after a test, even if it is killed:
+//! mounts and processes are in namespaces of a process that ends with the thread that started it.
+//! Must never know: what is installed in it.
 
-mod root;
-
-use crate::tool;
-use crate::wait_until;
+use crate::{guest, tool, wait_until};
 use anyhow::{Context, bail, ensure};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -76,7 +73,7 @@ impl Machine {
     /// # Errors
     /// If its root file system can not be made.
     pub fn new() -> anyhow::Result<Self> {
-        Self::of(&root::PLAIN)
+        Self::of("machine")
     }
 
     /// Like [`Machine::new`], with libvirt and QEMU.
@@ -84,15 +81,15 @@ impl Machine {
     /// # Errors
     /// As there.
     pub fn with_libvirt() -> anyhow::Result<Self> {
-        Self::of(&root::LIBVIRT)
+        Self::of("libvirt")
     }
 
-    fn of(recipe: &root::Recipe) -> anyhow::Result<Self> {
+    fn of(image: &str) -> anyhow::Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "a machine with systemd needs root: run the tests as root"
         );
-        let base = root::find(recipe)?;
+        let base = guest::image(image)?;
         let dir = tempfile::Builder::new().prefix("spline-machine-").tempdir()?;
         for part in ["upper", "work", "merged"] {
             std::fs::create_dir(dir.path().join(part))?;
