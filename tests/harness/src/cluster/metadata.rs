@@ -13,6 +13,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+/// The setting that says when a disk or a link counts as stalled.
+const STALL: &str = "stall_after";
+
 /// The output of `spline mds status`.
 #[derive(Debug, Deserialize)]
 pub struct Group {
@@ -62,6 +65,11 @@ impl MdsServers {
         let mut settings = format!("copysets = {copysets}\n");
         if !shape.default_times {
             settings += "heartbeat = \"200ms\"\ndown_after = \"2s\"\n";
+        }
+        // Other tests may keep a server from the processors for longer than the default, and the
+        // cluster would then move its leaders. Older builds refuse the setting.
+        if !shape.default_times && shape.build.is_none() && !shape.mds_config.contains(STALL) {
+            settings += &format!("{STALL} = \"5s\"\n");
         }
         if !shape.lease.is_empty() {
             settings += &format!("lease = {:?}\n", shape.lease);

@@ -10,8 +10,13 @@ use spline_harness::{Cluster, Shape};
 fn an_open_page_tells_of_faults_and_recovers() -> anyhow::Result<()> {
     let disk = SmallDisk::mount(1 << 30)?;
     let first_data_dir = Some(disk.path().join("data"));
-    let shape =
-        Shape { copysets: Some(3), metadata_servers: Some(3), first_data_dir, ..Shape::default() };
+    let shape = Shape {
+        copysets: Some(3),
+        metadata_servers: Some(3),
+        first_data_dir,
+        mds_config: "stall_after = \"400ms\"\n",
+        ..Shape::default()
+    };
     let cluster = Cluster::start_as(&shape)?.upgraded()?;
     cluster.create_volume("vm/db", "1G")?;
     let export = cluster.export("vm/db", false)?;
