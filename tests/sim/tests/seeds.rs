@@ -85,16 +85,20 @@ fn a_voter_whose_removal_is_not_committed_stands_for_election() {
     reach(372, &["fault.crash_at_members"]);
 }
 
-/// These seeds have found no bug. They have the steps that the others lack.
-#[test]
-fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
-    reach(839, &["step.RollBack", "step.Flatten", "step.BackUp"]);
-    reach(25, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
-}
-
-/// Nor has this one. The others have a single metadata server.
+/// This seed has found no bug. The others have a single metadata server.
 #[test]
 fn a_cluster_with_three_metadata_servers_survives_its_faults() {
     let trace = run(59, &[]);
     assert!(trace.contains("metadata_servers: 3") && trace.contains("FAULT"), "{NEW_PLAN}");
+}
+
+mod soak {
+    use super::*;
+
+    /// These seeds have found no bug. They have the steps that the others lack.
+    #[test]
+    fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
+        reach(839, &["step.RollBack", "step.Flatten", "step.BackUp"]);
+        reach(25, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
+    }
 }

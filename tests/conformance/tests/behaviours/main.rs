@@ -73,7 +73,7 @@ mod system {
         let ceph = Ceph::start(1)?;
         let mut server = DiskServer::ours(Frontend::Vhost, Rig::rbd(ceph, "")?);
         try_all(&server, &BEHAVIOURS)?;
-        // tests/fault uses NBD, so that make soak alone tests everything twice.
+        // tests/fault uses NBD, so only the longer runs test everything twice.
         if rounds(1) > 1 {
             server.switch_to(Frontend::Nbd);
             try_all(&server, &BEHAVIOURS)?;

@@ -1,5 +1,5 @@
 //! Follows docs/guides/migration.md with `virsh migrate --live` between two [`hosts`]. Only
-//! `make soak` runs this.
+//! `make nightly` runs this.
 //!
 //! The guest (`guest.s`) writes and verifies one disk of each kind. It never writes its third disk,
 //! which only the hook can take over.

@@ -1,3 +1,3 @@
-//! Tests that take many minutes. Only `make soak` runs them.
+//! Tests that take many minutes. `make nightly` and `make soak` run them.
 
 mod libvirt;

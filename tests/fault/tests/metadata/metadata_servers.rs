@@ -241,16 +241,6 @@ fn leader_stops() -> anyhow::Result<()> {
     })
 }
 
-/// The simulation kills leaders, and so do the changes of members below.
-mod soak {
-    use super::*;
-
-    #[test]
-    fn leader_killed() -> anyhow::Result<()> {
-        with_servers(3, |fixture| (0..rounds(2)).try_for_each(|_| fixture.survives_loss_of(1)))
-    }
-}
-
 #[test]
 fn follower_lost() -> anyhow::Result<()> {
     with_servers(3, |fixture| {
@@ -375,43 +365,6 @@ fn all_stopped() -> anyhow::Result<()> {
     })
 }
 
-#[test]
-fn member_added() -> anyhow::Result<()> {
-    (0..rounds(1)).try_for_each(|round| {
-        with_servers(1, |fixture| {
-            for (iteration, voters) in [(1, 1), (0, 3), (0, 3), (1, 5)] {
-                let victim = Victim::of(round + iteration);
-                let new = fixture.add(victim)?;
-                fixture.cluster.wait_for_metadata_group()?;
-                fixture.kill_and_start(victim, new)?;
-                let group = fixture.cluster.wait_for_metadata_group()?;
-                let found = group.members.iter().filter(|member| member.role != "learner").count();
-                ensure!(found == voters, "voters={found} wanted={voters} {group:?}");
-                fixture.clients.go_on()?;
-            }
-            fixture.survives_loss_of(2)
-        })
-    })
-}
-
-#[test]
-fn member_removed() -> anyhow::Result<()> {
-    (0..rounds(1)).try_for_each(|round| {
-        with_servers(5, |fixture| {
-            fixture.remove(fixture.cluster.metadata_leader()?, Victim::of(round))?;
-            for iteration in 1..4 {
-                fixture.remove(fixture.follower()?, Victim::of(round + iteration))?;
-            }
-            let last = fixture.cluster.metadata_id(fixture.cluster.metadata_leader()?)?;
-            ensure!(
-                fixture.cluster.spline(&["mds", "rm", &last.to_string()]).is_err(),
-                "the last server was removed"
-            );
-            fixture.all_works()
-        })
-    })
-}
-
 /// In the end, none of the first three members is left.
 #[test]
 fn member_replaced() -> anyhow::Result<()> {
@@ -446,4 +399,52 @@ fn member_replaced() -> anyhow::Result<()> {
             fixture.survives_loss_of(1)
         })
     })
+}
+
+/// `member_replaced` also kills leaders, and adds and removes members.
+mod soak {
+    use super::*;
+
+    #[test]
+    fn leader_killed() -> anyhow::Result<()> {
+        with_servers(3, |fixture| (0..rounds(2)).try_for_each(|_| fixture.survives_loss_of(1)))
+    }
+
+    #[test]
+    fn member_added() -> anyhow::Result<()> {
+        (0..rounds(1)).try_for_each(|round| {
+            with_servers(1, |fixture| {
+                for (iteration, voters) in [(1, 1), (0, 3), (0, 3), (1, 5)] {
+                    let victim = Victim::of(round + iteration);
+                    let new = fixture.add(victim)?;
+                    fixture.cluster.wait_for_metadata_group()?;
+                    fixture.kill_and_start(victim, new)?;
+                    let group = fixture.cluster.wait_for_metadata_group()?;
+                    let found =
+                        group.members.iter().filter(|member| member.role != "learner").count();
+                    ensure!(found == voters, "voters={found} wanted={voters} {group:?}");
+                    fixture.clients.go_on()?;
+                }
+                fixture.survives_loss_of(2)
+            })
+        })
+    }
+
+    #[test]
+    fn member_removed() -> anyhow::Result<()> {
+        (0..rounds(1)).try_for_each(|round| {
+            with_servers(5, |fixture| {
+                fixture.remove(fixture.cluster.metadata_leader()?, Victim::of(round))?;
+                for iteration in 1..4 {
+                    fixture.remove(fixture.follower()?, Victim::of(round + iteration))?;
+                }
+                let last = fixture.cluster.metadata_id(fixture.cluster.metadata_leader()?)?;
+                ensure!(
+                    fixture.cluster.spline(&["mds", "rm", &last.to_string()]).is_err(),
+                    "the last server was removed"
+                );
+                fixture.all_works()
+            })
+        })
+    }
 }

@@ -206,12 +206,6 @@ fn refuse(mut rig: Rig) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_new_build_that_fails_leaves_the_cluster_served() {
-    let rig = Rig::cluster_with("upgrade_limit = \"6s\"\n").expect("cluster");
-    refuse(rig).expect("the old one goes on");
-}
-
-#[test]
 fn a_new_build_that_fails_leaves_files_served() {
     let rig = Rig::file_with("upgrade_limit = \"6s\"\n").expect("gateway");
     refuse(rig).expect("the old one goes on");
@@ -262,4 +256,14 @@ fn the_kernel_prefers_to_kill_the_new_process_until_it_serves() -> anyhow::Resul
     rig.end_upgrade(upgrading)?;
     ensure!(killed_early(new)? == usual, "it is as precious as the old one was");
     Ok(())
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_new_build_that_fails_leaves_the_cluster_served() {
+        let rig = Rig::cluster_with("upgrade_limit = \"6s\"\n").expect("cluster");
+        refuse(rig).expect("the old one goes on");
+    }
 }

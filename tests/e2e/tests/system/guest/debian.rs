@@ -25,53 +25,66 @@ fn image(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(copy)
 }
 
-#[test]
-fn boots_from_a_volume_and_mounts_its_own() -> anyhow::Result<()> {
-    let cluster = Cluster::start()?;
-    cluster.create_volume(VOLUME, "1G")?;
-    let image = image(cluster.dir())?;
-    let mut copied = cluster.export(VOLUME, false)?;
-    Tool::new("qemu-img")
-        .args(["convert", "-n", "-f", "raw", "-O", "raw", &image.to_string_lossy(), &copied.uri()])
-        .run()
-        .context("import")?;
-    copied.nebd.kill9()?;
-    std::fs::remove_file(image)?;
+mod soak {
+    use super::*;
 
-    let export = VhostExport::start(
-        cluster.dir(),
-        &cluster.gateway_socket(),
-        VOLUME,
-        DeviceOptions::default(),
-    )?;
-    let machine = Machine {
-        boots: BootSource::Root("/dev/vda".into()),
-        ..Machine::new([(&*export.socket, 4)])
-    };
-    let mut guest = Guest::start(cluster.dir(), "debian", &machine, "")?;
-    guest.wait_for_console("login: ")?;
-    guest.tell("root")?;
-    guest.wait_for_console("root@guest:")?;
-    // A sum, because the console also shows the typed command, which must not be mistaken for the
-    // answer.
-    guest.tell(
-        "echo answer $((40 + 2)) $(systemctl is-active multi-user.target) $(findmnt -no SOURCE /)",
-    )?;
-    guest.wait_for_console("answer 42 active /dev/vda")?;
-    guest.tell("cat /srv/data/note; findmnt -no SOURCE /srv/data")?;
-    guest.wait_for_console("kept since before the boot")?;
-    guest.wait_for_console("/dev/nbd3")?;
-    // Of supervisor, nebd, porter and standby, only the first has capabilities.
-    guest.tell(
-        "echo powerless $(for p in $(cat \
-         /sys/fs/cgroup/*/*/spline-nbd@nbd3.service/cgroup.procs); do cat /proc/$p/status; done | \
-         grep -c 'CapPrm:.0*$')",
-    )?;
-    guest.wait_for_console("powerless 3")?;
-    guest.tell(
-        "systemctl stop spline-gateway.socket spline-gateway.service; cp /bin/bash /srv/data; \
-         poweroff",
-    )?;
-    // The kernel complains about the lost data, as it should.
-    guest.wait_for_end()
+    #[test]
+    fn boots_from_a_volume_and_mounts_its_own() -> anyhow::Result<()> {
+        let cluster = Cluster::start()?;
+        cluster.create_volume(VOLUME, "1G")?;
+        let image = image(cluster.dir())?;
+        let mut copied = cluster.export(VOLUME, false)?;
+        Tool::new("qemu-img")
+            .args([
+                "convert",
+                "-n",
+                "-f",
+                "raw",
+                "-O",
+                "raw",
+                &image.to_string_lossy(),
+                &copied.uri(),
+            ])
+            .run()
+            .context("import")?;
+        copied.nebd.kill9()?;
+        std::fs::remove_file(image)?;
+
+        let export = VhostExport::start(
+            cluster.dir(),
+            &cluster.gateway_socket(),
+            VOLUME,
+            DeviceOptions::default(),
+        )?;
+        let machine = Machine {
+            boots: BootSource::Root("/dev/vda".into()),
+            ..Machine::new([(&*export.socket, 4)])
+        };
+        let mut guest = Guest::start(cluster.dir(), "debian", &machine, "")?;
+        guest.wait_for_console("login: ")?;
+        guest.tell("root")?;
+        guest.wait_for_console("root@guest:")?;
+        // A sum, because the console also shows the typed command, which must not be mistaken for the
+        // answer.
+        guest.tell(
+            "echo answer $((40 + 2)) $(systemctl is-active multi-user.target) $(findmnt -no SOURCE /)",
+        )?;
+        guest.wait_for_console("answer 42 active /dev/vda")?;
+        guest.tell("cat /srv/data/note; findmnt -no SOURCE /srv/data")?;
+        guest.wait_for_console("kept since before the boot")?;
+        guest.wait_for_console("/dev/nbd3")?;
+        // Of supervisor, nebd, porter and standby, only the first has capabilities.
+        guest.tell(
+            "echo powerless $(for p in $(cat \
+             /sys/fs/cgroup/*/*/spline-nbd@nbd3.service/cgroup.procs); do cat /proc/$p/status; done | \
+             grep -c 'CapPrm:.0*$')",
+        )?;
+        guest.wait_for_console("powerless 3")?;
+        guest.tell(
+            "systemctl stop spline-gateway.socket spline-gateway.service; cp /bin/bash /srv/data; \
+             poweroff",
+        )?;
+        // The kernel complains about the lost data, as it should.
+        guest.wait_for_end()
+    }
 }

@@ -17,34 +17,38 @@ fn stored(cluster: &Cluster) -> anyhow::Result<u64> {
     Ok(cluster.spline(&["volume", "info", "disk"])?["bytes_stored"].as_u64().unwrap_or(0))
 }
 
-#[test]
-fn are_made_verified_trimmed_and_survive_a_reboot() -> anyhow::Result<()> {
-    let cluster = Cluster::start()?;
-    cluster.create_volume("disk", SIZE)?;
-    let shown = DeviceOptions { queues: 4, ..DeviceOptions::default() };
-    let export = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "disk", shown)?;
-    let machine = Machine { cpus: 4, ..Machine::new([(&*export.socket, 4)]) };
-    let text = script(&[], include_str!("scripts/file_systems.sh"));
-    let mut guest = Guest::start(cluster.dir(), "file-systems", &machine, &text)?;
-    ensure!(guest.wait_for("queues ")? == "4");
-    ensure!(guest.wait_for("serial ")? == "disk", "the serial number is the volume's name");
+mod soak {
+    use super::*;
 
-    guest.wait_for("full")?;
-    // Chunkservers report their stored bytes at intervals.
-    let full = wait_until("the volume to be full", START_LIMIT, || {
-        let full = stored(&cluster)?;
-        ensure!(full > GIVEN_BACK, "stored={full}");
-        Ok(Some(full))
-    })?;
-    guest.tell("trim")?;
-    guest.wait_for("trimmed")?;
-    wait_until("the space to be given back", START_LIMIT, || {
-        let left = stored(&cluster)?;
-        ensure!(left + GIVEN_BACK <= full, "full={full} left={left}");
-        Ok(Some(()))
-    })?;
-    guest.tell("go on")?;
-    guest.wait_for("rebooting")?;
-    guest.wait_for("found after the reboot")?;
-    guest.finish().map(drop)
+    #[test]
+    fn are_made_verified_trimmed_and_survive_a_reboot() -> anyhow::Result<()> {
+        let cluster = Cluster::start()?;
+        cluster.create_volume("disk", SIZE)?;
+        let shown = DeviceOptions { queues: 4, ..DeviceOptions::default() };
+        let export = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "disk", shown)?;
+        let machine = Machine { cpus: 4, ..Machine::new([(&*export.socket, 4)]) };
+        let text = script(&[], include_str!("scripts/file_systems.sh"));
+        let mut guest = Guest::start(cluster.dir(), "file-systems", &machine, &text)?;
+        ensure!(guest.wait_for("queues ")? == "4");
+        ensure!(guest.wait_for("serial ")? == "disk", "the serial number is the volume's name");
+
+        guest.wait_for("full")?;
+        // Chunkservers report their stored bytes at intervals.
+        let full = wait_until("the volume to be full", START_LIMIT, || {
+            let full = stored(&cluster)?;
+            ensure!(full > GIVEN_BACK, "stored={full}");
+            Ok(Some(full))
+        })?;
+        guest.tell("trim")?;
+        guest.wait_for("trimmed")?;
+        wait_until("the space to be given back", START_LIMIT, || {
+            let left = stored(&cluster)?;
+            ensure!(left + GIVEN_BACK <= full, "full={full} left={left}");
+            Ok(Some(()))
+        })?;
+        guest.tell("go on")?;
+        guest.wait_for("rebooting")?;
+        guest.wait_for("found after the reboot")?;
+        guest.finish().map(drop)
+    }
 }

@@ -34,16 +34,7 @@ pub(super) fn programs(rig: &Rig, more: &[&str]) -> anyhow::Result<String> {
 
 #[test]
 fn outlives_nebd_and_the_gateway() -> anyhow::Result<()> {
-    outlives(Suite::Bookworm)?;
-    // Linux 6.12 changes a device's size in another way. Its image and another boot take too long
-    // for `make test-system`.
-    if rounds(USUAL_ROUNDS) > USUAL_ROUNDS {
-        outlives(Suite::Trixie)?;
-        // This runs a whole cluster in the guest. Emulated, only the optimised binaries of
-        // `make soak` are fast enough.
-        a_snapshot_is_read_only_and_stays_the_same()?;
-    }
-    Ok(())
+    outlives(Suite::Bookworm)
 }
 
 fn outlives(suite: Suite) -> anyhow::Result<()> {
@@ -111,14 +102,23 @@ mod soak {
         // The kernel complains of the writes that must fail.
         guest.wait_for_end()
     }
-}
 
-fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
-    let rig = Rig::file()?;
-    let disk = rig.export_to_guest(&programs(&rig, &[])?, DeviceOptions::default())?;
-    let text = script(&[], include_str!("scripts/nbd_snapshot.sh"));
-    let machine = Machine { memory_kib: 2 << 20, ..Machine::new([(Path::new(&disk.socket), 2)]) };
-    let mut guest = Guest::start(rig.dir(), "nbd-snapshot", &machine, &text)?;
-    guest.wait_for("unmapped")?;
-    guest.finish().map(drop)
+    /// Linux 6.12 changes a device's size in another way.
+    #[test]
+    fn outlives_nebd_and_the_gateway_on_a_newer_kernel() -> anyhow::Result<()> {
+        outlives(Suite::Trixie)
+    }
+
+    /// This runs a whole cluster in the guest. Emulated, only optimised binaries are fast enough.
+    #[test]
+    fn a_snapshot_is_read_only_and_stays_the_same() -> anyhow::Result<()> {
+        let rig = Rig::file()?;
+        let disk = rig.export_to_guest(&programs(&rig, &[])?, DeviceOptions::default())?;
+        let text = script(&[], include_str!("scripts/nbd_snapshot.sh"));
+        let machine =
+            Machine { memory_kib: 2 << 20, ..Machine::new([(Path::new(&disk.socket), 2)]) };
+        let mut guest = Guest::start(rig.dir(), "nbd-snapshot", &machine, &text)?;
+        guest.wait_for("unmapped")?;
+        guest.finish().map(drop)
+    }
 }

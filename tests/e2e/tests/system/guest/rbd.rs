@@ -1,5 +1,5 @@
 //! An image of Ceph as the disk of a guest that writes and verifies, while the gateway is upgraded
-//! and killed. Runs in `make soak`: the same faults are tested with NBD clients in
+//! and killed. Runs at night: the same faults are tested with NBD clients in
 //! `make test-system`.
 
 use super::scripts::script;

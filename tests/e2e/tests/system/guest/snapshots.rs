@@ -9,41 +9,45 @@ use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Guest, VhostExport, rounds};
 use std::io::Write;
 
-#[test]
-fn have_every_committed_transaction() -> anyhow::Result<()> {
-    let cluster = Cluster::start()?.upgraded()?;
-    cluster.create_volume("disk", "256M")?;
-    let export = |volume: &str| {
-        VhostExport::start(
-            cluster.dir(),
-            &cluster.gateway_socket(),
-            volume,
-            DeviceOptions::default(),
-        )
-    };
-    let (disk, text) = (export("disk")?, script(&[], include_str!("scripts/snapshots.sh")));
-    let mut guest =
-        Guest::start(cluster.dir(), "snapshots", &Machine::new([(&*disk.socket, 4)]), &text)?;
-    let (count, mut committed) = (2 * rounds(1), String::new());
-    for number in 0..count {
-        let (snapshot, clone) = (format!("disk@{number}"), format!("clone{number}"));
-        guest.tell("count")?;
-        committed = guest.wait_for("committed ")?;
-        cluster.spline(&["snapshot", "create", &snapshot])?;
-        cluster.spline(&["clone", &snapshot, &clone])?;
+mod soak {
+    use super::*;
 
-        let (clone, mut qmp) = (export(&clone)?, guest.qmp()?);
-        qmp.plug_disk(&clone.socket)?;
-        guest.tell("check")?;
-        guest.wait_for("sound").context(snapshot)?;
-        qmp.unplug_disk()?;
+    #[test]
+    fn have_every_committed_transaction() -> anyhow::Result<()> {
+        let cluster = Cluster::start()?.upgraded()?;
+        cluster.create_volume("disk", "256M")?;
+        let export = |volume: &str| {
+            VhostExport::start(
+                cluster.dir(),
+                &cluster.gateway_socket(),
+                volume,
+                DeviceOptions::default(),
+            )
+        };
+        let (disk, text) = (export("disk")?, script(&[], include_str!("scripts/snapshots.sh")));
+        let mut guest =
+            Guest::start(cluster.dir(), "snapshots", &Machine::new([(&*disk.socket, 4)]), &text)?;
+        let (count, mut committed) = (2 * rounds(1), String::new());
+        for number in 0..count {
+            let (snapshot, clone) = (format!("disk@{number}"), format!("clone{number}"));
+            guest.tell("count")?;
+            committed = guest.wait_for("committed ")?;
+            cluster.spline(&["snapshot", "create", &snapshot])?;
+            cluster.spline(&["clone", &snapshot, &clone])?;
+
+            let (clone, mut qmp) = (export(&clone)?, guest.qmp()?);
+            qmp.plug_disk(&clone.socket)?;
+            guest.tell("check")?;
+            guest.wait_for("sound").context(snapshot)?;
+            qmp.unplug_disk()?;
+        }
+        guest.tell("stop")?;
+        guest.finish()?;
+        // Not with a macro, because the test harness would hide the output of a successful test.
+        let _ = writeln!(
+            std::io::stderr(),
+            "\nsound snapshots of a guest: snapshots={count} transactions={committed}"
+        );
+        Ok(())
     }
-    guest.tell("stop")?;
-    guest.finish()?;
-    // Not with a macro, because the test harness would hide the output of a successful test.
-    let _ = writeln!(
-        std::io::stderr(),
-        "\nsound snapshots of a guest: snapshots={count} transactions={committed}"
-    );
-    Ok(())
 }

@@ -37,7 +37,7 @@ const CHECKPOINT_LOG: &str = "4M";
 const PURGED_AFTER: u64 = 32 << 20;
 /// Directory for the exports of the other gateway.
 const ELSEWHERE: &str = "elsewhere";
-/// Duration in `make test-system`.
+/// Duration unless `SPLINE_SOAK_SECONDS` is set.
 const USUAL_TIME: Duration = Duration::from_secs(10);
 /// Fewest steps, even on a slow machine.
 const STEPS_MIN: usize = 6;
@@ -419,28 +419,33 @@ fn say(text: &str) {
     let _ = write!(std::io::stderr(), "\n{text}\n");
 }
 
-#[test]
-fn random_faults_lose_nothing() {
-    let (seed, time) = (seed().expect("a seed"), soak_time(USUAL_TIME).expect("a time"));
-    say(&format!("schedule: seed={seed} time={time:?} (again: SPLINE_SEED={seed})"));
-    let mut fixture = Fixture::new(seed).expect("clients at work");
-    let mut done = Vec::new();
-    let followed = fixture.follow(Schedule::new(seed), time, &mut done);
-    let (steps, cut, refused) = (done.len(), fixture.cut, fixture.refused);
-    let (large_mib, no_room) = (fixture.large_load.written() >> 20, fixture.large_load.refused());
-    if let Err(error) = followed {
-        panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
-    }
-    let stalls = fixture.finish().unwrap_or_else(|error| {
-        panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
-    });
-    say(&format!(
-        "schedule: seed={seed} steps={steps} links_cut={cut} upgrades_refused={refused} \
-         large_mib={large_mib} large_refused={no_room} violations=0\n\
-         {stalls}"
-    ));
-}
-
 fn told(done: &[PlannedStep]) -> String {
     done.iter().map(|planned| format!("{planned}\n")).collect()
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn random_faults_lose_nothing() {
+        let (seed, time) = (seed().expect("a seed"), soak_time(USUAL_TIME).expect("a time"));
+        say(&format!("schedule: seed={seed} time={time:?} (again: SPLINE_SEED={seed})"));
+        let mut fixture = Fixture::new(seed).expect("clients at work");
+        let mut done = Vec::new();
+        let followed = fixture.follow(Schedule::new(seed), time, &mut done);
+        let (steps, cut, refused) = (done.len(), fixture.cut, fixture.refused);
+        let (large_mib, no_room) =
+            (fixture.large_load.written() >> 20, fixture.large_load.refused());
+        if let Err(error) = followed {
+            panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
+        }
+        let stalls = fixture.finish().unwrap_or_else(|error| {
+            panic!("seed={seed} steps={steps}\n{}\n{error:#}", told(&done));
+        });
+        say(&format!(
+            "schedule: seed={seed} steps={steps} links_cut={cut} upgrades_refused={refused} \
+             large_mib={large_mib} large_refused={no_room} violations=0\n\
+             {stalls}"
+        ));
+    }
 }

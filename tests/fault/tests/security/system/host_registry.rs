@@ -14,7 +14,7 @@ use spline_trust::{POLICY_FILE, Policy};
 use testbed::Testbed;
 use tonic::{Code, Status};
 
-/// The longer half of each test belongs to `make soak`.
+/// The longer half of each test belongs to `make nightly` and `make soak`.
 fn is_soak() -> bool {
     std::env::var_os("SPLINE_ROUNDS").is_some()
 }
