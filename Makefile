@@ -3,6 +3,8 @@
 # make quick        checks formatting and the rules of the tree, and runs the unit tests
 # make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
+# make lint         checks formatting and lints only
+# make nightly      runs what takes too long for every change, or some PARTS="..." of that; needs root
 # make test-kubernetes
 #                   runs the tests of the CSI driver and the chart in Kubernetes; needs root
 # make test-openstack
@@ -16,15 +18,26 @@
 #                   installs binaries, systemd units, man pages, completions and example configuration; DESTDIR= and PREFIX= as usual
 CARGO ?= cargo
 OBJCOPY ?= objcopy
-TARGET = $${CARGO_TARGET_DIR:-target}
+TARGET = $(or $(CARGO_TARGET_DIR),target)
+comma := ,
 RUST_VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 # Release builds get line numbers for backtraces and profilers. Not in Cargo.toml, because `cargo install` would leave them in the binary.
 export CARGO_PROFILE_RELEASE_DEBUG ?= line-tables-only
+# What `--version` prints. Only the main.rs of each program is compiled again when it changes.
+ifeq ($(origin SPLINE_COMMIT),undefined)
+SPLINE_COMMIT := $(shell test -e .git && git -c safe.directory="$(CURDIR)" describe --always --dirty --abbrev=8 --exclude='*' 2>/dev/null)
+endif
+export SPLINE_COMMIT
 # Most tests wait for processes and timeouts, so more of them run than there are processors.
 JOBS ?= $(shell echo $$((2 * $$(nproc))))
 # Runs only the tests whose names contain this text.
 TESTS ?=
 NEXTEST = $(CARGO) nextest run --workspace --locked
+# The steps of make lint. `make test LINT=` leaves them out.
+LINT ?= rustfmt clippy,lint-scripts
+# The parts of make nightly, and the time after which a part is stopped.
+PARTS ?= cluster grey variants guests kubernetes failover openstack upgrade older sim workflows
+PART_LIMIT ?= 30m
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800
@@ -34,33 +47,33 @@ SIM_SECONDS ?= 300
 SIM ?= --seconds $(SIM_SECONDS)
 # For make sim-pgo: it must be of the LLVM that rustc uses.
 LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-# For make upgrade: the last released commit, its binaries, and their directory.
-RELEASED ?= d05b7a7
-RELEASED_BINARIES = $(filter-out spline-api spline-nvme,$(BINARIES))
+# For make upgrade: the last released commit, the newest level that it knows, and the directory of its binaries.
+RELEASED ?= f350413f
+RELEASED_LEVEL ?= 5
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
+RELEASED_SERVERS = spline-mds spline-chunkserver spline-gateway spline-nebd $(if $(filter-out 0,$(RELEASED_LEVEL)),spline-worker)
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
 FUZZ_TOOLCHAIN ?= nightly
 FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight nvme
-# Programs that `make test` uses, each with its Debian package.
+# Programs that `make test` uses, each with its Debian package. None of these packages may enable a service.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
 	/usr/lib/python3/dist-packages/cryptography/__init__.py:python3-cryptography \
-	prometheus:prometheus promtool:prometheus tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm \
-	pip3:python3-pip
-# Those that `make test-system`, `make soak` and `make bench` use besides.
+	tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm pip3:python3-pip shellcheck:shellcheck
+# Those that `make test-system`, `make nightly` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
 	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver
-# Those that `make test-kubernetes` and `make soak` use besides: from Debian, and from conda-forge.
+# Those that `make nightly` and `make soak` use besides: from Debian, and from conda-forge.
 NODE_TOOLS = containerd:containerd runc:runc /usr/lib/cni/ptp:containernetworking-plugins busybox:busybox-static pgrep:procps
 KUBERNETES_PROGRAMS = etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kubectl helm
 KUBERNETES_PACKAGES = kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 kubernetes-helm=4.2.0
 # For make deny. Only advisories needs the internet.
 CHECKS ?= advisories licenses sources
-# Where cargo-nextest, cargo-deny, ESLint, schemathesis and Kubernetes are installed if they are missing.
-TOOLS_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))/tools
-export PATH := $(PATH):$(TOOLS_DIR)/bin:$(TOOLS_DIR)/kubernetes/bin:/usr/sbin:/sbin
+# Where the tools are installed that do not come as installed packages of Debian.
+TOOLS_DIR := $(abspath $(TARGET))/tools
+export PATH := $(PATH):$(TOOLS_DIR)/bin:$(TOOLS_DIR)/kubernetes/bin:$(TOOLS_DIR)/seaweedfs/bin:$(TOOLS_DIR)/actionlint/bin:/usr/sbin:/sbin
 
 DESTDIR ?=
 PREFIX ?= /usr
@@ -86,7 +99,8 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 	done
 
 .PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
-	lint-openstack test-openstack \
+	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools doc-tests tests-default tests-system guest-images \
+	nightly nightly-tools optimised-programs prometheus seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
 
 demo: toolchain
@@ -97,28 +111,89 @@ demo: toolchain
 check:
 	$(MAKE) demo DEV=--check
 
-quick: nextest
-	$(CARGO) fmt --all --check
+quick: nextest rustfmt
 	$(NEXTEST) --lib --profile quick --test-threads $(JOBS) $(TESTS)
 
-test: tools test-programs eslint lint-openstack
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
-	$(CARGO) test --workspace --doc --locked --quiet
-	$(NEXTEST) --tests --test-threads $(JOBS) $(TESTS)
+# .ci/steps makes targets one after the other, or together if a comma joins them, and reports their times.
+test: toolchain
+	@.ci/steps $@ test-tools,test-programs $(LINT) doc-tests tests-default
 
-test-system: root system-tools test-programs
-	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
+test-system: root toolchain
+	@.ci/steps $@ guest-images,test-programs tests-system
 
-# One at a time, because each runs a control plane and several nodes.
-test-kubernetes: TOOLS += $(NODE_TOOLS)
-test-kubernetes: root system-tools kubernetes-tools nextest
-	$(CARGO) build --workspace --bins --test kubernetes --locked
-	$(NEXTEST) --test kubernetes --profile soak --no-capture $(TESTS)
+lint: toolchain
+	@.ci/steps $@ $(LINT)
+
+test-tools: tools prometheus nextest
 
 # Tests start the binaries of other packages, which nextest would not build.
-test-programs: nextest
+test-programs: toolchain
 	$(CARGO) build --workspace --bins --tests --locked
+
+# Otherwise the first test that needs an image would make it, within its time limit.
+guest-images: system-tools nextest
+	for image in tools debian machine; do qemu/guest-image $$image || exit 1; done
+
+rustfmt:
+	$(CARGO) fmt --all --check
+
+clippy:
+	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
+
+lint-scripts: tools eslint lint-openstack
+	shellcheck .ci/*
+
+doc-tests:
+	$(CARGO) test --workspace --doc --locked --quiet
+
+tests-default tests-system: tests-%:
+	$(NEXTEST) --tests --profile $* --test-threads $(JOBS) $(TESTS)
+
+# Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
+NIGHTLY_PARTS = $(PARTS:%=nightly-%)
+NIGHTLY_TESTS = $(addprefix nightly-,cluster grey guests variants kubernetes failover)
+NEEDS_RELEASED = $(addprefix nightly-,cluster variants upgrade)
+# These run Spline in emulated guests, where a debug build is too slow.
+NEEDS_OPTIMISED = $(addprefix nightly-,guests kubernetes failover)
+nightly: root toolchain
+	@SPLINE_STEP_LIMIT=$(PART_LIMIT) .ci/steps --keep-going $@ \
+		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \
+		$(if $(filter $(NEEDS_RELEASED),$(NIGHTLY_PARTS)),released) \
+		$(if $(filter $(NEEDS_OPTIMISED),$(NIGHTLY_PARTS)),optimised-programs) $(NIGHTLY_PARTS)
+
+optimised-programs: BINARIES += spline-csi
+optimised-programs: build
+
+nightly-tools: TOOLS += $(NODE_TOOLS) tshark:tshark
+nightly-tools: guest-images prometheus kubernetes-tools seaweedfs schemathesis
+	qemu/guest-image libvirt
+	SPLINE_GUEST_SUITE=trixie qemu/guest-image tools
+
+# .config/nextest.toml has a profile for each of these parts.
+$(NIGHTLY_TESTS): export SPLINE_ROUNDS = 1
+$(NIGHTLY_TESTS): export SPLINE_RELEASED_DIR = $(abspath $(RELEASED_DIR))
+$(NIGHTLY_TESTS): nightly-%:
+	$(NEXTEST) --tests --profile $* --test-threads $(JOBS) $(TESTS)
+
+$(NEEDS_OPTIMISED): export SPLINE_BIN_DIR = $(abspath $(TARGET)/release)
+
+# Some tests have further cases from two rounds on.
+nightly-variants: export SPLINE_ROUNDS = 2
+nightly-variants: export SPLINE_S3_SERVER = seaweedfs
+
+nightly-openstack: test-openstack
+nightly-upgrade: upgrade
+nightly-sim: sim
+
+nightly-older:
+	$(MAKE) upgrade RELEASED=d05b7a7 RELEASED_LEVEL=3
+	$(MAKE) upgrade RELEASED=8c08398 RELEASED_LEVEL=0
+
+nightly-workflows: actionlint
+	actionlint .github/workflows/*.yml
+
+test-kubernetes:
+	@$(MAKE) --no-print-directory nightly PARTS="kubernetes failover"
 
 sim: toolchain
 	@$(CARGO) build --profile sim --locked -p spline-sim
@@ -142,9 +217,7 @@ soak: export SPLINE_ROUNDS = $(ROUNDS)
 soak: export SPLINE_CUTS = $(CUTS)
 soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
 soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
-soak: TOOLS += $(NODE_TOOLS) tshark:tshark
-soak: root system-tools kubernetes-tools nextest upgrade schemathesis
-	@command -v weed >/dev/null || { echo "make soak needs SeaweedFS: micromamba create -p DIR -c conda-forge seaweedfs, and add DIR/bin to PATH"; exit 1; }
+soak: root nightly-tools upgrade
 	$(CARGO) build --release --workspace --bins --tests --locked
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
 	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
@@ -152,20 +225,19 @@ soak: root system-tools kubernetes-tools nextest upgrade schemathesis
 	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/release")"
 	$(SEPARATE_DEBUG)
 
-# Builds the last released commit, unless its binaries are there. Needs the history of git.
+# Builds the last released commit, unless its binaries are there. Needs the history of git. Unoptimised, because that builds faster.
 released: toolchain
-	@set -e; dir="$(RELEASED_DIR)"; missing=""; \
-	for name in $(RELEASED_BINARIES); do test -x "$$dir/$$name" || missing=yes; done; [ -n "$$missing" ] || exit 0; \
+	@set -e; dir="$(RELEASED_DIR)"; test ! -x "$$dir/spline" || exit 0; \
 	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
 	mkdir -p "$$dir/source"; git archive "$(RELEASED)" | tar -x -C "$$dir/source"; \
-	$(CARGO) build --release --workspace --locked $(RELEASED_BINARIES:%=--bin %) --manifest-path "$$dir/source/Cargo.toml" --target-dir "$$dir/source/target"; \
-	for name in $(RELEASED_BINARIES); do mv "$$dir/source/target/release/$$name" "$$dir"; done; rm -r "$$dir/source"
+	SPLINE_COMMIT="$(RELEASED)" CARGO_INCREMENTAL=0 $(CARGO) build --locked --manifest-path "$$dir/source/Cargo.toml" \
+		--target-dir "$$dir/source/target" $(addprefix -p ,spline $(RELEASED_SERVERS)) \
+		--config profile.dev.debug=false --config 'profile.dev.package."*".opt-level=0' --config profile.dev.package.crc-fast.opt-level=2; \
+	for name in $(RELEASED_SERVERS) spline; do mv "$$dir/source/target/debug/$$name" "$$dir"; done; rm -r "$$dir/source"
 
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
-upgrade: released
-	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %) --bin spline-upgrade
-	$(SEPARATE_DEBUG)
-	"$(TARGET)/release/spline-upgrade" "$(RELEASED_DIR)"
+upgrade: released test-programs
+	.ci/isolate memory "$(TARGET)/debug/spline-upgrade" "$(RELEASED_DIR)" $(RELEASED_LEVEL)
 
 # Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks;
 # with sim as its first word, the simulation must notice them.
@@ -313,22 +385,36 @@ OPENSTACK = $(MAKE) -C integrations/openstack TOOLS_DIR="$(TOOLS_DIR)"
 lint-openstack: tools
 	$(OPENSTACK) lint
 
-test-openstack: root system-tools toolchain
-	$(CARGO) build --workspace --bins --locked
+test-openstack: root system-tools test-programs
 	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/debug")"
 
 # For the soak test of the HTTP API.
 schemathesis:
 	@command -v schemathesis >/dev/null || { python3 -m venv "$(TOOLS_DIR)/python" && \
 		"$(TOOLS_DIR)/python/bin/pip" install --quiet schemathesis==4.32.5 && mkdir -p "$(TOOLS_DIR)/bin" && \
-		ln -sf ../python/bin/schemathesis "$(TOOLS_DIR)/bin"; } || { echo "make soak needs schemathesis, or python3-venv to install it"; exit 1; }
+		ln -sf ../python/bin/schemathesis "$(TOOLS_DIR)/bin"; } || { echo "tests need schemathesis, or python3-venv to install it"; exit 1; }
 
-# Debian has no servers of Kubernetes, and no Helm.
-kubernetes-tools:
-	@for name in $(KUBERNETES_PROGRAMS); do command -v $$name >/dev/null || missing=$$name; done; [ -n "$$missing" ] || exit 0; \
-	set -- micromamba create --yes --prefix "$(TOOLS_DIR)/kubernetes" --override-channels --channel conda-forge $(KUBERNETES_PACKAGES); \
+# Unpacked, because the installed package would start a server.
+prometheus: tools
+	@command -v prometheus >/dev/null && command -v promtool >/dev/null || { \
+		dir="$(TOOLS_DIR)/prometheus"; rm -rf "$$dir"; mkdir -p "$$dir" "$(TOOLS_DIR)/bin" && cd "$$dir" && \
+		apt-get download prometheus && dpkg-deb --extract prometheus_*.deb . && rm prometheus_*.deb && \
+		ln -sf ../prometheus/usr/bin/prometheus ../prometheus/usr/bin/promtool "$(TOOLS_DIR)/bin"; } || \
+		{ echo "tests need prometheus and promtool: add them to PATH, or run sudo apt-get update, so that make can fetch them"; exit 1; }
+
+# Installs the packages $(3) of conda-forge into the folder $(1) of the tools, unless the programs $(2) are on PATH.
+from_conda = @for name in $(2); do command -v $$name >/dev/null || missing=$$name; done; [ -n "$$missing" ] || exit 0; \
+	set -- micromamba create --yes --quiet --prefix "$(TOOLS_DIR)/$(1)" --override-channels --channel conda-forge $(3); \
 	command -v micromamba >/dev/null || { echo "$$missing is missing: add it to PATH, or install micromamba, so that make can run: $$*"; exit 1; }; \
 	"$$@"
+
+# Debian has none of these.
+kubernetes-tools:
+	$(call from_conda,kubernetes,$(KUBERNETES_PROGRAMS),$(KUBERNETES_PACKAGES))
+seaweedfs:
+	$(call from_conda,seaweedfs,weed,seaweedfs)
+actionlint:
+	$(call from_conda,actionlint,actionlint,actionlint)
 
 # Installs the missing programs that tests use; without root it prints the command. It may need two rounds, because apt removes
 # packages from other sources that conflict with the new ones.
