@@ -25,6 +25,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -40,6 +41,9 @@ const PARALLEL: usize = 32;
 /// milliseconds. If the new process hangs, guests wait, and systemd can not start another gateway
 /// before this one ends.
 const TAKEN_LIMIT: Duration = Duration::from_secs(5);
+/// A process that continues after a suspension sees its timers before its sockets. So after
+/// [`TAKEN_LIMIT`] it listens for this long again, before it kills a new process that may serve.
+const AFTER_SUSPENSION: Duration = Duration::from_millis(100);
 
 /// Everything that this process can hand over, and what it needs to do so.
 pub(crate) struct HandoverSender {
@@ -370,7 +374,12 @@ impl HandoverSender {
             .try_for_each_concurrent(PARALLEL, |offered| self.hand_over_session(channel, offered))
             .await?;
         channel.send(&Message::Finish, &[]).await?;
-        let taken = timeout(TAKEN_LIMIT, heard(channel, "taken")).await;
+
+        let mut confirmation = pin!(heard(channel, "taken"));
+        let taken = match timeout(TAKEN_LIMIT, &mut confirmation).await {
+            Err(_) => timeout(AFTER_SUSPENSION, confirmation).await,
+            in_time => in_time,
+        };
         let serves = match taken.map_err(|_| Why::Slow(TAKEN_LIMIT))?? {
             Message::Taken { sessions, links, pause_ns } => {
                 (sessions, links, Duration::from_nanos(pause_ns))
