@@ -168,6 +168,8 @@ fn after_a_restore_new_keys_work_and_revoked_ones_do_not() -> Result<()> {
 
         // The last way had no key. The hosts still trust this server, so none joins again.
         testbed.says(1, "cluster status", "key_missing")?;
+        // A replacement waits for every host, and this one runs no server.
+        testbed.spline(1, "host rm h4")?;
         testbed.spline(1, "authority replace --wait 60s")?;
         testbed.restore(&["mds"], &["copy"])?;
         testbed.done(1, "volume create older-than-the-authority 1G")?;

@@ -157,11 +157,21 @@ fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
     })
 }
 
-/// `make soak` begins with the last release, and upgrades it. Otherwise the cluster is opened by a
-/// command.
+/// The released build, if its new clusters are open. Those with `initial_level` close them.
+fn release_that_founds_open() -> Result<Option<PathBuf>> {
+    let Some(dir) = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from) else {
+        return Ok(None);
+    };
+    let mds = Tool::new(&dir.join("spline-mds").to_string_lossy());
+    let settings = mds.args(["--print-config"]).run()?;
+    Ok((!settings.contains("initial_level")).then_some(dir))
+}
+
+/// The nightly run begins with an old release, and upgrades it. Otherwise the cluster is opened by
+/// a command.
 #[test]
 fn an_open_cluster_is_closed_under_load() -> Result<()> {
-    let released = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from);
+    let released = release_that_founds_open()?;
     played(|fixture| {
         fixture.start(0, released.as_deref())?;
         fixture.until_done(&["cluster", "upgrade"])?;
