@@ -187,6 +187,7 @@ nightly-sim: sim
 
 nightly-older:
 	$(MAKE) upgrade RELEASED=d05b7a7 RELEASED_LEVEL=3
+	SPLINE_RELEASED_DIR="$(abspath $(TARGET)/released/d05b7a7)" SPLINE_ROUNDS=2 $(NEXTEST) --tests --profile older --test-threads $(JOBS)
 	$(MAKE) upgrade RELEASED=8c08398 RELEASED_LEVEL=0
 
 nightly-workflows: actionlint
@@ -389,10 +390,10 @@ test-openstack: root system-tools test-programs
 	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/debug")"
 
 # For the soak test of the HTTP API.
-schemathesis:
-	@command -v schemathesis >/dev/null || { python3 -m venv "$(TOOLS_DIR)/python" && \
-		"$(TOOLS_DIR)/python/bin/pip" install --quiet schemathesis==4.32.5 && mkdir -p "$(TOOLS_DIR)/bin" && \
-		ln -sf ../python/bin/schemathesis "$(TOOLS_DIR)/bin"; } || { echo "tests need schemathesis, or python3-venv to install it"; exit 1; }
+schemathesis: system-tools
+	@command -v schemathesis >/dev/null || { python3 -m venv --without-pip "$(TOOLS_DIR)/python" && \
+		pip3 --python "$(TOOLS_DIR)/python/bin/python" install --quiet schemathesis==4.32.5 && mkdir -p "$(TOOLS_DIR)/bin" && \
+		ln -sf ../python/bin/schemathesis "$(TOOLS_DIR)/bin"; } || { echo "tests need schemathesis, and pip could not install it"; exit 1; }
 
 # Unpacked, because the installed package would start a server.
 prometheus: tools

@@ -64,8 +64,8 @@ mod soak {
         guest.wait_for_console("login: ")?;
         guest.tell("root")?;
         guest.wait_for_console("root@guest:")?;
-        // A sum, because the console also shows the typed command, which must not be mistaken for the
-        // answer.
+        // A sum, because the console also shows the typed command, which must not be mistaken for
+        // the answer.
         guest.tell(
             "echo answer $((40 + 2)) $(systemctl is-active multi-user.target) $(findmnt -no SOURCE /)",
         )?;
