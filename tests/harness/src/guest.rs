@@ -363,5 +363,6 @@ impl Drop for Guest {
             }
         }
         let _ = self.child.wait();
+        crate::process::keep_log(&self.console);
     }
 }

@@ -352,11 +352,16 @@ impl Drop for Process {
             eprintln!("---- log of {} ----\n{}\n", self.name, self.log_tail());
         }
         let _ = self.kill9();
-        if let Some(dir) = std::env::var_os("SPLINE_LOG_DIR") {
-            let dir = Path::new(&dir).join(std::thread::current().name().unwrap_or_default());
-            // A process that never ran has no log.
-            let _ = std::fs::create_dir_all(&dir)
-                .and_then(|()| std::fs::copy(&self.log, dir.join(format!("{}.log", self.name))));
-        }
+        keep_log(&self.log);
     }
+}
+
+/// Copies a log to `SPLINE_LOG_DIR`, if that is set, before its directory is deleted.
+pub(crate) fn keep_log(log: &Path) {
+    let Some(dir) = std::env::var_os("SPLINE_LOG_DIR") else { return };
+    let dir =
+        Path::new(&dir).join(std::thread::current().name().unwrap_or_default().replace("::", "."));
+    // A process that never ran has no log.
+    let _ = std::fs::create_dir_all(&dir)
+        .and_then(|()| std::fs::copy(log, dir.join(log.file_name().unwrap_or_default())));
 }
