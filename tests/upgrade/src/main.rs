@@ -302,7 +302,7 @@ impl<'a> Rehearsal<'a> {
                 .args(arguments)
                 .run()
         };
-        spline(&["cluster", "status", "--wait", "1min"])?;
+        spline(&["cluster", "status", "--wait", "60"])?;
         spline(&["volume", "create", "passing", "1G"])?;
         let listed = spline(&["volume", "ls"])?;
         ensure!(self.clients.volumes().iter().all(|name| listed.contains(name)), "{listed}");

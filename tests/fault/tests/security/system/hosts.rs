@@ -157,27 +157,14 @@ fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
     })
 }
 
-/// The released build, if its new clusters are open. Those with `initial_level` close them.
-fn release_that_founds_open() -> Result<Option<PathBuf>> {
-    let Some(dir) = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from) else {
-        return Ok(None);
-    };
-    let mds = Tool::new(&dir.join("spline-mds").to_string_lossy());
-    let settings = mds.args(["--print-config"]).run()?;
-    Ok((!settings.contains("initial_level")).then_some(dir))
-}
-
-/// The nightly run begins with an old release, and upgrades it. Otherwise the cluster is opened by
-/// a command.
+/// The nightly run begins with a release, and upgrades the open cluster before it is closed.
 #[test]
 fn an_open_cluster_is_closed_under_load() -> Result<()> {
-    let released = release_that_founds_open()?;
+    let released = std::env::var_os("SPLINE_RELEASED_DIR").map(PathBuf::from);
     played(|fixture| {
         fixture.start(0, released.as_deref())?;
         fixture.until_done(&["cluster", "upgrade"])?;
-        if released.is_none() {
-            fixture.until_done(&["cluster", "open"])?;
-        }
+        fixture.until_done(&["cluster", "open"])?;
         (1..=GUESTS).try_for_each(|at| fixture.start(at, released.as_deref()))?;
         let (export, load) = fixture.load()?;
         if released.is_some() {
@@ -191,7 +178,7 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             // With one, a host would take no policy from a later leader that has none.
             let is_certified = |host: &Host| host.dir.join("trust/host.pem").exists();
             ensure!(
-                !fixture.hosts.iter().any(is_certified),
+                !fixture.hosts[1..].iter().any(is_certified),
                 "the upgrade alone has made a certificate"
             );
         }

@@ -112,11 +112,7 @@ impl Fixture {
                 ),
             ],
         };
-        let trust = if released.is_some() {
-            String::new()
-        } else {
-            format!("trust_dir = '{home}/trust'\n")
-        };
+        let trust = format!("trust_dir = '{home}/trust'\n");
 
         servers.clear();
         for (kind, config) in configs {
