@@ -80,9 +80,10 @@ mod soak {
              grep -c 'CapPrm:.0*$')",
         )?;
         guest.wait_for_console("powerless 3")?;
+        // It overwrites a file: a new file may have to read a bitmap, and would wait for ever.
         guest.tell(
-            "systemctl stop spline-gateway.socket spline-gateway.service; cp /bin/bash /srv/data; \
-             poweroff",
+            "cp /bin/bash /srv/data; sync; systemctl stop spline-gateway.socket \
+             spline-gateway.service; dd if=/bin/bash of=/srv/data/bash bs=4k conv=notrunc; poweroff",
         )?;
         // The kernel complains about the lost data, as it should.
         guest.wait_for_end()
