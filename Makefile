@@ -36,7 +36,7 @@ NEXTEST = $(CARGO) nextest run --workspace --locked
 # The steps of make lint. `make test LINT=` leaves them out.
 LINT ?= rustfmt clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
-PARTS ?= cluster grey variants guests kubernetes failover openstack upgrade older sim workflows
+PARTS ?= cluster grey variants guests nvme kubernetes failover openstack upgrade older sim workflows
 PART_LIMIT ?= 30m
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
@@ -151,10 +151,10 @@ tests-default tests-system: tests-%:
 
 # Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
 NIGHTLY_PARTS = $(PARTS:%=nightly-%)
-NIGHTLY_TESTS = $(addprefix nightly-,cluster grey guests variants kubernetes failover)
+NIGHTLY_TESTS = $(addprefix nightly-,cluster grey variants guests nvme kubernetes failover)
 NEEDS_RELEASED = $(addprefix nightly-,cluster variants upgrade)
 # These run Spline in emulated guests, where a debug build is too slow.
-NEEDS_OPTIMISED = $(addprefix nightly-,guests kubernetes failover)
+NEEDS_OPTIMISED = $(addprefix nightly-,guests nvme kubernetes failover)
 nightly: root toolchain
 	@SPLINE_STEP_LIMIT=$(PART_LIMIT) .ci/steps --keep-going $@ \
 		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \

@@ -59,7 +59,7 @@ nvmet() {
 	spline nbd unmap "$device"
 }
 
-for _ in 1 2 3; do
+for _ in $(seq "$rounds"); do
 	for target in nvmet portal portal nvmet; do $target; done
 done
 echo "result end"

@@ -7,16 +7,20 @@ use crate::guest::nbd_device::programs;
 use crate::guest::scripts::script;
 use spline_harness::guest::Machine;
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Guest, Rig};
+use spline_harness::{Guest, Rig, rounds};
 use std::collections::BTreeMap;
 use std::io::Write;
+
+/// Most rounds. Each measures both targets twice, and takes minutes in an emulated guest.
+const ROUNDS: usize = 3;
 
 #[test]
 fn a_portal_is_measured_beside_nvmet() -> anyhow::Result<()> {
     let rig = Rig::file()?;
     let disk = rig.export_to_guest(&programs(&rig, &["spline-nvme"])?, DeviceOptions::default())?;
     let machine = Machine { memory_kib: 3 << 20, ..Machine::new([(&*disk.socket, 2)]) };
-    let text = script(&[], include_str!("../../scripts/nvme_speed.sh"));
+    let settings = [("rounds", rounds(ROUNDS).min(ROUNDS).to_string())];
+    let text = script(&settings, include_str!("../../scripts/nvme_speed.sh"));
     let mut guest = Guest::start(rig.dir(), "nvme-speed", &machine, &text)?;
 
     let mut jobs = BTreeMap::<String, [Vec<f64>; 2]>::new();
