@@ -33,8 +33,8 @@ JOBS ?= $(shell echo $$((2 * $$(nproc))))
 # Runs only the tests whose names contain this text.
 TESTS ?=
 NEXTEST = $(CARGO) nextest run --workspace --locked
-# The steps of make lint. `make test LINT=` leaves them out.
-LINT ?= rustfmt clippy,lint-scripts
+# The steps of make lint. `make test LINTS=` leaves them out.
+LINTS ?= rustfmt clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
 PARTS ?= cluster grey variants guests nvme kubernetes failover openstack upgrade older sim workflows
 PART_LIMIT ?= 30m
@@ -116,13 +116,13 @@ quick: nextest rustfmt
 
 # .ci/steps makes targets one after the other, or together if a comma joins them, and reports their times.
 test: toolchain
-	@.ci/steps $@ test-tools,test-programs $(LINT) doc-tests tests-default
+	@.ci/steps $@ test-tools,test-programs $(LINTS) doc-tests tests-default
 
 test-system: root toolchain
 	@.ci/steps $@ guest-images,test-programs tests-system
 
 lint: toolchain
-	@.ci/steps $@ $(LINT)
+	@.ci/steps $@ $(LINTS)
 
 test-tools: tools prometheus nextest
 
