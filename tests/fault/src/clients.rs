@@ -42,7 +42,8 @@ impl Clients {
             &exports[0].volume,
             History::new(BLOCKS),
             seed,
-        );
+        )
+        .paced();
         let clients = Self { steady, spread: AllocatingLoad::start(&exports[1], seed)?, exports };
         clients.go_on()?;
         Ok(clients)

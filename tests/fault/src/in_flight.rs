@@ -64,6 +64,8 @@ impl InFlight {
     /// Chooses a block that has no request in flight. Returns it, and the data to write in two
     /// cases of three. Otherwise the request is a read.
     pub(crate) fn begin(&mut self, tag: usize) -> (usize, Option<Vec<u8>>) {
+        self.control.pace();
+
         let block = loop {
             let block = self.random.random_range(0..BLOCKS);
             if !self.requests.iter().flatten().any(|request| request.block == block) {

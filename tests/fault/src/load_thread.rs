@@ -5,15 +5,22 @@ use crate::free_space::FreeSpace;
 use crate::history::History;
 use crate::ownership::Ownership;
 use anyhow::{bail, ensure};
+use spline_harness::rounds::rounds;
 use spline_harness::wait_until;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Time limit for a killed process and its clients to recover. This takes far less, but the machine
 /// may be slow.
 pub const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
+
+/// The pause of a paced workload before each request.
+const PACE: Duration = Duration::from_millis(15);
+/// A paced workload keeps its full speed for this long after its test has waited for it. So the
+/// fault that follows such a wait meets requests in flight.
+const FULL_SPEED_FOR: Duration = Duration::from_millis(250);
 
 /// What every workload shares with its test.
 #[derive(Debug, Default)]
@@ -22,6 +29,28 @@ pub(crate) struct Control {
     pub(crate) stop: AtomicBool,
     pub(crate) ownership: Ownership,
     pub(crate) free_space: FreeSpace,
+    /// From when on the workload pauses between its requests. None if it is not paced.
+    paced_from: Mutex<Option<Instant>>,
+}
+
+impl Control {
+    fn paced_from(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.paced_from.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Called before each request.
+    pub(crate) fn pace(&self) {
+        let paced_from = *self.paced_from();
+        if paced_from.is_some_and(|from| from <= Instant::now()) {
+            std::thread::sleep(PACE);
+        }
+    }
+
+    fn hurry(&self) {
+        if let Some(from) = &mut *self.paced_from() {
+            *from = Instant::now() + FULL_SPEED_FOR;
+        }
+    }
 }
 
 /// A running workload. `S` is what only this kind of workload shares with its test.
@@ -46,6 +75,16 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
             run(its_control, its_shared).inspect_err(|error| eprintln!("{name}: {error:#}"))
         });
         Self { name, control, shared, thread }
+    }
+
+    /// Slows the workload down while its test waits for something else, which leaves the
+    /// processors to other tests. The pauses count as waits for answers. A test with several
+    /// rounds, as in `make soak`, keeps the full speed.
+    pub fn paced(self) -> Self {
+        if rounds(1) == 1 {
+            *self.control.paced_from() = Some(Instant::now() + FULL_SPEED_FOR);
+        }
+        self
     }
 
     /// Requests answered so far.
@@ -87,7 +126,10 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
         wait_until(
             &format!("requests of the {} to be answered", self.name),
             RECOVERY_LIMIT,
-            || Ok((self.answered() >= wanted || self.thread.is_finished()).then_some(())),
+            || {
+                self.control.hurry();
+                Ok((self.answered() >= wanted || self.thread.is_finished()).then_some(()))
+            },
         )?;
         ensure!(self.answered() >= wanted, "workload ended: answered={}", self.answered());
         Ok(())

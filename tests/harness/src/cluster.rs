@@ -198,8 +198,11 @@ impl Cluster {
         for process in [&self.mds, &self.gateway].into_iter().chain(&self.chunkservers) {
             let path = self.dir().join(format!("{}.toml", process.name()));
             let text = std::fs::read_to_string(&path)?;
-            std::fs::write(&path, String::from_iter(text.split_inclusive('\n').filter(is_known)))?;
-            configs.insert(path, text);
+            let known = String::from_iter(text.split_inclusive('\n').filter(is_known));
+            if known != text {
+                std::fs::write(&path, known)?;
+                configs.insert(path, text);
+            }
         }
 
         self.mds.start()?;
@@ -207,7 +210,7 @@ impl Cluster {
         self.gateway.start()?;
         self.wait_until_led()?;
 
-        if !settings.is_empty() {
+        if !configs.is_empty() {
             wait_until("the gateway", START_LIMIT, || Ok(Some(self.gateway_socket().metadata()?)))?;
             configs.iter().try_for_each(|(path, text)| std::fs::write(path, text))?;
         }

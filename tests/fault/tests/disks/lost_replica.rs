@@ -25,7 +25,7 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
     let mut cluster = Cluster::start_as(&shape)?;
     cluster.create_volume("disk", "1G")?;
     let export = cluster.export("disk", false)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
 
     let before = cluster.status()?.server(VICTIM).context("server")?.id;

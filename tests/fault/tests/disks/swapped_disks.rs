@@ -44,7 +44,7 @@ fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     cluster.create_volume("disk", "1G")?;
     let export = cluster.export("disk", false)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let id = cluster.status()?.server(VICTIM).context("server")?.id;
     let (dir, away) = (cluster.data_dir(VICTIM), cluster.dir().join("away"));
@@ -132,7 +132,7 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     cluster.create_volume("disk", "1G")?;
     let export = cluster.export("disk", false)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let (bystander, behind) = (0, 2);
     cluster.chunkservers[behind].kill9()?;

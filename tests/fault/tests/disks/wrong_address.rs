@@ -25,7 +25,7 @@ fn a_wrong_address_costs_a_replica_and_not_the_guests() -> anyhow::Result<()> {
     })?;
     cluster.create_volume("disk", "1G")?;
     let export = cluster.export("disk", false)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(600)?;
     verify(&export.socket, "disk", &mut workload.finish()?)
 }

@@ -109,7 +109,7 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 fn an_old_copy_of_the_metadata_gives_nothing_out_twice() -> anyhow::Result<()> {
     let mut cluster = start(Shape::default())?;
     let export = serve(&cluster, "old", &EXPORT_BYTES.to_string())?;
-    let workload = Workload::start_with(2, &export.socket, "old", History::new(BLOCKS), 1);
+    let workload = Workload::start_with(2, &export.socket, "old", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let (dir, kept) = (cluster.metadata_dir(0), cluster.dir().join("copy"));
     cluster.mds.terminate(RECOVERY_LIMIT)?;
@@ -154,7 +154,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     cluster.gateway.restart()?;
     mark(&grown, &[64])?;
     let later = serve(&cluster, "later", &EXPORT_BYTES.to_string())?;
-    let workload = Workload::start_with(2, &later.socket, "later", History::new(BLOCKS), 1);
+    let workload = Workload::start_with(2, &later.socket, "later", History::new(BLOCKS), 1).paced();
     // All replicas of one chunkserver move to one that the backup does not know.
     let (old, newcomer) =
         (cluster.chunkserver_id(0)?.to_string(), cluster.add_chunkserver_in(1, "")?);

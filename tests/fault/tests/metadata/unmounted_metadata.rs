@@ -43,7 +43,7 @@ fn guests_go_on() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     cluster.create_volume("disk", &EXPORT_BYTES.to_string())?;
     let export = cluster.export("disk", false)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     cluster.create_volume("new", "1G")?;
     let new = cluster.export("new", false)?;

@@ -56,7 +56,8 @@ impl Fixture {
     fn load(&self) -> Result<(Export, Workload)> {
         self.cluster.create_volume("disk", &EXPORT_BYTES.to_string())?;
         let export = self.cluster.export("disk", false)?;
-        let load = Workload::start_with(1, &export.socket, "disk", History::new(BLOCKS), seed()?);
+        let load =
+            Workload::start_with(1, &export.socket, "disk", History::new(BLOCKS), seed()?).paced();
         load.wait_for_progress(PROGRESS)?;
         Ok((export, load))
     }

@@ -31,7 +31,7 @@ fn before_the_proof() -> anyhow::Result<()> {
     let mut rig = Rig::cluster_with(LIMIT)?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let pid = rig.gateway().id();
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     mds(&mut rig)?.kill9()?;
     let said = refused(rig.upgrade(None))?;
@@ -55,7 +55,7 @@ fn an_upgrade_without_a_metadata_server_changes_nothing() {
 /// keeps serving, until the metadata server tells it the next epoch.
 fn in_doubt(rig: &mut Rig, export: &Export) -> anyhow::Result<Workload> {
     let pid = rig.gateway().id();
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2);
+    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2).paced();
     workload.wait_for_progress(PROGRESS)?;
     // Message 5 is the first one after the proof.
     let binary = build(rig.dir(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "waits-at-5")?;

@@ -167,7 +167,8 @@ impl Fixture {
         let dir = &self.hosts[GUESTS].dir;
         let export = Export::start(dir, &dir.join("gateway.sock"), VOLUME, false)?;
         let load =
-            Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
+            Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?)
+                .paced();
         Ok((export, load))
     }
 
