@@ -183,6 +183,8 @@ nightly-variants: export SPLINE_S3_SERVER = seaweedfs
 
 nightly-openstack: test-openstack
 nightly-upgrade: upgrade
+# A shorter run can end before it has met the rarest faults, which fails it.
+nightly-sim: SIM_SECONDS = 900
 nightly-sim: sim
 
 nightly-older:
