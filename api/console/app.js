@@ -2,9 +2,9 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
-import { change, events, get, trouble } from "./api.js";
+import { change, events, get, trouble, usePoll } from "./api.js";
 import { Dialogs } from "./dialog.js";
-import { Empty, Page, TokenContext, hasRole, html, useNow } from "./widgets.js";
+import { Empty, Page, TokenContext, hasRole, html, isCritical, useNow } from "./widgets.js";
 import { Audit } from "./pages/audit.js";
 import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
@@ -51,6 +51,16 @@ function Trouble() {
     </p>`;
 }
 
+// The Overview has the whole text.
+function CriticalWarnings() {
+  const warnings = usePoll("/status", {}, 6000).data?.warnings.filter(isCritical) ?? [];
+  const kinds = [...new Set(warnings.map(({ kind }) => kind.replaceAll("_", " ")))];
+  return kinds.length > 0 && html`
+    <p class="notice bad" role="status">
+      <strong>The cluster needs attention:</strong> ${kinds.join(", ")}. See the <a href="#/overview">status</a>.
+    </p>`;
+}
+
 function decoded(text) {
   try {
     return decodeURIComponent(text);
@@ -86,7 +96,11 @@ function Frame({ token, hash, logOut }) {
           <button onClick=${logOut}>Log out</button>
         </div>
       </aside>
-      <main ref=${main} tabindex="-1"><${Trouble} />${page}</main>
+      <main ref=${main} tabindex="-1">
+        <${Trouble} />
+        ${!token.prefix && current !== "overview" && html`<${CriticalWarnings} />`}
+        ${page}
+      </main>
       <${Dialogs} />
     <//>`;
 }

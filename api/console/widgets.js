@@ -97,6 +97,14 @@ export const Facts = ({ rows }) =>
 // `tone` is good, warn, bad or info.
 export const Badge = ({ tone = "", children }) => html`<span class="badge ${tone}">${children}</span>`;
 
+const HEALTH_TONES = { healthy: "good", degraded: "warn", last_replica: "bad", unavailable: "bad" };
+
+export const VolumeHealth = ({ volume: { health, loss } }) => html`
+  ${health ? html`<${Badge} tone=${HEALTH_TONES[health]}>${health.replace("_", " ")}<//>` : none}
+  ${loss && html` <${Badge} tone="bad">${loss === "lost" ? "data lost" : "data perhaps lost"}<//>`}`;
+
+export const isCritical = (warning) => warning.severity === "critical";
+
 export const none = html`<span class="muted">–</span>`;
 
 export function Labels({ labels }) {

@@ -1,6 +1,7 @@
 //! The flags that several commands share, their defaults, and the parsers of values.
 
 pub(crate) mod attributes;
+pub(crate) mod replicas;
 pub(crate) mod size;
 pub(crate) mod value;
 

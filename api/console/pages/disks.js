@@ -8,6 +8,12 @@ import { Badge, Card, Code, Empty, Meter, Page, Table, html, none } from "../wid
 // The status warns of a disk that is fuller.
 const NEARLY_FULL = 0.85;
 
+// A host that runs reports several times within this time.
+const SILENT_MS = 60000;
+
+// A disk that was given up matters as long as copysets count on it.
+export const isShown = (disk) => disk.state !== "gone" || disk.copysets > 0;
+
 const mark = (what, verb, body) => change("POST", path`/disks/${what}/${verb}`, body);
 
 const drain = (what, name) => ({
@@ -101,9 +107,14 @@ function Zones({ disks }) {
 
 const heard = ({ heard_ms }) => (heard_ms === null ? none : `${duration(heard_ms / 1000)} ago`);
 
+function hostState({ state, heard_ms }) {
+  if (state === "joined" && heard_ms > SILENT_MS) return html`<${Badge} tone="bad">silent<//>`;
+  return html`<${Badge} tone=${state === "joined" && heard_ms !== null ? "good" : ""}>${state}<//>`;
+}
+
 const HOSTS = [
   ["Name", (row) => row.name],
-  ["State", (row) => html`<${Badge} tone=${row.state === "joined" ? "good" : ""}>${row.state}<//>`],
+  ["State", hostState],
   ["Roles", (row) => row.roles.join(", ")],
   ["Heard", heard, "number"],
 ];
@@ -120,7 +131,7 @@ export function Disks() {
   return html`
     <${Page} title="Disks and hosts" actions=${html`<${Action} label="Add host" role="admin" kind="primary" of=${invite} />`}>
       <${Card} title="Disks by zone" poll=${status}>
-        ${({ chunkservers }) => html`<${Zones} disks=${chunkservers.filter((disk) => disk.state !== "gone")} />`}
+        ${({ chunkservers }) => html`<${Zones} disks=${chunkservers.filter(isShown)} />`}
       <//>
       <div class="columns">
         <${Card} title="Hosts" poll=${hosts}>${(data) => html`

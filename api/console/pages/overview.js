@@ -3,7 +3,8 @@
 import { usePoll } from "../api.js";
 import { bytes, count, duration, latency, left, plural, rate } from "../format.js";
 import { LoadCard } from "../plot.js";
-import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isStale, none, useNow } from "../widgets.js";
+import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isCritical, isStale, none, useNow } from "../widgets.js";
+import { isShown } from "./disks.js";
 
 const WRITES = {
   go_on: ["good", "Guests can write"],
@@ -14,13 +15,14 @@ const WRITES = {
 function Health({ status, poll }) {
   const isCurrent = !isStale(poll, useNow());
   const [tone, headline] = (isCurrent && WRITES[status.writes]) || ["warn", "It is not known whether guests can write"];
-  const servers = status.chunkservers.filter((server) => server.state !== "gone");
+  const isAtRisk = status.warnings.some(isCritical) || status.healthy_copysets < status.copyset_count;
+  const servers = status.chunkservers.filter(isShown);
   const up = servers.filter((server) => server.state === "up" && server.health !== "hanging_disk").length;
   const figure = (value, name) => html`<div><strong>${value}</strong>${name}</div>`;
 
   return html`
     <div class="health">
-      <p class="headline ${tone}" role="status">${headline}</p>
+      <p class="headline ${tone === "good" && isAtRisk ? "warn" : tone}" role="status">${headline}</p>
       <div class="figures">
         ${figure(count(status.volumes), status.volumes === 1 ? "volume" : "volumes")}
         ${figure(`${count(up)} of ${count(servers.length)}`, "disks up")}
@@ -29,8 +31,12 @@ function Health({ status, poll }) {
       </div>
     </div>
     ${status.rebuild && html`<p class="notice info"><${Badge} tone="info">rebuild<//>${left(status.rebuild)}</p>`}
-    ${status.warnings.map(({ kind, text }) => html`
-      <p class="notice warn"><${Badge} tone="warn">${kind.replaceAll("_", " ")}<//>${text}</p>`)}`;
+    ${status.warnings.map((warning) => html`<${Warning} warning=${warning} />`)}`;
+}
+
+function Warning({ warning }) {
+  const tone = isCritical(warning) ? "bad" : "warn";
+  return html`<p class="notice ${tone}"><${Badge} tone=${tone}>${warning.kind.replaceAll("_", " ")}<//>${warning.text}</p>`;
 }
 
 function Pool({ pool }) {

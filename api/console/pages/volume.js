@@ -5,7 +5,7 @@ import { get, path, useLoader, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, count, rate, time } from "../format.js";
 import { LoadCard } from "../plot.js";
-import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeLink, html, none, useRole } from "../widgets.js";
+import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeHealth, VolumeLink, html, none, useRole } from "../widgets.js";
 import { BackupList } from "./backups.js";
 import { NvmeCard } from "./nvme.js";
 import * as actions from "./volume_actions.js";
@@ -21,6 +21,7 @@ function Details({ volume }) {
   const limits = [iops && `${count(iops)} IOPS`, bandwidth_bytes && rate(bandwidth_bytes)].filter(Boolean);
   const [parent, snapshot] = volume.parent.split("@");
   const rows = [
+    ["Health", html`<${VolumeHealth} volume=${volume} />`],
     ["Size", `${bytes(volume.size_bytes)}, ${bytes(volume.bytes_stored)} stored`],
     ["Pool", volume.pool],
     ["Open on", html`<${Holder} session=${volume.session} />`],

@@ -4,7 +4,7 @@ import { useContext, useState } from "../vendor/hooks.js";
 import { usePages } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, count } from "../format.js";
-import { Ago, Badge, Card, Empty, Labels, Page, Search, Table, TokenContext, VolumeLink, html, none } from "../widgets.js";
+import { Ago, Badge, Card, Empty, Labels, Page, Search, Table, TokenContext, VolumeHealth, VolumeLink, html, none } from "../widgets.js";
 import { create } from "./volume_actions.js";
 
 export function Holder({ session }) {
@@ -31,6 +31,7 @@ export function Volumes() {
     [sorter("Stored", "stored"), (row) => bytes(row.bytes_stored), "number"],
     ["Snapshots", (row) => (row.snapshots ? count(row.snapshots) : none), "number"],
     ["Pool", (row) => row.pool],
+    ["Health", (row) => html`<${VolumeHealth} volume=${row} />`],
     ["Open on", (row) => html`<${Holder} session=${row.session} />`],
     ["Labels", (row) => html`<${Labels} labels=${row.labels} />`],
     [sorter("Created", "created"), (row) => html`<${Ago} ms=${row.created_unix_ms} />`, "number"],

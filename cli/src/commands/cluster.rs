@@ -4,6 +4,8 @@
 
 pub(crate) mod close_open;
 pub(crate) mod disks;
+pub(crate) mod quorum_guard;
+mod salvage;
 mod scrub;
 mod settings;
 mod status;
@@ -35,6 +37,7 @@ pub(crate) async fn run(
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
         ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
         ClusterCommand::Access(command) => close_open::run(command, mds, output).await,
+        ClusterCommand::Salvage(flags) => salvage::run(&flags, mds, output).await,
         ClusterCommand::Scrub(args) => scrub::run(&args, mds, output).await,
         ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
         ClusterCommand::Upgrade { force } => upgrade(force, mds, output).await,
@@ -93,6 +96,12 @@ pub(crate) enum ClusterCommand {
     /// Commands that close and open the cluster.
     #[command(flatten)]
     Access(crate::commands::cluster::close_open::Command),
+    /// Let copysets go on that have lost their quorum for good, and tell what each volume has
+    /// lost. Only a plan, until --yes
+    #[command(after_help = "Examples:\n  \
+                            spline cluster salvage 4 7\n  \
+                            spline cluster salvage 4 7 --yes")]
+    Salvage(salvage::SalvageFlags),
     /// Check all disks: read every block, compare the replicas, and repair what is damaged. The
     /// chunkservers also do that all the time, slowly
     #[command(after_help = "Examples:\n  \

@@ -5,6 +5,7 @@
 mod add;
 mod list;
 mod remove;
+mod stores;
 
 use crate::flags::Global;
 use crate::ui::output::Output;
@@ -13,7 +14,8 @@ use crate::ui::output::Output;
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum DiskCommand {
     /// Format a device or take a directory, mount it at each boot, and start a chunkserver on it.
-    /// May be repeated, and then goes on where it was interrupted. Needs root
+    /// A disk that the cluster misses is started with its data. May be repeated, and then goes on
+    /// where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \
                             spline disk add /dev/sdb\n  \
                             spline disk add /dev/sdc --wipe          it has old data\n  \

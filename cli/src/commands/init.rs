@@ -52,6 +52,7 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
     let dir = HostDir::new(&global.trust_dir);
     let had = dir.load()?;
     let config = configure(&args, had.as_ref())?;
+    crate::flags::replicas::warn_of_two(args.replicas, output);
     let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let names = args.hosts.iter().map(ToString::to_string);
     let names = Vec::from_iter(names.filter(|name| !name.eq_ignore_ascii_case(&own)));

@@ -1,5 +1,6 @@
 //! `spline pool …`
 
+use crate::flags::replicas::warn_of_two;
 use crate::mds_connection;
 use crate::ui::output::{Output, WrongUsage, table};
 use anyhow::{Context, ensure};
@@ -14,7 +15,7 @@ pub(crate) enum PoolCommand {
     /// Make a pool of all disks of a class. Replicas of the pool default move away from them
     #[command(after_help = "Examples:\n  \
                             spline pool create fast --class nvme\n  \
-                            spline pool create archive --class hdd --replicas 2")]
+                            spline pool create archive --class hdd")]
     Create {
         /// The pool's name
         name: PoolName,
@@ -92,10 +93,14 @@ pub(crate) async fn run(
             return output.print(&json, |_| format!("pool {name} {text}"));
         }
         PoolCommand::Create { name, class, replicas } => {
-            client.create_pool(&name, &class, replicas).await?
+            let pool = client.create_pool(&name, &class, replicas).await?;
+            warn_of_two(Some(pool.replicas), output);
+            pool
         }
         PoolCommand::Set { name, replicas: Some(replicas), yes, .. } => {
-            set_replicas(&client, &name, replicas, yes).await?
+            let pool = set_replicas(&client, &name, replicas, yes).await?;
+            warn_of_two(Some(replicas), output);
+            pool
         }
         PoolCommand::Set { name, encrypt: Some(encrypt), .. } => {
             client.require_encryption(&name, encrypt).await?;

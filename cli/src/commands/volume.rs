@@ -4,6 +4,7 @@
 
 mod list;
 mod live_move;
+mod losses;
 
 use crate::flags;
 use crate::flags::BlockSizeArg;
@@ -85,6 +86,8 @@ pub(crate) async fn run(
         VolumeCommand::Info { name } => {
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))
         }
+        VolumeCommand::Losses { name } => losses::show(&client, &name, output).await,
+        VolumeCommand::AcceptLoss { name } => losses::accept(&client, &name, output).await,
         VolumeCommand::Resize { name, size, size_flag } => {
             let now = async { Ok(client.get(&name).await?.size_bytes) };
             let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
@@ -214,6 +217,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
             format!("{} in {} segments", ByteSize(volume.bytes_stored), volume.segments_allocated),
         ),
         ("pool", volume.pool.clone()),
+        ("health", list::health(volume)),
         ("block size", volume.block_size.to_string()),
         ("on-unavailable", volume.on_unavailable.clone()),
         ("limits", volume.limits.to_string()),
@@ -294,6 +298,21 @@ pub(crate) enum VolumeCommand {
     #[command(after_help = "Example:\n  spline volume info disk0")]
     Info {
         /// The volume's name
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+    },
+    /// Show which bytes of a volume a salvage has lost, or may have
+    #[command(after_help = "Example:\n  spline volume losses disk0")]
+    Losses {
+        /// The volume
+        #[arg(value_parser = crate::flags::value::volume)]
+        name: VolumeName,
+    },
+    /// Let a volume be written again although a salvage has lost some of its data. Its schedules
+    /// go on, and replace older snapshots and backups in time
+    #[command(after_help = "Example:\n  spline volume accept-loss disk0")]
+    AcceptLoss {
+        /// The volume
         #[arg(value_parser = crate::flags::value::volume)]
         name: VolumeName,
     },
@@ -471,6 +490,7 @@ mod tests {
             bytes_stored: 3 << 19,
             limits: Limits::read("iops=500"),
             pool: "fast".into(),
+            health: "healthy".into(),
             ..Volume::default()
         }
     }
@@ -489,11 +509,11 @@ mod tests {
         let mut pages = list::Pages::default();
         let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
         let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  \
-                        SNAPSHOTS  PARENT  POOL  LABELS\n\
+                        SNAPSHOTS  PARENT  POOL  HEALTH   LABELS\n\
                         a-longer-name  10 GiB  1.5 MiB   4096  wait            -                \
-                        2  a@b     fast  -\n\
+                        2  a@b     fast  healthy  -\n\
                         disk0          10 GiB  1.5 MiB   4096  wait            -                \
-                        0  -       fast  -\n";
+                        0  -       fast  healthy  -\n";
         assert_eq!(text, expected);
     }
 

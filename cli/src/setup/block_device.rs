@@ -64,6 +64,11 @@ impl BlockDevice {
         only.uuid.as_deref()
     }
 
+    /// Whether it has just a file system of the kind that [`Self::format`] makes.
+    pub(crate) fn has_ext4(&self) -> bool {
+        matches!(&self.signatures[..], [only] if only.kind == "ext4")
+    }
+
     /// What formatting would destroy; empty if nothing is recognised.
     pub(crate) fn contents(&self) -> Vec<String> {
         let mut found = Vec::from_iter(self.signatures.iter().map(|it| match &it.label {

@@ -5,6 +5,10 @@ use anyhow::Context;
 use serde::Deserialize;
 use std::path::Path;
 
+/// What copy-on-write means for a chunkserver.
+pub(crate) const OVERWRITES_TAKE_SPACE: &str =
+    "overwrites take new space there, so a full disk stops the chunkserver";
+
 /// A mounted file system, as `findmnt` shows it.
 #[derive(Debug, Deserialize)]
 pub(crate) struct FileSystem {
@@ -38,6 +42,11 @@ impl FileSystem {
 
     pub(crate) async fn is_root(&self) -> anyhow::Result<bool> {
         Ok(self.number == Self::of(Path::new("/")).await?.number)
+    }
+
+    /// Whether each overwrite takes new space, whatever a chunkserver asks for.
+    pub(crate) fn always_copies(&self) -> bool {
+        self.kind == "zfs"
     }
 
     /// Why it can keep no data, if so.

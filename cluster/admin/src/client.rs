@@ -209,6 +209,10 @@ impl MdsClient {
 }
 
 fn leader_at(addresses: &[String]) -> Leader {
-    let user = spline_rpc::caller::name_or_number(nix::unistd::geteuid().as_raw());
-    Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(user)
+    Leader::new(addresses.to_vec(), CALL_TIMEOUT).with_silence(SILENCE).as_user(own_user())
+}
+
+/// The user of this process, for the audit log.
+pub(crate) fn own_user() -> String {
+    spline_rpc::caller::name_or_number(nix::unistd::geteuid().as_raw())
 }

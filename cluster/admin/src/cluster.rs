@@ -52,11 +52,14 @@ pub struct Warning {
     pub kind: String,
     /// What is wrong, and what to do.
     pub text: String,
+    /// `critical` if guests wait, or data is lost or one failure from it; else `warning`.
+    pub severity: String,
 }
 
 impl From<pb::Warning> for Warning {
-    fn from(pb::Warning { kind, text }: pb::Warning) -> Self {
-        Self { kind, text }
+    fn from(pb::Warning { kind, text, severity }: pb::Warning) -> Self {
+        // An older metadata server tells none.
+        Self { kind, text, severity: if severity.is_empty() { "warning".into() } else { severity } }
     }
 }
 
@@ -99,6 +102,9 @@ pub struct Chunkserver {
     pub newest_level: u32,
     /// Its replicas that have not caught up.
     pub lagging: u32,
+    /// Its replicas are known to have all changes of closed volumes, so a salvage from them would
+    /// find those intact.
+    pub has_closed_volumes: bool,
     /// Set while it is drained, and when it is empty.
     pub drain: Option<PendingCopies>,
     /// The rest of its maintenance, milliseconds; 0 if it has none.
@@ -189,6 +195,7 @@ fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
         leaders: pb.leaders,
         newest_level: pb.newest_level,
         lagging: pb.lagging,
+        has_closed_volumes: pb.has_closed_volumes,
         drain: pb.drain.map(left),
         maintenance_left_ms: pb.maintenance_left_ms,
         version: pb.version,

@@ -22,6 +22,7 @@ pub mod metadata_backup;
 pub mod metadata_servers;
 pub mod nvme;
 pub mod pools;
+pub mod salvage;
 pub mod scrub;
 pub mod snapshots;
 pub mod tasks;

@@ -62,6 +62,11 @@ pub struct Volume {
     pub moved_to: String,
     /// The source of a move to it that is not finished. Otherwise empty.
     pub moving_from: String,
+    /// That of its worst copyset: `healthy`, `degraded`, `last_replica`, `unavailable`, or
+    /// `unknown`.
+    pub health: String,
+    /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.
+    pub loss: String,
 }
 
 /// What a new volume gets, however it is made.
@@ -363,6 +368,8 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         key: pb.key,
         moved_to: pb.moved_to,
         moving_from: pb.moving_from,
+        health: if pb.health.is_empty() { "unknown".to_owned() } else { pb.health },
+        loss: pb.loss,
         rollback: pb.rollback.map(rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,

@@ -54,6 +54,9 @@ pub struct Job {
     pub scheduled: bool,
     /// Build on no other backup.
     pub full: bool,
+    /// Build on no backup of an older era. After a salvage, copysets may call data unchanged that
+    /// such a backup has otherwise.
+    pub oldest_base: Era,
     /// The key of an encrypted volume.
     pub wrapped_key: Option<String>,
 }
@@ -263,7 +266,10 @@ impl<S: Source> Upload<'_, S> {
             self.family_index.bases(self.job.era).into_iter().filter(|id| *id != self.writer.id)
         {
             match self.folder.pin(id, &self.writer.user()).await {
-                Ok(base) if base.geometry.size <= self.source.geometry().size => {
+                Ok(base)
+                    if base.geometry.size <= self.source.geometry().size
+                        && base.era >= self.job.oldest_base =>
+                {
                     return Ok(Some((id, base)));
                 }
                 Ok(_) | Err(Error::NotFound(_) | Error::Damaged(_) | Error::Archived(_)) => {

@@ -2,6 +2,8 @@
 //! request passes here.
 
 pub(crate) mod address_book;
+pub(crate) mod admission;
+pub(crate) mod admission_messages;
 pub(crate) mod disk_activity;
 pub(crate) mod disk_class;
 pub(crate) mod heartbeat;

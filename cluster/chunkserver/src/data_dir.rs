@@ -9,6 +9,8 @@
 //! belongs. If a part is missing or belongs to another store, its disk is most likely not mounted.
 //! The chunkserver then does not start, and gives nothing up.
 
+pub mod copy_on_write;
+
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, Level, Versions};
@@ -34,12 +36,15 @@ const VERSIONS: Versions = Versions::new(&[
 const SLABS: u32 = 4;
 const MARKED: u32 = 3;
 const AGREED: u32 = 2;
-const IDENTITY: &str = "identity.json";
+/// The file that has the [`Identity`].
+pub const IDENTITY: &str = "identity.json";
 const LOCK: &str = "lock";
 /// Directories with this prefix have data that was set aside.
 pub const QUARANTINE: &str = "quarantine-";
 /// The parts of the directory.
-const PARTS: [&str; 3] = [LOG, "pool", "copysets"];
+const PARTS: [&str; 3] = [LOG, POOL, "copysets"];
+/// The part that has the data of chunks.
+pub const POOL: &str = "pool";
 const LOG: &str = "raft";
 /// The file in each part that names the store.
 pub const STORE: &str = "store_uuid";
@@ -234,6 +239,7 @@ impl DataDir {
             // The parts are marked before the id is saved, so every store with an id has marked
             // parts.
             mark_parts(&self.path, &self.identity.store_uuid)?;
+            self.overwrite_in_place();
             self.identity.format = VERSIONS.at(level);
         } else {
             // A directory of version 1. Whether its parts belong together is checked later.
@@ -243,6 +249,20 @@ impl DataDir {
         self.identity.election_max_ms = election_max_ms;
         cluster.clone_into(&mut self.identity.cluster_id);
         save(&self.path, &self.identity)
+    }
+
+    /// Only a new store can be changed: files keep what they were made with. Each part may be on a
+    /// file system of its own.
+    fn overwrite_in_place(&self) {
+        for part in PARTS.map(|part| self.path.join(part)) {
+            if let Err(error) = copy_on_write::turn_off(&part) {
+                tracing::warn!(
+                    %error,
+                    path = %part.display(),
+                    "could not turn copy-on-write off, so overwrites may fill the disk"
+                );
+            }
+        }
     }
 
     /// Moves everything in the directory to `quarantine-<unix time>` inside it, and formats it

@@ -25,6 +25,7 @@ pub mod state_machine;
 pub mod store;
 
 pub use config::Config;
+pub use control::admission::SetAside;
 
 use anyhow::Context;
 use control::address_book::SavedCluster;
@@ -55,6 +56,7 @@ use std::time::Duration;
 use store::slabs::{Claim, Limits};
 use store::{Disk, Slabs, SlotIo};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -71,17 +73,20 @@ pub struct Chunkserver {
     stop: CancellationToken,
     tasks: TaskTracker,
     io: IoThread,
+    /// Gets the reason if the metadata server forbids this process to go on.
+    refused: watch::Sender<Option<String>>,
     /// Unlocks the data directory when everything else has stopped.
     _data: DataDir,
 }
 
 impl Chunkserver {
-    /// Starts on `config.data_dir`, and returns when it serves. Replicas found on disk serve at
-    /// once, even if no metadata server answers. Only a new directory waits for one, to get its id.
+    /// Starts on `config.data_dir`, and returns when it serves. Replicas found on disk serve
+    /// after some seconds even if no metadata server answers. A new directory waits for one, to get
+    /// its id, and so does one that is known to be an old copy.
     ///
     /// # Errors
     /// If the directory is in use, has an unknown version or can not be read, or if the listener or
-    /// the log can not be opened.
+    /// the log can not be opened; if the chunkserver is banned. After [`SetAside`], start again.
     pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
         // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
         Box::pin(Self::open(config, registry))
@@ -119,6 +124,8 @@ impl Chunkserver {
 
         let (id, host) =
             open_log(&config, queue, &mut data, &level, advertise, &mut mds, registry).await?;
+        let announced =
+            control::admission::wait(&config.data_dir, &mut data, &host, advertise, &mds).await?;
         host.set_addresses(book.clone());
         let metrics = Arc::new(Metrics::register(registry));
         prepare(&config, &mut data, &host, level.get())?;
@@ -207,7 +214,10 @@ impl Chunkserver {
             server,
             tasks.clone(),
         );
+        let refused = watch::Sender::default();
         let heartbeat = Heartbeat {
+            announced,
+            refused: refused.clone(),
             scrub,
             id,
             store_uuid: data.identity.store_uuid.clone(),
@@ -223,7 +233,7 @@ impl Chunkserver {
         tasks.spawn(heartbeat.run(mds, executor));
 
         tracing::info!(chunkserver = %id, %address, "chunkserver serves");
-        Ok(Self { address, id, copysets, stop, tasks, io, _data: data })
+        Ok(Self { address, id, copysets, stop, tasks, io, refused, _data: data })
     }
 
     /// Returns the address of the wire listener.
@@ -236,11 +246,13 @@ impl Chunkserver {
         self.id
     }
 
-    /// Waits until this chunkserver can not continue because its disk has failed, and returns the
-    /// reason. Its replicas have then stopped for good. The process should end; the next start
-    /// recovers what the log has.
+    /// Waits until this chunkserver can not continue because its disk has failed or the metadata
+    /// server forbids it, and returns the reason. The process must end; the next start recovers
+    /// what the log has.
     pub async fn failed(&self) -> String {
+        let mut refused = self.refused.subscribe();
         tokio::select! {
+            Ok(why) = refused.wait_for(Option::is_some) => why.clone().unwrap_or_default(),
             why = self.copysets.host().failed() => format!("write-ahead log failed: {why}"),
             why = self.copysets.disk().slabs.failed() => {
                 format!("chunks could not be synced: {why}")

@@ -3,6 +3,7 @@
 
 use clap::Parser;
 use prometheus_client::registry::Registry;
+use spline_chunkserver::SetAside;
 use spline_chunkserver::store::open_file_limit;
 use spline_chunkserver::{Chunkserver, Config};
 use spline_process::config::{address, path, size};
@@ -82,6 +83,18 @@ fn main() -> ExitCode {
     exit_code("spline-chunkserver", run(&environment::parse()))
 }
 
+/// Starts on the data directory, or in its place if that is an old copy.
+async fn start(config: Config, registry: &mut Registry) -> anyhow::Result<Chunkserver> {
+    match Chunkserver::start(config.clone(), registry).await {
+        Err(error) if error.is::<SetAside>() => {
+            tracing::error!("{error}");
+            *registry = Registry::default();
+            Chunkserver::start(config, registry).await
+        }
+        started => started,
+    }
+}
+
 fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
         flags.apply_to(config);
@@ -117,7 +130,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     // A new directory may wait long for a metadata server.
     let started = runtime.block_on(async {
         tokio::select! {
-            started = Chunkserver::start(config, &mut registry) => started.map(Some),
+            started = start(config, &mut registry) => started.map(Some),
             _ = stop.readable() => Ok(None),
         }
     })?;
@@ -137,7 +150,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         Some(why) => {
             tracing::error!(
                 why,
-                "chunkserver can not continue and ends: check the disk, then start it again"
+                "chunkserver can not continue and ends: remove the cause, then start it again"
             )
         }
         None => tracing::info!("stopping"),

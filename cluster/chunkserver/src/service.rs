@@ -247,14 +247,17 @@ impl Service {
             start.elapsed(),
         );
 
-        match result {
+        let replication = (copyset.as_ref())
+            .filter(|_| command.op != ChunkOp::Read)
+            .and_then(|copyset| copyset.group().replication());
+        let (reply, payload) = match result {
             Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
             Ok(Outcome::Data(data)) => (Reply::DONE, data),
             Ok(Outcome::WithBitmap(bitmap, rest)) => (Reply::DONE, [vec![bitmap], rest].concat()),
             Ok(Outcome::Extents(extents)) => (Reply::DONE, vec![encode_extents(&extents)]),
             Err(fault @ Fault::Unavailable(Unavailable::NotLeader)) => {
                 let leader_hint = copyset.and_then(|copyset| copyset.leader());
-                (Reply { result: Err(fault), leader_hint }, Vec::new())
+                (Reply { leader_hint, ..Reply::failed(fault) }, Vec::new())
             }
             Err(fault) => {
                 if fault == Fault::Corrupt && command.op == ChunkOp::Read {
@@ -266,6 +269,7 @@ impl Service {
                 }
                 (Reply::failed(fault), Vec::new())
             }
-        }
+        };
+        (Reply { replication, ..reply }, payload)
     }
 }

@@ -203,6 +203,7 @@ impl Cluster for Mds {
                 bootstrap: !state.led,
                 replica: request.chunkserver_id.into(),
                 joins: request.chunkserver_id > self.members,
+                salvage: None,
             };
             reply.assignments.push(assignment);
         }

@@ -9,6 +9,8 @@ use crate::metrics::Metrics;
 use crate::recovery_report::RecoveryReports;
 use crate::route::Routes;
 use crate::transport::Transport;
+use crate::transport::mds::Renewed;
+use crate::transport::mds::salvage::Inquiry;
 use crate::volume::{Session, VolumeClient};
 use crate::waiting_requests::Waits;
 use futures_util::{StreamExt, stream};
@@ -173,14 +175,34 @@ impl ClusterClient {
         gateway: &str,
         sessions: &[(VolumeId, Epoch)],
     ) -> Result<Renewal, MetaError> {
-        let (mut renewal, history) = self.shared.network.mds.renew(gateway, sessions).await?;
+        let Renewed { mut renewal, history, inquiry } =
+            self.shared.network.mds.renew(gateway, sessions).await?;
         renewal.sessions.retain(|renewed| self.recovery_reports().renewed(renewed, history));
         stream::iter(sessions.to_vec())
             .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| {
                 self.send_recovery_report(gateway, session, history)
             })
             .await;
+
+        if let Some(inquiry) = &inquiry {
+            stream::iter(inquiry.sessions.clone())
+                .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| {
+                    self.send_evidence(inquiry, session)
+                })
+                .await;
+        }
         Ok(renewal)
+    }
+
+    /// Tells a salvage what the survivors lack. If that fails, the next renewal asks again.
+    async fn send_evidence(&self, inquiry: &Inquiry, session: (VolumeId, Epoch)) {
+        let Some(known) = self.recovery_reports().of(session) else { return };
+        let evidence = known.unsynced.lock().evidence(&inquiry.survivors);
+
+        let sent = self.shared.network.mds.report_evidence(inquiry, session, evidence).await;
+        if let Err(error) = sent {
+            tracing::warn!(%error, volume = %session.0, "could not tell a salvage what is missing");
+        }
     }
 
     /// Describes a session to the metadata of `history`, unless that knows it. After a failure the

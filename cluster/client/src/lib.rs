@@ -40,6 +40,7 @@ mod route;
 mod snapshot_reader;
 mod takeover_waiter;
 mod transport;
+mod unsynced_changes;
 mod volume;
 mod volume_writer;
 mod waiting_requests;

@@ -130,6 +130,8 @@ pub struct OpenedSession {
     /// The previous session was closed, or there was none, so nobody else can still write. False if
     /// the metadata server does not say.
     pub given_back: bool,
+    /// A salvage has cost it data, or may have, and no operator has accepted that yet.
+    pub read_only: bool,
     /// What happens to requests while the cluster can not serve them.
     pub on_unavailable: OnUnavailable,
     /// What its clients may do together. Changes while the session is open.

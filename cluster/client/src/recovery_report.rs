@@ -6,13 +6,20 @@
 
 use crate::eras::Eras;
 use crate::mds_types::{OpenedSession, RenewedSession, SessionState};
+use crate::transport::Transport;
+use crate::volume::{Session, Unsynced};
 use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// What is known about one session now. It lives as long as the session's data path.
 #[derive(Debug)]
-pub(crate) struct RecoveryReport(Mutex<OpenedSession>, Arc<Eras>);
+pub(crate) struct RecoveryReport {
+    opened: Mutex<OpenedSession>,
+    eras: Arc<Eras>,
+    /// For a salvage.
+    pub(crate) unsynced: Unsynced,
+}
 
 /// The recovery reports of all sessions.
 #[derive(Debug, Default)]
@@ -24,9 +31,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl RecoveryReports {
-    pub(crate) fn add(&self, opened: &OpenedSession, eras: Arc<Eras>) -> Arc<RecoveryReport> {
-        let (recovery_report, mut all) =
-            (Arc::new(RecoveryReport(Mutex::new(opened.clone()), eras)), lock(&self.0));
+    pub(crate) fn add(
+        &self,
+        opened: &OpenedSession,
+        session: &Session<Transport>,
+    ) -> Arc<RecoveryReport> {
+        let recovery_report = Arc::new(RecoveryReport {
+            opened: Mutex::new(opened.clone()),
+            eras: session.eras.clone(),
+            unsynced: session.unsynced.clone(),
+        });
+
+        let mut all = lock(&self.0);
         all.retain(|_, recovery_report| recovery_report.strong_count() > 0);
         all.insert((opened.volume, opened.epoch), Arc::downgrade(&recovery_report));
         recovery_report
@@ -44,7 +60,7 @@ impl RecoveryReports {
         else {
             return true;
         };
-        let mut known = lock(&recovery_report.0);
+        let mut known = lock(&recovery_report.opened);
         if known.history >= history {
             known.geometry.size = known.geometry.size.max(*size);
             known.name.clone_from(name);
@@ -56,17 +72,17 @@ impl RecoveryReports {
 
 impl RecoveryReport {
     pub(crate) fn allocated(&self, index: SegmentIndex, copysets: &Arc<[CopysetId]>) {
-        lock(&self.0).segments.insert(index, Arc::clone(copysets));
+        lock(&self.opened).segments.insert(index, Arc::clone(copysets));
     }
 
     /// The session, if the metadata of `history` has not been told about it.
     pub(crate) fn owed_to(&self, history: u64) -> Option<OpenedSession> {
-        let known = lock(&self.0);
-        (known.history < history).then(|| OpenedSession { era: self.1.now(), ..known.clone() })
+        let known = lock(&self.opened);
+        (known.history < history).then(|| OpenedSession { era: self.eras.now(), ..known.clone() })
     }
 
     pub(crate) fn given_to(&self, history: u64) {
-        let mut known = lock(&self.0);
+        let mut known = lock(&self.opened);
         known.history = known.history.max(history);
     }
 }

@@ -4,6 +4,7 @@
 use crate::client::ClientConfig;
 use bytes::Bytes;
 use rand::RngExt;
+use spline_types::Replication;
 use spline_types::{ChunkOp, ChunkserverId, Fault, Unavailable};
 use spline_wire::CallError;
 use std::time::Duration;
@@ -18,6 +19,8 @@ pub(crate) struct Answer {
     pub(crate) result: Result<Bytes, Fault>,
     /// The copyset's leader, as far as the replica knows.
     pub(crate) leader_hint: Option<ChunkserverId>,
+    /// How far the copyset's log is replicated, if the replica says.
+    pub(crate) replication: Option<Replication>,
 }
 
 /// Why another attempt is needed.
@@ -71,7 +74,7 @@ pub(crate) fn judge(op: ChunkOp, outcome: Outcome) -> Judgement {
     // A late read does no harm.
     let unless_read = op.modifies();
     let (step, abandoned) = match outcome {
-        Ok(Answer { result: Err(Fault::Unavailable(why)), leader_hint }) => match why {
+        Ok(Answer { result: Err(Fault::Unavailable(why)), leader_hint, .. }) => match why {
             Unavailable::NotLeader => {
                 (Step::Elsewhere { reason: Reason::NotLeader, leader_hint }, false)
             }

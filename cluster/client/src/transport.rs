@@ -1,7 +1,7 @@
 //! The network as `volume` and `route` see it. Must never know retries or sessions.
 
 mod chunk;
-mod mds;
+pub(crate) mod mds;
 #[cfg(test)]
 pub(crate) mod simulated;
 
@@ -28,6 +28,9 @@ pub(crate) trait Network: Send + Sync + 'static {
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> impl Future<Output = Outcome> + Send;
+
+    /// Whether a salvage has banned a chunkserver.
+    fn is_banned(&self, server: ChunkserverId) -> bool;
 
     /// Gets the routes of copysets.
     fn routes(
@@ -75,6 +78,10 @@ impl Network for Transport {
         deadline: Instant,
     ) -> Outcome {
         self.chunks.attempt(to, command, payload, deadline).await
+    }
+
+    fn is_banned(&self, server: ChunkserverId) -> bool {
+        self.mds.bans.contains(server)
     }
 
     async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {

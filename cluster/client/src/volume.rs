@@ -18,6 +18,7 @@ use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::transport::{Network, Transport};
+use crate::unsynced_changes::{Change, UnsyncedChanges};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
 use spline_keys::VolumeKey;
@@ -25,10 +26,12 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
     Fault, FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
 };
+use spline_wire::CallError;
 use spline_wire::chunk_messages::decode_extents;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -124,12 +127,13 @@ impl VolumeClient {
             opened.epoch,
             opened.era,
         );
-        let session = Session { key: opened.key.as_ref().map(|it| it.key.clone()), ..session };
+        let key = opened.key.as_ref().map(|it| it.key.clone());
+        let session = Session { key, read_only: opened.read_only, ..session };
         let volume = opened.volume;
         let epoch = opened.epoch;
         let targets = Arc::new(FenceTargets::new(opened));
         Self {
-            recovery_report: cluster.recovery_reports().add(opened, session.eras.clone()),
+            recovery_report: cluster.recovery_reports().add(opened, &session),
             cluster,
             volume,
             epoch,
@@ -259,6 +263,18 @@ pub(crate) struct Session<N> {
     pub(crate) key: Option<Arc<VolumeKey>>,
     /// `None` without a session.
     pub(crate) volume: Option<VolumeId>,
+    pub(crate) read_only: bool,
+    pub(crate) unsynced: Unsynced,
+}
+
+/// The changes of a session that some voter may lack. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Unsynced(Arc<Mutex<UnsyncedChanges>>);
+
+impl Unsynced {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, UnsyncedChanges> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// The progress of one span.
@@ -307,6 +323,8 @@ impl<N: Network> Session<N> {
             waits,
             key: None,
             volume,
+            read_only: false,
+            unsynced: Unsynced::default(),
         }
     }
 
@@ -325,6 +343,10 @@ impl<N: Network> Session<N> {
         span: Span,
         payload: Vec<Bytes>,
     ) -> Result<SpanAnswer, Fault> {
+        if self.read_only && span.op.modifies() {
+            return Err(Fault::ReadOnly);
+        }
+
         // The wait for the lock counts too. Those before it in the queue give up earlier.
         let give_up_at = self.give_up_at(Instant::now());
         let range = if self.key.is_some() { whole_units(span.range) } else { span.range };
@@ -496,7 +518,21 @@ impl<N: Network> Session<N> {
         let fence = attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence);
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };
         let deadline = until(progress.patience, progress.give_up_at);
-        let outcome = self.network.attempt(address, &command, payload.to_vec(), deadline).await;
+        let mut outcome = if self.network.is_banned(server) {
+            Err(CallError::NotSent("the chunkserver is banned".into()))
+        } else {
+            self.network.attempt(address, &command, payload.to_vec(), deadline).await
+        };
+        if let Ok(answer) = &outcome {
+            if attempt.is_some() {
+                self.note_evidence(span, answer);
+            }
+            // After the note. An inquiry follows the ban, so it sees every change that passes here.
+            if self.network.is_banned(server) {
+                outcome = Err(CallError::Lost("the chunkserver was banned meanwhile".into()));
+            }
+        }
+
         if let Ok(Answer { result: Ok(_), .. }) = outcome {
             self.routes.note_leader(copyset, server);
         }
@@ -506,6 +542,18 @@ impl<N: Network> Session<N> {
             progress.abandoned = Some(fence.seq);
         }
         judgement.step
+    }
+
+    fn note_evidence(&self, span: &Span, answer: &Answer) {
+        let change = match answer.result {
+            _ if span.op == ChunkOp::Read => return,
+            Ok(_) if span.op.modifies() => {
+                Some(Change { chunk: span.chunk.index, range: span.range })
+            }
+            Ok(_) | Err(Fault::Invalid(Invalid::Uncovered)) => None,
+            Err(_) => return,
+        };
+        self.unsynced.lock().note(span.copyset, change, answer.replication);
     }
 
     async fn settled(&self, span: &Span, progress: &Progress) {

@@ -1,6 +1,8 @@
 //! The condition of the cluster: what happens to writes, and the warnings. The status and the
 //! metrics show it.
 
+use crate::clock::Reading;
+
 /// What happens to writes of the worst affected guests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Writes {
@@ -44,7 +46,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 55] = [
+    pub(crate) const KINDS: [&'static str; 60] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -100,7 +102,34 @@ impl Warning {
         "outside_pool",
         "nvme_unserved",
         "nvme_one_portal",
+        "quorum_lost",
+        "lost_data",
+        "refused_directory",
+        "two_replicas",
+        "clock_jump",
     ];
+
+    /// The kinds with which guests wait or get errors, or data is lost or one failure from it.
+    const CRITICAL: [&'static str; 13] = [
+        "no_copysets",
+        "unavailable",
+        "full",
+        "damaged",
+        "differing",
+        "old_copy",
+        "recovering",
+        "last_replica",
+        "guest_waits",
+        "nvme_unserved",
+        "backup_damaged",
+        "quorum_lost",
+        "lost_data",
+    ];
+
+    /// `critical` or `warning`.
+    pub(crate) fn severity(&self) -> &'static str {
+        if Self::CRITICAL.contains(&self.kind) { "critical" } else { "warning" }
+    }
 }
 
 /// The condition of the cluster as guests experience it.
@@ -121,6 +150,19 @@ impl Condition {
     /// Adds a warning that does not affect writes, and is logged for each `subject`.
     pub(crate) fn warn_about(&mut self, kind: &'static str, subject: String, text: String) {
         self.warnings.push(Warning { kind, text, subject });
+    }
+
+    /// Adds that the leader's clock has jumped, if it has.
+    pub(crate) fn warn_of_clock(&mut self, clock: Reading) {
+        let Some(left) = clock.doubted_for else { return };
+        let text = format!(
+            "the clock of the metadata leader has jumped by {} s; the trash and tokens expire by \
+             the earlier time for another {} min: correct the clock, or restart that metadata \
+             server if its clock is right now",
+            (clock.latest_ms - clock.earliest_ms) / 1000,
+            left.as_secs() / 60
+        );
+        self.warn(Writes::GoOn, "clock_jump", text);
     }
 
     /// Adds that the metadata is one loss from standing still.

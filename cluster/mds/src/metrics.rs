@@ -101,6 +101,7 @@ pub(crate) struct Metrics {
     operators: Gauge,
     chunkservers: Family<State, Gauge>,
     copysets: Family<State, Gauge>,
+    volume_health: Family<State, Gauge>,
     writes: Family<State, Gauge>,
     warnings: Family<Kind, Gauge>,
     level: Gauge,
@@ -146,6 +147,8 @@ pub(crate) struct Levels {
     pub chunkservers: Vec<(&'static str, usize)>,
     /// Number of copysets in each state.
     pub copysets: Vec<(&'static str, usize)>,
+    /// Number of volumes with each health.
+    pub volume_health: Vec<(&'static str, usize)>,
     /// The condition that `cluster status` shows.
     pub condition: Condition,
     /// The cluster's level.
@@ -177,6 +180,7 @@ impl Metrics {
             operators: Gauge::default(),
             chunkservers: Family::default(),
             copysets: Family::default(),
+            volume_health: Family::default(),
             writes: Family::default(),
             warnings: Family::default(),
             level: Gauge::default(),
@@ -212,6 +216,11 @@ impl Metrics {
         mds.register("operators", "Operators in flight", m.operators);
         mds.register("chunkservers", "Chunkservers, by state", m.chunkservers);
         mds.register("copysets", "Copysets, by state", m.copysets);
+        mds.register(
+            "volume_health",
+            "Volumes, by the state of their worst copyset",
+            m.volume_health,
+        );
 
         mds.register("writes", "1 for what guests' writes do now", m.writes);
         mds.register(
@@ -258,6 +267,7 @@ impl Metrics {
         self.set(&Levels { level, ..Levels::default() });
         self.chunkservers.clear();
         self.copysets.clear();
+        self.volume_health.clear();
         self.writes.clear();
     }
 
@@ -274,6 +284,9 @@ impl Metrics {
         self.operators.set(levels.operators as i64);
         for (state, count) in &levels.chunkservers {
             self.chunkservers.get_or_create(&State { state }).set(*count as i64);
+        }
+        for (state, count) in &levels.volume_health {
+            self.volume_health.get_or_create(&State { state }).set(*count as i64);
         }
         for (state, count) in &levels.copysets {
             self.copysets.get_or_create(&State { state }).set(*count as i64);

@@ -18,6 +18,7 @@
 mod cancellation;
 pub(crate) mod change_progress;
 pub(crate) mod cluster_view;
+pub(crate) mod completeness;
 mod copyset_growth;
 pub(crate) mod copyset_members;
 mod failure_domains;
@@ -31,6 +32,8 @@ pub(crate) mod removal_safety;
 mod replica_balance;
 mod replica_count;
 mod round;
+pub(crate) mod salvage_plan;
+pub(crate) mod salvage_verdicts;
 pub(crate) mod segment_allocation;
 pub(crate) mod segment_copysets;
 pub(crate) mod topology;

@@ -21,6 +21,7 @@ mod nvme;
 mod pools;
 mod recovery;
 pub(crate) mod restore_server;
+mod salvage;
 mod sessions;
 mod snapshots;
 mod tasks;
@@ -121,6 +122,8 @@ impl Service {
         let keys = pb::keys_server::KeysServer::new(self.clone());
         let tokens = pb::tokens_server::TokensServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
+        let salvage = pb::salvage_server::SalvageServer::new(self.clone())
+            .max_decoding_message_size(salvage::REPORT_BYTES_MAX);
         let sessions = pb::sessions_server::SessionsServer::new(self.clone());
         let snapshots = pb::snapshots_server::SnapshotsServer::new(self.clone());
         let eras = pb::eras_server::ErasServer::new(self.clone());
@@ -147,6 +150,7 @@ impl Service {
             .add_service(layers.around(hosts))
             .add_service(layers.around(recovery))
             .add_service(layers.around(disks))
+            .add_service(layers.around(salvage))
             .add_service(layers.around(sessions))
             .add_service(layers.around(snapshots))
             .add_service(layers.around(eras))

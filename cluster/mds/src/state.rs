@@ -25,6 +25,7 @@ pub(crate) mod refusal;
 pub(crate) mod replicas;
 pub(crate) mod row_key;
 pub(crate) mod rows;
+mod salvage;
 pub(crate) mod schedule_rule;
 pub(crate) mod segment;
 pub(crate) mod snapshots;
@@ -103,6 +104,7 @@ impl MetaState {
             Command::Tokens(command) => self.change_tokens(command),
             Command::Keys(command) => self.change_keys(command),
             Command::Nvme(volume, command) => self.change_nvme(*volume, command),
+            Command::Salvage(command) => self.salvage(command),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),
@@ -240,6 +242,7 @@ impl MetaState {
     }
 
     fn restore(&mut self, now_ms: u64) {
+        self.counters.restored_at = self.next_stamp();
         let minute = now_ms / 60_000;
         // Few of these ids are assigned, so skipping to the current minute leaves enough of them.
         let few = |last: u32| (last + RESTORE_GAP as u32).max(minute as u32);

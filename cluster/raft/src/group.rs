@@ -8,6 +8,7 @@ mod reads;
 
 pub use reads::ReadLease;
 
+use spline_types::Replication;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,6 +61,8 @@ pub struct GroupStatus {
     pub term: u64,
     /// The last entry in its log.
     pub last_log: Option<LogPosition>,
+    /// The last entry that a crash would leave.
+    pub durable: Option<LogPosition>,
     /// The last applied entry. It covers every proposal that this replica has answered.
     pub applied: Option<LogPosition>,
     /// Members with a vote.
@@ -270,6 +273,18 @@ impl Group {
         self.member.is_withdrawn()
     }
 
+    /// How far the log is replicated; `None` before anything was applied. Cheap enough for each
+    /// request.
+    pub fn replication(&self) -> Option<Replication> {
+        let answered = self.member.log.answered()?;
+        let raft = self.member.raft.borrow_watched();
+        let synced_by = |voter: &u64| {
+            raft.replication.as_ref().and_then(|all| *all.get(voter)?).map_or(0, |id| id.index)
+        };
+        let voters = raft.membership_config.membership().get_joint_config().iter().flatten();
+        Some(Replication { answered, synced: voters.map(synced_by).min().unwrap_or(0) })
+    }
+
     /// Role, leader, positions and members as this replica sees them; from cached values.
     pub fn status(&self) -> GroupStatus {
         let is_withdrawn = self.is_withdrawn();
@@ -295,6 +310,7 @@ impl Group {
             leader,
             term: raft.current_term,
             last_log: self.member.log.last().as_ref().map(position),
+            durable: self.member.log.durable().as_ref().map(position),
             applied: raft.last_applied.as_ref().map(position).max(self.member.log.applied()),
             voters: raft.membership_config.voter_ids().map(NodeId).collect(),
             learners: raft.membership_config.membership().learner_ids().map(NodeId).collect(),

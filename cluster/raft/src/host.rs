@@ -3,6 +3,7 @@
 //!
 //! Used by the chunkserver and the metadata server. A group's own state is in `hosted_replica`.
 
+use crate::sole_member::{self, SoleMember};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -179,6 +180,13 @@ impl HostState {
             service_time: speed.recent.max(speed.current),
             is_demoted: self.health.is_last_choice(),
             unreached: self.peers.unreached(&thresholds),
+        }
+    }
+
+    async fn stop_member(&self, id: GroupId) {
+        let member = self.members.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        if let Some(member) = member {
+            member.stop().await;
         }
     }
 
@@ -414,14 +422,42 @@ impl RaftHost {
     pub async fn remove_group(&self, id: GroupId) -> Result<(), RaftError> {
         let host = &self.0;
         let _one = host.changing.lock().await;
-        let member = host.members.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        if let Some(member) = member {
-            member.stop().await;
-        }
+        host.stop_member(id).await;
         let (done, outcome) = WalDone::oneshot();
         host.wal.remove_group(id, done);
         outcome.await.map_err(|_| RaftError::Stopped("write-ahead log is closed".to_owned()))??;
         Ok(())
+    }
+
+    /// Stops the replica, and keeps its log.
+    pub async fn stop_group(&self, id: GroupId) {
+        let _one = self.0.changing.lock().await;
+        self.0.stop_member(id).await;
+    }
+
+    /// Changes the log of a stopped replica so that it is the only member at its next start.
+    ///
+    /// # Errors
+    /// `AlreadyStarted`; `Io` if the log can not be read or written.
+    pub fn make_sole_member(
+        &self,
+        id: GroupId,
+        member: SoleMember,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let host = &self.0;
+            let _one = host.changing.lock().await;
+            if host.member(id).is_some() {
+                return Err(RaftError::AlreadyStarted(id.0));
+            }
+            Ok(sole_member::append(&host.wal, &host.level, id, member).await?)
+        })
+    }
+
+    /// The number of batches that the log has synced in its life. A copy of the directory from
+    /// before any of them has a lower number.
+    pub fn log_sequence(&self) -> u64 {
+        self.0.wal.sequence()
     }
 
     /// Replaces the address book. Peers that are not in it can not be reached.

@@ -12,6 +12,7 @@
 //! `host` owns them all. `ticker` is their clock, `follower_lease` what followers have promised
 //! their leader; both read `clock`. `leader_transfer` gives up leaderships if the host's
 //! `host_health` is bad. `checkpoints` keeps logs short. `snapshot` copies whole states.
+//! `sole_member` lets a group go on without its quorum.
 //! `blob_store` is where the log leaves large data to the user. `codec` has the encodings,
 //! `openraft_types` openraft's parameters. `vocabulary` and `error` are the vocabulary.
 
@@ -35,6 +36,7 @@ mod openraft_types;
 mod proposal_quota;
 mod proposal_rounds;
 mod snapshot;
+mod sole_member;
 mod state_machine;
 mod ticker;
 mod vocabulary;
@@ -46,6 +48,7 @@ pub use group::{Group, GroupStatus, Progress, ReadLease, Role};
 pub use host::{RaftConfig, RaftHost};
 pub use host_health::{Symptom, Thresholds};
 pub use network::peers::Address;
+pub use sole_member::SoleMember;
 pub use state_machine::{
     Checkpoint, CheckpointJob, Hold, SnapshotSink, SnapshotSource, StateMachine,
 };

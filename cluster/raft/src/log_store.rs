@@ -66,6 +66,8 @@ struct State {
     vote: Option<Vote>,
     purged: Option<LogId>,
     last: Option<LogId>,
+    /// The last entry that a crash would leave.
+    durable: Option<LogId>,
     /// Batches whose sync the WAL has not reported yet: first index and sequence number.
     unsynced: VecDeque<(u64, u64)>,
     next_batch: u64,
@@ -91,8 +93,12 @@ impl Tail {
         self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    fn synced(&self, batch: u64, outcome: &io::Result<()>) {
+    fn synced(&self, batch: u64, last: LogId, outcome: &io::Result<()>) {
         let mut state = self.state();
+        if outcome.is_ok() {
+            // A truncation may have overtaken the batch.
+            state.durable = state.durable.max(state.last.min(Some(last)));
+        }
         state.failed |= outcome.is_err();
         while state.unsynced.front().is_some_and(|(_, sequence)| *sequence <= batch) {
             state.unsynced.pop_front();
@@ -188,6 +194,19 @@ impl LogStore {
     /// The last appended entry, or the last purged one if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.state().last
+    }
+
+    /// The last entry that a crash would leave.
+    pub(crate) fn durable(&self) -> Option<LogId> {
+        self.state().durable
+    }
+
+    /// A log that ends here or later has everything that was applied since the start. The entry's
+    /// own term would not do: an entry of an older term may be lost until a newer one is committed.
+    pub(crate) fn answered(&self) -> Option<LogPosition> {
+        let state = self.state();
+        let (applied, leader) = (state.applied?, state.vote?.leader_id);
+        Some(applied.max(LogPosition { term: leader.term, node: leader.node_id, ..applied }))
     }
 
     /// Bytes in the log after the last checkpoint, which a restart would replay. As exact as the
@@ -304,14 +323,14 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
         last = Some(codec::decode_entry(entry.index, &entry.header, entry.command)?.log_id);
     }
     let large = wal.last_with_blob(group).map(|index| (index, Moment::now()));
-    let mut state = State { vote, purged, last, large, ..State::default() };
+    let mut state = State { vote, purged, last, durable: last, large, ..State::default() };
     for (index, bytes) in wal.lengths(group) {
         state.grow(index, bytes);
     }
     Ok(state)
 }
 
-async fn done(send: impl FnOnce(WalDone)) -> io::Result<()> {
+pub(crate) async fn done(send: impl FnOnce(WalDone)) -> io::Result<()> {
     let (done, outcome) = WalDone::oneshot();
     send(done);
     outcome.await.map_err(|_| io::Error::other("write-ahead log is closed"))?
@@ -417,7 +436,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let tail = Arc::clone(&self.tail);
         let done = WalDone::call(move |outcome| {
             drop(permits);
-            tail.synced(batch, &outcome);
+            tail.synced(batch, last, &outcome);
             callback.io_completed(outcome);
         });
         self.wal.append(self.group, entries, done);
@@ -436,6 +455,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 state.marks.pop_back();
             }
             state.last = last;
+            state.durable = state.durable.min(last);
         }
 
         // A snapshot may be installed next. If a crash kept it beside the old entries, openraft
@@ -448,6 +468,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut state = self.state();
             state.purged = state.purged.max(Some(id));
             state.last = state.last.max(Some(id));
+            state.durable = state.durable.max(Some(id));
             while state.marks.front().is_some_and(|(mark, _)| *mark <= id.index) {
                 state.marks.pop_front();
             }

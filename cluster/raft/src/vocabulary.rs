@@ -6,6 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+pub use spline_types::LogPosition;
 
 use crate::blob_store::BlobRef;
 
@@ -61,24 +62,6 @@ pub struct GroupId(pub u32);
 impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-/// A place in a group's log: the term and node of the leader that proposed the entry, and the
-/// entry's index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct LogPosition {
-    /// Term of the proposing leader.
-    pub term: u64,
-    /// The proposing leader.
-    pub node: u64,
-    /// Index in the log; the first entry has index 0 (the bootstrap membership).
-    pub index: u64,
-}
-
-impl fmt::Display for LogPosition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.term, self.node, self.index)
     }
 }
 

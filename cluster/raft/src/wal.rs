@@ -114,6 +114,7 @@ impl Wal {
             }
         };
         let shared = Arc::new(Shared::new(config, metrics, state));
+        shared.sequence.store(found.sequence, Ordering::Release);
         let committer = Committer {
             shared: shared.clone(),
             log,
@@ -300,6 +301,11 @@ impl Wal {
     /// and purges up to there. Empty otherwise.
     pub fn pinning(&self) -> Vec<(GroupId, u64)> {
         self.open.shared.lock().pinning(self.open.shared.config.limit_bytes)
+    }
+
+    /// The sequence of the next batch. All batches before it are durable.
+    pub fn sequence(&self) -> u64 {
+        self.open.shared.sequence.load(Ordering::Acquire)
     }
 
     /// Whether the log can not grow, or has twice its limit. Entries that are only kept for others

@@ -223,7 +223,7 @@ impl Cluster {
 const fn traits_of(opened: &OpenedSession, identity: Identity) -> EngineTraits {
     EngineTraits {
         volatile_cache: false,
-        read_only: false,
+        read_only: opened.read_only,
         fast_zero: true,
         rotational: false,
         discard_bytes: CHUNK_PART_BYTES,

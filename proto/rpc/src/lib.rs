@@ -19,6 +19,7 @@ pub mod channel;
 pub mod cluster_id;
 pub mod fault;
 pub mod guard;
+mod log_position;
 pub mod metadata_leader;
 pub mod metadata_relay;
 pub mod policy_follower;

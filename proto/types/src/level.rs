@@ -28,8 +28,10 @@ impl Level {
     pub const WORKERS: Self = Self(4);
     /// There are pools, quotas, labels and a trash.
     pub const POOLS: Self = Self(5);
+    /// Copysets without a quorum can be salvaged, and chunkservers can be banned.
+    pub const SALVAGE: Self = Self(6);
     /// This build's own.
-    const OWN: Self = Self::POOLS;
+    const OWN: Self = Self::SALVAGE;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {
@@ -208,7 +210,7 @@ mod tests {
             assert_eq!(known.ensure_known(), Ok(()));
         }
         let refused = Level::new(9).ensure_known().expect_err("newer");
-        assert!(refused.ends_with("level=9 known=0-5") && refused.contains("install"), "{refused}");
+        assert!(refused.ends_with("level=9 known=0-6") && refused.contains("install"), "{refused}");
         assert_eq!(Level::NAMED.ensure_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.ensure_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");

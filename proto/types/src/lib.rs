@@ -16,6 +16,7 @@ mod ids;
 mod labels;
 mod level;
 pub mod limits;
+mod log_position;
 mod move_record;
 mod number_with_unit;
 mod pool;
@@ -36,6 +37,7 @@ pub use ids::{
 };
 pub use labels::{LabelChange, LabelSelector, Labels};
 pub use level::{ClusterLevel, Level, Versions};
+pub use log_position::{LogPosition, Replication};
 pub use move_record::{DiskTraits, MoveId, MoveRecord, Origin, Redirect};
 pub use pool::{DiskClass, PoolName};
 pub use range::{ByteRange, ChunkRange, Extent};

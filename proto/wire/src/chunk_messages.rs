@@ -5,7 +5,8 @@
 //! chunk index u32 | offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64.
 //! Flags: 1 snapshot, 2 layered. Version 1 has zeros for flags and era. From level 3 on, a read or
 //! a status with epoch 0 belongs to no session: it sees the present data and logs nothing. Reply, 8
-//! bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). Extent, 8 bytes:
+//! bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). From version 3 on,
+//! 32 more may follow: term u64 | node u64 | index u64 | synced index u64. Extent, 8 bytes:
 //! length u32 | flags u32 (1: hole, 2: zero).
 
 use crate::fault_codes;
@@ -15,9 +16,11 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era,
     Extent, Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
 };
+use spline_types::{LogPosition, Replication};
 
 /// Versions of these encodings.
 const VERSIONS: Versions = Versions::new(&[
+    (3, Level::SALVAGE),   // replies say how far the log is replicated
     (2, Level::SNAPSHOTS), // eras and layers
     (1, Level::FIRST),     // the first
 ]);
@@ -25,6 +28,8 @@ const VERSIONS: Versions = Versions::new(&[
 pub const REQUEST_BYTES: usize = 64;
 /// Bytes of a reply's meta.
 pub const REPLY_BYTES: usize = 8;
+/// Further bytes of a reply that has a [`Replication`].
+const REPLICATION_BYTES: usize = 32;
 /// Bytes of an extent.
 pub const EXTENT_BYTES: usize = 8;
 /// Most extents in one answer: one for each 512-byte sector of a chunk.
@@ -166,28 +171,35 @@ pub struct Reply {
     /// The leader of the copyset, as far as this replica knows. Never id 0, which the metadata
     /// server does not assign.
     pub leader_hint: Option<ChunkserverId>,
+    /// The evidence for a salvage. Left out for reads, and by older builds.
+    pub replication: Option<Replication>,
 }
 
 impl Reply {
     /// Executed.
-    pub const DONE: Self = Self { result: Ok(()), leader_hint: None };
+    pub const DONE: Self = Self { result: Ok(()), leader_hint: None, replication: None };
 
     /// Not executed.
     pub const fn failed(fault: Fault) -> Self {
-        Self { result: Err(fault), leader_hint: None }
+        Self { result: Err(fault), leader_hint: None, replication: None }
     }
 
-    /// Encodes the meta: [`REPLY_BYTES`] bytes, in the version of `level`.
+    /// Encodes the meta in the version of `level`.
     pub fn encode(&self, level: Level) -> Bytes {
-        // The most frequent answer needs no allocation.
-        const DONE: &[u8; REPLY_BYTES] = &[2, 0, 0, 0, 0, 0, 0, 0];
-        let version = VERSIONS.at(level) as u8;
-        if *self == Self::DONE && version == DONE[0] {
-            return Bytes::from_static(DONE);
+        let mut meta = BytesMut::with_capacity(REPLY_BYTES + REPLICATION_BYTES);
+        meta.put_u8(VERSIONS.at(level) as u8);
+        meta.put_u8(0);
+        meta.put_u16_le(self.result.map_or_else(fault_codes::number_of, |()| 0));
+        meta.put_u32_le(self.leader_hint.map_or(0, ChunkserverId::get));
+
+        if let Some(Replication { answered, synced }) = self.replication
+            && level >= Level::SALVAGE
+        {
+            for number in [answered.term, answered.node, answered.index, synced] {
+                meta.put_u64_le(number);
+            }
         }
-        let [a, b] = self.result.map_or_else(fault_codes::number_of, |()| 0).to_le_bytes();
-        let [c, d, e, f] = self.leader_hint.map_or(0, ChunkserverId::get).to_le_bytes();
-        Bytes::copy_from_slice(&[version, 0, a, b, c, d, e, f])
+        meta.freeze()
     }
 
     /// Decodes the meta.
@@ -196,9 +208,20 @@ impl Reply {
     /// `Length`, `Version`, or `Field` (unknown fault, reserved byte not zero).
     pub fn decode(meta: &[u8]) -> Result<Self, DecodeError> {
         check_version(meta)?;
-        let &[_, zero, a, b, c, d, e, f] = meta else {
+        let &[version, zero, a, b, c, d, e, f, ref rest @ ..] = meta else {
             return Err(DecodeError::Length(meta.len()));
         };
+        let may_have_more = u32::from(version) >= VERSIONS.at(Level::SALVAGE);
+        let replication = match rest.as_chunks() {
+            ([], []) => None,
+            (&[term, node, index, synced], []) if may_have_more => {
+                let [term, node, index, synced] =
+                    [term, node, index, synced].map(u64::from_le_bytes);
+                Some(Replication { answered: LogPosition { term, node, index }, synced })
+            }
+            _ => return Err(DecodeError::Length(meta.len())),
+        };
+
         if zero != 0 {
             return Err(DecodeError::Field { field: "reserved byte", value: zero.into() });
         }
@@ -209,7 +232,7 @@ impl Reply {
             (_, None) => return Err(DecodeError::Field { field: "fault", value: number.into() }),
         };
         let hint = u32::from_le_bytes([c, d, e, f]);
-        Ok(Self { result, leader_hint: (hint != 0).then(|| ChunkserverId::new(hint)) })
+        Ok(Self { result, leader_hint: (hint != 0).then(|| ChunkserverId::new(hint)), replication })
     }
 }
 

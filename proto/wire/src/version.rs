@@ -34,6 +34,8 @@ pub enum Version {
     V5 = 5,
     /// The frames of version 5. It belongs to a level that only changes the metadata.
     V6 = 6,
+    /// Chunk replies say how far the log is replicated.
+    V7 = 7,
 }
 
 /// The version that belongs to a level.
@@ -81,15 +83,15 @@ mod tests {
 
     #[test]
     fn golden_preface() {
-        assert_eq!(preface(), *b"SPLW\x01\x00\x06\x00");
+        assert_eq!(preface(), *b"SPLW\x01\x00\x07\x00");
     }
 
     #[test]
     fn the_highest_common_version_wins_and_none_is_refused() {
-        let newest = Version::V6 as u16;
+        let newest = Version::V7 as u16;
         assert_eq!(choose(preface()).expect("own"), newest);
         assert_eq!(choose(preface_of(1, 900)).expect("newer peer"), newest);
-        assert_eq!(level_of(newest), Level::POOLS);
+        assert_eq!(level_of(newest), Level::SALVAGE);
         assert_eq!(choose(preface_of(1, 4)).expect("previous build"), 4);
         assert_eq!(choose(preface_of(1, 1)).expect("older peer"), 1);
         let text = choose(preface_of(8, 9)).expect_err("too new").to_string();

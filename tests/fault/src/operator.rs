@@ -48,6 +48,21 @@ pub fn stop(process: &mut Process) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Waits until the status has a warning of this kind, and returns it.
+///
+/// # Errors
+/// The warnings that it has instead.
+pub fn wait_for_warning(cluster: &Cluster, kind: &str) -> anyhow::Result<Value> {
+    wait_calmly("a warning", RECOVERY_LIMIT, || {
+        // The exit status says whether guests can write.
+        let output = cluster.command(&["cluster", "status"])?.output()?;
+        let status: Value = serde_json::from_slice(&output.stdout)?;
+        let found = list(&status["warnings"]).iter().find(|warning| warning["kind"] == kind);
+        ensure!(found.is_some(), "kind={kind} warnings={}", status["warnings"]);
+        Ok(found.cloned())
+    })
+}
+
 /// The elements of a list in the output of `spline`.
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)

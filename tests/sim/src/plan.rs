@@ -130,7 +130,7 @@ impl Plan {
         let (secs, millis) = (Duration::from_secs, Duration::from_millis);
         let spares_majority = chance(0.2);
         let oldest = if spares_majority { Level::MANAGED } else { Level::oldest() };
-        let newest = Level::newest().get();
+        let (older, newest) = (oldest.get()..=Level::POOLS.get(), Level::newest().get());
 
         // No checksum can show a misdirected write if all versions of a block have the same one.
         let defeats_checksums = chance(0.5);
@@ -154,7 +154,7 @@ impl Plan {
             metadata_servers: if spares_majority { 3 } else { one_of(&[1, 1, 3]) },
             copysets: draw(1..=4),
             replicas: 3,
-            level: if chance(0.3) { draw(oldest.get()..=newest) } else { newest },
+            level: if chance(0.3) { draw(older) } else { newest },
             capacity: one_of(&["0", "1G", "1G"]),
             checkpoint_log: one_of(&["64K", "64K", "256K", "2M", "64M"]),
             log_segment: one_of(&["1M", "2M"]),

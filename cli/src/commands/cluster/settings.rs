@@ -39,7 +39,9 @@ pub(crate) async fn run(
         anyhow::ensure!(wanted >= now, WrongUsage(why));
     }
 
+    let wanted = replicas(&changes);
     let all = client.settings(changes).await?;
+    crate::flags::replicas::warn_of_two(wanted, output);
     output.print(&all, |all| {
         pairs(&all.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>())
     })

@@ -335,8 +335,11 @@ mod tests {
         status.level = 2;
         assert!(human(&status, false).contains("version 0.1.0, level 2\n"));
 
-        status.warnings =
-            vec![Warning { kind: "down".into(), text: "chunkserver 3 is down".into() }];
+        status.warnings = vec![Warning {
+            kind: "down".into(),
+            text: "chunkserver 3 is down".into(),
+            severity: "warning".into(),
+        }];
         assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));
         assert!(
             missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down"))
@@ -349,8 +352,11 @@ mod tests {
         status.copysets.retain(|copyset| copyset.state == "healthy");
         assert_eq!(missing(&status), None);
 
-        status.warnings =
-            vec![Warning { kind: "guest_waits".into(), text: "volume a has waited".into() }];
+        status.warnings = vec![Warning {
+            kind: "guest_waits".into(),
+            text: "volume a has waited".into(),
+            severity: "critical".into(),
+        }];
         assert!(missing(&status).is_some_and(|missing| missing.ends_with("volume a has waited")));
     }
 

@@ -3,12 +3,14 @@
 //! The mount unit is written first, with the UUID that the file system will get. So a repeated
 //! command knows its own file system, and never formats it again.
 
+use super::stores::{SHARES_MAX, Stores};
+use crate::commands::cluster::quorum_guard;
 use crate::config_file::setting;
 use crate::flags::{Global, size};
 use crate::mds_connection;
 use crate::setup::block_device::{self, BlockDevice};
 use crate::setup::disks::{self, Instance, LocalDisk};
-use crate::setup::file_system::FileSystem;
+use crate::setup::file_system::{FileSystem, OVERWRITES_TAKE_SPACE};
 use crate::setup::mount_unit::{MountUnit, Source};
 use crate::setup::steps::{DryRun, Steps};
 use crate::setup::{address, program, services};
@@ -38,7 +40,7 @@ const LOG_MAX: ByteSize = ByteSize(1 << 30);
 /// The disk to add.
 #[derive(clap::Args, Debug)]
 pub(crate) struct AddFlags {
-    /// A block device, which is formatted; or an empty directory
+    /// A block device, which is formatted; an empty directory; or a disk of this cluster
     #[arg(value_name = "DEVICE|DIR", value_parser = path::parser())]
     path: PathBuf,
     /// Erase the file system or the partitions on the device. Asks for its name first
@@ -47,11 +49,14 @@ pub(crate) struct AddFlags {
     /// The answer to that question, for scripts
     #[arg(long, value_name = "DEVICE", requires = "wipe")]
     confirm: Option<String>,
+    /// Erase it even if copysets without a quorum wait for its replicas
+    #[arg(long, requires = "wipe")]
+    force: bool,
     /// Accept a directory on the root file system
     #[arg(long)]
     allow_root_fs: bool,
     /// Share the disk evenly among so many chunkservers, if it is faster than one CPU (default: 1)
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=16))]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(SHARES_MAX)))]
     chunkservers: Option<u8>,
     /// Most data on the disk, if something else uses its file system too
     #[arg(long, value_name = "SIZE", value_parser = size::total)]
@@ -77,9 +82,31 @@ struct Medium {
     size: ByteSize,
     /// A device that is to be formatted.
     blank: Option<BlockDevice>,
+    /// What chunkservers have left on it.
+    stores: Stores,
 }
 
-pub(super) async fn run(args: AddFlags, global: &Global, output: Output) -> anyhow::Result<()> {
+impl Medium {
+    /// Takes a device with the file system that it has.
+    fn keep_data(&mut self) {
+        if let Some(device) = self.blank.take_if(|device| device.uuid().is_some()) {
+            let uuid = device.uuid().unwrap_or_default().to_owned();
+            self.source = Source::Device { uuid, path: device.path };
+        }
+    }
+
+    /// Only devices are erased.
+    fn ensure_no_stores_stay(&self, path: &Path) -> anyhow::Result<()> {
+        ensure!(
+            self.blank.is_some() || self.stores.count().is_none(),
+            "the directory is not empty: it has a chunkserver that runs, was removed, or belongs \
+             to another cluster; name a new directory: path={path:?}"
+        );
+        Ok(())
+    }
+}
+
+pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> anyhow::Result<()> {
     let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
     let dir = HostDir::new(&global.trust_dir);
     let own = dir.load()?.context("this host is in no cluster, run spline init or join first")?;
@@ -95,25 +122,55 @@ pub(super) async fn run(args: AddFlags, global: &Global, output: Output) -> anyh
     };
 
     let all = disks::all()?;
-    let medium = inspect(&args, &all).await?;
+    let mut medium = inspect(&args, &all).await?;
+    // A new chunkserver can not start without the metadata servers.
+    let client = mds_connection::connect_as(global, output).await?;
+    let status = client.status().await?;
+    let returning = if args.wipe { Vec::new() } else { medium.stores.absent(&status) };
+    if !returning.is_empty() {
+        medium.keep_data();
+    }
+
     let unused = LocalDisk::unused(&all)?;
     let is_same =
         |disk: &&LocalDisk| disk.mount.as_ref().is_some_and(|it| it.source == medium.source);
     let disk = all.iter().find(is_same).unwrap_or(&unused);
-    let had = disk.mount.as_ref().map(|mount| mount.chunkservers);
+    if disk.mount.is_none() && returning.is_empty() {
+        medium.ensure_no_stores_stay(&args.path)?;
+    }
+    if let Some(server) = returning.first().filter(|_| disk.chunkservers.is_empty()) {
+        // Another class would take its replicas out of their pool.
+        args.class = args.class.or(DiskClass::of_disk(&server.class).ok());
+    }
+
+    let shared = medium.stores.count().filter(|_| !returning.is_empty());
+    let had = disk.mount.as_ref().map(|mount| mount.chunkservers).or(shared);
     let chunkservers = args.chunkservers.or(had).unwrap_or(1);
     ensure!(
         had.is_none_or(|had| had == chunkservers),
-        "the disk was added with another number of chunkservers; to change it, run spline disk rm \
-         {} first",
+        "the disk was added with another number of chunkservers; leave --chunkservers out, or \
+         drain it with spline disk rm and add it again: disk={}",
         disk.name
     );
     let files = files_of(disk, chunkservers, &args, medium.size, free_addresses(ip, &all))?;
 
-    // A new chunkserver can not start without the metadata servers.
-    mds_connection::connect_as(global, output).await?.status().await?;
     if let Some(device) = &medium.blank {
+        if !args.force {
+            let ids = Vec::from_iter(medium.stores.absent(&status).iter().map(|it| it.id));
+            quorum_guard::ensure_unneeded(&client, &status, &ids).await?;
+        }
         confirm_wipe(device, &args)?;
+    }
+    if medium.blank.is_none() && FileSystem::of(&args.path).await?.always_copies() {
+        output.warn(&format!("the directory is on ZFS: {OVERWRITES_TAKE_SPACE}"));
+    }
+    let host = own.host().name.as_str();
+    for server in returning.iter().filter(|it| it.host != host) {
+        let (id, before) = (server.id, &server.host);
+        output.warn(&format!(
+            "chunkserver {id} belongs to {before}, and is refused here until you run: spline host \
+             adopt {host} {id}"
+        ));
     }
 
     mount(disk, chunkservers, &medium, &mut steps).await?;
@@ -126,7 +183,9 @@ pub(super) async fn run(args: AddFlags, global: &Global, output: Output) -> anyh
         steps.enable_and_start(unit).await?;
     }
 
-    let text = format!("{} is in use as {}: {}", args.path.display(), disk.name, list(&units));
+    let data = if returning.is_empty() { "" } else { ", with its data" };
+    let text =
+        format!("{} is in use as {}{data}: {}", args.path.display(), disk.name, list(&units));
     steps.finish(json!({ "disk": disk.name, "units": units }), &text)
 }
 
@@ -159,7 +218,8 @@ async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Resul
             // A copy of a disk has its UUID too.
             let is_mounted = program::is_active(&MountUnit::name(&disk.name)).await?;
             if !is_mounted || FileSystem::of(&disk.mount_point()).await?.number == device.number {
-                return Ok(Medium { source: source.clone(), size: device.size, blank: None });
+                let (source, stores) = (source.clone(), Stores::default());
+                return Ok(Medium { source, size: device.size, blank: None, stores });
             }
         } else if *path == device.path
             && disk.chunkservers.is_empty()
@@ -172,7 +232,8 @@ async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Resul
     device.ensure_formattable().await?;
     let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?.trim().to_owned();
     let source = begun.unwrap_or(Source::Device { uuid, path: device.path.clone() });
-    Ok(Medium { source, size: device.size, blank: Some(device) })
+    let stores = Stores::on_device(&device).await?;
+    Ok(Medium { source, size: device.size, blank: Some(device), stores })
 }
 
 async fn inspect_directory(
@@ -191,9 +252,13 @@ async fn inspect_directory(
             .as_ref()
             .is_some_and(|it| disk.chunkservers.len() == usize::from(it.chunkservers))
     });
-    let size = ByteSize(if has_started { space.f_blocks } else { space.f_bavail } * space.f_frsize);
+    let stores = Stores::in_directory(Path::new(path)).await?;
+    let has_data = stores.count().is_some();
+    let size = ByteSize(
+        if has_started || has_data { space.f_blocks } else { space.f_bavail } * space.f_frsize,
+    );
     if known.is_some() {
-        return Ok(Medium { source, size, blank: None });
+        return Ok(Medium { source, size, blank: None, stores });
     }
 
     ensure!(
@@ -209,7 +274,8 @@ async fn inspect_directory(
         "the directory is on the root file system; mount its disk first, or add --allow-root-fs: \
          path={path}"
     );
-    if let Some(entry) = fs::read_dir(path)?.flatten().find(|it| it.file_name() != "lost+found") {
+    let entry = fs::read_dir(path)?.flatten().find(|it| it.file_name() != "lost+found");
+    if let Some(entry) = entry.filter(|_| !has_data) {
         bail!("the directory is not empty, name a new one: path={:?}", entry.path());
     }
     let is_in_use = |disk: &&LocalDisk| {
@@ -221,7 +287,7 @@ async fn inspect_directory(
     if let Some(disk) = all.iter().find(is_in_use) {
         bail!("the directory belongs to the disk {}, see spline disk ls: path={path}", disk.name);
     }
-    Ok(Medium { source, size, blank: None })
+    Ok(Medium { source, size, blank: None, stores })
 }
 
 /// Has the user name a device again, if something is on it.
@@ -232,8 +298,8 @@ fn confirm_wipe(device: &BlockDevice, args: &AddFlags) -> anyhow::Result<()> {
     }
     ensure!(
         args.wipe,
-        "the device is not empty; check its name, or add --wipe to erase it: device={given} \
-         found={contents}"
+        "the device is not empty, and is no disk that this cluster misses; check its name, or add \
+         --wipe to erase it: device={given} found={contents}"
     );
 
     let answer = match &args.confirm {

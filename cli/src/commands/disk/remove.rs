@@ -4,6 +4,7 @@
 //! up. Its config stays until the cluster's part is done, so that the command can be repeated.
 
 use crate::commands::cluster::disks::{drained, look_when_known, mark_when_known};
+use crate::commands::cluster::quorum_guard;
 use crate::flags::{Global, value};
 use crate::mds_connection;
 use crate::setup::block_device::BlockDevice;
@@ -28,6 +29,9 @@ pub(crate) struct RemoveFlags {
     /// The disk is broken: do not drain it, and rebuild its replicas from the other disks
     #[arg(long)]
     lost: bool,
+    /// Give it up even if copysets lose their quorum by that
+    #[arg(long, requires = "lost")]
+    force: bool,
     /// Fail if the disk is not drained after this time. The drain then goes on
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = value::seconds)]
     wait: u32,
@@ -42,6 +46,9 @@ pub(super) async fn run(args: RemoveFlags, global: &Global, output: Output) -> a
     let servers = registered(&client, &disk, global).await?;
     let ids = Vec::from_iter(servers.iter().map(|server| server.id));
 
+    if args.lost && !args.force {
+        quorum_guard::ensure_quorums_stay(&client, &ids).await?;
+    }
     if args.lost {
         give_up(&client, &servers, &mut steps).await?;
     } else {

@@ -2,12 +2,13 @@
 
 use super::findings::{Finding, Findings};
 use crate::setup::disks;
-use crate::setup::file_system::FileSystem;
+use crate::setup::file_system::{FileSystem, OVERWRITES_TAKE_SPACE};
 use crate::setup::mount_unit::{MountUnit, Source};
 use crate::setup::program::{self, LOOK_LIMIT};
 use crate::setup::services::MdsConfig;
 use anyhow::Context;
 use rustix::fs::{Mode, OFlags};
+use spline_chunkserver::data_dir::{self, copy_on_write};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -61,6 +62,9 @@ pub(super) async fn check(findings: &mut Findings) {
         let may_be_on_root =
             matches!(disk.mount, Some(MountUnit { source: Source::Directory { .. }, .. }));
         findings.add("mounts", mount(&config.data_dir, may_be_on_root).await);
+        if let Some(finding) = overwrites(&config.data_dir).await {
+            findings.add("mounts", Ok(finding));
+        }
         findings.add("sync time", sync_time(&config.data_dir).await);
     }
 }
@@ -91,6 +95,21 @@ async fn mount(dir: &Path, may_be_on_root: bool) -> anyhow::Result<Finding> {
         ));
     }
     Ok(Finding::ok(text))
+}
+
+/// A directory that can not be read is left to the other checks.
+async fn overwrites(dir: &Path) -> Option<Finding> {
+    let found = FileSystem::of(dir).await.ok()?;
+    let remedy = if found.always_copies() {
+        "keep it less than half full, or drain the disk and use ext4 or XFS"
+    } else if copy_on_write::is_on(&dir.join(data_dir::POOL)).ok()? {
+        "drain the disk with spline disk rm, and add an empty directory, which gets the attribute \
+         NOCOW"
+    } else {
+        return None;
+    };
+    let text = format!("{} is on {}: {OVERWRITES_TAKE_SPACE}", dir.display(), found.kind);
+    Some(Finding::warning(text, remedy))
 }
 
 async fn sync_time(dir: &Path) -> anyhow::Result<Finding> {

@@ -8,7 +8,7 @@ use spline_admin::MdsClient;
 use spline_admin::volumes::{Filter, Volume};
 use spline_types::ByteSize;
 
-const TITLES: [&str; 10] = [
+const TITLES: [&str; 11] = [
     "name",
     "size",
     "stored",
@@ -18,6 +18,7 @@ const TITLES: [&str; 10] = [
     "snapshots",
     "parent",
     "pool",
+    "health",
     "labels",
 ];
 /// Columns that are aligned to the right.
@@ -81,6 +82,13 @@ fn row(volume: &Volume) -> Vec<String> {
         volume.snapshots.to_string(),
         if volume.parent.is_empty() { "-".into() } else { volume.parent.clone() },
         volume.pool.clone(),
+        health(volume),
         labels(&volume.labels),
     ]
+}
+
+/// The health of a volume, and the verdict of a salvage that keeps it read-only.
+pub(super) fn health(volume: &Volume) -> String {
+    let health = volume.health.replace('_', "-");
+    if volume.loss.is_empty() { health } else { format!("{health},loss:{}", volume.loss) }
 }

@@ -78,6 +78,7 @@ impl Volume {
             created: 1_800_000_000,
             scheduled: false,
             full: false,
+            oldest_base: Era::FIRST,
         }
     }
 

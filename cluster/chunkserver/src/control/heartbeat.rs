@@ -10,8 +10,10 @@ mod systemd_unit;
 pub(crate) mod transport;
 mod usage_deltas;
 
+use super::admission_messages::{self, Refusal};
 use super::heartbeat_messages::{CopysetReport, Digests, Orders, Report, Usage};
 use super::orders::{OrderExecutor, OrderStatus};
+use crate::blocking::blocking;
 use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, chunkserver_of};
 use crate::replica::registry::{Copysets, ReplicaStatus};
@@ -24,6 +26,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use transport::{MdsClient, MdsError};
 use usage_deltas::ReportedUsage;
@@ -58,6 +61,10 @@ pub(crate) struct Heartbeat {
     pub scrub: Arc<Scrub>,
     /// Counters.
     pub metrics: Arc<Metrics>,
+    /// This process, as it has announced itself.
+    pub announced: admission_messages::Process,
+    /// Gets the reason if this process must stop.
+    pub refused: watch::Sender<Option<String>>,
     /// Ends the heartbeat.
     pub stop: CancellationToken,
 }
@@ -91,8 +98,9 @@ impl Heartbeat {
 
             let pause = tokio::select! {
                 () = self.stop.cancelled() => return,
-                answer = mds.heartbeat(report) => match answer {
-                    Ok(orders) => {
+                answer = mds.heartbeat(report) => match answer.map(|it| self.unless_put_back(it)) {
+                    Ok(Err(refusal)) => return self.give_up(refusal).await,
+                    Ok(Ok(orders)) => {
                         if std::mem::take(&mut failures) > 0 {
                             tracing::info!("metadata server answers again");
                         }
@@ -147,12 +155,34 @@ impl Heartbeat {
             loop {
                 tokio::time::sleep(interval).await;
                 match mds.heartbeat(self.report(process, status)).await {
-                    Ok(orders) => self.take_health(&orders),
+                    Ok(Ok(orders)) => self.take_health(&orders),
+                    Ok(Err(refusal)) => return self.give_up(refusal).await,
                     Err(_) => _ = self.metrics.heartbeat_failures.inc(),
                 }
             }
         };
         self.stop.run_until_cancelled(reporting).await;
+    }
+
+    /// A machine that was put back with its memory has reported more than its log has.
+    fn unless_put_back(&self, answer: Result<Orders, Refusal>) -> Result<Orders, Refusal> {
+        let (orders, sequence) = (answer?, self.copysets.host().log_sequence());
+        if orders.reported_sequence <= sequence {
+            return Ok(orders);
+        }
+        Err(Refusal::OldCopy(format!(
+            "the data directory is an old copy, it has reported more than its log has: \
+             sequence={sequence} reported={}",
+            orders.reported_sequence
+        )))
+    }
+
+    async fn give_up(&self, refusal: Refusal) {
+        let (why, dir) = (refusal.to_string(), self.data_dir.clone());
+        if let Err(error) = blocking(move || refusal.record(&dir)).await {
+            tracing::error!(%error, "could not note the metadata server's refusal");
+        }
+        self.refused.send_replace(Some(why));
     }
 
     fn take_health(&self, orders: &Orders) {
@@ -207,6 +237,10 @@ impl Heartbeat {
         Report {
             id: self.id,
             store_uuid: self.store_uuid.clone(),
+            process: admission_messages::Process {
+                sequence: self.copysets.host().log_sequence(),
+                ..self.announced
+            },
             refusals: self.rejected_peers.lately(Instant::now()),
             address: self.address.to_string(),
             zone: self.zone.clone(),
@@ -254,6 +288,7 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
         term: status.term,
         applied: index(status.applied),
         log_end: index(status.last_log),
+        durable: status.durable,
         stopped: status.role == Role::Stopped,
         ..CopysetReport::default()
     };

@@ -5,9 +5,11 @@
 //! generated types.
 
 use super::address_book::PeerAddress;
+use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
+use spline_types::LogPosition;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -19,6 +21,8 @@ pub(crate) struct Report {
     pub id: ChunkserverId,
     /// The uuid of its directory.
     pub store_uuid: String,
+    /// This process, and how far its log has come.
+    pub process: Process,
     /// Connections that it refused recently.
     pub refusals: Vec<String>,
     /// Its address.
@@ -85,6 +89,8 @@ pub(crate) struct CopysetReport {
     pub applied: u64,
     /// Index of the last entry.
     pub log_end: u64,
+    /// The last entry that a crash would leave.
+    pub durable: Option<LogPosition>,
     /// Whether this replica has failed. It then does nothing until the process is restarted.
     pub stopped: bool,
     /// The voters, if the membership is committed and not half changed. Only the leader reports
@@ -137,6 +143,8 @@ pub(crate) struct Orders {
     pub thresholds: Thresholds,
     /// This server should lead nothing that another one can.
     pub is_demoted: bool,
+    /// The highest sequence of its log that this process has reported.
+    pub reported_sequence: u64,
 }
 
 /// An order about the snapshots of a volume.
@@ -182,6 +190,19 @@ pub(crate) struct Assignment {
     pub members: Vec<ReplicaId>,
     /// Whether the copyset never had a leader. The first member then initialises the raft group.
     pub bootstrap: bool,
+    /// Set while the replica has yet to become the only member.
+    pub salvage: Option<SalvageOrder>,
+}
+
+/// How a copyset goes on that has lost its quorum.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct SalvageOrder {
+    /// The replica on this server whose data the new one takes; `None`: it begins empty.
+    pub survivor: Option<ReplicaId>,
+    /// The lowest term in which the new one leads.
+    pub term: u64,
+    /// Epochs that it logs before it serves.
+    pub fences: Vec<(VolumeId, Epoch)>,
 }
 
 /// A change that the leader of a copyset must make.

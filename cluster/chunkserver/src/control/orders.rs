@@ -9,6 +9,7 @@
 mod snapshot_orders;
 
 use super::address_book::{PeerAddress, Revision, resolve, save};
+use super::heartbeat_messages::SalvageOrder;
 use super::heartbeat_messages::{Assignment, Digests, EraOrder, Operator, Orders};
 use crate::blocking::blocking;
 use crate::replica::copyset::{Copyset, chunkserver_of, node_of};
@@ -18,7 +19,9 @@ use crate::replica::server_state::ServerState;
 use crate::state_machine::command::Command;
 use bytes::Bytes;
 use snapshot_orders::AppliedOrders;
+use spline_raft::SoleMember;
 use spline_raft::{Group, NodeId, RaftError, Role};
+use spline_types::Epoch;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -48,6 +51,8 @@ enum Work {
     Space,
     /// Orders about snapshots.
     Eras,
+    /// Becoming the only member. A change of members may hang meanwhile, for lack of a quorum.
+    Salvage,
 }
 
 /// The work that is under way.
@@ -287,6 +292,10 @@ impl OrderExecutor {
 
     async fn assign(&mut self, assignment: &Assignment) {
         let Assignment { id, replica, joins, .. } = *assignment;
+        if let Some(order) = &assignment.salvage {
+            return self.salvage(id, replica, order);
+        }
+
         let copyset = match self.copysets.get(id) {
             Some(copyset) if copyset.group().node() == node_of(replica) => copyset,
             // Another replica of this copyset is here. If the assigned one joins, the other is
@@ -324,6 +333,35 @@ impl OrderExecutor {
                 group.bootstrap(&members).await
             });
         }
+    }
+
+    /// Makes `replica` the only member of its copyset, unless it is that already.
+    fn salvage(&self, id: CopysetId, replica: ReplicaId, order: &SalvageOrder) {
+        let node = node_of(replica);
+        let is_done = self.copysets.get(id).is_some_and(|it| it.group().status().voters == [node]);
+        if is_done || !self.running.begin(id, Work::Salvage) {
+            return;
+        }
+
+        let level = self.copysets.disk().level.get();
+        let fence = |&(volume, epoch): &(VolumeId, Epoch)| {
+            Command::Fence { volume, epoch }.encode(Bytes::new(), level)
+        };
+        let commands = order.fences.iter().map(fence).collect();
+        let (member, survivor) = (SoleMember { node, term: order.term, commands }, order.survivor);
+
+        let (copysets, running) = (Arc::clone(&self.copysets), self.running.clone());
+        self.tasks.spawn(async move {
+            match copysets.salvage(id, survivor, member).await {
+                Ok(()) => tracing::warn!(
+                    copyset = %id, %replica, "copyset is salvaged, and goes on with this replica"
+                ),
+                Err(error) => tracing::error!(
+                    copyset = %id, error = format!("{error:#}"), "copyset could not be salvaged yet"
+                ),
+            }
+            running.end(id, Work::Salvage);
+        });
     }
 
     /// Creates an empty replica if its id was never here, and if it is being added or is one of the

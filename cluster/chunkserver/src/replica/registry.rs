@@ -19,6 +19,7 @@ use crate::store::Disk;
 use crate::store::chunk_map::Slot;
 use anyhow::Context;
 use directories::ReplicaDirectories;
+use spline_raft::SoleMember;
 use spline_raft::{GroupId, RaftError, RaftHost};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,6 +215,54 @@ impl Copysets {
         };
         blocking(create).await?;
         self.start(id, replica).await
+    }
+
+    /// Lets a copyset go on with one new replica, which has the data of `survivor` or begins empty.
+    /// After a restart, a second call does the rest.
+    ///
+    /// # Errors
+    /// If the disk fails, or the survivor does not run.
+    pub async fn salvage(
+        &self,
+        id: CopysetId,
+        survivor: Option<ReplicaId>,
+        member: SoleMember,
+    ) -> anyhow::Result<()> {
+        let replica = ReplicaId::from_raw(member.node.0);
+        let running = |wanted| self.get(id).filter(|it| it.group().node() == node_of(wanted));
+        let old = match (running(replica), survivor) {
+            (Some(begun), _) => begun,
+            (None, Some(survivor)) => running(survivor)
+                .context("its last replica does not run, restart the chunkserver")?,
+            (None, None) => {
+                self.remove(id).await?;
+                self.create(id, replica).await?
+            }
+        };
+
+        // With nothing left to save, no checkpoint begins while the directory changes hands.
+        old.group().checkpoint().await?;
+        self.running.write().expect("no panic under the lock").remove(&id);
+        old.shared().stop.cancel();
+        self.host.stop_group(GroupId(id.get())).await;
+        // The files name the slots of the old replica until the new one has read them.
+        let key = (id, replica);
+        self.retired.lock().expect("no panic under the lock").insert(key, Arc::clone(old.shared()));
+
+        // Messages of the other members name the old number, and are refused from now on.
+        let (from, to, parent) =
+            (old.shared().dir.clone(), self.path(id, replica), self.dir.clone());
+        blocking(move || fs::rename(from, to).and_then(|()| File::open(parent)?.sync_all()))
+            .await?;
+        self.leave_tombstone(id, replica.number().saturating_sub(1)).await?;
+        self.host.make_sole_member(GroupId(id.get()), member).await?;
+
+        let (disk, dir) = (Arc::clone(&self.disk), self.path(id, replica));
+        let found = blocking(move || ReplicaFiles::load(&disk, id, &dir)).await?;
+        self.found.lock().expect("no panic under the lock").insert((id, replica.number()), found);
+        self.retired.lock().expect("no panic under the lock").remove(&key);
+        old.shared().destroy().await?;
+        self.start(id, replica).await.map(drop)
     }
 
     /// Notes durably that the copyset's replicas up to `number` are gone, then deletes their log.

@@ -68,7 +68,7 @@ impl Chunkservers {
                 CallError::Lost("reply could not be understood".into())
             })?;
         let result = reply.result.map(|()| frame.into_payload());
-        Ok(Answer { result, leader_hint: reply.leader_hint })
+        Ok(Answer { result, leader_hint: reply.leader_hint, replication: reply.replication })
     }
 
     /// Connects, if there is no connection yet. A failure is left to the next attempt.

@@ -7,6 +7,7 @@ mod cluster_pin;
 mod eras;
 mod gateway_nonce;
 mod newest_revision;
+pub(crate) mod salvage;
 mod takeover;
 
 use crate::client::ClientConfig;
@@ -43,10 +44,19 @@ use tonic::{Code, Request, Response, Status};
 /// Largest answer, bytes. The segments of a volume of 64 TiB take about 10 MB.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
+/// The answer to a renewal.
+pub(crate) struct Renewed {
+    pub(crate) renewal: Renewal,
+    /// The history of the metadata that has answered.
+    pub(crate) history: u64,
+    pub(crate) inquiry: Option<salvage::Inquiry>,
+}
+
 /// The metadata servers of a cluster.
 pub(crate) struct Mds {
     pub(crate) leader: Arc<Leader>,
     pin: ClusterPin,
+    pub(crate) bans: salvage::Bans,
     nonce: GatewayNonce,
     newest_revision: NewestRevision,
     keyring: Keyring,
@@ -77,6 +87,7 @@ impl Mds {
             pin,
             nonce,
             newest_revision: NewestRevision::default(),
+            bans: salvage::Bans::default(),
             keyring: Keyring::new(KeyDir::new(config.key_dir.clone())),
             given_back: AtomicBool::new(true),
             metrics,
@@ -185,6 +196,7 @@ impl Mds {
         translate: fn(pb::OpenSessionReply) -> Result<OpenedSession, String>,
     ) -> Result<OpenedSession, MetaError> {
         self.judge(from, told, (reply.history, reply.revision))?;
+        self.bans.add(&reply.banned);
         let opened = translate(reply)
             .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })?;
         self.pin
@@ -198,7 +210,7 @@ impl Mds {
         &self,
         gateway: &str,
         asked: &[(VolumeId, Epoch)],
-    ) -> Result<(Renewal, u64), MetaError> {
+    ) -> Result<Renewed, MetaError> {
         let refs = asked.iter().map(|&(volume, epoch)| session_ref(volume, epoch)).collect();
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         let gateway = gateway.into();
@@ -212,6 +224,7 @@ impl Mds {
             })
             .await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
+        self.bans.add(&reply.banned);
 
         // A session may have been opened while the metadata server was an older build that does not
         // name its cluster.
@@ -234,10 +247,12 @@ impl Mds {
                 },
             },
         });
-        Ok((
-            Renewal { lease: Duration::from_millis(reply.lease_ms), sessions: sessions.collect() },
-            reply.history,
-        ))
+        let lease = Duration::from_millis(reply.lease_ms);
+        Ok(Renewed {
+            renewal: Renewal { lease, sessions: sessions.collect() },
+            history: reply.history,
+            inquiry: reply.inquiry.map(Into::into),
+        })
     }
 
     pub(crate) async fn send_recovery_report(
@@ -246,6 +261,7 @@ impl Mds {
         session: OpenedSession,
     ) -> Result<(), MetaError> {
         let segment = |(index, copysets): (&SegmentIndex, &Arc<[CopysetId]>)| pb::Segment {
+            banned: Vec::new(),
             index: index.get(),
             copysets: copysets.iter().map(|id| id.get()).collect(),
         };
@@ -325,6 +341,7 @@ impl Mds {
                 sessions(channel).allocate_segment(request).await
             })
             .await?;
+        self.bans.add(&reply.banned);
         match segment(reply) {
             Ok((seen, copysets)) if seen == index => Ok(copysets),
             Ok((seen, _)) => Err(format!("asked for segment={index}, got segment={seen}")),
@@ -500,6 +517,7 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         epoch: Epoch::new(reply.epoch),
         run_since: Epoch::new(reply.run_since),
         given_back: reply.given_back,
+        read_only: !volume.loss.is_empty(),
         on_unavailable,
         limits: limits(&volume.limits),
         lease: Duration::from_millis(reply.lease_ms),
@@ -533,7 +551,7 @@ fn limits(text: &str) -> VolumeLimits {
 }
 
 fn segment(segment: pb::Segment) -> Result<(SegmentIndex, Arc<[CopysetId]>), String> {
-    let pb::Segment { index, copysets } = segment;
+    let pb::Segment { index, copysets, .. } = segment;
     match copysets.len() {
         n if n == SEGMENT_CHUNKS as usize => {
             Ok((SegmentIndex::new(index), copysets.into_iter().map(CopysetId::new).collect()))

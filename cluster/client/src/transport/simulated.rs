@@ -127,6 +127,10 @@ impl State {
 }
 
 impl Network for Simulated {
+    fn is_banned(&self, _: ChunkserverId) -> bool {
+        false
+    }
+
     async fn attempt(
         &self,
         to: SocketAddr,
@@ -144,7 +148,7 @@ impl Network for Simulated {
             sleep(slow.unwrap_or_default()).await;
             let result = self.state().apply(command, payload.concat());
             sleep(late.unwrap_or_default()).await;
-            Answer { result, leader_hint: None }
+            Answer { result, leader_hint: None, replication: None }
         };
         timeout_at(deadline, answer).await.map_err(|_| CallError::Deadline)
     }

@@ -32,6 +32,8 @@ pub(crate) struct Scripted {
     first: Mutex<Vec<Behaviour>>,
     seen: Mutex<Vec<(u32, FenceTag)>>,
     mds_is_down: AtomicBool,
+    /// Chunkserver 1 is banned once so many attempts were sent.
+    bans_first_after: Mutex<Option<usize>>,
     /// Copysets without a leader.
     pub(crate) silent: Mutex<HashSet<CopysetId>>,
     /// The copyset of every attempt.
@@ -39,6 +41,12 @@ pub(crate) struct Scripted {
 }
 
 impl Network for Scripted {
+    fn is_banned(&self, server: ChunkserverId) -> bool {
+        let attempts = self.seen.lock().expect("whole").len();
+        server.get() == 1
+            && self.bans_first_after.lock().expect("whole").is_some_and(|it| attempts >= it)
+    }
+
     async fn attempt(
         &self,
         to: SocketAddr,
@@ -51,7 +59,7 @@ impl Network for Scripted {
         self.asked.lock().expect("whole").push(command.copyset);
 
         if self.silent.lock().expect("whole").contains(&command.copyset) {
-            return Ok(Answer { result: Err(NOT_LEADER), leader_hint: None });
+            return Ok(Answer { result: Err(NOT_LEADER), leader_hint: None, replication: None });
         }
 
         let first = {
@@ -60,19 +68,27 @@ impl Network for Scripted {
         };
         let does = first.unwrap_or_else(|| self.does.lock().expect("whole")[&server]);
         match does {
-            Behaviour::Serves => Ok(Answer { result: Ok(Bytes::new()), leader_hint: None }),
+            Behaviour::Serves => {
+                Ok(Answer { result: Ok(Bytes::new()), leader_hint: None, replication: None })
+            }
             Behaviour::Tells => {
                 let extent =
                     Extent { length: command.range.length().into(), hole: true, zero: true };
-                Ok(Answer { result: Ok(encode_extents(&[extent])), leader_hint: None })
+                Ok(Answer {
+                    result: Ok(encode_extents(&[extent])),
+                    leader_hint: None,
+                    replication: None,
+                })
             }
             Behaviour::Stalls => {
                 tokio::time::sleep_until(deadline).await;
                 Err(CallError::Deadline)
             }
-            Behaviour::Says(fault, hint) => {
-                Ok(Answer { result: Err(fault), leader_hint: hint.map(ChunkserverId::new) })
-            }
+            Behaviour::Says(fault, hint) => Ok(Answer {
+                result: Err(fault),
+                leader_hint: hint.map(ChunkserverId::new),
+                replication: None,
+            }),
             Behaviour::Loses => Err(CallError::Lost("reset".into())),
             Behaviour::Refuses => Err(CallError::NotSent("refused".into())),
         }
@@ -392,6 +408,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         epoch: Epoch::new(4),
         run_since: Epoch::new(4),
         given_back: true,
+        read_only: false,
         on_unavailable: OnUnavailable::FailAfter(Duration::from_secs(60)),
         limits: spline_types::VolumeLimits::NONE,
         lease: Duration::from_secs(10),
@@ -408,4 +425,14 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         .iter()
         .filter(|line| line.contains("wait for the metadata server to allocate segment 3"));
     assert_eq!(waits.count(), 1, "{lines:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_banned_chunkserver_is_not_asked_and_its_late_answer_does_not_count() {
+    for (attempts, expected) in [(0, &[2][..]), (1, &[1, 2])] {
+        let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
+        *session.network.bans_first_after.lock().expect("whole") = Some(attempts);
+        assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
+        assert_eq!(session.servers(), expected);
+    }
 }

@@ -6,16 +6,19 @@
 //! which groups have had a leader, which replicas are being replaced. Must never know: generated
 //! types.
 //!
-//! Parts: [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers
+//! Parts: [`admission`] refuses old and copied directories, [`salvage`] ends the loss of a quorum,
+//! [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers
 //! heartbeats, [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all
 //! disks, [`pools`] changes pools, [`status`] makes the status, [`crate::metrics::heartbeats`] has
 //! the metrics of heartbeats.
 
+pub(crate) mod admission;
 pub(crate) mod cluster_level;
 pub(crate) mod disks;
 pub(crate) mod heartbeat_reply;
 pub(crate) mod pools;
 pub(crate) mod registration;
+pub(crate) mod salvage;
 mod scheduler_tick;
 pub(crate) mod scrub;
 pub(crate) mod status;
@@ -24,7 +27,9 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::{lack, sites};
 use crate::ops::volume::no_such_volume;
+use crate::scheduler::completeness::Completeness;
 use crate::scheduler::copyset_members::{Shape, plan_copysets};
+use crate::scheduler::salvage_verdicts::Answers;
 use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use crate::state::MetaState;
 use crate::state::command::pools::PoolCommand;
@@ -76,13 +81,29 @@ pub(crate) struct Cluster {
     plans: Arc<scheduler_tick::Plans>,
     watch: Arc<Mutex<status::Watch>>,
     scrubs: Arc<Mutex<Scrubs>>,
+    /// Held during a salvage.
+    salvaging: Arc<tokio::sync::Mutex<()>>,
+    evidence: Arc<Mutex<SoftEvidence>>,
+}
+
+/// What tells an old copy of a directory, and what a salvage has cost. Locked after the topology.
+#[derive(Default)]
+struct SoftEvidence {
+    processes: admission::Processes,
+    completeness: Completeness,
+    inquiry: Option<salvage::Inquiry>,
+    answers: Answers,
 }
 
 impl Cluster {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        let (forming, plans, watch, scrubs) = Default::default();
-        Self { context, forming, plans, watch, scrubs }
+        let (forming, plans, watch, scrubs, salvaging, evidence) = Default::default();
+        Self { context, forming, plans, watch, scrubs, salvaging, evidence }
+    }
+
+    fn evidence(&self) -> MutexGuard<'_, SoftEvidence> {
+        self.evidence.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a store and returns its id. The same store always gets the same id. The caller

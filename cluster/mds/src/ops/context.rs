@@ -4,6 +4,7 @@
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
 //! reports of hosts, portals.
 
+use crate::clock::CheckedClock;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::soft_state::host_reports::Reports;
@@ -52,6 +53,8 @@ pub(crate) struct Context {
     pub config: Config,
     /// The metrics.
     pub metrics: Metrics,
+    /// The clock by which the trash and tokens expire. It outlasts a leadership.
+    pub clock: Arc<CheckedClock>,
     /// The inventory after a restore, and the catalogue.
     pub recovery: crate::ops::soft_state::recovery_progress::Recovery,
     leases: Mutex<Leases>,
@@ -71,6 +74,7 @@ impl Context {
         meta_log: MetaLog,
         config: Config,
         metrics: Metrics,
+        clock: Arc<CheckedClock>,
         freshness: Arc<Freshness>,
     ) -> Self {
         let now = Instant::now();
@@ -85,6 +89,7 @@ impl Context {
             meta_log,
             config,
             metrics,
+            clock,
             recovery: Default::default(),
             leases,
             topology,

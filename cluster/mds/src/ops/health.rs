@@ -8,11 +8,13 @@
 //! warnings of that, with the help of `phrases`; [`rebuild_estimate`] reckons the time that copies
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
-//! links, `pool_warnings` of pools, `nvme_warnings` of exports.
+//! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data.
+//! [`volume_health`] judges volumes.
 
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
+mod loss_warnings;
 mod nvme_warnings;
 mod phrases;
 mod pool_warnings;
@@ -21,6 +23,7 @@ mod security_warnings;
 mod server_warnings;
 mod stall_warnings;
 mod task_warnings;
+pub(crate) mod volume_health;
 
 use crate::condition::{Condition, Writes};
 use crate::config::Config;
@@ -115,11 +118,14 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
 
     stall_warnings::warn_of_waits(&mut condition, scene);
     copyset_warnings::warn_of_writes(&mut condition, scene, survey);
+    loss_warnings::warn_of_lost_quorums(&mut condition, scene, survey);
+    loss_warnings::warn_of_losses(&mut condition, scene);
     stall_warnings::warn_of_sick(&mut condition, scene);
     copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
     server_warnings::warn_of_absent(&mut condition, scene, survey);
     server_warnings::warn_of_disks(&mut condition, scene, survey);
     pool_warnings::warn(&mut condition, scene, survey);
+    loss_warnings::warn_of_two_replicas(&mut condition, scene);
     copyset_warnings::warn_of_places(&mut condition, scene, survey);
     server_warnings::warn_of_foreign_callers(&mut condition, scene);
     server_warnings::warn_of_builds(&mut condition, scene, past.mixed_since);

@@ -4,6 +4,7 @@
 //! Called by [`crate::service`] for each request, and by the tasks of [`crate::Mds`]. Must never
 //! know: how a leader is elected.
 
+use crate::clock::CheckedClock;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::chunkservers::Cluster;
@@ -75,6 +76,8 @@ pub(crate) struct Leaderships {
     pub config: Config,
     /// The metrics.
     pub metrics: Metrics,
+    /// The clock, checked since the server started.
+    pub clock: Arc<CheckedClock>,
     /// Whether the data is the newest.
     pub freshness: Arc<Freshness>,
     running: Mutex<Option<Running>>,
@@ -83,7 +86,15 @@ pub(crate) struct Leaderships {
 impl Leaderships {
     /// Starts without a leadership.
     pub(crate) fn new(meta_log: MetaLog, config: Config, metrics: Metrics) -> Self {
-        Self { meta_log, config, metrics, freshness: Arc::default(), running: Mutex::default() }
+        let clock = Arc::new(CheckedClock::start());
+        Self {
+            meta_log,
+            config,
+            metrics,
+            clock,
+            freshness: Arc::default(),
+            running: Mutex::default(),
+        }
     }
 
     /// The present leadership. Must be called several times a second, or the leadership ends.
@@ -110,6 +121,7 @@ impl Leaderships {
                 self.meta_log.within(number),
                 config,
                 self.metrics.clone(),
+                Arc::clone(&self.clock),
                 Arc::clone(&self.freshness),
             );
             let leadership = Arc::new(Leadership::new(Arc::new(context)));

@@ -2,7 +2,6 @@
 //!
 //! Called by [`crate::service`]. Must never know: generated types.
 
-use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::quotas::check_prefix;
 use crate::state::command::Command;
@@ -50,7 +49,7 @@ pub(crate) async fn add(
         }
     }
 
-    let created_ms = unix_ms();
+    let created_ms = context.clock.read().earliest_ms;
     let expires_ms = valid.map(|time| after(created_ms, time));
     let token = Token { name, purpose: Purpose::Named, role, prefix, created_ms, expires_ms };
     log(context, TokenCommand::Add(hash, token.clone())).await.map(|()| token)
@@ -84,7 +83,7 @@ pub(crate) async fn add_link(
         return Err(Refusal::invalid(why));
     }
 
-    let created_ms = unix_ms();
+    let created_ms = context.clock.read().earliest_ms;
     let link = Token {
         name: format!("console:{user}"),
         purpose: Purpose::Link,
@@ -105,7 +104,7 @@ pub(crate) async fn redeem(
     code: TokenHash,
     hash: TokenHash,
 ) -> Result<Token, Refusal> {
-    let now_ms = unix_ms();
+    let now_ms = context.clock.read().earliest_ms;
     // A wrong code must not cost an entry of the log.
     let link = context.meta_log.read(|state| state.link(&code, now_ms).cloned()).await??;
 

@@ -129,7 +129,7 @@ impl Trash {
     }
 
     async fn expire(&self) -> Result<(), Refusal> {
-        let now_ms = unix_ms();
+        let now_ms = self.context.clock.read().earliest_ms;
         let due: Vec<_> = self.context.meta_log.peek(|state| {
             let due = state.trash().filter(|(_, trashed)| trashed.expires_ms <= now_ms);
             due.map(|(volume, _)| volume.id).take(BATCH_MAX).collect()

@@ -5,6 +5,8 @@
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::health::Scene;
+use crate::ops::health::volume_health::{VolumeHealth, VolumeSurvey};
 use crate::ops::volume_query::VolumeQuery;
 use crate::state::MetaState;
 use crate::state::command::Command;
@@ -118,6 +120,8 @@ pub(crate) struct VolumeInfo {
     pub waiter: Option<String>,
     /// Bytes in one replica, as last reported.
     pub bytes_stored: u64,
+    /// That of its worst copyset.
+    pub health: VolumeHealth,
     /// Its listed snapshots.
     pub snapshots: u32,
     /// What it reads through to.
@@ -138,6 +142,7 @@ impl VolumeInfo {
             lease_left: Duration::ZERO,
             waiter: None,
             bytes_stored: 0,
+            health: VolumeHealth::Unknown,
             snapshots: state.snapshots().listed_of(volume.id).count() as u32,
             parent: state.parent(volume),
             layers: state.layers(volume).count() as u32,
@@ -369,7 +374,8 @@ impl Volumes {
         require_unused(&info, force)?;
 
         let Volume { id: volume, epoch, lineage, .. } = info.volume;
-        let (now_ms, kept_ms) = (unix_ms(), self.trash_time().as_millis() as u64);
+        let now_ms = self.context.clock.read().latest_ms;
+        let kept_ms = self.trash_time().as_millis() as u64;
         let expires_ms = (kept_ms > 0 && !purge && !lineage.provisional).then(|| now_ms + kept_ms);
         // Before that level there are no snapshots, and an older build may have to read the
         // command.
@@ -392,8 +398,15 @@ impl Volumes {
     }
 
     /// Adds the information that only soft state has.
-    pub(super) fn complete(&self, rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
+    pub(super) fn complete(&self, mut rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
+        self.context.meta_log.peek(|state| {
+            let (topology, config) = (&*self.context.topology(), &self.context.config);
+            let mut survey =
+                VolumeSurvey::new(Scene { state, topology, config, now, now_ms: unix_ms() });
+            rows.iter_mut().for_each(|row| row.health = survey.health(&row.volume));
+        });
+
         let topology = self.context.topology();
         let leases = self.context.leases();
         let waiters = self.context.waiters();

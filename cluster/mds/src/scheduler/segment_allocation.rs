@@ -11,6 +11,7 @@ use crate::state::MetaState;
 use crate::state::record::{Chunkserver, Copyset, Segment};
 use crate::state::refusal::Refusal;
 use crate::state::segment::SEGMENT_COPYSETS;
+use spline_types::ReplicaId;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{ChunkserverId, CopysetId, PoolId};
 use std::collections::BTreeMap;
@@ -58,7 +59,7 @@ impl Allocator {
     /// The copysets of a new segment, in a pool, as its command contains them.
     ///
     /// # Errors
-    /// `Unavailable` if there are no copysets yet, `NoSpace` if each has a full member.
+    /// `Unavailable` if no copyset has a quorum, `NoSpace` if those have full members.
     pub(crate) fn place(
         &self,
         state: &MetaState,
@@ -93,7 +94,7 @@ pub(crate) fn place_many(
     now: Instant,
 ) -> Result<Vec<Vec<CopysetId>>, Refusal> {
     let candidates = candidates(state, topology, config, pool, now);
-    let mut list = Shortlist::new(candidates, state, Disks::new(), count, now);
+    let mut list = Shortlist::new(candidates, state, disks(state, topology, pool, now), count, now);
     (0..count).map(|_| list.place(state, config, pool)).collect()
 }
 
@@ -158,6 +159,11 @@ impl Shortlist {
                 "the cluster has no copysets yet, start chunkservers in distinct zones: needed={}",
                 config.chunkservers_needed()
             )),
+            // Not `NoSpace`, which would reach guests as an error.
+            _ if !self.disks.values().any(|disk| disk.is_full) => Refusal::unavailable(format!(
+                "no copyset has a quorum, see spline cluster status: pool={}",
+                state.pools().get(pool).name
+            )),
             count => Refusal::no_space(format!(
                 "every copyset has a full member, add space: copysets={count} pool={}",
                 state.pools().get(pool).name
@@ -193,8 +199,8 @@ enum Serves {
     Reported,
 }
 
-/// The copysets of a pool without a full member that serve most surely. Of these, those without a
-/// draining member if there are enough.
+/// The copysets of a pool with a quorum and no full member that serve most surely. Of these, those
+/// without a draining member if there are enough.
 fn candidates(
     state: &MetaState,
     topology: &Topology,
@@ -209,6 +215,13 @@ fn candidates(
         let leader = topology.leader(copyset, now).map(|leader| leader.chunkserver);
         let is_awaited = row.led && members().any(|disk| disk.is_awaited);
         let most = |are: fn(&&Disk) -> bool| 2 * members().filter(are).count() > row.replicas.len();
+        let may_vote = |replica: &&ReplicaId| {
+            !topology.has_lost(copyset, **replica)
+                && disks.get(&replica.chunkserver()).is_some_and(|it| it.is_up || it.is_awaited)
+        };
+        if 2 * row.replicas.iter().filter(may_vote).count() <= row.replicas.len() {
+            return None;
+        }
         let serves = match leader {
             Some(_) => Serves::Reported,
             None if is_awaited && most(|disk| disk.is_up) => Serves::Reported,

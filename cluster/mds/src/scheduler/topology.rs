@@ -96,6 +96,8 @@ pub(crate) struct Topology {
     foreign_caller: Option<Instant>,
     /// Chunkservers that tried to register and must try again, by address: when, and why.
     waiting: BTreeMap<String, (Instant, String)>,
+    /// Processes that may not start their replicas, by address: when they last asked, and why not.
+    denied: BTreeMap<String, (Instant, String)>,
     /// Chunkservers whose reports were refused because the metadata does not know them: when, and
     /// their addresses.
     unknown: BTreeMap<ChunkserverId, (Instant, String)>,
@@ -122,6 +124,7 @@ impl Topology {
             held: HashMap::new(),
             foreign_caller: None,
             waiting: BTreeMap::new(),
+            denied: BTreeMap::new(),
             unknown: BTreeMap::new(),
             outdated: false,
             demotions: demotions::Demotions::default(),
@@ -287,6 +290,27 @@ impl Topology {
     pub(crate) fn waiting(&self, now: Instant) -> impl Iterator<Item = &str> {
         let is_late = move |asked: Instant| now.saturating_duration_since(asked) < WAITING_FOR;
         self.waiting.values().filter(move |(asked, _)| is_late(*asked)).map(|(_, why)| why.as_str())
+    }
+
+    /// Records that the process at `address` may not start its replicas. Returns whether that is
+    /// news.
+    pub(crate) fn denied(&mut self, address: &str, why: String, now: Instant) -> bool {
+        self.denied.retain(|_, (asked, _)| now.saturating_duration_since(*asked) < WAITING_FOR);
+        let has_room = self.denied.len() < WAITING_MAX || self.denied.contains_key(address);
+        has_room
+            && (self.denied.insert(address.to_owned(), (now, why.clone())))
+                .is_none_or(|(_, before)| before != why)
+    }
+
+    /// Why processes may not start their replicas that have asked lately.
+    pub(crate) fn denials(&self, now: Instant) -> impl Iterator<Item = &str> {
+        let is_late = move |asked: Instant| now.saturating_duration_since(asked) < WAITING_FOR;
+        self.denied.values().filter(move |(asked, _)| is_late(*asked)).map(|(_, why)| why.as_str())
+    }
+
+    /// Whether a process that was heard at that time still counts as up.
+    pub(crate) fn is_recent(&self, heard: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(heard) < self.down_after
     }
 
     /// Records that a chunkserver has reported which the metadata does not know.

@@ -4,15 +4,18 @@
 mod status;
 
 use super::{Service, millis};
+use crate::condition::Warning;
 use crate::ops::address_book;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::chunkservers::Reporter;
+use crate::ops::chunkservers::admission::{Denial, OldCopy, Process};
 use crate::ops::chunkservers::heartbeat_reply::{Digests, MemberChange, Orders};
 use crate::ops::chunkservers::registration::{Caller, Registration};
 use crate::ops::chunkservers::scrub::{Check, Report, Stage};
 use crate::ops::hosts;
 use crate::scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use crate::state::MetaState;
+use crate::state::record::salvage::{SalvageOrder, Start};
 use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
 use spline_raft::{Symptom, Thresholds};
@@ -94,6 +97,21 @@ impl pb::cluster_server::Cluster for Service {
         let leadership = self.leadership().await?;
         self.serve("cluster.heartbeat", async {
             hosts::check_owner(&leadership.context, &who, id)?;
+            let process =
+                (asked.process).map(|it| process(id, &asked.store_uuid, &asked.address, it));
+            let reported_sequence = match process.map(|it| leadership.cluster.admit(&it)) {
+                Some(Ok(sequence)) => sequence,
+                Some(Err(denial)) if denial.is_undecided() => {
+                    return Err(Refusal::unavailable(denial.reason));
+                }
+                Some(Err(denial)) => {
+                    let refusal = Some(admission(denial));
+                    return Ok(pb::HeartbeatReply { refusal, ..Default::default() });
+                }
+                None => 0,
+            };
+
+            let is_same_history = asked.history == leadership.context.meta_log.revision().history;
             let led = asked.copysets.iter().filter(|report| report.leader);
             let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
             let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
@@ -106,6 +124,7 @@ impl pb::cluster_server::Cluster for Service {
                 unsound: asked.unsound.map(unsound).unwrap_or_default(),
                 version: legible(asked.version),
                 is_first: asked.first,
+                after_revision: if is_same_history { asked.revision } else { 0 },
                 running: Duration::from_millis(asked.running_ms),
                 unit: legible(asked.unit),
                 health: asked.health.map(health),
@@ -141,6 +160,7 @@ impl pb::cluster_server::Cluster for Service {
                 history: now.history,
                 revision: now.index,
                 level,
+                reported_sequence,
                 thresholds: Some(thresholds(leadership.context.config.thresholds())),
                 era_orders: era_orders
                     .into_iter()
@@ -331,6 +351,11 @@ fn scrub_reply((asked, servers): (Check, Vec<(ChunkserverId, Stage, Report)>)) -
     }
 }
 
+pub(super) fn warning(warning: Warning) -> pb::Warning {
+    let severity = warning.severity().to_owned();
+    pb::Warning { kind: warning.kind.to_owned(), text: warning.text, severity }
+}
+
 fn raw(ids: &[ChunkserverId]) -> Vec<u32> {
     ids.iter().map(|id| id.get()).collect()
 }
@@ -356,6 +381,7 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         led_by: (report.led_by > 0).then(|| ChunkserverId::new(report.led_by)),
         term: report.term,
         applied: report.applied_index,
+        durable: report.durable.map(Into::into),
         members: ids(report.members),
         learners: ids(report.learners),
         usage: report
@@ -410,6 +436,7 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
                 joins: assignment.joins,
                 members: assignment.members.iter().map(|member| member.get()).collect(),
                 bootstrap: assignment.bootstrap,
+                salvage: assignment.salvage.as_ref().map(salvage_order),
             })
             .collect(),
         operators: changes.chain(transfers).collect(),
@@ -426,6 +453,19 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
         scrub: orders.scrub.map(check),
         demoted: orders.is_demoted,
         ..Default::default()
+    }
+}
+
+fn salvage_order(order: &SalvageOrder) -> pb::SalvageOrder {
+    pb::SalvageOrder {
+        survivor: match order.start {
+            Start::Survivor(replica) => replica.get(),
+            Start::Empty(_) => 0,
+        },
+        term: order.term,
+        fences: (order.fences.iter())
+            .map(|it| pb::SessionRef { volume_id: it.volume.get(), epoch: it.epoch.get() })
+            .collect(),
     }
 }
 
@@ -460,4 +500,26 @@ fn routes_reply(
         chunkservers: address_book::book(state).into_iter().map(address).collect(),
         routes,
     }
+}
+
+pub(super) fn process(
+    chunkserver: ChunkserverId,
+    store_uuid: &str,
+    address: &str,
+    pb::ChunkserverProcess { id, found_sequence, sequence }: pb::ChunkserverProcess,
+) -> Process {
+    let (store_uuid, address) = (store_uuid.to_owned(), legible(address.to_owned()));
+    Process {
+        chunkserver,
+        store_uuid,
+        address,
+        id,
+        found_sequence,
+        sequence,
+        old_copy: OldCopy::No,
+    }
+}
+
+pub(super) fn admission(Denial { verdict, reason }: Denial) -> pb::Admission {
+    pb::Admission { verdict: verdict.to_owned(), reason }
 }

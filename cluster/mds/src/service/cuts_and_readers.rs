@@ -166,6 +166,7 @@ pub(super) fn order_done(done: &pb::EraOrder) -> Option<(CopysetId, VolumeId, Or
 
 pub(super) fn segment(index: SegmentIndex, copysets: &[CopysetId]) -> pb::Segment {
     pb::Segment {
+        banned: Vec::new(),
         index: index.get(),
         copysets: copysets.iter().map(|copyset| copyset.get()).collect(),
     }

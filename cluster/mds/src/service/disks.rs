@@ -1,9 +1,14 @@
 //! The service `Disks`: operators drain, maintain and remove chunkservers.
 
 use super::Service;
+use super::cluster::{admission, process};
 use crate::clock::unix_ms;
+use crate::ops::chunkservers::admission::{OldCopy, Process};
 use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
+use crate::ops::hosts;
+use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_types::ChunkserverId;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
@@ -44,6 +49,32 @@ impl pb::disks_server::Disks for Service {
             DiskAction::Maintain(Duration::from_secs(asked.seconds.into())),
             &asked.what,
         )
+        .await
+    }
+
+    async fn announce(
+        &self,
+        request: Request<pb::AnnounceRequest>,
+    ) -> Result<Response<pb::Admission>, Status> {
+        let (who, asked) = (Origin::of(&request), request.into_inner());
+        let leadership = self.leadership().await?;
+        self.serve("disks.announce", async {
+            let id = ChunkserverId::new(asked.chunkserver_id);
+            hosts::check_owner(&leadership.context, &who, id)?;
+
+            let old_copy = match (asked.accepts_old_copy, asked.old_copy) {
+                (true, _) => OldCopy::Accepted,
+                (false, true) => OldCopy::Yes,
+                (false, false) => OldCopy::No,
+            };
+            let told =
+                process(id, &asked.store_uuid, &asked.address, asked.process.unwrap_or_default());
+            let denial = leadership.cluster.announce(&Process { old_copy, ..told }).await?;
+            Ok(denial.map_or(
+                pb::Admission { verdict: "serve".into(), reason: String::new() },
+                admission,
+            ))
+        })
         .await
     }
 

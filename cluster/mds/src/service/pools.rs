@@ -148,6 +148,6 @@ fn pool(space: Space) -> pb::Pool {
         trash_volumes: space.trash_volumes as u32,
         complete: space.is_complete,
         encrypt: space.pool.encrypts,
-        warnings: warnings.map(|it| pb::Warning { kind: it.kind.into(), text: it.text }).collect(),
+        warnings: warnings.map(super::cluster::warning).collect(),
     }
 }

@@ -217,7 +217,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     })?;
     check_size(volume.size_bytes, block_size)?;
 
-    let stripe = |pb::Segment { index, copysets }| {
+    let stripe = |pb::Segment { index, copysets, .. }| {
         let all: Vec<_> = copysets.into_iter().map(CopysetId::new).collect();
         let segment = Segment::new(&all).filter(|_| is_segment(index));
         let segment = segment.ok_or_else(|| {

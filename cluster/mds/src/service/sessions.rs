@@ -1,5 +1,6 @@
 //! The service `Sessions`: gateways open, renew and close volumes, and allocate their segments.
 
+use super::salvage;
 use super::volumes::volume;
 use super::{Service, keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
@@ -119,7 +120,10 @@ impl pb::sessions_server::Sessions for Service {
             });
             let lease_ms = millis(leadership.context.config.lease);
             let Revision { history, index: revision } = leadership.context.meta_log.revision();
-            Ok(pb::RenewSessionsReply { lease_ms, sessions: renewed.collect(), history, revision })
+            // Before the ban is read, so that no inquiry arrives without it.
+            let inquiry = leadership.cluster.inquiry_for(&sessions).map(salvage::inquiry);
+            let (sessions, banned) = (renewed.collect(), salvage::banned(&leadership));
+            Ok(pb::RenewSessionsReply { lease_ms, sessions, history, revision, banned, inquiry })
         })
         .await
     }
@@ -165,7 +169,7 @@ impl pb::sessions_server::Sessions for Service {
                 .sessions
                 .allocate(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch), index)
                 .await?;
-            Ok(segment(index, &copysets))
+            Ok(pb::Segment { banned: salvage::banned(&leadership), ..segment(index, &copysets) })
         })
         .await
     }
@@ -261,5 +265,6 @@ fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::O
         locked: false,
         move_record: opened.info.volume.attributes.move_record.to_string(),
         moved_id: 0,
+        banned: salvage::banned(leadership),
     }
 }

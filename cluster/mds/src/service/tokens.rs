@@ -2,7 +2,6 @@
 //! API.
 
 use super::{Service, parsed};
-use crate::clock::unix_ms;
 use crate::ops::tokens;
 use crate::state::MetaState;
 use crate::state::record::tokens::{Purpose, Token};
@@ -24,9 +23,10 @@ impl Service {
     /// What a token allows. Only the leader knows of the last removal.
     pub(super) async fn grant(self, hash: TokenHash) -> Result<Grant, Status> {
         let find = |state: &MetaState| state.tokens().get(&hash).cloned();
-        let found = self.leadership().await?.context.meta_log.read(find).await?;
+        let context = &self.leadership().await?.context;
+        let found = context.meta_log.read(find).await?;
         let Some(Token { name, purpose, role, prefix, .. }) =
-            found.filter(|token| token.is_valid(unix_ms()))
+            found.filter(|token| token.is_valid(context.clock.read().earliest_ms))
         else {
             return Err(Status::unauthenticated("the token is unknown, removed or has expired"));
         };
@@ -68,7 +68,8 @@ impl pb::tokens_server::Tokens for Service {
         &self,
         _: Request<pb::ListTokensRequest>,
     ) -> Result<Response<pb::TokenList>, Status> {
-        let (leadership, now_ms) = (self.leadership().await?, unix_ms());
+        let leadership = self.leadership().await?;
+        let now_ms = leadership.context.clock.read().earliest_ms;
         let all = |state: &MetaState| {
             let valid = state.tokens().values().filter(|token| token.is_valid(now_ms));
             let mut tokens = Vec::from_iter(valid.map(message));
@@ -109,7 +110,8 @@ impl pb::tokens_server::Tokens for Service {
         request: Request<pb::CheckTokensRequest>,
     ) -> Result<Response<pb::TokenList>, Status> {
         let texts = request.into_inner().hashes;
-        let (leadership, now_ms) = (self.leadership().await?, unix_ms());
+        let leadership = self.leadership().await?;
+        let now_ms = leadership.context.clock.read().earliest_ms;
         self.serve("tokens.check", async {
             if texts.len() > CHECKED_MAX {
                 let why = format!("check at most {CHECKED_MAX} at once: count={}", texts.len());

@@ -214,6 +214,8 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         protected: volume.attributes.protected,
         moved_to: visible(record.redirect.as_ref().map(|redirect| &redirect.to)),
         moving_from: visible(record.incomplete_from()),
+        health: info.health.name().to_owned(),
+        loss: volume.unaccepted_loss().map(|it| it.verdict.name().to_owned()).unwrap_or_default(),
         key: match &volume.attributes.encryption {
             Encryption::Plain => String::new(),
             Encryption::Key(key) => key.name.to_string(),

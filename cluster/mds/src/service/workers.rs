@@ -238,6 +238,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
     let told = match work.clone() {
         Work::Flatten(id) => {
             let segments = state.segments(id).map(|(index, segment)| pb::Segment {
+                banned: Vec::new(),
                 index: index.get(),
                 copysets: segment.stripe().iter().map(|copyset| copyset.get()).collect(),
             });
@@ -250,6 +251,9 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         }
         Work::Backup(backup) => WorkMessage::Backup(pb::BackupWork {
             backup: Some(address(&backup.address)),
+            oldest_base: (state.owner(backup.address.volume))
+                .and_then(|volume| volume.loss.as_ref())
+                .map_or(0, |loss| loss.era.get()),
             era: backup.era.get(),
             volume: backup.volume,
             name: backup.name,

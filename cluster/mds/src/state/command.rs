@@ -9,6 +9,7 @@ pub(crate) mod nvme;
 pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod replicas;
+pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
 pub(crate) mod tokens;
@@ -27,6 +28,8 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
+    // Salvage, and the progress of chunkservers.
+    (9, Level::SALVAGE),
     // Pools, quotas, labels, protection, the trash, tokens and encryption.
     (8, Level::POOLS),
     // Hosts may have the role of a worker. Stores and schedules have more settings.
@@ -88,6 +91,8 @@ pub enum Command {
     Keys(keys::KeyCommand),
     /// Changes the export of a volume over NVMe/TCP.
     Nvme(#[serde(with = "id")] VolumeId, nvme::NvmeCommand),
+    /// A step of a salvage, or evidence for one. Not before version 9. Returns `Done`.
+    Salvage(salvage::SalvageCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -407,6 +412,7 @@ impl Command {
             Self::Tokens(_) => "tokens",
             Self::Keys(_) => "keys",
             Self::Nvme(..) => "nvme",
+            Self::Salvage(_) => "salvage",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

@@ -2,6 +2,7 @@
 
 use super::MetaState;
 use super::record::{Change, Chunkserver, Copyset, Reason, Replacing};
+use super::replicas::banned;
 use super::replicas::forgotten;
 use super::row_key::Key;
 use crate::state::command::{Answer, LeaderReport, Members, Outcome};
@@ -21,6 +22,7 @@ impl MetaState {
             self.chunkservers.values().find(|server| server.store_uuid == store_uuid).map(|s| s.id);
         let id = match known {
             Some(id) if self.has_forgotten(id) => return Err(forgotten(id)),
+            Some(id) if self.banned().any(|banned| banned == id) => return Err(banned(id)),
             Some(id) => id,
             None => {
                 self.counters.last_chunkserver += 1;
@@ -173,6 +175,10 @@ impl MetaState {
             if let Some(mut copyset) = self.copysets.get(&report.copyset).cloned()
                 && copyset.take(report)
             {
+                let before = &self.copysets[&report.copyset].replicas;
+                if copyset.replicas.iter().any(|voter| !before.contains(voter)) {
+                    copyset.promoted_at = self.next_stamp();
+                }
                 self.put_copyset(report.copyset, copyset);
             }
         }
@@ -258,10 +264,19 @@ impl Copyset {
         self.replicas.iter().copied().chain(newcomers.filter(|add| !self.replicas.contains(add)))
     }
 
+    /// The sets of voters of which a quorum needs a majority each: the members, and during a change
+    /// also those after it.
+    pub fn voter_sets(&self) -> Vec<Vec<ReplicaId>> {
+        let after =
+            |change: Change| self.holders().filter(|it| !change.remove.contains(it)).collect();
+        std::iter::once(self.replicas.clone()).chain(self.change().map(after)).collect()
+    }
+
     /// Whether a replica was a member and has been removed for good; its id is never used again.
     /// `learners` are those that the copyset's leader has reported.
     pub fn has_removed(&self, replica: ReplicaId, learners: &[ReplicaId]) -> bool {
-        let was_made = self.led && replica.number() <= self.last_number;
+        // The survivor of a salvage is no member any more, but its data is about to be one.
+        let was_made = self.led && self.salvage.is_none() && replica.number() <= self.last_number;
         was_made && !self.holders().any(|holder| holder == replica) && !learners.contains(&replica)
     }
 
@@ -271,7 +286,7 @@ impl Copyset {
             return false;
         }
 
-        let mut changed = !self.led;
+        let mut changed = self.salvage.take().is_some() || !self.led;
         self.led = true;
         let sorted = |members: &[ReplicaId]| {
             let mut members = members.to_vec();

@@ -8,6 +8,7 @@ pub(crate) mod keys;
 pub(crate) mod members;
 pub(crate) mod nvme;
 pub mod pools;
+pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
 pub(crate) mod tokens;
@@ -70,6 +71,15 @@ pub struct Counters {
     /// The wrapping keys, the current one first. Not before format 8.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<keys::KnownKey>,
+    /// The last stamp that was given. This field and the next two are not set before format 9.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub last_stamp: salvage::Stamp,
+    /// That of the last restore. Any volume may have changed before it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restored_at: salvage::Stamp,
+    /// Some volume has had a loss.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_losses: bool,
 }
 
 fn is_first(level: &Level) -> bool {
@@ -123,12 +133,23 @@ pub struct Volume {
     /// Set while it is in the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trashed: Option<pools::Trashed>,
+    /// When it last changed. This field and the next are not set before format 9.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub stamps: salvage::Stamps,
+    /// What the last salvage that hit it has cost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<Box<salvage::Loss>>,
 }
 
 impl Volume {
     /// The epoch since which only the gateway of the newest session had the volume.
     pub fn run_since(&self) -> Epoch {
         self.run.as_ref().map_or(self.epoch, |run| run.since)
+    }
+
+    /// The loss that keeps it read-only, if there is one.
+    pub fn unaccepted_loss(&self) -> Option<&salvage::Loss> {
+        self.loss.as_deref().filter(|loss| !loss.accepted)
     }
 
     /// Whether the newest session, open or closed, is that of this gateway.
@@ -228,6 +249,13 @@ pub struct Chunkserver {
     /// The class of its disk, if it has told one. Not before format 8.
     #[serde(default, with = "optional_text", skip_serializing_if = "Option::is_none")]
     pub class: Option<DiskClass>,
+    /// A salvage has gone on without it, so it is never accepted again. This field and the next
+    /// are not set before format 9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub banned: bool,
+    /// How far it has come.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub progress: salvage::Progress,
 }
 
 /// A copyset.
@@ -256,6 +284,12 @@ pub struct Copyset {
     /// Its pool. Always `default` before format 8.
     #[serde(default, with = "id", skip_serializing_if = "is_zero")]
     pub pool: PoolId,
+    /// Set from its salvage until its only member leads. Not before format 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salvage: Option<salvage::SalvageOrder>,
+    /// When it last got a voter, which may have lagged then. Not before format 9.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub promoted_at: salvage::Stamp,
     /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted
     /// when the state is loaded.
     #[serde(skip)]

@@ -191,7 +191,9 @@ impl MetaState {
         let row = self.copyset(group.copyset).cloned().unwrap_or_default();
         if self.is_recovering() && group.index >= row.index && !group.members.is_empty() {
             let Group { copyset, term, index, members: replicas } = group.clone();
-            self.put_copyset(copyset, Copyset { replicas, term, index, led: true, ..row });
+            // A salvage that has ended since must not make each member the only one.
+            let salvage = row.salvage.filter(|_| replicas == row.replicas);
+            self.put_copyset(copyset, Copyset { replicas, term, index, led: true, salvage, ..row });
         }
     }
 
@@ -347,6 +349,8 @@ impl MetaState {
             lineage: Default::default(),
             attributes: Attributes { encryption, ..Attributes::default() },
             trashed: None,
+            stamps: Default::default(),
+            loss: None,
         })
     }
 

@@ -151,6 +151,7 @@ impl MetaState {
         };
         let fits = |row: &&Copyset| {
             row.led
+                && row.salvage.is_none()
                 && row.change().is_none()
                 && row.servers() == members
                 && add.iter().all(may_join)
@@ -235,7 +236,7 @@ impl MetaState {
     }
 
     /// Changes the rows of all these chunkservers, or of none.
-    fn mark(
+    pub(super) fn mark(
         &mut self,
         servers: &[ChunkserverId],
         change: impl Fn(&mut Chunkserver),
@@ -256,6 +257,14 @@ pub(crate) fn forgotten(id: ChunkserverId) -> Refusal {
     Refusal::precondition(format!(
         "chunkserver {id} was removed from the cluster: stop it; to use its disk again, empty its \
          data_dir and start it"
+    ))
+}
+
+/// The refusal for a chunkserver that calls after a salvage has banned it.
+pub(crate) fn banned(id: ChunkserverId) -> Refusal {
+    Refusal::precondition(format!(
+        "chunkserver {id} is banned, because a salvage has gone on without it: its data is out of \
+         date and is never used again; disable it, and empty its data_dir before the disk is reused"
     ))
 }
 

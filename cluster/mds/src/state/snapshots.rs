@@ -76,7 +76,13 @@ impl MetaState {
             SnapshotCommand::GarbageCollect(ids) => self.garbage_collect(ids),
             SnapshotCommand::RollBack(id, epoch) => self.roll_back(*id, *epoch)?,
             SnapshotCommand::Done(done) => {
-                done.iter().for_each(|done| self.snapshots.note_done(done))
+                for done in done {
+                    let was_rolling_back = self.snapshots.rollback(done.volume).is_some();
+                    self.snapshots.note_done(done);
+                    if was_rolling_back && self.snapshots.rollback(done.volume).is_none() {
+                        self.stamp(done.volume, |stamps| &mut stamps.closed);
+                    }
+                }
             }
             SnapshotCommand::Clone(clone) => return self.create_clone(clone).map(Answer::Volume),
             SnapshotCommand::DeleteVolume(volume, epoch, fate) => {

@@ -3,6 +3,7 @@
 use super::MetaState;
 use super::command::pools::AttributeCommand;
 use super::command::snapshots::NewVolume;
+use super::record::salvage::{Stamp, Stamps};
 use super::record::snapshots::Lineage;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
 use super::row_key::Key;
@@ -60,6 +61,8 @@ impl MetaState {
             lineage,
             attributes: attributes.clone(),
             trashed: None,
+            stamps: Stamps::default(),
+            loss: None,
         });
         self.changed.insert(Key::Counters);
         Ok(id)
@@ -223,7 +226,12 @@ impl MetaState {
         self.counters.last_epoch = self.counters.last_epoch.max(epoch.get());
         self.changed.insert(Key::Counters);
 
+        let has_stamps = self.has_salvage();
         let volume = self.volume_mut(id)?;
+        if has_stamps && (volume.session.is_some() || volume.lineage.taken) {
+            // Its gateway may write until it is fenced.
+            volume.stamps.closed = Stamp::NEVER;
+        }
         volume.epoch = epoch;
         volume.lineage.taken = false;
         volume.session = Some(Session { gateway: gateway.clone(), since_ms: now_ms });
@@ -239,6 +247,7 @@ impl MetaState {
             && volume.session.take().is_some()
         {
             self.changed.insert(Key::Volume(id));
+            self.stamp(id, |stamps| &mut stamps.closed);
         }
         Ok(Answer::Done)
     }

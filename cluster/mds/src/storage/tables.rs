@@ -23,6 +23,9 @@ use std::path::Path;
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed
 /// rows are written in the format of the cluster's level.
 const FORMATS: Versions = Versions::new(&[
+    // Chunkservers may be banned, and have the progress of their logs. Copysets may be salvaged.
+    // Volumes have their losses, and when they last changed.
+    (9, Level::SALVAGE),
     // There are rows for pools and quotas. Chunkservers have classes, copysets and volumes have
     // pools, volumes and snapshots have labels. A volume may be protected, encrypted, or in the
     // trash. The counters contain the wrapping keys. There is a table for NVMe exports.

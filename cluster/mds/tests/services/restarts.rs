@@ -143,7 +143,7 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
         .heartbeat(heartbeat(9, 9))
         .await
         .expect_err("this build is older than the cluster");
-    assert!(refused.message().contains("level=9 known=0-5"), "{refused}");
+    assert!(refused.message().contains("level=9 known=0-6"), "{refused}");
 
     lab.create("a", GIB).await.expect("created");
     assert_eq!(lab.open("a", "old", false).await, Err(Code::Unavailable), "its guests wait");

@@ -326,7 +326,7 @@ async fn a_chain_outlives_its_volumes_and_then_goes() {
         volume_id,
         era: 1,
         size_bytes,
-        segments: vec![pb::Segment { index: 0, copysets: vec![1] }],
+        segments: vec![pb::Segment { index: 0, copysets: vec![1], banned: Vec::new() }],
     };
     assert_eq!(opened.layers, [layer(3, 2 * GIB), layer(1, GIB)]);
     let volume = opened.volume.unwrap();

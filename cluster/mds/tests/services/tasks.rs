@@ -300,7 +300,10 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
     };
     let layer = lab.base.sessions.open(open).await.unwrap().into_inner().layers.remove(0);
     let copysets = vec![CopysetId::WORKERS.get()];
-    assert_eq!(layer.segments, [pb::Segment { index: 1, copysets: copysets.clone() }]);
+    assert_eq!(
+        layer.segments,
+        [pb::Segment { index: 1, copysets: copysets.clone(), banned: Vec::new() }]
+    );
     let routes =
         lab.base.cluster.routes(pb::RoutesRequest { copysets }).await.unwrap().into_inner();
     assert!(

@@ -137,7 +137,7 @@ async fn segments_are_allocated_once_and_their_space_comes_back() {
     assert_eq!(lab.allocate(volume, epoch, 2).await, Err(Code::InvalidArgument), "past the end");
 
     let reopened = lab.open("a", "g1", false).await.expect("opened");
-    assert_eq!(reopened.segments, [pb::Segment { index: 0, copysets }]);
+    assert_eq!(reopened.segments, [pb::Segment { index: 0, copysets, banned: Vec::new() }]);
     assert_eq!(lab.allocate(volume, epoch, 1).await, Err(Code::FailedPrecondition), "an old epoch");
 
     let close = pb::CloseSessionRequest { volume_id: volume, epoch: reopened.epoch };

@@ -185,6 +185,7 @@ impl Committer {
 
         self.cursor = Some(Cursor { segment, offset: offset + length as u64 });
         self.sequence += 1;
+        self.shared.sequence.store(self.sequence, Ordering::Release);
         self.announced = work.oldest;
         self.publish(&work.ops, &locations);
         for op in work.ops {

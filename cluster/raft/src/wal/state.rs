@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -43,6 +43,8 @@ pub(super) struct Shared {
     /// Since when the log has had no room and no segment can be made.
     short_since: Mutex<Option<Instant>>,
     pub(super) poisoned: AtomicBool,
+    /// Sequence of the next batch; all before it are durable.
+    pub(super) sequence: AtomicU64,
     /// Why the log was poisoned, for callers that wait for it.
     pub(super) failed: tokio::sync::watch::Sender<Option<String>>,
     /// Stores blobs outside of the log, if the log's user has it.
@@ -62,6 +64,7 @@ impl Shared {
             admission: Arc::default(),
             short_since: Mutex::default(),
             poisoned: AtomicBool::new(false),
+            sequence: AtomicU64::default(),
             failed: tokio::sync::watch::Sender::new(None),
             blob_store: OnceLock::new(),
         }

@@ -200,7 +200,12 @@ pub(crate) fn bootstrap(nodes: Vec<Node>) -> Vec<Node> {
         let (group, members) = (node.group.clone(), members.clone());
         node.run(async move { group.bootstrap(&members).await.unwrap() });
     }
-    leader(&all);
+
+    // Each has begun an election. One that does not follow yet may still depose the leader.
+    until("all hosts follow one leader", || {
+        let leader = Some(all[leader(&all)].id);
+        all.iter().all(|node| node.group.status().leader == leader).then_some(())
+    });
     nodes
 }
 

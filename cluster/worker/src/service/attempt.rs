@@ -164,6 +164,7 @@ impl Attempt {
             created: work.created_unix_ms / 1000,
             scheduled: work.scheduled,
             full: work.full,
+            oldest_base: Era::new(work.oldest_base),
         };
         let made =
             tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;

@@ -58,6 +58,19 @@ fn golden_replies_and_extents() {
 }
 
 #[test]
+fn a_reply_has_its_replication_from_the_level_of_salvage_on() {
+    let answered = LogPosition { term: 1 << 32, node: 2, index: 9 };
+    let reply = Reply { replication: Some(Replication { answered, synced: 7 }), ..Reply::DONE };
+    let golden = [3, 1 << 32, 2, 9, 7].map(u64::to_le_bytes).concat();
+    assert_eq!(reply.encode(Level::SALVAGE), golden);
+    assert_eq!(Reply::decode(&golden), Ok(reply));
+    assert_eq!(Reply::decode(&golden[..39]), Err(DecodeError::Length(39)));
+
+    assert_eq!(reply.encode(Level::POOLS)[..], [2, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(Reply::decode(&[&[2], &golden[1..]].concat()), Err(DecodeError::Length(40)));
+}
+
+#[test]
 fn what_can_not_be_is_refused() {
     let with = |at: usize, value: u8| {
         let mut bytes = encode_request(&command(), LEVEL).to_vec();
@@ -75,7 +88,7 @@ fn what_can_not_be_is_refused() {
         Reply::decode(&[1, 0, 99, 0, 0, 0, 0, 0]),
         Err(DecodeError::Field { field: "fault", value: 99 })
     );
-    assert_eq!(Reply::decode(&[3, 0, 0, 0, 0, 0, 0, 0]), Err(DecodeError::Version(3)));
+    assert_eq!(Reply::decode(&[4, 0, 0, 0, 0, 0, 0, 0]), Err(DecodeError::Version(4)));
     assert_eq!(Reply::decode(&[]), Err(DecodeError::Length(0)));
     let extents = |bytes: &[u8]| decode_extents(bytes).is_err();
     assert!(extents(&[0; 8]) && extents(&[1, 0, 0, 0, 4, 0, 0, 0]) && extents(&[1; 7]));
@@ -119,6 +132,7 @@ proptest! {
         let reply = Reply {
             result: fault_codes::fault_of(number).map_or(Ok(()), Err),
             leader_hint: (hint != 0).then(|| ChunkserverId::new(hint)),
+            replication: None,
         };
         prop_assert_eq!(Reply::decode(&reply.encode(LEVEL)), Ok(reply));
     }

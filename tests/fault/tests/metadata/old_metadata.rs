@@ -4,6 +4,7 @@
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_fault::history::History;
+use spline_fault::operator::{insist, wait_until_healthy};
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::cluster::{START_LIMIT, Shape};
 use spline_harness::nbd::{Connection, Kind};
@@ -292,4 +293,34 @@ fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Re
     // The disks were not lost after all, and the last replica has told where the chunks are.
     cluster.chunkservers[..2].iter_mut().try_for_each(Process::start)?;
     has_marks(&cluster.export(&found, false)?, &[0, 1, 65])
+}
+
+#[test]
+fn the_metadata_and_two_disks_are_lost_and_a_salvage_saves_the_data() -> anyhow::Result<()> {
+    let mut cluster = start(Shape { copysets: Some(3), ..Shape::default() })?;
+    let lost = [cluster.chunkserver_id(0)?.to_string(), cluster.chunkserver_id(1)?.to_string()];
+    closed(&cluster, "disk", &[0, 1, 65])?;
+    // The last replica must have applied all writes.
+    cluster.spline(&["cluster", "scrub"])?;
+    let file = backup(&cluster)?;
+
+    lose_metadata(&mut cluster)?;
+    cluster.chunkservers[..2].iter_mut().try_for_each(Process::kill9)?;
+    restore(&mut cluster, &file)?;
+    insist(&cluster, &["mds", "accept-loss", "--yes"])?;
+    wait_for_warning(&cluster, "recovering", false)?;
+
+    for id in &lost {
+        insist(&cluster, &["cluster", "rm", id, "--lost", "--force"])?;
+    }
+    let done = insist(&cluster, &["cluster", "salvage", &lost[0], &lost[1], "--yes"])?;
+    // The restored metadata can not know what was written since its backup.
+    ensure!(done["volumes"][0]["verdict"] == "unknown", "{done}");
+    cluster.spline(&["volume", "accept-loss", "disk"])?;
+
+    for zone in [1, 2] {
+        cluster.add_chunkserver_in(zone, "")?;
+    }
+    wait_until_healthy(&cluster)?;
+    has_marks(&cluster.export("disk", false)?, &[0, 1, 65])
 }

@@ -4,6 +4,8 @@
 //! orders.
 
 use crate::control::address_book::{PeerAddress, Revision};
+use crate::control::admission_messages::{Announcement, Process, Refusal};
+use crate::control::heartbeat_messages::SalvageOrder;
 use crate::control::heartbeat_messages::{
     Assignment, CopysetReport, Digests, EraChange, EraOrder, Operator, Orders, Report,
 };
@@ -13,7 +15,9 @@ use spline_raft::{Symptom, Thresholds};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
 use spline_rpc::mds::cluster_client::ClusterClient;
+use spline_rpc::mds::disks_client::DisksClient;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
+use spline_rpc::metadata_leader::is_passing;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use std::path::Path;
@@ -26,6 +30,9 @@ const SERVERS_FILE: &str = "mds.servers";
 /// Longest wait for an answer: a little more than two heartbeats, so that a slow leader is not
 /// asked twice.
 const ANSWER: Duration = Duration::from_millis(2500);
+
+/// Largest answer to a heartbeat. Orders to salvage name each volume that must be fenced.
+const ORDERS_BYTES_MAX: usize = 64 << 20;
 
 /// The failure domain of a new chunkserver for which none is configured.
 const ZONE: &str = "default";
@@ -150,17 +157,55 @@ impl MdsClient {
         })
     }
 
-    /// Sends a report and returns the orders.
+    /// Asks whether a process may start its replicas. Returns why not.
+    ///
+    /// # Errors
+    /// Why no server has judged that.
+    pub(crate) async fn announce(
+        &self,
+        told: &Announcement<'_>,
+    ) -> Result<Option<Refusal>, MdsError> {
+        let request = pb::AnnounceRequest {
+            chunkserver_id: told.data.identity.chunkserver_id,
+            store_uuid: told.data.identity.store_uuid.clone(),
+            address: told.address.to_string(),
+            process: Some(process_of(told.process)),
+            old_copy: told.is_old_copy,
+            accepts_old_copy: told.accepts_old_copy,
+        };
+        let send =
+            |channel, request| async move { DisksClient::new(channel).announce(request).await };
+
+        match self.leader.ask(self.call(), request, send).await {
+            Ok(answer) => Ok(refusal_of(answer.message)),
+            // An older build does not know the call, or who may make it.
+            Err(Failure::Refused { status, .. }) if !is_passing(&status) => {
+                Err(MdsError::Refused(cause_of(&status)))
+            }
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
+    /// Sends a report and returns the orders, or why this process must stop.
     ///
     /// # Errors
     /// Why no server answered.
-    pub(crate) async fn heartbeat(&mut self, report: Report) -> Result<Orders, MdsError> {
+    pub(crate) async fn heartbeat(
+        &mut self,
+        report: Report,
+    ) -> Result<Result<Orders, Refusal>, MdsError> {
         let Revision { history, revision } = self.seen;
         let request = pb::HeartbeatRequest { history, revision, ..request_of(report) };
-        let send =
-            |channel, request| async move { ClusterClient::new(channel).heartbeat(request).await };
-        let answer = self.leader.ask(self.call(), request, send).await?;
-        let reply = answer.message;
+        let send = |channel, request| async move {
+            let mut client =
+                ClusterClient::new(channel).max_decoding_message_size(ORDERS_BYTES_MAX);
+            client.heartbeat(request).await
+        };
+        let mut reply = self.leader.ask(self.call(), request, send).await?.message;
+        if let Some(refusal) = reply.refusal.take().and_then(refusal_of) {
+            return Ok(Err(refusal));
+        }
+
         let told = Revision { history: reply.history, revision: reply.revision };
         if told < self.seen {
             return Err(MdsError::Refused(format!(
@@ -171,7 +216,7 @@ impl MdsClient {
         }
         Level::new(reply.level).ensure_known().map_err(MdsError::Refused)?;
         self.seen = told;
-        Ok(orders_of(reply))
+        Ok(Ok(orders_of(reply)))
     }
 
     /// The newest state of the metadata that a server has told.
@@ -181,6 +226,29 @@ impl MdsClient {
 
     fn call(&self) -> Call<'_> {
         Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless }
+    }
+}
+
+fn process_of(Process { id, found_sequence, sequence }: Process) -> pb::ChunkserverProcess {
+    pb::ChunkserverProcess { id, found_sequence, sequence }
+}
+
+fn refusal_of(pb::Admission { verdict, reason }: pb::Admission) -> Option<Refusal> {
+    match verdict.as_str() {
+        "serve" => None,
+        "old_copy" => Some(Refusal::OldCopy(reason)),
+        "refill" => Some(Refusal::Refill(reason)),
+        "banned" => Some(Refusal::Banned(reason)),
+        _ => Some(Refusal::Wait(reason)),
+    }
+}
+
+fn salvage_of(order: pb::SalvageOrder) -> SalvageOrder {
+    let fence = |it: pb::SessionRef| (VolumeId::new(it.volume_id), Epoch::new(it.epoch));
+    SalvageOrder {
+        survivor: (order.survivor > 0).then(|| ReplicaId::from_raw(order.survivor)),
+        term: order.term,
+        fences: order.fences.into_iter().map(fence).collect(),
     }
 }
 
@@ -198,6 +266,7 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         class: report.class,
         lost_peers: report.lost_peers.into_iter().map(ChunkserverId::get).collect(),
         store_uuid: report.store_uuid,
+        process: Some(process_of(report.process)),
         refusals: report.refusals,
         book_digest: report.digests.book,
         assignments_digest: report.digests.assignments,
@@ -251,6 +320,7 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
         term: report.term,
         applied_index: report.applied,
         log_end_index: report.log_end,
+        durable: report.durable.map(Into::into),
         stopped: report.stopped,
         replica: report.replica.get(),
         lost: report.lost,
@@ -311,6 +381,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         joins: a.joins,
         members: a.members.into_iter().map(ReplicaId::from_raw).collect(),
         bootstrap: a.bootstrap,
+        salvage: a.salvage.map(salvage_of),
     };
 
     let ids = |raw: &[u64]| raw.iter().copied().map(ReplicaId::from_raw).collect();
@@ -348,6 +419,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         level: Level::new(reply.level),
         is_demoted: reply.demoted,
+        reported_sequence: reply.reported_sequence,
         thresholds: reply.thresholds.map_or_else(Thresholds::default, |told| Thresholds {
             stall_after: Duration::from_millis(told.stall_after_ms),
             slow_above: Duration::from_micros(told.slow_above_us),

@@ -140,7 +140,7 @@ pub(crate) fn layers_of(layers: Vec<pb::Layer>) -> Result<Arc<[Layer]>, String> 
 }
 
 fn segments_of(segments: Vec<pb::Segment>) -> Result<Segments, String> {
-    let segment = |pb::Segment { index, copysets }| {
+    let segment = |pb::Segment { index, copysets, .. }| {
         if !(1..=SEGMENT_CHUNKS as usize).contains(&copysets.len())
             || u64::from(index) >= VOLUME_BYTES_MAX / SEGMENT_BYTES
         {

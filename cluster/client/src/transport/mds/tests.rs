@@ -55,7 +55,7 @@ fn refusals_keep_the_words_and_name_the_server() {
 #[test]
 fn answers_are_checked() {
     let volume = pb::Volume { id: 3, size_bytes: 1 << 30, block_size: 4096, ..Default::default() };
-    let segment = pb::Segment { index: 1, copysets: vec![7; 64] };
+    let segment = pb::Segment { index: 1, copysets: vec![7; 64], banned: Vec::new() };
     let reply = pb::OpenSessionReply {
         volume: Some(volume),
         epoch: 9,
@@ -225,7 +225,7 @@ async fn open(mds: &Mds) {
 }
 
 async fn state(mds: &Mds) -> Result<SessionState, MetaError> {
-    mds.renew("g", &[SESSION]).await.map(|(mut renewal, _)| renewal.sessions.remove(0).state)
+    mds.renew("g", &[SESSION]).await.map(|mut renewed| renewed.renewal.sessions.remove(0).state)
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::ops::address_book::{PeerAddress, book};
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
+use crate::state::record::salvage::SalvageOrder;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -62,6 +63,8 @@ pub(crate) struct Assignment {
     pub members: Vec<ReplicaId>,
     /// The group never had a leader: its first member must initialise it.
     pub bootstrap: bool,
+    /// The replica has yet to become the only member.
+    pub salvage: Option<SalvageOrder>,
 }
 
 /// The answer to a heartbeat.
@@ -135,11 +138,13 @@ pub(crate) fn orders(
                 joins,
                 members,
                 bootstrap: !row.led,
+                salvage: row.salvage.clone(),
             });
             waiting |= leader.is_none();
+            is_changing |= row.salvage.is_some();
             is_changing |= joins && leader.is_some() && !topology.is_copying(copyset);
         }
-        if leader != Some(id) {
+        if leader != Some(id) || row.salvage.is_some() {
             continue;
         }
         led += 1;

@@ -43,6 +43,8 @@ impl Cluster {
         {
             return;
         }
+        self.follow_progress(Instant::now()).await;
+
         let _deciding = self.plans.deciding.lock().await;
         let now = Instant::now();
         let (view, pools) =

@@ -12,6 +12,7 @@ use crate::metrics::pools::PoolLevels;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
 use crate::ops::health::copyset_survey::{Health, Share, Survey};
 use crate::ops::health::rebuild_estimate::Goal;
+use crate::ops::health::volume_health::VolumeSurvey;
 use crate::ops::health::{Past, Scene, condition};
 use crate::ops::trust_plan::View;
 use crate::scheduler::cluster_view::server_state;
@@ -77,6 +78,8 @@ pub(crate) struct ServerStatus {
     pub drain: Option<RemainingCopy>,
     /// The rest of its maintenance.
     pub maintained_for: Duration,
+    /// Its replicas are known to have all changes that have a stamp.
+    pub has_closed_volumes: bool,
 }
 
 /// What is still to be copied.
@@ -119,6 +122,7 @@ impl Cluster {
             let unserved = state.nvme().iter().filter(|(_, it)| !portals.is_served(it, now));
             let levels = Levels {
                 volumes: state.volume_count(),
+                volume_health: VolumeSurvey::new(scene).count(&survey.copysets),
                 deletions: state.deletions().count(),
                 trash: state.trash_count(),
                 pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
@@ -178,6 +182,8 @@ impl Cluster {
             share: survey.shares.get(&row.id).copied().unwrap_or_default(),
             drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
             maintained_for: scene.maintained_for(row.id),
+            has_closed_volumes: self.evidence().completeness.before(state, row.id)
+                > state.last_stamp(),
         };
 
         let servers = state
@@ -216,6 +222,7 @@ impl Cluster {
         if let Some(text) = self.context.meta_log.servers_warning() {
             condition.warn_of_metadata(text);
         }
+        condition.warn_of_clock(self.context.clock.read());
         condition.warn_of_silent_gateways(scene.state, &self.context.leases(), scene.now);
         let lacks_worker = self.context.worker_registry().is_missing(scene.now);
         condition.warn_of_tasks(scene.state, lacks_worker);

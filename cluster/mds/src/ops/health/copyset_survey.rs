@@ -87,7 +87,7 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    fn of(scene: &Scene, id: CopysetId, copyset: &Copyset) -> Self {
+    pub(super) fn of(scene: &Scene, id: CopysetId, copyset: &Copyset) -> Self {
         let Scene { state, topology, now, .. } = *scene;
         let members = copyset.servers();
         let troubles: Vec<_> = members
@@ -339,7 +339,8 @@ impl Survey {
         };
         let due =
             health.troubles.iter().filter(is_due).count() + health.wanted - health.members.len();
-        if due > 0 && health.leader.is_some() {
+        // A leader without a quorum still reports as one.
+        if due > 0 && health.leader.is_some() && 2 * health.living > health.members.len() {
             let has_begun = change.is_some()
                 || health.troubles.iter().any(|(_, trouble)| *trouble == Trouble::AwaitsSnapshot);
             self.is_rebuilding |= has_begun;

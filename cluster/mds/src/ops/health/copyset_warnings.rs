@@ -110,6 +110,11 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
                 "this metadata server has just started and has not heard from the others yet"
                     .to_owned()
             }
+            Some(_) if !can_rebuild(scene, survey) => {
+                "start what is down, or add a disk in another zone: no chunkserver could take \
+                 their place"
+                    .to_owned()
+            }
             Some(silence) => format!(
                 "start what is down, or they are rebuilt in {}",
                 span(scene.config.rebuild_after.saturating_sub(silence))
@@ -125,6 +130,24 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
             format!("{} wait to be rebuilt; if that lasts, see the other warnings", ByteSize(bytes))
         }
     }
+}
+
+/// Whether a replica that is down has a place: in its pool, and in a zone that the others leave
+/// free.
+fn can_rebuild(scene: &Scene, survey: &Survey) -> bool {
+    let Scene { state, topology, now, .. } = *scene;
+    let up = state.chunkservers().filter(|server| !server.gone && topology.is_up(server.id, now));
+    let up = Vec::from_iter(up);
+
+    let has_place = |health: &Health| {
+        let members = || up.iter().filter(|server| health.members.contains(&server.id));
+        up.iter().any(|server| {
+            !server.draining
+                && state.pools().has(health.pool, server)
+                && members().all(|member| member.zone != server.zone)
+        })
+    };
+    survey.copysets.iter().filter(|health| health.state == "degraded").any(has_place)
 }
 
 /// Warns about replicas that are not where they should be.

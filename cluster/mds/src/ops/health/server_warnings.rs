@@ -133,7 +133,8 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
     if !differing.is_empty() {
         let text = format!(
             "{} found replicas that differ, so a disk has lost writes: see the log there, and \
-             replace the disk that differs from all others; then run spline cluster scrub",
+             replace no disk before you know which replica is right, which may be the one that \
+             differs; then run spline cluster scrub",
             have(&differing)
         );
         condition.warn_about("differing", names(&differing), text);

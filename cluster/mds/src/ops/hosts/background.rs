@@ -67,6 +67,7 @@ impl Hosts {
                 leaderships.meta_log.clone(),
                 leaderships.config.clone(),
                 leaderships.metrics.clone(),
+                Arc::clone(&leaderships.clock),
                 Arc::clone(&leaderships.freshness),
             );
             return self.prepare(&context).await.or_else(|refusal| {

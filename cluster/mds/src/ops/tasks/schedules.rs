@@ -169,6 +169,16 @@ impl Tasks {
         };
 
         let deleted = async {
+            // A backup that waited during the outage has the damaged data.
+            let has_loss = |state: &MetaState| {
+                state.volume(volume).is_some_and(|it| it.unaccepted_loss().is_some())
+            };
+            if self.context.meta_log.peek(has_loss) {
+                return Err(Refusal::precondition(
+                    "a salvage has cost the volume data or may have, see spline volume losses",
+                ));
+            }
+
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
             let from = self.context.meta_log.peek(|state| state.deletable_from(id));

@@ -8,6 +8,7 @@ use super::Tasks;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::Question;
 use crate::state::command::tasks::{Ending, TaskCommand};
+use crate::state::record::Volume;
 use crate::state::record::tasks::{Cleanup, RowId, Stage};
 use crate::state::refusal::Refusal;
 use crate::state::task_table::TaskTable;
@@ -61,7 +62,9 @@ impl Tasks {
                 .filter(|store| workers > 0 && !task_table.is_read_only(store))
                 .collect();
             let mut due = task_table.due(unix_ms());
-            due.retain(|id| state.in_trash(task_table.schedules[id].volume).is_none());
+            // After a loss, new copies would take the place of the good ones.
+            let is_paused = |it: &Volume| it.trashed.is_some() || it.unaccepted_loss().is_some();
+            due.retain(|id| !state.owner(task_table.schedules[id].volume).is_some_and(is_paused));
             stores
                 .into_iter()
                 .cloned()

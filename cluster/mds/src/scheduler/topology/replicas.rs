@@ -4,6 +4,7 @@
 
 use super::follower_lag::FollowerLag;
 use super::{Heartbeat, ReplicaReport, Topology};
+use spline_types::LogPosition;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::time::{Duration, Instant};
 
@@ -42,6 +43,10 @@ pub(crate) struct HeldReplica {
     pub stopped: bool,
     /// It should exist, but does not.
     pub lost: bool,
+    /// Its raft term.
+    pub term: u64,
+    /// The last entry that a crash would leave.
+    pub durable: Option<LogPosition>,
     applied: u64,
     pace: FollowerLag,
 }
@@ -71,7 +76,8 @@ impl Topology {
 
         let mut held = Vec::with_capacity(heartbeat.replicas.len());
         for report in std::mem::take(&mut heartbeat.replicas) {
-            let ReplicaReport { copyset, replica, stopped, lost, applied, .. } = report;
+            let ReplicaReport { copyset, replica, stopped, lost, term, durable, applied, .. } =
+                report;
             if !lost && !stopped {
                 self.report_role(id, report, now);
             } else if self.leaders.get(&copyset).is_some_and(|leader| leader.is(replica)) {
@@ -98,7 +104,10 @@ impl Topology {
                 pace =
                     leader.judge(pace, replica, applied, LAG_LIMIT.max(2 * self.down_after), now);
             }
-            held.push((copyset, HeldReplica { replica, stopped, lost, applied, pace }));
+            held.push((
+                copyset,
+                HeldReplica { replica, stopped, lost, term, durable, applied, pace },
+            ));
         }
 
         held.sort_by_key(|(copyset, _)| *copyset);
@@ -213,6 +222,12 @@ impl Topology {
     pub(crate) fn is_absent(&self, copyset: CopysetId, replica: ReplicaId) -> bool {
         let is_so = |held: HeldReplica| held.replica == replica && (held.lost || held.stopped);
         self.held_of(copyset, replica.chunkserver()).any(is_so)
+    }
+
+    /// A replica that ran at the last report of its chunkserver.
+    pub(crate) fn running(&self, copyset: CopysetId, replica: ReplicaId) -> Option<HeldReplica> {
+        self.held_of(copyset, replica.chunkserver())
+            .find(|held| held.replica == replica && !held.lost && !held.stopped)
     }
 
     /// The replicas in the last report of a chunkserver.

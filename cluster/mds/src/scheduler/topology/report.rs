@@ -1,6 +1,7 @@
 //! What chunkservers and gateways report. Plain data, made by [`crate::service`].
 
 use super::HealthReport;
+use spline_types::LogPosition;
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ pub(crate) struct Heartbeat {
     pub unsound: Unsound,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
+    /// It was made after the metadata had this revision, in the present history.
+    pub after_revision: u64,
     /// No earlier report of its process was answered.
     pub is_first: bool,
     /// The age of its process; zero for an older build.
@@ -96,6 +99,8 @@ pub(crate) struct ReplicaReport {
     pub term: u64,
     /// Its applied index.
     pub applied: u64,
+    /// The last entry that a crash would leave. From an older build: none.
+    pub durable: Option<LogPosition>,
     /// The committed raft voters. Only from leaders.
     pub members: Vec<ReplicaId>,
     /// The committed raft learners. Only from leaders.

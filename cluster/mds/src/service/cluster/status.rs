@@ -18,9 +18,7 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
         volumes: status.volumes as u32,
         version: spline_process::VERSION.to_owned(),
         writes: status.condition.writes.name().to_owned(),
-        warnings: warnings
-            .map(|warning| pb::Warning { kind: warning.kind.to_owned(), text: warning.text })
-            .collect(),
+        warnings: warnings.map(super::warning).collect(),
         level: status.level.get(),
         newest_level: Level::newest().get(),
         rebuild: status.rebuild.map(left),
@@ -38,6 +36,7 @@ fn chunkserver(server: ServerStatus, pools: &PoolTable) -> pb::ChunkserverStatus
         share,
         drain,
         maintained_for,
+        has_closed_volumes,
     } = server;
     pb::ChunkserverStatus {
         id: row.id.get(),
@@ -58,6 +57,7 @@ fn chunkserver(server: ServerStatus, pools: &PoolTable) -> pb::ChunkserverStatus
         drain: drain.map(left),
         maintenance_left_ms: millis(maintained_for),
         lagging: share.lagging,
+        has_closed_volumes,
         newest_level: report.newest_level.get(),
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::state::MetaState;
 use crate::state::command::snapshots::{NewClone, NewVolume, Stripe};
+use crate::state::record::salvage::Loss;
 use crate::state::record::snapshots::{Layer, Lineage, SnapshotId, Source};
 use crate::state::record::{Segment, Volume};
 use crate::state::refusal::Refusal;
@@ -123,6 +124,10 @@ impl MetaState {
         for (index, segment) in clone.layer.segments.iter().zip(places.iter().cycle()) {
             self.put_segment(id, index, segment.clone());
         }
+        if let Some(loss) = self.owner(clone.layer.id.volume).and_then(Volume::unaccepted_loss) {
+            let loss = Box::new(Loss { era: Era::FIRST, ..loss.clone() });
+            self.change_volume(id, |volume| volume.loss = Some(loss));
+        }
         self.flatten_if_deep(id, now_ms);
         Ok(id)
     }
@@ -152,6 +157,7 @@ impl MetaState {
     /// Notes, within a command, that the content of a clone is covered everywhere.
     pub(in crate::state) fn flattened(&mut self, id: VolumeId) {
         self.change_volume(id, |volume| volume.lineage.layered = false);
+        self.stamp(id, |stamps| &mut stamps.flattened);
         self.settle(id);
     }
 
@@ -162,6 +168,7 @@ impl MetaState {
             .is_some_and(|volume| volume.lineage.layer.is_some() && !volume.lineage.layered)
             && self.snapshots.of_volume(id).all(|(_, row)| !row.layered)
         {
+            self.keep_lost_ranges(id);
             self.change_volume(id, |volume| volume.lineage.layer = None);
         }
     }

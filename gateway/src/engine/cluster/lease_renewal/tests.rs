@@ -22,6 +22,7 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
         epoch: Epoch::new(epoch),
         run_since: Epoch::new(epoch),
         given_back: true,
+        read_only: false,
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         lease: Duration::from_secs(10),

@@ -4,7 +4,7 @@ use super::Console;
 use crate::systemd::load::Load;
 use spline_conformance::disk::nbd::NbdDisk;
 use spline_harness::small_disk::SmallDisk;
-use spline_harness::{Cluster, Shape};
+use spline_harness::{Cluster, Process, Shape};
 
 #[test]
 fn an_open_page_tells_of_faults_and_recovers() -> anyhow::Result<()> {
@@ -54,5 +54,17 @@ fn an_open_page_tells_of_faults_and_recovers() -> anyhow::Result<()> {
     console.browser.see_no("//*[@role='alert' or @class='age stale']")?;
     console.reads("Guests can write")?;
     load.finish()?;
-    console.log_has_only(&[503])
+    console.log_has_only(&[503])?;
+
+    lose_two_disks(&mut console)
+}
+
+fn lose_two_disks(console: &mut Console) -> anyhow::Result<()> {
+    console.go("Volumes")?;
+    console.browser.see("//td/*[@class='badge good'][.='healthy']")?;
+
+    console.cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
+    console.browser.see("//td/*[@class='badge bad'][.='unavailable']")?;
+    console.reads("The cluster needs attention")?;
+    console.look("unavailable")
 }

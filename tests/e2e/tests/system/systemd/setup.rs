@@ -71,6 +71,32 @@ fn load_on(host: &Host) -> anyhow::Result<(Load, String, Sender<PathBuf>)> {
     Ok((load, socket, next))
 }
 
+/// Two of three disks are given up, which ends every quorum, and come back with their data.
+fn take_disks_back(hosts: &Hosts) -> anyhow::Result<()> {
+    let [first, second, third] = &hosts.all[..] else { anyhow::bail!("three hosts") };
+    first
+        .sh("spline volume create kept 1M && seq 9999 >/tmp/a && spline volume load /tmp/a kept")?;
+
+    for host in [second, third] {
+        host.sh("systemctl stop spline-chunkserver@disk0")?;
+    }
+    wait_until("two disks to be down", LIMIT, || {
+        let status = first.sh("spline status --json || true")?;
+        Ok((status.matches(r#""state": "down""#).count() == 2).then_some(()))
+    })?;
+    second.sh("spline disk rm disk0 --lost")?;
+    third.refuses("spline disk rm disk0 --lost", "unavailable=kept")?;
+    third.sh("spline disk rm disk0 --lost --force")?;
+    third.refuses("spline disk add /dev/sdb --wipe --confirm /dev/sdb", "wait for this disk")?;
+
+    for host in [second, third] {
+        let said = host.sh("spline disk add /dev/sdb")?;
+        ensure!(said.contains("with its data"), "{said}");
+    }
+    first.sh("spline status --wait 2min && spline volume save kept /tmp/b")?;
+    first.sh("cmp -n \"$(stat -c %s /tmp/a)\" /tmp/a /tmp/b").map(drop)
+}
+
 fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
     let (mut load, socket, next) = load_on(&hosts.all[0])?;
     hosts.all.iter_mut().try_for_each(|host| host.machine.power_off())?;
@@ -113,6 +139,7 @@ fn the_readme_makes_a_cluster_that_refuses_mistakes_and_survives_reboots() -> an
     mistakes::before_init(&hosts.all[0])?;
     follow_readme(&hosts, Interruptions::None, || mistakes::before_disks(&hosts))?;
     mistakes::afterwards(&hosts)?;
+    take_disks_back(&hosts)?;
     reboot_all_under_load(&mut hosts)?;
     hosts.finish();
     Ok(())

@@ -1,0 +1,81 @@
+//! `spline cluster salvage`
+
+use crate::mds_connection;
+use crate::ui::output::{Output, table};
+use spline_admin::salvage::{Salvage, VolumeVerdict};
+use spline_types::ByteSize;
+
+/// What is to be salvaged.
+#[derive(clap::Args, Debug)]
+pub(crate) struct SalvageFlags {
+    /// The ids of the chunkservers whose data is lost for good
+    #[arg(value_name = "ID")]
+    chunkservers: Vec<u32>,
+    /// Do it. The chunkservers are banned: their data is never used again, even if they return
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Prints the plan, or executes it.
+///
+/// # Errors
+/// The metadata server's refusal, or that it does not answer.
+pub(crate) async fn run(
+    flags: &SalvageFlags,
+    mds: &[String],
+    output: Output,
+) -> anyhow::Result<()> {
+    let client = mds_connection::connect(mds, output).await?;
+    let salvage = client.salvage(&flags.chunkservers, flags.yes).await?;
+    output.print(&salvage, |salvage| human(salvage, &flags.chunkservers))
+}
+
+fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
+    let Salvage { done, copysets, empty_copysets, volumes } = salvage;
+    if *copysets == 0 {
+        return "nothing to salvage: no copyset has lost its quorum with these chunkservers; see \
+                spline cluster status"
+            .to_owned();
+    }
+
+    let mut text = if volumes.is_empty() {
+        "no volume has data in the copysets without a quorum\n".to_owned()
+    } else {
+        table(&["volume", "verdict", "missing"], &[], volumes.iter().map(row))
+    };
+    let go_on = if *done { "go on" } else { "would go on" };
+    text += &format!(
+        "\ncopysets that {go_on} from their last replica: {}; empty: {empty_copysets}\n",
+        copysets - empty_copysets
+    );
+
+    let ids = String::from_iter(chunkservers.iter().map(|id| format!(" {id}")));
+    if !done {
+        return format!(
+            "{text}This is a plan. If one of the disks can be brought back, do that instead: it \
+             loses nothing.\nTo ban them for good and go on: spline cluster salvage{ids} --yes"
+        );
+    }
+    if volumes.iter().any(|volume| volume.verdict != "intact") {
+        text += "Volumes that are not intact are read-only now, and their guests get errors. For \
+                 each: spline volume losses NAME\n";
+    }
+    text + "Their data has one replica until it is rebuilt. Add disks if some are lacking, and \
+            watch: spline cluster status"
+}
+
+fn row(volume: &VolumeVerdict) -> Vec<String> {
+    let name = match volume.state.as_str() {
+        "trash" => format!("{} (in the trash)", volume.name),
+        "deleted" => format!("{} (deleted, its snapshots)", volume.name),
+        _ => volume.name.clone(),
+    };
+    let plural = if volume.ranges == 1 { "" } else { "s" };
+    let ranges = format!("{} range{plural}, {}", volume.ranges, ByteSize(volume.bytes));
+    let missing = match volume.verdict.as_str() {
+        "intact" => String::new(),
+        "lost" => ranges,
+        _ => format!("perhaps writes within {ranges}"),
+    };
+    vec![name, volume.verdict.clone(), missing]
+}

@@ -1,0 +1,90 @@
+//! The calls of a salvage, which ends the loss of a quorum.
+
+use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::volumes::{Volume, volume};
+use crate::{MdsClient, Result};
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::salvage_client::SalvageClient;
+use spline_rpc::metadata_leader::{Call, Repeat};
+use spline_types::VolumeName;
+use std::time::Duration;
+
+/// Longest time of a salvage, which waits for chunkservers and then for gateways.
+const SALVAGE_LIMIT: Duration = Duration::from_secs(90);
+
+plain_message!(VolumeVerdict {
+    name: String,
+    state: String,
+    verdict: String,
+    ranges: u64,
+    bytes: u64
+});
+plain_message!(LostRange { offset: u64, length: u64 });
+
+/// What a salvage has done, or would do.
+#[derive(Clone, Debug, Serialize)]
+pub struct Salvage {
+    /// False for a plan, and if there was nothing to do.
+    pub done: bool,
+    /// Copysets without a quorum.
+    pub copysets: u32,
+    /// Those of them without any replica.
+    pub empty_copysets: u32,
+    /// The volumes with data there.
+    pub volumes: Vec<VolumeVerdict>,
+}
+
+/// What the last salvage that hit a volume may have cost it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Losses {
+    /// `intact`, `lost` or `unknown`.
+    pub verdict: String,
+    /// An operator has let the volume be written again.
+    pub accepted: bool,
+    /// The bytes that may lack writes, in order.
+    pub ranges: Vec<LostRange>,
+}
+
+impl MdsClient {
+    /// Salvages the copysets that have no quorum without these chunkservers. Unless it is
+    /// `confirmed`, nothing is changed.
+    pub async fn salvage(&self, chunkservers: &[u32], confirmed: bool) -> Result<Salvage> {
+        let asked = pb::SalvageRequest { chunkservers: chunkservers.to_vec(), confirmed };
+        let send = |channel, request| async {
+            SalvageClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX).run(request).await
+        };
+        let call = Call { cluster: self.expected_id(), repeat: Repeat::Never };
+        let leader = self.patient(SALVAGE_LIMIT).as_user(crate::client::own_user());
+
+        let reply: pb::SalvageReply = self.explain(leader.ask(call, asked, send).await)?;
+        Ok(Salvage {
+            done: confirmed && reply.copysets > 0,
+            copysets: reply.copysets,
+            empty_copysets: reply.empty_copysets,
+            volumes: plain_list(reply.volumes),
+        })
+    }
+
+    /// What a salvage may have cost a volume.
+    pub async fn losses(&self, name: &VolumeName) -> Result<Losses> {
+        let asked = pb::GetVolumeRequest { name: name.to_string() };
+        let reply = self.look(asked, |channel, request| async {
+            SalvageClient::new(channel)
+                .max_decoding_message_size(LIST_BYTES_MAX)
+                .losses(request)
+                .await
+        });
+        let pb::VolumeLosses { verdict, accepted, ranges } = reply.await?;
+        Ok(Losses { verdict, accepted, ranges: plain_list(ranges) })
+    }
+
+    /// Lets a volume be written again after a salvage.
+    pub async fn accept_volume_loss(&self, name: &VolumeName) -> Result<Volume> {
+        let asked = pb::GetVolumeRequest { name: name.to_string() };
+        let reply = self.ensure(asked, |channel, request| async {
+            SalvageClient::new(channel).accept_loss(request).await
+        });
+        reply.await.map(volume)
+    }
+}

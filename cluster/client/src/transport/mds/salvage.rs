@@ -1,0 +1,75 @@
+//! What a salvage needs of a gateway: it stops using banned chunkservers, and answers inquiries.
+
+use super::{Mds, session_ref};
+use crate::MetaError;
+use crate::unsynced_changes::{Evidence, Survivor};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::salvage_client::SalvageClient;
+use spline_types::{ChunkserverId, CopysetId, Epoch, VolumeId};
+use std::collections::BTreeSet;
+use std::sync::{PoisonError, RwLock};
+
+/// The chunkservers that a salvage has banned. If they return, they may have a quorum of their
+/// own, and acknowledge writes that nobody will read.
+#[derive(Debug, Default)]
+pub(crate) struct Bans(RwLock<BTreeSet<ChunkserverId>>);
+
+impl Bans {
+    pub(super) fn add(&self, ids: &[u32]) {
+        if !ids.is_empty() {
+            let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            all.extend(ids.iter().copied().map(ChunkserverId::new));
+        }
+    }
+
+    pub(crate) fn contains(&self, id: ChunkserverId) -> bool {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&id)
+    }
+}
+
+/// Asks sessions what the last replicas of copysets lack.
+#[derive(Debug)]
+pub(crate) struct Inquiry {
+    id: u64,
+    pub(crate) sessions: Vec<(VolumeId, Epoch)>,
+    pub(crate) survivors: Vec<Survivor>,
+}
+
+impl From<pb::SalvageInquiry> for Inquiry {
+    fn from(asked: pb::SalvageInquiry) -> Self {
+        let session = |it: pb::SessionRef| (VolumeId::new(it.volume_id), Epoch::new(it.epoch));
+        let survivor = |it: pb::SurvivorLog| Survivor {
+            copyset: CopysetId::new(it.copyset),
+            log_end: it.end.map(Into::into),
+        };
+        Self {
+            id: asked.id,
+            sessions: asked.sessions.into_iter().map(session).collect(),
+            survivors: asked.survivors.into_iter().map(survivor).collect(),
+        }
+    }
+}
+
+impl Mds {
+    /// Answers an inquiry for one session.
+    pub(crate) async fn report_evidence(
+        &self,
+        inquiry: &Inquiry,
+        (volume, epoch): (VolumeId, Epoch),
+        Evidence { missing, unlisted, with_older }: Evidence,
+    ) -> Result<(), MetaError> {
+        let raw = |ids: Vec<CopysetId>| ids.into_iter().map(CopysetId::get).collect();
+        let request = pb::SalvageReport {
+            inquiry: inquiry.id,
+            session: Some(session_ref(volume, epoch)),
+            missing: (missing.into_iter())
+                .map(|range| pb::LostRange { offset: range.offset(), length: range.length() })
+                .collect(),
+            unlisted: raw(unlisted),
+            with_older: raw(with_older),
+        };
+        let send =
+            |channel, request| async move { SalvageClient::new(channel).report(request).await };
+        self.ask("report_evidence", request, send).await.map(drop)
+    }
+}

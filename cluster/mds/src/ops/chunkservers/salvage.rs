@@ -1,0 +1,250 @@
+//! A salvage: copysets that have lost their quorum go on from their last replica, or empty.
+//!
+//! Called by [`crate::service`]. The steps are logged in this order, and each may be repeated: the
+//! ban, the losses of volumes, the restart of the copysets. Must never know: generated types.
+
+use super::Cluster;
+use crate::scheduler::salvage_plan::{Plan, Planner};
+use crate::scheduler::salvage_verdicts::{self, Answers, Evidence};
+use crate::state::MetaState;
+use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
+use crate::state::command::{Command, Members};
+use crate::state::record::Volume;
+use crate::state::record::salvage::{Loss, LostRange, Start, Verdict};
+use crate::state::refusal::Refusal;
+use spline_types::{ChunkserverId, CopysetId, Epoch, LogPosition, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// Time between two looks for reports and answers.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Longest wait for gateways, however long their lease is. They renew it far more often.
+const ANSWERS_LIMIT: Duration = Duration::from_secs(30);
+/// Longest wait for the survivors to report again. An operator waits for the answer.
+const REPORTS_LIMIT: Duration = Duration::from_secs(15);
+/// A command with losses ends after so many volumes and ranges, which keeps it to about a megabyte.
+const LOSSES_AT_ONCE: usize = 8192;
+
+/// The question that the renewals of sessions carry while a salvage waits. Soft state.
+#[derive(Clone, Debug)]
+pub(crate) struct Inquiry {
+    /// Random.
+    pub id: u64,
+    /// The sessions that have not answered.
+    pub sessions: BTreeSet<(VolumeId, Epoch)>,
+    /// The end of each survivor's log.
+    pub survivors: BTreeMap<CopysetId, Option<LogPosition>>,
+}
+
+/// What a salvage has done, or would do.
+#[derive(Debug, Default)]
+pub(crate) struct Salvaged {
+    /// Copysets without a quorum.
+    pub copysets: usize,
+    /// Those of them without a replica.
+    pub empty_copysets: usize,
+    /// The volumes with data there.
+    pub volumes: Vec<JudgedVolume>,
+}
+
+/// A volume and its verdict.
+#[derive(Debug)]
+pub(crate) struct JudgedVolume {
+    pub name: String,
+    /// `active`, `trash` or `deleted`.
+    pub state: &'static str,
+    /// `None` if it is intact.
+    pub verdict: Option<Verdict>,
+    /// The ranges that may lack writes.
+    pub ranges: u64,
+    /// Their bytes.
+    pub bytes: u64,
+}
+
+impl Cluster {
+    /// Salvages the copysets that have no quorum without the `lost` chunkservers. Unless it
+    /// `is_confirmed`, only tells what that would cost.
+    ///
+    /// # Errors
+    /// As [`Planner::plan`]; `Precondition` for the level; `Unavailable`.
+    pub(crate) async fn salvage(
+        &self,
+        lost: &BTreeSet<ChunkserverId>,
+        is_confirmed: bool,
+    ) -> Result<Salvaged, Refusal> {
+        self.context.may_decide().await?;
+        let Ok(_alone) = self.salvaging.try_lock() else {
+            return Err(Refusal::unavailable("another salvage runs: try again in some seconds"));
+        };
+        let check = |state: &MetaState| {
+            state.require_salvage()?;
+            self.view(state, Instant::now()).require_complete()
+        };
+        self.context.meta_log.read(check).await??;
+
+        let planned = self.plan(lost)?;
+        if planned.is_empty() {
+            return Ok(Salvaged::default());
+        }
+        if is_confirmed {
+            self.log(SalvageCommand::Ban(Members(lost.iter().copied().collect()))).await?;
+            tracing::warn!(chunkservers = ?lost, "chunkservers are banned for a salvage");
+        }
+
+        self.wait_for_survivors(&planned).await?;
+        let plan = self.plan(lost)?;
+        let answers = self.inquire(&plan).await;
+        let judge = |state: &MetaState| {
+            let losses = salvage_verdicts::judge(state, &plan, &answers);
+            (summary(state, &plan, &losses), losses)
+        };
+        let (salvaged, losses) = self.context.meta_log.read(judge).await?;
+
+        if is_confirmed {
+            self.record_losses(losses).await?;
+            self.log(SalvageCommand::Restart(plan.values().map(|it| it.restart).collect())).await?;
+            self.context.metrics.operator("salvage");
+            tracing::warn!(copysets = plan.len(), "copysets go on with one replica each");
+        }
+        Ok(salvaged)
+    }
+
+    /// The inquiry, if it waits for some of these sessions.
+    pub(crate) fn inquiry_for(&self, sessions: &[(VolumeId, Epoch)]) -> Option<Inquiry> {
+        let evidence = self.evidence();
+        let inquiry = evidence.inquiry.as_ref()?;
+        let sessions = &BTreeSet::from_iter(sessions.iter().copied()) & &inquiry.sessions;
+        (!sessions.is_empty()).then(|| Inquiry {
+            id: inquiry.id,
+            sessions,
+            survivors: inquiry.survivors.clone(),
+        })
+    }
+
+    /// Takes the answer of a session, unless its inquiry is over.
+    pub(crate) fn answer(&self, inquiry: u64, session: (VolumeId, Epoch), answer: Evidence) {
+        let evidence = &mut *self.evidence();
+        let asked = evidence.inquiry.as_mut().filter(|asked| asked.id == inquiry);
+        if asked.is_some_and(|asked| asked.sessions.remove(&session)) {
+            evidence.answers.insert(session, answer);
+        }
+    }
+
+    /// Lets a volume be written again.
+    ///
+    /// # Errors
+    /// `NotFound`; `Unavailable`.
+    pub(crate) async fn accept_loss(&self, volume: &Volume) -> Result<(), Refusal> {
+        if volume.unaccepted_loss().is_some() {
+            self.context.may_decide().await?;
+            self.log(SalvageCommand::AcceptLoss(volume.id)).await?;
+            tracing::warn!(name = %volume.name, "an operator has accepted the losses of a volume");
+        }
+        Ok(())
+    }
+
+    fn plan(&self, lost: &BTreeSet<ChunkserverId>) -> Result<Plan, Refusal> {
+        self.context.meta_log.peek(|state| {
+            let (topology, evidence) = (self.context.topology(), self.evidence());
+            let (completeness, now) = (&evidence.completeness, Instant::now());
+            Planner { state, topology: &topology, completeness, lost, now }.plan()
+        })
+    }
+
+    /// Waits until the remaining members have made a report after the last command. By then they
+    /// know of the ban, and their logs have all that they will get.
+    async fn wait_for_survivors(&self, plan: &Plan) -> Result<(), Refusal> {
+        let (revision, begun) = (self.context.meta_log.revision().index, Instant::now());
+        let is_awaited = |id: &ChunkserverId| {
+            let topology = self.context.topology();
+            topology.can_store(*id, Instant::now())
+                && topology.last_report(*id).is_none_or(|it| it.after_revision < revision)
+        };
+        let members: BTreeSet<_> = self.context.meta_log.peek(|state| {
+            let rows = plan.keys().filter_map(|id| state.copyset(*id));
+            let servers = rows.flat_map(|row| row.holders()).map(|replica| replica.chunkserver());
+            servers.filter(|id| state.chunkserver(*id).is_some_and(|it| !it.gone)).collect()
+        });
+
+        while let Some(id) = members.iter().copied().find(is_awaited) {
+            if begun.elapsed() > REPORTS_LIMIT {
+                return Err(Refusal::unavailable(format!(
+                    "chunkserver {id} has not reported its logs: see its log, then try again"
+                )));
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Collects the evidence of open sessions. One that is silent for a lease gives none.
+    async fn inquire(&self, plan: &Plan) -> Answers {
+        let sessions = self.context.meta_log.peek(|state| salvage_verdicts::sessions(state, plan));
+        let survivors = (plan.iter())
+            .filter(|(_, it)| matches!(it.restart.start, Start::Survivor(_)))
+            .map(|(id, it)| (*id, it.log_end))
+            .collect();
+        let inquiry = Inquiry { id: rand::random(), sessions, survivors };
+        {
+            let mut evidence = self.evidence();
+            (evidence.inquiry, evidence.answers) = (Some(inquiry), Answers::new());
+        }
+
+        let give_up_at = Instant::now() + self.context.config.lease.min(ANSWERS_LIMIT);
+        let is_awaited = || {
+            let silent = self.evidence().inquiry.as_ref().map(|it| it.sessions.clone());
+            let (leases, now) = (self.context.leases(), Instant::now());
+            let is_held = |(id, epoch)| !leases.left(id, epoch, now).is_zero();
+            now < give_up_at && silent.into_iter().flatten().any(is_held)
+        };
+        while is_awaited() {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+
+        let mut evidence = self.evidence();
+        evidence.inquiry = None;
+        std::mem::take(&mut evidence.answers)
+    }
+
+    async fn record_losses(&self, losses: BTreeMap<VolumeId, Option<Loss>>) -> Result<(), Refusal> {
+        let (mut batch, mut size) = (Vec::new(), 0);
+        for (volume, loss) in losses.into_iter().filter_map(|(id, loss)| Some((id, loss?))) {
+            tracing::warn!(%volume, verdict = loss.verdict.name(), "volume is not intact");
+            size += 1 + loss.ranges.len() + loss.copysets.len();
+            batch.push(VolumeLoss { volume, loss });
+            if size >= LOSSES_AT_ONCE {
+                self.log(SalvageCommand::RecordLosses(std::mem::take(&mut batch))).await?;
+                size = 0;
+            }
+        }
+        self.log(SalvageCommand::RecordLosses(batch)).await
+    }
+
+    async fn log(&self, command: SalvageCommand) -> Result<(), Refusal> {
+        self.context.meta_log.propose(Command::Salvage(command)).await.map(drop)
+    }
+}
+
+fn summary(state: &MetaState, plan: &Plan, losses: &BTreeMap<VolumeId, Option<Loss>>) -> Salvaged {
+    let judged = |(id, loss): (&VolumeId, &Option<Loss>)| {
+        let volume = state.owner(*id)?;
+        let ranges: Vec<LostRange> =
+            loss.as_ref().map(|loss| state.lost_ranges(volume, loss)).unwrap_or_default();
+        Some(JudgedVolume {
+            name: volume.name.to_string(),
+            state: match (volume.lineage.deleted, volume.trashed) {
+                (true, _) => "deleted",
+                (false, Some(_)) => "trash",
+                (false, None) => "active",
+            },
+            verdict: loss.as_ref().map(|loss| loss.verdict),
+            ranges: ranges.len() as u64,
+            bytes: ranges.iter().map(|range| range.length).sum(),
+        })
+    };
+    let mut volumes = Vec::from_iter(losses.iter().filter_map(judged));
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
+
+    let empty = plan.values().filter(|it| matches!(it.restart.start, Start::Empty(_)));
+    Salvaged { copysets: plan.len(), empty_copysets: empty.count(), volumes }
+}
