@@ -63,7 +63,7 @@ TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-u
 	/usr/lib/python3/dist-packages/cryptography/__init__.py:python3-cryptography \
 	tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm pip3:python3-pip shellcheck:shellcheck
 # Those that `make test-system`, `make nightly` and `make bench` use besides.
-SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
+SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
 	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver
 # Those that `make nightly` and `make soak` use besides: from Debian, and from conda-forge.
 NODE_TOOLS = containerd:containerd runc:runc /usr/lib/cni/ptp:containernetworking-plugins busybox:busybox-static pgrep:procps

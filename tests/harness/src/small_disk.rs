@@ -19,6 +19,8 @@ pub enum FileSystem {
     Ext4,
     /// XFS.
     Xfs,
+    /// Btrfs.
+    Btrfs,
 }
 
 /// A mounted file system. Dropping it unmounts it. All processes that use it must have ended by
@@ -79,6 +81,7 @@ impl SmallDisk {
             // Reserve no blocks for root, because the processes under test run as root.
             FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "lazy_journal_init"]),
             FileSystem::Xfs => ("mkfs.xfs", &["-q"]),
+            FileSystem::Btrfs => ("mkfs.btrfs", &["-q"]),
         };
         let device = tool::run(
             Command::new("losetup").args(["--find", "--show", device_option]).arg(&image),

@@ -74,8 +74,7 @@ fn load_on(host: &Host) -> anyhow::Result<(Load, String, Sender<PathBuf>)> {
 /// Two of three disks are given up, which ends every quorum, and come back with their data.
 fn take_disks_back(hosts: &Hosts) -> anyhow::Result<()> {
     let [first, second, third] = &hosts.all[..] else { anyhow::bail!("three hosts") };
-    first
-        .sh("spline volume create kept 1M && seq 9999 >/tmp/a && spline volume load /tmp/a kept")?;
+    first.sh("seq 99999 >/tmp/a && truncate -s 1M /tmp/a && spline volume load /tmp/a kept")?;
 
     for host in [second, third] {
         host.sh("systemctl stop spline-chunkserver@disk0")?;
@@ -94,7 +93,7 @@ fn take_disks_back(hosts: &Hosts) -> anyhow::Result<()> {
         ensure!(said.contains("with its data"), "{said}");
     }
     first.sh("spline status --wait 2min && spline volume save kept /tmp/b")?;
-    first.sh("cmp -n \"$(stat -c %s /tmp/a)\" /tmp/a /tmp/b").map(drop)
+    first.sh("cmp /tmp/a /tmp/b").map(drop)
 }
 
 fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
