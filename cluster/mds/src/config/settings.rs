@@ -100,10 +100,8 @@ impl Config {
     /// # Errors
     /// If a stored setting can not be read.
     pub fn in_effect(&self, state: &MetaState) -> Result<Self, String> {
-        // A changed file must not add or remove replicas. A copyset whose members are being changed
-        // may have more than it should.
-        let own = state.copysets().filter(|(_, copyset)| copyset.pool == PoolId::DEFAULT);
-        let replicas = own.map(|(_, copyset)| copyset.servers().len() as u32).min();
+        // A changed file must not add or remove replicas.
+        let replicas = state.usual_replicas();
         Self { replicas: replicas.unwrap_or(self.replicas), ..self.clone() }.with(state.settings())
     }
 }

@@ -80,6 +80,9 @@ pub struct Counters {
     /// Some volume has had a loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_losses: bool,
+    /// The replicas of the pool `default` before copysets had fewer by a salvage; otherwise 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub replicas_before_salvage: u32,
 }
 
 fn is_first(level: &Level) -> bool {

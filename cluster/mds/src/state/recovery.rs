@@ -57,6 +57,7 @@ impl MetaState {
         self.counters.history =
             self.counters.history.max(self.task_table.last().0.div_ceil(IDS_PER_MS));
 
+        self.keep_usual_replicas();
         for copyset in self.copysets.values_mut() {
             (copyset.replacing, copyset.changing) = (None, None);
         }

@@ -10,7 +10,7 @@ use super::record::{Copyset, Volume};
 use super::refusal::Refusal;
 use super::row_key::Key;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
-use spline_types::{ChunkserverId, CopysetId, Epoch, Level, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Level, PoolId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl MetaState {
@@ -46,6 +46,22 @@ impl MetaState {
         // Most clusters never had a salvage, and need not look at their volumes.
         let volumes = self.counters.has_losses.then(|| self.volumes());
         volumes.into_iter().flatten().filter(|volume| volume.unaccepted_loss().is_some())
+    }
+
+    /// The replicas of the pool `default` if no setting is stored; `None` without copysets. A
+    /// copyset whose members are being changed may have more, and one that was salvaged fewer.
+    pub fn usual_replicas(&self) -> Option<u32> {
+        let own = self.copysets().filter(|(_, copyset)| copyset.pool == PoolId::DEFAULT);
+        let fewest = own.map(|(_, copyset)| copyset.servers().len() as u32).min()?;
+        Some(fewest.max(self.counters.replicas_before_salvage))
+    }
+
+    /// Called before rows may get the members of salvaged copysets.
+    pub(super) fn keep_usual_replicas(&mut self) {
+        if self.has_salvage() {
+            self.counters.replicas_before_salvage = self.usual_replicas().unwrap_or_default();
+            self.changed.insert(Key::Counters);
+        }
     }
 
     /// The last stamp that was given.
@@ -171,6 +187,8 @@ impl MetaState {
     }
 
     fn restart_copysets(&mut self, restarts: &[Restart]) {
+        self.keep_usual_replicas();
+
         let mut fences = BTreeMap::from_iter(restarts.iter().map(|it| (it.copyset, Vec::new())));
         let mut hit = Vec::new();
         for volume in self.owners() {

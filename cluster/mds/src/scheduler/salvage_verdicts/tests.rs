@@ -285,3 +285,11 @@ fn a_recovery_drops_the_order_of_a_salvage_that_has_ended_since_the_backup() {
     // An old copy may have to serve before the recovery can end.
     lab.apply(Command::Salvage(SalvageCommand::Observe(Vec::new())));
 }
+
+#[test]
+fn a_salvage_does_not_lower_the_number_of_replicas_that_the_next_leader_wants() {
+    let mut lab = Lab::new();
+    let restart = lab.plan(1, 9, &[2, 3]).expect("a plan")[&COPYSET].restart;
+    lab.apply(Command::Salvage(SalvageCommand::Restart(vec![restart])));
+    assert_eq!(crate::Config::default().in_effect(&lab.state).map(|it| it.replicas), Ok(3));
+}
