@@ -252,8 +252,14 @@ impl Copysets {
         // Messages of the other members name the old number, and are refused from now on.
         let (from, to, parent) =
             (old.shared().dir.clone(), self.path(id, replica), self.dir.clone());
-        blocking(move || fs::rename(from, to).and_then(|()| File::open(parent)?.sync_all()))
-            .await?;
+        blocking(move || {
+            // An empty replica, or one that an earlier attempt has begun, has its name already.
+            if from != to {
+                fs::rename(from, to)?;
+            }
+            File::open(parent)?.sync_all()
+        })
+        .await?;
         self.leave_tombstone(id, replica.number().saturating_sub(1)).await?;
         self.host.make_sole_member(GroupId(id.get()), member).await?;
 

@@ -14,6 +14,8 @@ use spline_types::{ChunkId, ChunkRange, CopysetId, Level};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
@@ -64,7 +66,7 @@ fn unpack(dir: &Path) {
     tar.args(parts).args(copysets).within(dir).run().expect("unpacks");
 }
 
-/// Runs the real program until it calls its metadata server, which it does once it serves.
+/// Runs the real program until it serves. Its metadata server never answers.
 fn start_and_kill(dir: &Path) {
     runtime().block_on(async {
         let mds = TcpListener::bind("127.0.0.1:0").await.expect("binds");
@@ -78,9 +80,14 @@ fn start_and_kill(dir: &Path) {
         let file = tempfile::NamedTempFile::new().expect("tempfile");
         fs::write(&file, toml::to_string(&config).expect("encodes")).expect("writes");
         let mut command = Command::new(env!("CARGO_BIN_EXE_spline-chunkserver"));
-        command.arg("--config").arg(file.path()).env("SPLINE_LOG", "off").kill_on_drop(true);
-        let mut server = command.spawn().expect("starts");
-        tokio::time::timeout(PATIENCE, mds.accept()).await.expect("it serves").expect("accepts");
+        command.arg("--config").arg(file.path()).env("SPLINE_LOG", "info").kill_on_drop(true);
+        let mut server = command.stderr(Stdio::piped()).spawn().expect("starts");
+
+        let mut log = BufReader::new(server.stderr.take().expect("is piped")).lines();
+        let serves = async {
+            while !log.next_line().await.expect("reads").expect("runs").contains("ready: chunks") {}
+        };
+        tokio::time::timeout(PATIENCE, serves).await.expect("it serves");
         server.kill().await.expect("ends");
     });
 }
