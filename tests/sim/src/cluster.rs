@@ -5,11 +5,12 @@ use crate::coverage::{self, Metrics};
 use crate::kernel::clock::Clock;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId, ProcessId};
+use crate::operator::Step;
 use crate::plan::{Plan, any, draw, one_of, up_to};
 use crate::trace;
 use anyhow::anyhow;
 use prometheus_client::registry::Registry;
-use spline_chunkserver::Chunkserver;
+use spline_chunkserver::{Chunkserver, SetAside};
 use spline_mds::{Mds, Source};
 use spline_types::Level;
 use spline_worker::Worker;
@@ -241,6 +242,12 @@ impl Cluster {
                     return;
                 }
                 let Err(error) = block_on(cluster.serve(&own)) else { return };
+                let is_banned = format!("{error:#}").contains("is banned");
+                let puts_back = cluster.plan.server_steps.contains(&Step::PutBackCopy);
+                if is_banned || (puts_back && error.is::<SetAside>()) {
+                    return trace::event(format_args!("server is refused: {error:#}"));
+                }
+
                 let waits_for_founder = joins && error.to_string().starts_with("can not join");
                 let is_full = own.has_been_full.get() && format!("{error:#}").contains("space");
                 if !own.has_bad_disk.get() && !is_full && !waits_for_founder {

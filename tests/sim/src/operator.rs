@@ -4,6 +4,7 @@
 mod backups;
 mod ballast;
 mod calls;
+mod disasters;
 mod pools;
 mod servers;
 mod snapshots;
@@ -52,6 +53,10 @@ pub(crate) enum Step {
     FillQuota,
     DeleteToTrash,
     RestoreFromTrash,
+    /// With a salvage.
+    LoseQuorum,
+    /// Of a chunkserver's directory.
+    PutBackCopy,
 }
 
 impl Step {
@@ -74,7 +79,13 @@ impl Step {
         &[Self::ChangePools, Self::FillQuota, Self::DeleteToTrash, Self::RestoreFromTrash];
 
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        let others = [Self::RaiseLevel, Self::SetReplicas, Self::RunOutOfSpace];
+        let others = [
+            Self::RaiseLevel,
+            Self::SetReplicas,
+            Self::RunOutOfSpace,
+            Self::LoseQuorum,
+            Self::PutBackCopy,
+        ];
         [Self::ON_VOLUMES, Self::ON_SERVERS, Self::OF_POOLS, &others].concat().into_iter()
     }
 
@@ -90,6 +101,7 @@ impl Step {
             Migrate | Snapshot | ReadSnapshot | DeleteSnapshot | RollBack | Clone | Flatten
             | BackUp => Level::SNAPSHOTS,
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
+            LoseQuorum | PutBackCopy => Level::SALVAGE,
         }
     }
 
@@ -153,6 +165,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             Step::DeleteToTrash => trash.add_any(&mut volumes, &mut snapshots).await,
             Step::RestoreFromTrash => trash.take_any(&mut volumes, &mut snapshots).await,
             Step::RunOutOfSpace => ballast::take_all_space(&calls, &volumes).await,
+            Step::LoseQuorum => disasters::lose_quorum(&calls, &servers, &mut volumes).await,
             _ => servers.raise_level().await,
         }
     });
@@ -160,6 +173,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
         Step::Drain => servers.drain().await,
         Step::LoseDisk => servers.lose_disk().await,
         Step::SetReplicas => servers.set_replicas().await,
+        Step::PutBackCopy => disasters::put_back_copy(&calls, &servers).await,
         _ => servers.begin_scrub().await,
     });
     futures_util::future::join(work_on_volumes, work_on_servers).await;

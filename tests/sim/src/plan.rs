@@ -181,6 +181,7 @@ impl Plan {
         match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
             _ if seed % 10 == 5 => plan.with_trash(),
+            _ if seed % 10 == 8 => plan.with_disasters(),
             0..20 => plan,
             20..25 => plan.focused(Focus::Members),
             25..90 => plan.focused(Focus::draw()),
@@ -205,6 +206,34 @@ impl Plan {
             has_two_classes: true,
             step_pause_max: Duration::from_millis(500),
             volume_steps: [own.clone(), own, plan.volume_steps.clone()].concat(),
+            ..plan
+        }
+    }
+
+    /// A run that loses quorums, or puts old copies of directories back.
+    fn with_disasters(self) -> Self {
+        use {Fault::*, Step::*};
+        let plan = Self {
+            spares_majority: false,
+            chunkservers: 3,
+            level: Level::newest().get(),
+            stalls: 0.0,
+            fault_time_max: Duration::from_secs(1),
+            burst_pause_max: Duration::from_millis(500),
+            faults: vec![Kill, Pause, Reset, SlowDisk, SlowNetwork],
+            volume_steps: vec![Create, Create, Migrate, LoseQuorum, LoseQuorum],
+            server_steps: vec![Scrub],
+            ..self
+        };
+        if chance(0.7) {
+            return plan;
+        }
+
+        // Only a metadata leader that has heard of the later writes can tell an old copy.
+        Self {
+            faults: vec![SlowDisk, SlowNetwork],
+            volume_steps: vec![Create, Snapshot, ReadSnapshot, DeleteSnapshot],
+            server_steps: vec![PutBackCopy],
             ..plan
         }
     }

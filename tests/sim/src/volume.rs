@@ -1,10 +1,12 @@
 //! What the simulation knows of a volume: what it began with, and all that was done to it.
 
 use crate::history::{self, Kind, Moment, Operation};
-use crate::sectors::{SECTORS, Value, ZEROS};
+use crate::sectors::{self, SECTORS, Value, ZEROS};
 use crate::{kernel, trace};
 use spline_types::VolumeName;
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The present moment.
@@ -17,6 +19,8 @@ pub(crate) struct Volume {
     pub(crate) name: VolumeName,
     initial: Vec<Value>,
     operations: RefCell<Vec<Operation>>,
+    /// The sectors that a salvage has reported. They are not checked.
+    lost: RefCell<BTreeSet<usize>>,
     /// The newest session that has fenced all older ones, and since when.
     pub(crate) sole_session: Cell<Option<(u64, Moment)>>,
 }
@@ -25,7 +29,13 @@ impl Volume {
     /// Without `initial`, it begins with zeros.
     pub(crate) fn new(name: VolumeName, initial: Option<Vec<Value>>) -> Self {
         let initial = initial.unwrap_or_else(|| vec![ZEROS; SECTORS]);
-        Self { name, initial, operations: RefCell::default(), sole_session: Cell::default() }
+        let (operations, lost, sole_session) = Default::default();
+        Self { name, initial, operations, lost, sole_session }
+    }
+
+    pub(crate) fn lose(&self, bytes: Range<u64>) {
+        let is_lost = |at: &usize| bytes.contains(&sectors::range_of(&(*at..at + 1)).offset());
+        self.lost.borrow_mut().extend((0..SECTORS).filter(is_lost));
     }
 
     pub(crate) fn record(&self, operation: Operation) {
@@ -46,7 +56,7 @@ impl Volume {
     /// When the last write began whose data is in `content`.
     pub(crate) fn newest_write_in(&self, content: &[Value]) -> Option<Moment> {
         let operations = self.operations.borrow();
-        let mut first_writes = std::collections::BTreeMap::new();
+        let mut first_writes = BTreeMap::new();
         // A write that was sent again has the same value, and the first may have taken effect.
         for write in operations.iter().filter(|it| it.kind != Kind::Read && it.epoch.is_some()) {
             first_writes.entry(write.values[0]).or_insert(write.time.start);
@@ -67,6 +77,12 @@ impl Volume {
             let writes = recorded.iter().filter(|it| it.kind != Kind::Read);
             let begun = writes.filter(|write| write.time.start < cut.time.end);
             cut.time.end = begun.map(|write| write.time.end).fold(cut.time.end, Moment::max);
+        }
+
+        let lost = self.lost.borrow();
+        for operation in &mut operations {
+            let sectors = (operation.first..).zip(&mut operation.values);
+            sectors.filter(|(at, _)| lost.contains(at)).for_each(|(at, it)| *it = self.initial[at]);
         }
 
         if let Err(why) = history::check(&self.initial, &operations) {

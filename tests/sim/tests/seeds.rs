@@ -92,6 +92,18 @@ fn a_cluster_with_three_metadata_servers_survives_its_faults() {
     assert!(trace.contains("metadata_servers: 3") && trace.contains("FAULT"), "{NEW_PLAN}");
 }
 
+/// This seed has found no bug.
+#[test]
+fn a_salvage_tells_intact_volumes_from_those_that_have_lost_writes() {
+    reach(1668, &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
+}
+
+/// Nor has this one.
+#[test]
+fn an_old_copy_of_a_directory_does_not_vote() {
+    reach(1558, &["step.PutBackCopy"]);
+}
+
 mod soak {
     use super::*;
 

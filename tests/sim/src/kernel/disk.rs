@@ -149,6 +149,17 @@ impl Disk {
         copy
     }
 
+    /// Replaces all files by those of a copy. Requests that are under way still find the old ones.
+    pub(crate) fn put_back(&mut self, copy: Self) {
+        let first = self.inodes.len();
+        let moved = |inode: InodeId| {
+            if inode == InodeId::DIRECTORY { inode } else { InodeId(first + inode.0) }
+        };
+        self.names = copy.names.into_iter().map(|(path, inode)| (path, moved(inode))).collect();
+        self.inodes.extend(copy.inodes);
+        self.earlier.clear();
+    }
+
     /// Makes a durable file, and the directories above it.
     pub(crate) fn install(&mut self, path: &str, content: &[u8]) {
         self.inodes.push(File::default());

@@ -34,7 +34,7 @@ impl Servers {
     }
 
     /// The status, if every copyset has all its replicas on disks that exist.
-    async fn healthy(&self) -> anyhow::Result<ClusterStatus> {
+    pub(super) async fn healthy(&self) -> anyhow::Result<ClusterStatus> {
         let status = self.calls.mds.status().await?;
         ensure!(!status.copysets.is_empty(), "there are no copysets");
         for copyset in &status.copysets {
@@ -116,14 +116,17 @@ impl Servers {
         trace::event(format_args!("FAULT {} loses the disk of chunkserver {id}", node.name));
         node.kill();
         kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
-        self.lost.borrow_mut().push(id);
+        self.give_up(id).await;
+        true
+    }
 
+    pub(super) async fn give_up(&self, id: u32) {
+        self.lost.borrow_mut().push(id);
         let remove = async || match self.calls.mds.lose_chunkserver(id).await {
             Err(Error::NotFound(_)) => Ok(()),
             removed => removed.map(drop),
         };
         self.calls.persist(&format!("remove {id} as lost"), remove).await;
-        true
     }
 
     /// Loses all metadata servers, and restores one from a backup.

@@ -2,11 +2,11 @@
 
 use super::calls::Calls;
 use crate::cluster::{Node, Role};
-use crate::faults;
 use crate::guest::{Guest, Order};
 use crate::plan::any;
 use crate::sectors::{VOLUME_BYTES, Value};
 use crate::volume::Volume;
+use crate::{coverage, faults, trace};
 use spline_admin::Error;
 use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal};
 use spline_gateway::OpenMode;
@@ -202,6 +202,47 @@ impl Volumes {
         old.order.send_replace(if is_replaced { Order::Run } else { Order::Close });
         self.calls.until(&format!("fence {}", old.name), || old.has_ended.get()).await;
         is_replaced
+    }
+
+    pub(super) async fn wait_until_opened(&self) {
+        let has_opened = |guest: &Guest| guest.has_opened.get() || guest.has_ended.get();
+        self.calls.until("open all", || self.all.iter().all(|it| has_opened(&it.1))).await;
+    }
+
+    /// Lets the guests that run lose their sessions, until [`Self::take_verdicts`]. Returns them.
+    pub(super) fn expect_losses(&self) -> Vec<Rc<Guest>> {
+        let guests = self.all.iter().map(|(_, guest)| Rc::clone(guest));
+        let running = Vec::from_iter(guests.filter(|guest| !guest.has_ended.get()));
+        running.iter().for_each(|guest| guest.is_replaced.set(true));
+        running
+    }
+
+    /// The guest of an intact volume must go on. Another volume gets a new guest, and its history
+    /// must be right outside of the ranges that are reported.
+    pub(super) async fn take_verdicts(&mut self, running: &[Rc<Guest>]) {
+        let calls = &self.calls;
+        for (volume, guest) in &self.all {
+            let name = &volume.name;
+            let ask = async || calls.mds.losses(name).await;
+            let losses = calls.persist(&format!("ask what {name} has lost"), ask).await;
+            trace::event(format_args!("{name}: {losses:?}"));
+
+            if losses.verdict == "intact" || losses.accepted {
+                coverage::add("verdict.intact", 1);
+                guest.is_replaced.set(false);
+                if guest.has_ended.get() && running.iter().any(|it| Rc::ptr_eq(it, guest)) {
+                    trace::violation("availability", format!("{name} is intact, but was closed"));
+                }
+                continue;
+            }
+
+            coverage::add(&format!("verdict.{}", losses.verdict), 1);
+            losses.ranges.iter().for_each(|it| volume.lose(it.offset..it.offset + it.length));
+            calls.until(&format!("fence {}", guest.name), || guest.has_ended.get()).await;
+            let accept = async || calls.mds.accept_volume_loss(name).await;
+            calls.persist(&format!("accept the loss of {name}"), accept).await;
+        }
+        self.replace_lost_guests();
     }
 
     /// Begins a flatten, and does not wait for its end.
