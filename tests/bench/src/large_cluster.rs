@@ -65,6 +65,7 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
             server.space_and_labels(volumes)?,
             api::measure(&server, dir.path(), watched)?,
             server.backup(dir.path())?,
+            server.while_degraded(&fleet, volumes, watched)?,
         ];
         all.push(parts.concat());
     }
@@ -237,6 +238,33 @@ impl Server {
         Ok(vec![
             ("`spline df`, ms", df),
             ("`spline volume ls --label`, a thousandth of all, ms", filter),
+        ])
+    }
+
+    /// The health of volumes costs time only while a copyset is not healthy.
+    fn while_degraded(
+        &self,
+        fleet: &Chunkservers,
+        volumes: usize,
+        watched: Duration,
+    ) -> anyhow::Result<Rows> {
+        fleet.silence_first(true);
+        wait_until("volumes to be degraded", START_LIMIT, || {
+            let degraded =
+                metrics::sum(self.metrics, "spline_mds_volume_health{health=\"degraded\"")?;
+            Ok((degraded > 0.0).then_some(()))
+        })?;
+
+        let listing = self.listing(volumes)?;
+        let before = cpu::seconds(&[self.pid()?])?;
+        std::thread::sleep(watched);
+        let busy = (cpu::seconds(&[self.pid()?])? - before) / watched.as_secs_f64();
+        fleet.silence_first(false);
+
+        Ok(vec![
+            ("a chunkserver is down: `spline volume ls`, first page, ms", listing[0].1),
+            ("then all pages, ms", listing[1].1),
+            ("then CPU time, % of a processor", 100.0 * busy),
         ])
     }
 

@@ -13,7 +13,8 @@
 //! [`disk_baseline`] measures the disk, [`report`] makes tables and [`page`] a page of them.
 //! `src/main.rs` uses all of them. [`metadata`] measures three metadata servers, [`drain`] the move
 //! of a disk, [`snapshots`] cuts and backups, [`migration`] the pause of a guest that moves,
-//! [`moves`] a volume that moves, [`encryption`] what that costs, [`grey`] one sick server.
+//! [`moves`] a volume that moves, [`encryption`] what that costs, [`grey`] one sick server,
+//! [`salvage`] the pause of guests after a salvage.
 
 pub mod ceph;
 pub mod cpu;
@@ -43,5 +44,6 @@ pub mod peers;
 mod probe_guest;
 pub mod replicated;
 pub mod report;
+pub mod salvage;
 pub mod snapshots;
 pub mod upgrade;

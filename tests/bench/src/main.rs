@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 24] = [
+const PARTS: [&str; 25] = [
     "replicated",
     "sustained",
     "cluster",
@@ -36,6 +36,7 @@ const PARTS: [&str; 24] = [
     "upgrade",
     "failover",
     "mds-failover",
+    "salvage",
     "grey",
     "drain",
     "migration",
@@ -68,7 +69,7 @@ struct Args {
     /// replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of the
     /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
     /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration,
-    /// moves, nvme, encryption (of volumes) or tls (at most five rounds of a second)
+    /// moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
@@ -214,6 +215,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "upgrade" => upgrade::table(args.volumes, args.upgrades, workload),
         "failover" => failover::table(args.upgrades),
         "mds-failover" => metadata::failover(args.kills),
+        "salvage" => spline_bench::salvage::table(rounds),
         "grey" => grey::section(workload, &run),
         "drain" => drain::table(workload, span, rounds, watched),
         "migration" => migration::section(args.upgrades),

@@ -40,6 +40,7 @@ pub(super) fn measure(server: &Server, dir: &Path, watched: Duration) -> anyhow:
         ("API: first page of volumes, ms", first_ms),
         ("API: that page, kB", page_kb),
         ("API: sorted by stored bytes, ms", timed("GET /volumes?limit=50&order=stored")?.0),
+        ("API: sorted by health, ms", timed("GET /volumes?limit=50&order=health")?.0),
         ("API: a search that finds nothing, ms", timed("GET /volumes?limit=50&search=none")?.0),
         ("API: a poll of the overview, kB", overview_kb),
         ("API: calls a second, one console", one),

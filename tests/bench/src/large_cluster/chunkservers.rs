@@ -10,6 +10,7 @@ use spline_rpc::metadata_leader::Leader;
 use spline_types::Level;
 use spline_types::limits::CHUNK_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -38,6 +39,7 @@ pub(super) struct HeartbeatMetrics {
 /// They report until this is dropped.
 pub(super) struct Chunkservers {
     metrics: Arc<Mutex<HeartbeatMetrics>>,
+    is_first_silent: Arc<AtomicBool>,
     _runtime: Runtime,
 }
 
@@ -53,12 +55,17 @@ impl Chunkservers {
     pub(super) fn start(state: &MetaState, mds: &str) -> anyhow::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let metrics = Arc::default();
-        for server in simulated(state) {
-            runtime.spawn(
-                server.run(Leader::new(vec![mds.to_owned()], CALL_LIMIT), Arc::clone(&metrics)),
-            );
+        let is_first_silent = Arc::default();
+        for (at, server) in simulated(state).into_iter().enumerate() {
+            let leader = Leader::new(vec![mds.to_owned()], CALL_LIMIT);
+            let is_silent = if at == 0 { Arc::clone(&is_first_silent) } else { Arc::default() };
+            runtime.spawn(server.run(leader, Arc::clone(&metrics), is_silent));
         }
-        Ok(Self { metrics, _runtime: runtime })
+        Ok(Self { metrics, is_first_silent, _runtime: runtime })
+    }
+
+    pub(super) fn silence_first(&self, is_silent: bool) {
+        self.is_first_silent.store(is_silent, Ordering::Relaxed);
     }
 
     pub(super) fn metrics(&self) -> MutexGuard<'_, HeartbeatMetrics> {
@@ -120,10 +127,20 @@ fn simulated(state: &MetaState) -> Vec<Simulated> {
 }
 
 impl Simulated {
-    async fn run(mut self, leader: Leader, metrics: Arc<Mutex<HeartbeatMetrics>>) {
+    async fn run(
+        mut self,
+        leader: Leader,
+        metrics: Arc<Mutex<HeartbeatMetrics>>,
+        is_silent: Arc<AtomicBool>,
+    ) {
         let mut pause_ms = rand::random_range(0..INTERVAL_MS);
         loop {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            if is_silent.load(Ordering::Relaxed) {
+                pause_ms = INTERVAL_MS;
+                continue;
+            }
+
             let asked = leader.ask(CALL, self.report.clone(), |to, request| async {
                 ClusterClient::new(to).heartbeat(request).await
             });
