@@ -18,7 +18,7 @@ use spline_admin::MdsClient;
 use spline_export::status::{State, Status as Export};
 use spline_nbd_device::{Device, backend};
 use spline_rpc::devices::devices_server::{self, DevicesServer};
-use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState};
+use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState, ReplicaHealth};
 use spline_types::VolumeName;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -228,6 +228,14 @@ impl devices_server::Devices for Devices {
             _ => DeviceHealth::Waiting,
         };
         Ok(Response::new(state(&volume, health)))
+    }
+
+    async fn replicas(
+        &self,
+        request: Request<DeviceRequest>,
+    ) -> Result<Response<ReplicaHealth>, Status> {
+        let volume = self.mds.get(&name(&request.get_ref().volume)?).await.map_err(of_cluster)?;
+        Ok(Response::new(ReplicaHealth { health: volume.health, loss: volume.loss }))
     }
 }
 

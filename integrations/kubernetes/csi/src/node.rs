@@ -5,6 +5,7 @@
 //! can be replaced at any time. What is staged and published is read from the kernel's mounts.
 
 mod allocation;
+mod condition;
 mod format_record;
 mod mounter;
 mod volume;

@@ -2,12 +2,14 @@
 
 use super::NodeSettings;
 use super::allocation::is_unwritten;
+use super::condition::condition;
 use super::format_record::FormatRecord;
 use super::mounter::Mount;
 use crate::capability::{Access, Capability, FileSystem};
 use crate::status::internal;
 use spline_nbd_device::Device;
 use spline_rpc::csi::{self as pb, Mode};
+use spline_rpc::devices::ReplicaHealth;
 use spline_rpc::devices::devices_client::DevicesClient;
 use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState};
 use spline_types::{ByteSize, VolumeName};
@@ -22,6 +24,8 @@ const DATA_POD_LIMIT: Duration = Duration::from_secs(90);
 /// Longest wait for a new size to reach the device.
 const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const GROWTH_POLL: Duration = Duration::from_millis(100);
+/// How long the statistics wait for the cluster.
+const HEALTH_LIMIT: Duration = Duration::from_secs(2);
 
 /// A device, and its health.
 type Mapping = (Device, DeviceHealth);
@@ -259,6 +263,7 @@ impl NodeVolume {
             Ok(Some(_)) => String::new(),
             Err(status) => status.message().to_owned(),
         };
+        let volume_condition = Some(condition(problem, self.replicas().await));
 
         let usage = |unit: pb::Unit, total: u64, free: u64, available: u64| pb::VolumeUsage {
             available: available as i64,
@@ -279,10 +284,14 @@ impl NodeVolume {
             vec![usage(pb::Unit::Bytes, size, size, 0)]
         };
 
-        let abnormal = !problem.is_empty();
-        let message = if abnormal { problem } else { "the volume is healthy".into() };
-        let volume_condition = Some(pb::VolumeCondition { abnormal, message });
         Ok(pb::VolumeStats { usage, volume_condition })
+    }
+
+    /// Empty if the cluster does not tell in time, which must not hide the usage.
+    async fn replicas(&self) -> ReplicaHealth {
+        let mut devices = DevicesClient::new(self.node.devices.clone());
+        let told = tokio::time::timeout(HEALTH_LIMIT, devices.replicas(self.request(false))).await;
+        told.ok().and_then(Result::ok).map(Response::into_inner).unwrap_or_default()
     }
 
     async fn inspect(&self) -> Result<Option<Mapping>, Status> {

@@ -3,7 +3,7 @@
 use spline_csi::node::{FileSystem, Mount, Mounter};
 use spline_nbd_device::Device;
 use spline_rpc::devices::devices_server::Devices;
-use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState};
+use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState, ReplicaHealth};
 use spline_types::ByteSize;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,6 +23,8 @@ pub(crate) struct State {
     pub(crate) growths: usize,
     pub(crate) size: u64,
     pub(crate) is_fenced: bool,
+    /// `None`: the cluster does not answer.
+    pub(crate) replicas: Option<ReplicaHealth>,
     /// Counts down before and after each change. At 0, the call ends there.
     pub(crate) fails_in: Option<usize>,
 }
@@ -89,6 +91,10 @@ impl Devices for Machine {
         request: Request<DeviceRequest>,
     ) -> Result<Response<DeviceState>, Status> {
         self.answer(&request.get_ref().volume)
+    }
+
+    async fn replicas(&self, _: Request<DeviceRequest>) -> Result<Response<ReplicaHealth>, Status> {
+        self.state().replicas.clone().map(Response::new).ok_or(Status::unavailable("no leader"))
     }
 }
 

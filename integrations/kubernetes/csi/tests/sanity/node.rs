@@ -3,6 +3,7 @@
 use crate::controller::numbers;
 use crate::rig::{GIB, Rig, block, create, files, id, range, refused};
 use spline_rpc::csi::{self as pb, Empty, Mode};
+use spline_rpc::devices::ReplicaHealth;
 use std::path::Path;
 use tonic::Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
 use tonic::Status;
@@ -279,5 +280,31 @@ async fn a_fenced_volume_is_reported_and_not_given_to_another_pod() -> anyhow::R
     used.unpublish().await?;
     used.unstage().await?;
     used.assert_nothing_is_left();
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_condition_has_the_health_of_the_replicas() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let used = Use::new(&rig, "a", files("", Mode::SingleNodeMultiWriter)).await?;
+    used.stage().await?;
+    used.publish().await?;
+
+    for (health, loss, abnormal, words) in [
+        ("healthy", "", false, "is healthy"),
+        ("unknown", "", false, "has not told"),
+        ("degraded", "", true, "lacks a replica"),
+        ("last_replica", "", true, "one replica left"),
+        ("unavailable", "", true, "no quorum"),
+        ("healthy", "unknown", true, "spline volume losses"),
+    ] {
+        let replicas = ReplicaHealth { health: health.into(), loss: loss.into() };
+        rig.machine.state().replicas = Some(replicas);
+        let condition = used.stats().await?.volume_condition.unwrap_or_default();
+        assert!(
+            condition.abnormal == abnormal && condition.message.contains(words),
+            "{condition:?}"
+        );
+    }
     Ok(())
 }
