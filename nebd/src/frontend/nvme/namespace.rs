@@ -284,6 +284,11 @@ impl Namespace {
             && let Some(accepted) = backend.greet(now)?
         {
             backend.attach(accepted.version, &self.poller)?;
+            // Hosts would go on with caches of data that the volume has lost.
+            if accepted.traits.read_only {
+                self.report.obstacle = "a salvage has made the volume read-only".into();
+                (self.close_at, self.open_at) = (Some(now), Some(now + RETRY_AFTER));
+            }
             self.size = accepted.geometry.size;
             self.stall_after = match accepted.on_unavailable {
                 OnUnavailable::Wait => STALL_AFTER,

@@ -99,7 +99,9 @@ impl PortalRegistry {
         for (id, export) in state.nvme().at(at) {
             let before = self.ordered(id);
             let all = Vec::from_iter(self.candidates(export, now));
-            match choose(self.choices.get(&id), &all, now) {
+            // Its hosts must not go on as if they had all their writes.
+            let is_whole = state.volume(id).is_none_or(|it| it.unaccepted_loss().is_none());
+            match choose(self.choices.get(&id), &all, now).filter(|_| is_whole) {
                 Some(choice) => self.choices.insert(id, choice),
                 None => self.choices.remove(&id),
             };
