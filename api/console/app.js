@@ -4,7 +4,7 @@ import { render } from "./vendor/preact.js";
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { change, events, get, trouble, usePoll } from "./api.js";
 import { Dialogs } from "./dialog.js";
-import { Empty, Page, TokenContext, hasRole, html, isCritical, useNow } from "./widgets.js";
+import { Empty, Page, TokenContext, VolumeHealth, VolumeLink, hasRole, html, isCritical, isEndangered, useNow } from "./widgets.js";
 import { Audit } from "./pages/audit.js";
 import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
@@ -61,6 +61,16 @@ function CriticalWarnings() {
     </p>`;
 }
 
+// A token with a prefix may not see the status, so it learns of its own volumes, the worst first.
+function CriticalVolumes() {
+  const volumes = usePoll("/volumes", { order: "health", limit: 5 }, 6000).data?.items.filter(isEndangered) ?? [];
+  return volumes.length > 0 && html`
+    <p class="notice bad" role="status">
+      <strong>Volumes need attention.</strong> Tell the cluster's administrator.
+      ${volumes.map((volume) => html` <${VolumeLink} name=${volume.name} /> <${VolumeHealth} volume=${volume} />`)}
+    </p>`;
+}
+
 function decoded(text) {
   try {
     return decodeURIComponent(text);
@@ -98,7 +108,7 @@ function Frame({ token, hash, logOut }) {
       </aside>
       <main ref=${main} tabindex="-1">
         <${Trouble} />
-        ${!token.prefix && current !== "overview" && html`<${CriticalWarnings} />`}
+        ${token.prefix ? html`<${CriticalVolumes} />` : current !== "overview" && html`<${CriticalWarnings} />`}
         ${page}
       </main>
       <${Dialogs} />

@@ -103,6 +103,8 @@ export const VolumeHealth = ({ volume: { health, loss } }) => html`
   ${health ? html`<${Badge} tone=${HEALTH_TONES[health]}>${health.replace("_", " ")}<//>` : none}
   ${loss && html` <${Badge} tone="bad">${loss === "lost" ? "data lost" : "data perhaps lost"}<//>`}`;
 
+export const isEndangered = ({ health, loss }) => loss || HEALTH_TONES[health] === "bad";
+
 export const isCritical = (warning) => warning.severity === "critical";
 
 export const none = html`<span class="muted">–</span>`;

@@ -94,6 +94,7 @@ impl Parts {
         ));
 
         let links = Arc::new(Links {
+            refusals: Default::default(),
             registry: Arc::clone(&registry),
             aliases: Aliases::at(config.alias_file()),
             metrics: counts,
@@ -165,9 +166,11 @@ impl Parts {
         let mut at_socket = guard.clone();
         if let Some(client) = registry.engines().cluster_client() {
             let mds = client.metadata_leader();
-            servers.spawn(
-                gone.clone().run_until_cancelled_owned(wait_report::report(id.clone(), client)),
-            );
+            servers.spawn(gone.clone().run_until_cancelled_owned(wait_report::report(
+                id.clone(),
+                client,
+                Arc::clone(&shared),
+            )));
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());

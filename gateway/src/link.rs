@@ -16,6 +16,7 @@ mod hello;
 mod lent_file;
 pub(crate) mod listener;
 pub(crate) mod memory_regions;
+mod refusals;
 pub(crate) mod ring;
 mod socket_transport;
 #[cfg(test)]
@@ -55,6 +56,7 @@ pub(crate) struct Links {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) buffers: BufferPool,
     pub(crate) loops: EventLoops,
+    pub(crate) refusals: refusals::Refusals,
     /// How long a link waits for its running requests when the gateway ends or closes the volume.
     pub(crate) drain_limit: Duration,
 }

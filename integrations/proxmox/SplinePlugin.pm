@@ -355,7 +355,7 @@ sub volume_qemu_snapshot_method (@) { return 'storage' }
 
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapshot, @) {
     my $name = content($scfg, $storeid, $volname, $snapshot);
-    die "an older snapshot has this name, choose another or run spline snapshot rm $name\n"
+    die "an older snapshot has this name, choose another or rename it: snapshot=$name\n"
         if spline($scfg, ['snapshot', 'create', $name])->{existed};
     return;
 }

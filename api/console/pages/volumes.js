@@ -31,7 +31,7 @@ export function Volumes() {
     [sorter("Stored", "stored"), (row) => bytes(row.bytes_stored), "number"],
     ["Snapshots", (row) => (row.snapshots ? count(row.snapshots) : none), "number"],
     ["Pool", (row) => row.pool],
-    ["Health", (row) => html`<${VolumeHealth} volume=${row} />`],
+    [sorter("Health", "health"), (row) => html`<${VolumeHealth} volume=${row} />`],
     ["Open on", (row) => html`<${Holder} session=${row.session} />`],
     ["Labels", (row) => html`<${Labels} labels=${row.labels} />`],
     [sorter("Created", "created"), (row) => html`<${Ago} ms=${row.created_unix_ms} />`, "number"],

@@ -33,7 +33,8 @@ struct NewPool {
     /// The class of its disks.
     #[schema(example = "nvme")]
     class: String,
-    /// By default as many as the pool `default` has.
+    /// By default as many as the pool `default` has. Do not use 2: a quorum then needs both, so
+    /// guests wait while either disk is away, and its loss needs a salvage.
     #[schema(minimum = 1, maximum = 7)]
     replicas: Option<u32>,
 }

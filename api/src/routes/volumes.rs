@@ -35,7 +35,8 @@ struct VolumeFilter {
     pool: Option<String>,
     /// `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`, separated by commas. All must hold.
     label: Option<String>,
-    /// `size`, `stored` or `created`, the highest first. By default they are sorted by name.
+    /// `size`, `stored`, `created` or `health`, the highest or worst first. By default they are
+    /// sorted by name.
     order: Option<String>,
 }
 

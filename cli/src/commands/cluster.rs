@@ -4,7 +4,6 @@
 
 pub(crate) mod close_open;
 pub(crate) mod disks;
-pub(crate) mod quorum_guard;
 mod salvage;
 mod scrub;
 mod settings;
@@ -44,8 +43,8 @@ pub(crate) async fn run(
     }
 }
 
-async fn lose(id: u32, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let copysets = mds_connection::connect(mds, output).await?.lose_chunkserver(id).await?;
+async fn lose(id: u32, force: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let copysets = mds_connection::connect(mds, output).await?.lose_chunkserver(id, force).await?;
     let answer = serde_json::json!({ "lost": id, "copysets": copysets });
     output.print(&answer, |_| {
         format!("chunkserver {id} is given up; copysets that lack a replica now: {copysets}\n")

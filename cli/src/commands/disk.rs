@@ -3,9 +3,9 @@
 //! Called by `main`. What the cluster does with a disk's replicas is in `spline cluster`.
 
 mod add;
+mod former_use;
 mod list;
 mod remove;
-mod stores;
 
 use crate::flags::Global;
 use crate::ui::output::Output;

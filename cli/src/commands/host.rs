@@ -75,15 +75,16 @@ pub(crate) enum HostCommand {
     Rm {
         /// The host, as `host ls` shows it
         name: String,
-        /// Do it even if a metadata server of the cluster runs there
+        /// Do it even if a metadata server of the cluster runs there; with --lost, even if copysets
+        /// lose their quorum
         #[arg(long)]
         force: bool,
         /// The host is gone for good: also remove its metadata server, and rebuild the replicas of
         /// its disks elsewhere. Refused while it is heard
-        #[arg(long, conflicts_with = "force")]
+        #[arg(long)]
         lost: bool,
         /// Show the steps of --lost, but change nothing
-        #[arg(long, requires = "lost", conflicts_with = "force")]
+        #[arg(long, requires = "lost")]
         dry_run: bool,
     },
     /// Have hosts replace their keys now, as they do each month
@@ -151,8 +152,8 @@ pub(crate) async fn run(
             output.print(&invited, |all| invitation::describe(all))
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
-        HostCommand::Rm { name, lost: true, dry_run, .. } => {
-            loss::run(&client, &name, DryRun { dry_run }, output).await
+        HostCommand::Rm { name, lost: true, force, dry_run } => {
+            loss::run(&client, &name, force, DryRun { dry_run }, output).await
         }
         HostCommand::Rm { name, force, .. } => {
             let describe = |RemovedHost { removed, chunkservers }: &RemovedHost| {

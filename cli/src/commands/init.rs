@@ -125,8 +125,8 @@ fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<MdsConfig
         ensure!(
             !has_metadata && disks::all()?.is_empty(),
             "this host has the metadata or the disks of a cluster, so no second one is founded; \
-             to give that cluster up, stop its servers, empty {}, and delete the files in \
-             /etc/spline/chunkserver",
+             only if none of that cluster's volumes is needed: stop its servers, and move {} and \
+             the files in /etc/spline/chunkserver elsewhere",
             config.found.data_dir.display()
         );
     }

@@ -120,8 +120,8 @@ async fn join_and_start(
     ensure!(
         is_member || (!config.has_metadata() && disks::all()?.is_empty()),
         "this host has metadata or disks, which may be those of another cluster. If they are this \
-         one's, join without --start first. To give them up, stop their servers, empty {}, and \
-         delete the files in /etc/spline/chunkserver",
+         one's, join without --start first. Only if none of their volumes is needed: stop their \
+         servers, and move {} and the files in /etc/spline/chunkserver elsewhere",
         config.found.data_dir.display()
     );
     let written = config.address()?;

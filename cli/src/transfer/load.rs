@@ -130,7 +130,7 @@ async fn exists(
         ensure!(
             named.into_iter().flatten().all(|it| it.as_str() != kept),
             Refusal::Differs(format!(
-                "{kept} belongs to a deleted volume; rename or delete it, or load into a new \
+                "{kept} belongs to a deleted volume; rename it, or load into a new \
                  volume"
             ))
         );
@@ -281,7 +281,7 @@ fn volume_size(image_bytes: u64, block_size: BlockSize) -> ByteSize {
 
 fn differs(name: &VolumeName) -> Refusal {
     Refusal::Differs(format!(
-        "{name} exists, and is not what this would make; rename or delete it, or load into a new \
+        "{name} exists, and is not what this would make; rename it, or load into a new \
          volume"
     ))
 }

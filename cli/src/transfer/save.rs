@@ -121,7 +121,8 @@ fn ensure_name_fits(args: &Save, kind: Kind, output: Output) -> Result<(), Wrong
     };
 
     let why = format!("the name is that of {what}, but the format is {format}");
-    let remedy = command
+    // A shell would empty a file that exists before the volume has been read.
+    let remedy = (command.filter(|_| !path.exists()))
         .map_or_else(|| "choose another name".into(), |command| format!("run instead: {command}"));
     if args.format.is_none() && kind == Kind::File {
         return Err(WrongUsage(format!(

@@ -105,6 +105,8 @@ pub struct Chunkserver {
     /// Its replicas are known to have all changes of closed volumes, so a salvage from them would
     /// find those intact.
     pub has_closed_volumes: bool,
+    /// A salvage has banned it, so its data is never used again.
+    pub banned: bool,
     /// Set while it is drained, and when it is empty.
     pub drain: Option<PendingCopies>,
     /// The rest of its maintenance, milliseconds; 0 if it has none.
@@ -134,8 +136,9 @@ pub struct Copyset {
 
 impl MdsClient {
     /// Removes a chunkserver whose disk is lost. Returns in how many copysets it had a replica.
-    pub async fn lose_chunkserver(&self, id: u32) -> Result<u32> {
-        let request = pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true };
+    /// Needs `force` if a copyset with data has no quorum without it.
+    pub async fn lose_chunkserver(&self, id: u32, force: bool) -> Result<u32> {
+        let request = pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true, force };
         let reply = self
             .change(request, |to, request| async { ClusterClient::new(to).remove(request).await })
             .await?;
@@ -196,6 +199,7 @@ fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
         newest_level: pb.newest_level,
         lagging: pb.lagging,
         has_closed_volumes: pb.has_closed_volumes,
+        banned: pb.banned,
         drain: pb.drain.map(left),
         maintenance_left_ms: pb.maintenance_left_ms,
         version: pb.version,

@@ -18,7 +18,10 @@ pub enum DiskAction {
     /// Forget them.
     Forget,
     /// Give their data up.
-    Lose,
+    Lose {
+        /// Also if a copyset with data has no quorum without them.
+        force: bool,
+    },
     /// Let them be away for so many seconds.
     Maintain(u32),
 }
@@ -82,14 +85,16 @@ impl MdsClient {
 
     /// Applies an action to the chunkservers that `what` names.
     pub async fn mark_disks(&self, action: DiskAction, what: &str) -> Result<Disks> {
-        let reply =
-            self.change(pb::DisksRequest { what: what.into() }, |channel, request| async move {
+        let force = matches!(action, DiskAction::Lose { force: true });
+        let reply = self.change(
+            pb::DisksRequest { what: what.into(), force },
+            |channel, request| async move {
                 let mut client = DisksClient::new(channel);
                 match action {
                     DiskAction::Drain => client.drain(request).await,
                     DiskAction::Keep => client.keep(request).await,
                     DiskAction::Forget => client.forget(request).await,
-                    DiskAction::Lose => client.lose(request).await,
+                    DiskAction::Lose { .. } => client.lose(request).await,
                     DiskAction::Maintain(seconds) => {
                         client
                             .maintain(request.map(|asked| pb::MaintainDisksRequest {
@@ -99,7 +104,8 @@ impl MdsClient {
                             .await
                     }
                 }
-            });
+            },
+        );
         reply.await.map(disks)
     }
 

@@ -29,7 +29,7 @@ pub enum Error {
         address: String,
     },
     /// No leader answers now. The call may be repeated.
-    #[error("metadata server can not answer now: {0}")]
+    #[error("metadata server can not answer now; if that lasts, see spline mds status: {0}")]
     Unavailable(String),
     /// The answer was lost, so the change may have been made.
     #[error(

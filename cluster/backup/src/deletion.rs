@@ -55,7 +55,8 @@ async fn delete_unmarked(folder: FamilyFolder, id: BackupId) -> Result<()> {
     {
         return Err(Error::Full(format!(
             "the store is full, and nothing can be freed while another backup of this volume is \
-             archived; delete that one first: store={} backup={id}",
+             archived; make that one readable with the provider's tools, or make room in the \
+             store: store={} backup={id}",
             folder.store.name
         )));
     }

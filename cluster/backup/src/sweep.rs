@@ -208,8 +208,8 @@ async fn ensure_needs_known(
     let store = &folder.store.name;
     if let Some(key) = needed.unreadable.intersection(&damage.objects).next() {
         return Err(Error::Damaged(format!(
-            "a list can not be read, so nothing is swept; delete the backups that `spline backup \
-             ls` shows as damaged: store={store} key={}",
+            "a list can not be read, so nothing is swept; restore what you need of the backups \
+             that `spline backup ls` shows as damaged, then delete them: store={store} key={}",
             folder.path(key)
         )));
     }

@@ -146,15 +146,19 @@ impl DataDir {
                 None => part.is_dir() || !has_served,
             };
 
+            let (id, own) = (self.identity.chunkserver_id, &self.identity.store_uuid);
+            anyhow::ensure!(
+                is_ours || found.is_none(),
+                "a part of the data directory is another store's; mount the right disk there, and \
+                 erase nothing: path={} store={own}",
+                part.display()
+            );
             anyhow::ensure!(
                 is_ours,
-                "a part of the data directory is {}; is its disk mounted? If it is lost for good, \
-                 empty data_dir, start again, and run spline cluster rm {} --lost: path={} \
-                 store={}",
-                if found.is_some() { "another store's" } else { "missing" },
-                self.identity.chunkserver_id,
-                part.display(),
-                self.identity.store_uuid
+                "a part of the data directory is missing; is its disk mounted? If it is lost for \
+                 good, run spline cluster rm {id} --lost, move the content of data_dir away until \
+                 the cluster is healthy, and start again: path={} store={own}",
+                part.display()
             );
         }
         Ok(())

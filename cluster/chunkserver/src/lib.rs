@@ -323,7 +323,8 @@ async fn open_log(
             tracing::error!(
                 %error,
                 %to,
-                "log is damaged: data was set aside, replicas will be copied from peers"
+                "log is damaged: data was set aside, replicas will be copied from peers; keep that \
+                 data until the cluster is healthy"
             );
         }
         Err(error) => return Err(error).context("could not open the log"),

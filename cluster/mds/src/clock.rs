@@ -16,7 +16,11 @@ pub(crate) fn unix_ms() -> u64 {
 
 /// The wall clock, checked against the machine's uptime, for what a date ends for good.
 #[derive(Debug)]
-pub(crate) struct CheckedClock(Mutex<Reference>);
+pub(crate) struct CheckedClock {
+    reference: Mutex<Reference>,
+    /// The uptime when this server started.
+    started: Duration,
+}
 
 /// The time, in milliseconds since 1970. After a jump it is unknown which side of the jump is
 /// right.
@@ -26,6 +30,8 @@ pub(crate) struct Reading {
     pub earliest_ms: u64,
     /// For the time from which something is kept.
     pub latest_ms: u64,
+    /// As if there were no jump. For the end of a new token, which must be neither early nor late.
+    pub steady_ms: u64,
     /// How long the jump is still doubted; `None` without a jump.
     pub doubted_for: Option<Duration>,
 }
@@ -48,12 +54,22 @@ struct Reference {
 impl CheckedClock {
     /// Trusts the present time.
     pub(crate) fn start() -> Self {
-        Self(Mutex::new(Reference { trusted: Sample::now(), jumped_at: None }))
+        let trusted = Sample::now();
+        Self {
+            reference: Mutex::new(Reference { trusted, jumped_at: None }),
+            started: trusted.uptime,
+        }
     }
 
     /// The time now.
     pub(crate) fn read(&self) -> Reading {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).read(Sample::now())
+        self.reference.lock().unwrap_or_else(PoisonError::into_inner).read(Sample::now())
+    }
+
+    /// Whether this server has itself seen so much time pass, or a day. A clock that was wrong at
+    /// its start can not be told from a long outage.
+    pub(crate) fn has_watched(&self, time: Duration) -> bool {
+        Sample::now().uptime.saturating_sub(self.started) >= time.min(DOUBT_TIME)
     }
 }
 
@@ -76,13 +92,15 @@ impl Reference {
                 return Reading {
                     earliest_ms: now.unix_ms.min(expected_ms),
                     latest_ms: now.unix_ms.max(expected_ms),
+                    steady_ms: expected_ms,
                     doubted_for: Some(ends - now.uptime),
                 };
             }
         }
 
         *self = Self { trusted: now, jumped_at: None };
-        Reading { earliest_ms: now.unix_ms, latest_ms: now.unix_ms, doubted_for: None }
+        let now_ms = now.unix_ms;
+        Reading { earliest_ms: now_ms, latest_ms: now_ms, steady_ms: now_ms, doubted_for: None }
     }
 }
 

@@ -31,7 +31,7 @@ mod rebuild;
 pub(crate) mod removal_safety;
 mod replica_balance;
 mod replica_count;
-mod round;
+pub(crate) mod round;
 pub(crate) mod salvage_plan;
 pub(crate) mod salvage_verdicts;
 pub(crate) mod segment_allocation;

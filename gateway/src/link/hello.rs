@@ -21,7 +21,7 @@ use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tracing::warn;
@@ -123,11 +123,20 @@ pub(super) async fn greet(
         Err(refused) => {
             links.metrics.opens_refused.inc();
             warn!(volume = %hello.volume, reason = %refused.text, "hello is refused");
+            let tries_again = match refused.refusal {
+                Refusal::Unavailable => true,
+                Refusal::Held | Refusal::Replaced => false,
+                _ => matches!(hello.mode, Mode::Resume { .. }),
+            };
+            if tries_again {
+                links.refusals.refused(&hello.volume, &refused.text, Instant::now());
+            }
             send(stream, &Welcome::Refused(refused)).await;
             return None;
         }
     };
 
+    links.refusals.accepted(&hello.volume, Instant::now());
     let mut accepted = accepted(&membership, version, hello.read_only, lent.is_some());
     if let Some(alias) = alias {
         alias.translate(&mut accepted);

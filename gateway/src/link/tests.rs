@@ -465,6 +465,7 @@ impl Bench {
             Arc::new(Registry::new(opener, limits, Arc::clone(&metrics), leaving.clone()));
         let drain_limit = Duration::from_millis(200);
         let links = Arc::new(Links {
+            refusals: Default::default(),
             aliases: Default::default(),
             registry,
             metrics,

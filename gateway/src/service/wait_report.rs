@@ -3,10 +3,12 @@
 //!
 //! Started by the gateway. A gateway that has nothing to tell makes no call.
 
+use crate::link::Links;
 use spline_client::{ClusterClient, VolumeWait};
 use spline_rpc::activity_reporter::{WAIT_MIN, report_waits};
 use spline_rpc::mds as pb;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// How often the gateway looks, and reports if there is something.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -14,7 +16,7 @@ const PERIOD: Duration = Duration::from_millis(500);
 const NAMED_MAX: usize = 512;
 
 /// Reports for as long as it is polled.
-pub(crate) async fn report(gateway: String, client: ClusterClient) {
+pub(crate) async fn report(gateway: String, client: ClusterClient, links: Arc<Links>) {
     let mut is_listed = false;
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -27,13 +29,29 @@ pub(crate) async fn report(gateway: String, client: ClusterClient) {
             gateway: gateway.clone(),
             waits: waits.take(NAMED_MAX).map(wait).collect(),
             relayed: relayed.take(NAMED_MAX).collect(),
+            refused: refused(&links, Instant::now()),
         };
 
-        let has_any = !report.waits.is_empty() || !report.relayed.is_empty();
+        let has_any =
+            !(report.waits.is_empty() && report.relayed.is_empty() && report.refused.is_empty());
         if std::mem::replace(&mut is_listed, has_any) || has_any {
             report_waits(&client.metadata_leader(), client.cluster_id().as_ref(), report).await;
         }
     }
+}
+
+fn refused(links: &Links, now: Instant) -> Vec<pb::RefusedVolume> {
+    let mut all = links.refusals.all(now);
+    all.retain(|name, it| {
+        it.last >= it.since + WAIT_MIN && links.registry.engines().is_of_cluster(name)
+    });
+
+    let told = all.into_iter().map(|(name, it)| pb::RefusedVolume {
+        name: name.to_string(),
+        waiting_ms: (now - it.since).as_millis() as u64,
+        reason: it.reason,
+    });
+    told.collect()
 }
 
 fn wait(VolumeWait { volume, time, copyset, silent }: VolumeWait) -> pb::VolumeWait {

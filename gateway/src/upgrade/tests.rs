@@ -204,6 +204,7 @@ impl Side {
             CancellationToken::new(),
         ));
         let links = Arc::new(Links {
+            refusals: Default::default(),
             aliases: Default::default(),
             loops: Default::default(),
             registry: Arc::clone(&registry),

@@ -36,8 +36,9 @@ pub enum KeyError {
     #[error("the wrapping key can not be read, {why}: key={name} path={path}")]
     Unreadable { name: KeyName, path: PathBuf, why: String },
     #[error(
-        "this host has another wrapping key of that name, replace it by the right one: \
-         key={name} id={found} needed={needed}"
+        "this host has another wrapping key of that name; keep a copy of it, because other volumes \
+         or backups may need it, then put the right one there: key={name} id={found} \
+         needed={needed}"
     )]
     Wrong { name: KeyName, found: KeyId, needed: KeyId },
     #[error("the volume's wrapped key is damaged, restore a backup: key={name}")]

@@ -3,7 +3,6 @@
 //! Called by [`super::run`]. The cluster does the work; these commands ask for it and watch. Must
 //! not know generated types.
 
-use super::quorum_guard;
 use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, table};
@@ -105,23 +104,11 @@ pub(crate) enum Command {
 /// # Errors
 /// The metadata server's refusal, that it does not answer, or what is left when the wait ends.
 pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
-    if let Command::Rm { which, lost: true, force: false } = &command {
-        let client = mds_connection::connect(mds, output).await?;
-        let ids = match which.what.parse() {
-            Ok(id) => vec![id],
-            Err(_) => {
-                let named = client.disks(Some(&which.what), None).await?.chunkservers;
-                named.iter().map(|disk| disk.id).collect()
-            }
-        };
-        quorum_guard::ensure_quorums_stay(&client, &ids).await?;
-    }
-
     // This form has its own call and its own JSON, which all builds know.
-    if let Command::Rm { which, lost: true, .. } = &command
+    if let Command::Rm { which, lost: true, force } = &command
         && let Ok(id) = which.what.parse()
     {
-        return super::lose(id, mds, output).await;
+        return super::lose(id, *force, mds, output).await;
     }
 
     let client = mds_connection::connect(mds, output).await?;
@@ -143,9 +130,9 @@ pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> any
         Command::Keep(which) => {
             (client.mark_disks(DiskAction::Keep, &which.what).await?, "in normal use".into())
         }
-        Command::Rm { which, lost: true, .. } => (
-            mark_when_known(&client, DiskAction::Lose, &which.what).await?,
-            "given up; the replicas are rebuilt elsewhere".into(),
+        Command::Rm { which, lost: true, force } => (
+            mark_when_known(&client, DiskAction::Lose { force }, &which.what).await?,
+            "given up; do not erase these disks until spline status is healthy".into(),
         ),
         Command::Rm { which, lost: false, .. } => {
             let mut disks = mark_when_known(&client, DiskAction::Forget, &which.what).await?;

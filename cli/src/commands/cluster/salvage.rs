@@ -43,9 +43,9 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
     } else {
         table(&["volume", "verdict", "missing"], &[], volumes.iter().map(row))
     };
-    let go_on = if *done { "go on" } else { "would go on" };
+    let restart = if *done { "restart" } else { "would restart" };
     text += &format!(
-        "\ncopysets that {go_on} from their last replica: {}; empty: {empty_copysets}\n",
+        "\ncopysets that {restart} from their last replica: {}; empty: {empty_copysets}\n",
         copysets - empty_copysets
     );
 
@@ -53,7 +53,7 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
     if !done {
         return format!(
             "{text}This is a plan. If one of the disks can be brought back, do that instead: it \
-             loses nothing.\nTo ban them for good and go on: spline cluster salvage{ids} --yes"
+             loses nothing.\nTo ban them for good, and salvage: spline cluster salvage{ids} --yes"
         );
     }
     if volumes.iter().any(|volume| volume.verdict != "intact") {

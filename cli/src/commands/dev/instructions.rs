@@ -96,7 +96,7 @@ pub(crate) fn human(facts: &ConnectionInfo) -> String {
         "\
 ready after {seconds:.1} s: volume {volume}, three replicas, data and logs in {dir}
 
-Paste into another terminal:
+Paste into another terminal (nbdcopy, qemu-img and fio overwrite the volume):
 
   nbdinfo '{uri}'
   nbdcopy --progress IMAGE '{uri}'

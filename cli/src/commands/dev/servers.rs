@@ -190,7 +190,7 @@ async fn give_up_lost(mds: SocketAddr, address: SocketAddr) {
             server.address == address.to_string() && server.state != "up"
         };
         match mds.status().await?.chunkservers.into_iter().find(is_lost) {
-            Some(lost) => mds.lose_chunkserver(lost.id).await.map(drop),
+            Some(lost) => mds.lose_chunkserver(lost.id, true).await.map(drop),
             None => Ok(()),
         }
     };

@@ -3,8 +3,7 @@
 //! The mount unit is written first, with the UUID that the file system will get. So a repeated
 //! command knows its own file system, and never formats it again.
 
-use super::stores::{SHARES_MAX, Stores};
-use crate::commands::cluster::quorum_guard;
+use super::former_use::{FormerUse, SHARES_MAX};
 use crate::config_file::setting;
 use crate::flags::{Global, size};
 use crate::mds_connection;
@@ -19,6 +18,9 @@ use crate::ui::output::{Output, WrongUsage, list};
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
+use spline_admin::MdsClient;
+use spline_admin::cluster::ClusterStatus;
+use spline_admin::volumes::Filter;
 use spline_chunkserver::Config;
 use spline_process::config::{self, path};
 use spline_trust::{HostDir, Role};
@@ -31,6 +33,8 @@ use std::path::{Path, PathBuf};
 
 /// The ports of a host's chunkservers.
 const PORTS: Range<u16> = 6800..7056;
+/// Most volumes in a message.
+const NAMED_MAX: usize = 10;
 /// Less would hardly hold a chunkserver's log.
 const SIZE_MIN: ByteSize = ByteSize(1 << 30);
 /// What a chunkserver's log and reserve take beyond a sixteenth of its disk, and that part's limit.
@@ -83,7 +87,7 @@ struct Medium {
     /// A device that is to be formatted.
     blank: Option<BlockDevice>,
     /// What chunkservers have left on it.
-    stores: Stores,
+    former_use: FormerUse,
 }
 
 impl Medium {
@@ -96,11 +100,12 @@ impl Medium {
     }
 
     /// Only devices are erased.
-    fn ensure_no_stores_stay(&self, path: &Path) -> anyhow::Result<()> {
+    fn ensure_no_data_stays(&self, path: &Path, status: &ClusterStatus) -> anyhow::Result<()> {
         ensure!(
-            self.blank.is_some() || self.stores.count().is_none(),
-            "the directory is not empty: it has a chunkserver that runs, was removed, or belongs \
-             to another cluster; name a new directory: path={path:?}"
+            self.blank.is_some() || self.former_use.count().is_none(),
+            "the directory is not empty, and {}; for a new chunkserver, name a new directory: \
+             path={path:?}",
+            self.former_use.why_not_returning(status)
         );
         Ok(())
     }
@@ -126,8 +131,10 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
     // A new chunkserver can not start without the metadata servers.
     let client = mds_connection::connect_as(global, output).await?;
     let status = client.status().await?;
-    let returning = if args.wipe { Vec::new() } else { medium.stores.absent(&status) };
-    if !returning.is_empty() {
+    let returning = if args.wipe { Vec::new() } else { medium.former_use.returning(&status) };
+    let has_data =
+        !returning.is_empty() || (!args.wipe && medium.former_use.is_newer_than_backup(&status));
+    if has_data {
         medium.keep_data();
     }
 
@@ -135,15 +142,15 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
     let is_same =
         |disk: &&LocalDisk| disk.mount.as_ref().is_some_and(|it| it.source == medium.source);
     let disk = all.iter().find(is_same).unwrap_or(&unused);
-    if disk.mount.is_none() && returning.is_empty() {
-        medium.ensure_no_stores_stay(&args.path)?;
+    if disk.mount.is_none() && !has_data {
+        medium.ensure_no_data_stays(&args.path, &status)?;
     }
     if let Some(server) = returning.first().filter(|_| disk.chunkservers.is_empty()) {
         // Another class would take its replicas out of their pool.
         args.class = args.class.or(DiskClass::of_disk(&server.class).ok());
     }
 
-    let shared = medium.stores.count().filter(|_| !returning.is_empty());
+    let shared = medium.former_use.count().filter(|_| has_data);
     let had = disk.mount.as_ref().map(|mount| mount.chunkservers).or(shared);
     let chunkservers = args.chunkservers.or(had).unwrap_or(1);
     ensure!(
@@ -155,11 +162,10 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
     let files = files_of(disk, chunkservers, &args, medium.size, free_addresses(ip, &all))?;
 
     if let Some(device) = &medium.blank {
-        if !args.force {
-            let ids = Vec::from_iter(medium.stores.absent(&status).iter().map(|it| it.id));
-            quorum_guard::ensure_unneeded(&client, &status, &ids).await?;
+        if args.wipe && !args.force {
+            ensure_unneeded(&medium.former_use, &client, &status).await?;
         }
-        confirm_wipe(device, &args)?;
+        ensure_may_erase(device, &medium.former_use, &args, &status)?;
     }
     if medium.blank.is_none() && FileSystem::of(&args.path).await?.always_copies() {
         output.warn(&format!("the directory is on ZFS: {OVERWRITES_TAKE_SPACE}"));
@@ -183,7 +189,7 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
         steps.enable_and_start(unit).await?;
     }
 
-    let data = if returning.is_empty() { "" } else { ", with its data" };
+    let data = if has_data { ", with its data" } else { "" };
     let text =
         format!("{} is in use as {}{data}: {}", args.path.display(), disk.name, list(&units));
     steps.finish(json!({ "disk": disk.name, "units": units }), &text)
@@ -218,8 +224,13 @@ async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Resul
             // A copy of a disk has its UUID too.
             let is_mounted = program::is_active(&MountUnit::name(&disk.name)).await?;
             if !is_mounted || FileSystem::of(&disk.mount_point()).await?.number == device.number {
-                let (source, stores) = (source.clone(), Stores::default());
-                return Ok(Medium { source, size: device.size, blank: None, stores });
+                // A purge of the package leaves the mount unit, and deletes the configs.
+                let former_use = match disk.chunkservers.len() {
+                    0 => FormerUse::of_device(&device).await?,
+                    _ => FormerUse::default(),
+                };
+                let source = source.clone();
+                return Ok(Medium { source, size: device.size, blank: None, former_use });
             }
         } else if *path == device.path
             && disk.chunkservers.is_empty()
@@ -232,8 +243,8 @@ async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Resul
     device.ensure_formattable().await?;
     let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?.trim().to_owned();
     let source = begun.unwrap_or(Source::Device { uuid, path: device.path.clone() });
-    let stores = Stores::on_device(&device).await?;
-    Ok(Medium { source, size: device.size, blank: Some(device), stores })
+    let former_use = FormerUse::of_device(&device).await?;
+    Ok(Medium { source, size: device.size, blank: Some(device), former_use })
 }
 
 async fn inspect_directory(
@@ -252,13 +263,13 @@ async fn inspect_directory(
             .as_ref()
             .is_some_and(|it| disk.chunkservers.len() == usize::from(it.chunkservers))
     });
-    let stores = Stores::in_directory(Path::new(path)).await?;
-    let has_data = stores.count().is_some();
+    let former_use = FormerUse::of_directory(Path::new(path)).await?;
+    let has_data = former_use.count().is_some();
     let size = ByteSize(
         if has_started || has_data { space.f_blocks } else { space.f_bavail } * space.f_frsize,
     );
     if known.is_some() {
-        return Ok(Medium { source, size, blank: None, stores });
+        return Ok(Medium { source, size, blank: None, former_use });
     }
 
     ensure!(
@@ -287,20 +298,47 @@ async fn inspect_directory(
     if let Some(disk) = all.iter().find(is_in_use) {
         bail!("the directory belongs to the disk {}, see spline disk ls: path={path}", disk.name);
     }
-    Ok(Medium { source, size, blank: None, stores })
+    Ok(Medium { source, size, blank: None, former_use })
+}
+
+/// Refuses to erase a disk that a quorum needs, and names the volumes that wait.
+async fn ensure_unneeded(
+    former_use: &FormerUse,
+    client: &MdsClient,
+    status: &ClusterStatus,
+) -> anyhow::Result<()> {
+    let Some(objection) = former_use.objection(status) else { return Ok(()) };
+
+    let mut volumes = client.list(&Filter::default()).await?;
+    volumes.retain(|volume| volume.health != "healthy");
+    volumes.sort_by_key(|volume| volume.health != "unavailable");
+    let mut names = Vec::from_iter(volumes.iter().take(NAMED_MAX).map(|it| it.name.to_string()));
+    names
+        .extend((volumes.len() > NAMED_MAX).then(|| format!("{} more", volumes.len() - NAMED_MAX)));
+    bail!("{objection}; --force erases it even so: volumes={}", list(&names))
 }
 
 /// Has the user name a device again, if something is on it.
-fn confirm_wipe(device: &BlockDevice, args: &AddFlags) -> anyhow::Result<()> {
+fn ensure_may_erase(
+    device: &BlockDevice,
+    former_use: &FormerUse,
+    args: &AddFlags,
+    status: &ClusterStatus,
+) -> anyhow::Result<()> {
     let (contents, given) = (device.contents().join(", "), args.path.to_string_lossy());
     if contents.is_empty() {
         return Ok(());
     }
-    ensure!(
-        args.wipe,
-        "the device is not empty, and is no disk that this cluster misses; check its name, or add \
-         --wipe to erase it: device={given} found={contents}"
-    );
+    if !args.wipe {
+        let remedy = match former_use.objection(status) {
+            Some(_) => "do not erase it while copysets have no quorum",
+            None => "check its name; --wipe erases it",
+        };
+        bail!(
+            "the device is not empty, and {}; {remedy}: device={given} found={contents}",
+            former_use.why_not_returning(status)
+        );
+    }
 
     let answer = match &args.confirm {
         Some(answer) => answer.clone(),

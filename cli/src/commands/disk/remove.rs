@@ -4,7 +4,6 @@
 //! up. Its config stays until the cluster's part is done, so that the command can be repeated.
 
 use crate::commands::cluster::disks::{drained, look_when_known, mark_when_known};
-use crate::commands::cluster::quorum_guard;
 use crate::flags::{Global, value};
 use crate::mds_connection;
 use crate::setup::block_device::BlockDevice;
@@ -46,11 +45,8 @@ pub(super) async fn run(args: RemoveFlags, global: &Global, output: Output) -> a
     let servers = registered(&client, &disk, global).await?;
     let ids = Vec::from_iter(servers.iter().map(|server| server.id));
 
-    if args.lost && !args.force {
-        quorum_guard::ensure_quorums_stay(&client, &ids).await?;
-    }
     if args.lost {
-        give_up(&client, &servers, &mut steps).await?;
+        give_up(&client, &servers, args.force, &mut steps).await?;
     } else {
         drain(&client, &servers, args.wait, &mut steps, output).await?;
     }
@@ -79,7 +75,9 @@ pub(super) async fn run(args: RemoveFlags, global: &Global, output: Output) -> a
 
     let mut text = format!("{} is removed; its files are not erased\n", disk.name);
     for Disk { id, .. } in missed {
-        text += &format!("when its replicas are rebuilt, run: spline cluster rm {id}\n");
+        text += &format!(
+            "keep them until its replicas are rebuilt; then run: spline cluster rm {id}\n"
+        );
     }
     steps.finish(json!({ "removed": disk.name, "chunkservers": ids }), &text)
 }
@@ -150,14 +148,20 @@ async fn registered(
     Ok(found)
 }
 
-async fn give_up(client: &MdsClient, servers: &[Disk], steps: &mut Steps) -> anyhow::Result<()> {
+async fn give_up(
+    client: &MdsClient,
+    servers: &[Disk],
+    force: bool,
+    steps: &mut Steps,
+) -> anyhow::Result<()> {
     if let Some(Disk { id, .. }) = servers.iter().find(|server| server.state == "up") {
         anyhow::bail!(
             "chunkserver {id} is up, so its disk is not lost; leave --lost out to drain it"
         );
     }
     for Disk { id, .. } in servers.iter().filter(|server| server.state != "gone") {
-        let lose = async { mark_when_known(client, DiskAction::Lose, &id.to_string()).await };
+        let lose =
+            async { mark_when_known(client, DiskAction::Lose { force }, &id.to_string()).await };
         steps.take(format!("give up chunkserver {id}"), lose).await?;
     }
     Ok(())

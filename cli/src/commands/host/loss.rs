@@ -1,4 +1,4 @@
-//! `spline host rm --lost`: removes a host's metadata server, gives up its disks, and revokes it.
+//! `spline host rm --lost`: gives up a host's disks, removes its metadata server, and revokes it.
 //!
 //! Repeated after the rebuild, it takes the disks off the list.
 
@@ -10,6 +10,7 @@ use crate::ui::output::{Output, list};
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_admin::MdsClient;
+use spline_admin::cluster::Copyset;
 use spline_admin::disks::DiskAction;
 use spline_admin::hosts::Host;
 use spline_admin::metadata_servers::Member;
@@ -24,6 +25,7 @@ const REPORT_WAIT: Duration = Duration::from_secs(5);
 pub(super) async fn run(
     client: &MdsClient,
     name: &str,
+    force: bool,
     dry_run: DryRun,
     output: Output,
 ) -> anyhow::Result<()> {
@@ -33,7 +35,7 @@ pub(super) async fn run(
         (host, others) = find(client, name).await?;
     }
     let (name, what) = (&host.name, format!("host={}", host.name));
-    let disks = if_found(look_when_known(client, DiskAction::Lose, &what).await)?;
+    let disks = if_found(look_when_known(client, DiskAction::Lose { force }, &what).await)?;
     let disks = disks.map(|disks| disks.chunkservers).unwrap_or_default();
 
     // A new host may have taken over the address.
@@ -64,13 +66,14 @@ pub(super) async fn run(
     );
 
     let mut steps = Steps::new(dry_run, output);
-    for Member { id, .. } in &members {
-        steps.take(format!("remove metadata server {id}"), mds::remove(client, *id)).await?;
-    }
+    // First, so that nothing is changed if a quorum needs the disks.
     let ids = Vec::from_iter(disks.iter().map(|disk| disk.id));
     if disks.iter().any(|disk| disk.state != "gone") {
-        let lose = mark_when_known(client, DiskAction::Lose, &what);
+        let lose = mark_when_known(client, DiskAction::Lose { force }, &what);
         steps.take(format!("give up chunkservers {}", list(&ids)), lose).await?;
+    }
+    for Member { id, .. } in &members {
+        steps.take(format!("remove metadata server {id}"), mds::remove(client, *id)).await?;
     }
     if !is_removed {
         let revoke = async { Ok(client.remove_host(name.clone(), false).await?.unconfirmed) };
@@ -86,10 +89,17 @@ pub(super) async fn run(
     }
 
     let mut text = format!("host {name} is removed\n");
-    if replicas > 0 {
+    let has_no_quorum = |copyset: &Copyset| {
+        copyset.state == "unavailable" && copyset.members.iter().any(|id| ids.contains(id))
+    };
+    if replicas > 0 && client.status().await?.copysets.iter().any(has_no_quorum) {
+        text += "copysets have no quorum, and are not rebuilt; do not erase its disks, and see \
+                 spline status for the next step\n";
+    } else if replicas > 0 {
         text += &format!(
-            "{replicas} replicas are rebuilt on other hosts; if too few are left, run: spline host \
-             add NAME --start\nrepeat this command afterwards, to take its disks off the list\n"
+            "{replicas} replicas are to be rebuilt on other hosts; if too few are left, run: spline \
+             host add NAME --start\ndo not erase its disks until spline status is healthy; then \
+             repeat this command, to take them off the list\n"
         );
     }
     text.extend(client.members().await?.warnings.iter().map(|warning| format!("! {warning}\n")));

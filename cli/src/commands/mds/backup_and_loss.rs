@@ -94,7 +94,8 @@ async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result
     )
 }
 
-const ACCEPTED: &str = "the loss is accepted, volumes open again";
+const ACCEPTED: &str = "the loss is accepted, volumes open again; spline status names the next step if copysets \
+     are unavailable";
 
 fn describe(loss: &Loss) -> String {
     fn list(items: &[impl Display]) -> String {

@@ -153,7 +153,10 @@ async fn cancel(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
     );
 
     output.print(&ended, |_| match state.as_str() {
-        "cancelled" => format!("{ended}; delete {destination}, or repeat the move later"),
+        "cancelled" => format!(
+            "{ended}; repeat the move later. Delete {destination} only if this move has made it, \
+             and no other move has finished since"
+        ),
         _ => ended.to_string(),
     })
 }

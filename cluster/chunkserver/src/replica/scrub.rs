@@ -401,8 +401,8 @@ impl Scrub {
                         %peer,
                         by,
                         "a chunk has other data on another replica, although both match their \
-                         checksums: the replica that differs from all others is wrong, have its \
-                         chunkserver filled again"
+                         checksums: replace no disk before you know which replica is right, which \
+                         may be the one that differs; see Scrub in the manual"
                     );
                 }
                 Err(_) => {

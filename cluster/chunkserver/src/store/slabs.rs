@@ -206,8 +206,8 @@ impl Slabs {
                             tracing::error!(
                                 %error,
                                 to = %aside.display(),
-                                "a slab is damaged and is set aside, delete it when you have \
-                                 examined it"
+                                "a slab is damaged and is set aside, keep it until a scrub finds no \
+                                 damage"
                             );
                             fs::rename(&path, aside)?;
                             continue;

@@ -48,8 +48,8 @@ const CHECKPOINT_LOG_BYTES: u64 = 4 << 20;
 const TIMES: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(500)];
 /// What helps if a part of the directory is missing.
-const REMEDY: &str =
-    "if other metadata servers run, empty data_dir and set join; otherwise run spline-mds restore";
+const REMEDY: &str = "is its disk mounted? If it is lost and spline mds status shows a leader, move data_dir away \
+     and set join; if none leads, keep data_dir and run spline-mds restore";
 
 /// An open data directory.
 pub(crate) struct Directory {

@@ -60,7 +60,7 @@ pub(crate) enum Dismissal {
     /// It has forgotten entries, and perhaps votes.
     #[error(
         "this metadata server runs on an old copy of its data: start it on the newest data, or \
-         empty data_dir, set join, and remove its old id with spline mds rm"
+         move data_dir away, set join, and remove its old id with spline mds rm"
     )]
     OldCopy,
 }

@@ -193,8 +193,8 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     ensure!(
         2 * running.len() <= servers.len() && peer_infos.iter().all(|peer_info| !peer_info.leads),
         "metadata servers of this cluster still answer, and may have a majority: to add this \
-         server to them, empty data_dir and set join; to restore nevertheless, stop them first: \
-         servers={}",
+         server to them, move data_dir away and set join; to restore nevertheless, stop them \
+         first: servers={}",
         Vec::from_iter(running).join(",")
     );
     // A server of an older build has no peer info.

@@ -18,6 +18,8 @@ use tokio::task::{AbortHandle, JoinSet};
 pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(crate::ops::TICK).await;
+        // The doubt after a jump must also pass while this server follows.
+        leaderships.clock.read();
         match leaderships.current().await {
             Ok(leadership) => {
                 leadership.trash.tidy().await;

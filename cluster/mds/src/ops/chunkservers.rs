@@ -7,6 +7,7 @@
 //! types.
 //!
 //! Parts: [`admission`] refuses old and copied directories, [`salvage`] ends the loss of a quorum,
+//! `quorum_guard` keeps operators from causing one by mistake,
 //! [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers
 //! heartbeats, [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all
 //! disks, [`pools`] changes pools, [`status`] makes the status, [`crate::metrics::heartbeats`] has
@@ -17,6 +18,7 @@ pub(crate) mod cluster_level;
 pub(crate) mod disks;
 pub(crate) mod heartbeat_reply;
 pub(crate) mod pools;
+mod quorum_guard;
 pub(crate) mod registration;
 pub(crate) mod salvage;
 mod scheduler_tick;
@@ -345,8 +347,9 @@ impl Cluster {
     /// it had a replica.
     ///
     /// # Errors
-    /// `NotFound`; `Precondition` while it is up, unless its disk hangs.
-    pub(crate) async fn lose(&self, id: ChunkserverId) -> Result<u32, Refusal> {
+    /// `NotFound`; `Precondition` while it is up, unless its disk hangs, and without `force` if
+    /// that ends a quorum.
+    pub(crate) async fn lose(&self, id: ChunkserverId, force: bool) -> Result<u32, Refusal> {
         let look = |state: &MetaState| {
             let is_in = |copyset: &Copyset| copyset.servers().contains(&id);
             let copysets = state.copysets().filter(|(_, copyset)| is_in(copyset)).count() as u32;
@@ -373,6 +376,10 @@ impl Cluster {
             )));
         }
 
+        let _deciding = self.plans.deciding.lock().await;
+        if !force {
+            self.ensure_quorums_stay(&[id])?;
+        }
         if !is_gone {
             self.context.meta_log.propose(Command::LoseChunkserver { chunkserver: id }).await?;
             tracing::warn!(
@@ -380,6 +387,13 @@ impl Cluster {
             );
         }
         Ok(copysets)
+    }
+
+    fn ensure_quorums_stay(&self, lost: &[ChunkserverId]) -> Result<(), Refusal> {
+        self.context.meta_log.peek(|state| {
+            let ended = quorum_guard::EndedQuorums::by(lost, state, &self.context.topology());
+            ended.ensure_unused(state)
+        })
     }
 
     /// Makes all chunkservers check their disks: all data, or only that of a volume. Each reads at
@@ -552,5 +566,6 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
     if !reports.is_empty() {
         commands.push(Command::CopysetsReported { reports });
     }
+    commands.extend(leading.iter().filter_map(|it| salvage::missed_deletions(state, topology, it)));
     commands
 }

@@ -9,7 +9,7 @@
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
 //! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data.
-//! [`volume_health`] judges volumes.
+//! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
 
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
@@ -24,6 +24,7 @@ mod server_warnings;
 mod stall_warnings;
 mod task_warnings;
 pub(crate) mod volume_health;
+pub(crate) mod volumes_at_risk;
 
 use crate::condition::{Condition, Writes};
 use crate::config::Config;
@@ -117,6 +118,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     }
 
     stall_warnings::warn_of_waits(&mut condition, scene);
+    stall_warnings::warn_of_refused(&mut condition, scene);
     copyset_warnings::warn_of_writes(&mut condition, scene, survey);
     loss_warnings::warn_of_lost_quorums(&mut condition, scene, survey);
     loss_warnings::warn_of_losses(&mut condition, scene);

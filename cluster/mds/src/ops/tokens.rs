@@ -2,6 +2,7 @@
 //!
 //! Called by [`crate::service`]. Must never know: generated types.
 
+use crate::clock::Reading;
 use crate::ops::context::Context;
 use crate::ops::quotas::check_prefix;
 use crate::state::command::Command;
@@ -49,8 +50,8 @@ pub(crate) async fn add(
         }
     }
 
-    let created_ms = context.clock.read().earliest_ms;
-    let expires_ms = valid.map(|time| after(created_ms, time));
+    let Reading { earliest_ms: created_ms, steady_ms, .. } = context.clock.read();
+    let expires_ms = valid.map(|time| after(steady_ms, time));
     let token = Token { name, purpose: Purpose::Named, role, prefix, created_ms, expires_ms };
     log(context, TokenCommand::Add(hash, token.clone())).await.map(|()| token)
 }

@@ -15,7 +15,7 @@ use crate::state::trash::not_in_trash;
 use crate::storage::audited_call;
 use spline_types::{VolumeId, VolumeName};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
 /// Most volumes of a page or a command.
@@ -131,7 +131,11 @@ impl Trash {
     async fn expire(&self) -> Result<(), Refusal> {
         let now_ms = self.context.clock.read().earliest_ms;
         let due: Vec<_> = self.context.meta_log.peek(|state| {
-            let due = state.trash().filter(|(_, trashed)| trashed.expires_ms <= now_ms);
+            let due = state.trash().filter(|(_, trashed)| {
+                let kept_ms = trashed.expires_ms.saturating_sub(trashed.deleted_ms);
+                trashed.expires_ms <= now_ms
+                    && self.context.clock.has_watched(Duration::from_millis(kept_ms))
+            });
             due.map(|(volume, _)| volume.id).take(BATCH_MAX).collect()
         });
 

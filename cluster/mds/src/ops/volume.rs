@@ -7,7 +7,7 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::Scene;
 use crate::ops::health::volume_health::{VolumeHealth, VolumeSurvey};
-use crate::ops::volume_query::VolumeQuery;
+use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::pools::{AttributeCommand, TrashCommand};
@@ -22,6 +22,8 @@ use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{
     BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeName,
 };
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -212,9 +214,14 @@ impl Volumes {
         query: &VolumeQuery,
     ) -> Result<(Vec<VolumeInfo>, Option<String>), Refusal> {
         let page = self.context.meta_log.read(|state| {
-            // Locked for each volume, so that heartbeats get their turn.
-            let (page, next) =
-                query.page(state, |id| self.context.topology().bytes_of_volume(id))?;
+            let survey = LazyCell::new(|| self.look(state, VolumeSurvey::of_all));
+            let (page, next) = query.page(state, |order, volume| match order {
+                Order::Size => volume.size,
+                // Locked for each volume, so that heartbeats get their turn.
+                Order::Stored => self.context.topology().bytes_of_volume(volume.id),
+                Order::Created => volume.created_ms,
+                Order::Health => survey.urgency(state, volume),
+            })?;
             let rows = page.into_iter().map(|volume| VolumeInfo::of(state, volume));
             Ok::<_, Refusal>((rows.collect(), next))
         });
@@ -401,10 +408,10 @@ impl Volumes {
     pub(super) fn complete(&self, mut rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
         self.context.meta_log.peek(|state| {
-            let (topology, config) = (&*self.context.topology(), &self.context.config);
-            let mut survey =
-                VolumeSurvey::new(Scene { state, topology, config, now, now_ms: unix_ms() });
-            rows.iter_mut().for_each(|row| row.health = survey.health(&row.volume));
+            let copysets = rows.iter().flat_map(|row| state.copysets_read_by(&row.volume));
+            let copysets = BTreeSet::from_iter(copysets);
+            let survey = self.look(state, |scene| VolumeSurvey::of(scene, copysets));
+            rows.iter_mut().for_each(|row| row.health = survey.health(state, &row.volume));
         });
 
         let topology = self.context.topology();
@@ -417,6 +424,11 @@ impl Volumes {
             ..info
         };
         rows.into_iter().map(complete).collect()
+    }
+
+    fn look<T>(&self, state: &MetaState, look: impl FnOnce(&Scene) -> T) -> T {
+        let (topology, config) = (&*self.context.topology(), &self.context.config);
+        look(&Scene { state, topology, config, now: Instant::now(), now_ms: unix_ms() })
     }
 }
 

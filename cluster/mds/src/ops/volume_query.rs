@@ -3,7 +3,7 @@
 use crate::state::MetaState;
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
-use spline_types::{LabelSelector, PoolName, VolumeId, VolumeName};
+use spline_types::{LabelSelector, PoolName, VolumeName};
 use std::cmp::Reverse;
 use std::str::FromStr;
 
@@ -13,6 +13,7 @@ pub(crate) enum Order {
     Size,
     Stored,
     Created,
+    Health,
 }
 
 impl FromStr for Order {
@@ -23,7 +24,10 @@ impl FromStr for Order {
             "size" => Ok(Self::Size),
             "stored" => Ok(Self::Stored),
             "created" => Ok(Self::Created),
-            _ => Err(format!("not an order, write size, stored or created: value={text:.64}")),
+            "health" => Ok(Self::Health),
+            _ => Err(format!(
+                "not an order, write size, stored, created or health: value={text:.64}"
+            )),
         }
     }
 }
@@ -48,11 +52,11 @@ pub(crate) struct VolumeQuery {
 }
 
 impl VolumeQuery {
-    /// The page, and `after` for the next one if there is one.
+    /// The page, and `after` for the next one if there is one. `value` is what is sorted.
     pub(crate) fn page<'a>(
         &self,
         state: &'a MetaState,
-        stored: impl Fn(VolumeId) -> u64,
+        value: impl Fn(Order, &Volume) -> u64,
     ) -> Result<(Vec<&'a Volume>, Option<String>), Refusal> {
         let pool = self.pool.as_ref().map(|name| state.pools().named(name)).transpose()?;
         let is_wanted = |Volume { name, attributes, .. }: &&Volume| {
@@ -73,14 +77,10 @@ impl VolumeQuery {
         };
 
         let after = after.map(position).transpose()?;
-        let keyed = state.volumes().filter(is_wanted).map(|volume| {
-            let value = match order {
-                Order::Size => volume.size,
-                Order::Stored => stored(volume.id),
-                Order::Created => volume.created_ms,
-            };
-            ((Reverse(value), volume.name.as_str()), volume)
-        });
+        let keyed = state
+            .volumes()
+            .filter(is_wanted)
+            .map(|volume| ((Reverse(value(order, volume)), volume.name.as_str()), volume));
         let mut rest = Vec::from_iter(keyed.filter(|(key, _)| after.is_none_or(|it| *key > it)));
 
         let has_more = rest.len() > self.limit;

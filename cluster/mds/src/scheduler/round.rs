@@ -50,7 +50,7 @@ impl<'a> Round<'a> {
             view,
             limits,
             domains: Domains::new(view, limits.replicas),
-            is_mass_silence: is_mass_silence(view, &loads),
+            is_mass_silence: has_mass_silence(view, &loads),
             loads,
             operators: Vec::new(),
             obstacles: BTreeMap::new(),
@@ -272,14 +272,18 @@ pub(super) fn hand_over(round: &mut Round, copyset: &CopysetView, from: Chunkser
     heir(round, copyset, from).map(|to| transfer(round, copyset, from, to)).is_some()
 }
 
-/// Whether more than one host and more than a fifth of the chunkservers are silent. Rebuilding all
-/// that would flood the others, and probably in vain. Chunkservers that are away on purpose, or
-/// were rebuilt already, do not count.
-fn is_mass_silence(view: &View, loads: &Loads) -> bool {
+/// Chunkservers that are away on purpose, or were rebuilt already, do not count.
+fn has_mass_silence(view: &View, loads: &Loads) -> bool {
     let silent = view.servers.iter().filter(|(id, server)| {
         server.state == ServerState::Down && !server.is_maintained && loads.of(**id).replicas > 0
     });
     let hosts: Vec<&str> = silent.map(|(_, server)| server.host.as_str()).collect();
     let all = view.servers.values().filter(|server| server.state != ServerState::Gone).count();
+    is_mass_silence(&hosts, all)
+}
+
+/// Whether more than one host and more than a fifth of `all` chunkservers are silent. Rebuilding
+/// all that would flood the others, and probably in vain. `hosts` has the host of each silent one.
+pub(crate) fn is_mass_silence(hosts: &[&str], all: usize) -> bool {
     5 * hosts.len() > all && BTreeSet::from_iter(hosts).len() > 1
 }

@@ -1,10 +1,11 @@
-//! Decides which copysets must be salvaged, and from which replica each goes on. Pure.
+//! Decides which copysets must be salvaged, and which replica survives in each. Pure.
 
 use super::completeness::Completeness;
 use super::topology::Topology;
 use crate::state::MetaState;
 use crate::state::command::salvage::Restart;
 use crate::state::record::Copyset;
+use crate::state::record::is_majority;
 use crate::state::record::salvage::{Stamp, Start};
 use crate::state::refusal::Refusal;
 use spline_types::{ChunkserverId, CopysetId, LogPosition, ReplicaId};
@@ -14,12 +15,12 @@ use std::time::{Duration, Instant};
 /// A chunkserver that was silent for less may only be restarting, unless it was declared lost.
 const SILENCE_MIN: Duration = Duration::from_mins(1);
 /// The terms of a salvaged copyset begin so much higher. No number of elections gets there.
-const TERM_STEP: u64 = 1 << 32;
+pub(crate) const TERM_STEP: u64 = 1 << 32;
 
 /// The copysets that have no quorum without the lost chunkservers.
 pub(crate) type Plan = BTreeMap<CopysetId, PlannedRestart>;
 
-/// How one of them goes on.
+/// How one of them is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PlannedRestart {
     pub restart: Restart,
@@ -75,7 +76,7 @@ impl Planner<'_> {
         }
         Err(Refusal::precondition(format!(
             "chunkserver {id} was heard within a minute, so its data may not be lost: if it is, \
-             wait, or run spline cluster rm {id} --lost first: silent_for={}s",
+             try again when it has been silent for a minute: silent_for={}s",
             silent_for.as_secs()
         )))
     }
@@ -96,7 +97,8 @@ impl Planner<'_> {
 
     fn has_quorum(&self, id: CopysetId, row: &Copyset) -> bool {
         let has_majority = |voters: &Vec<ReplicaId>| {
-            2 * voters.iter().filter(|replica| self.runs(id, **replica)).count() > voters.len()
+            let running = voters.iter().filter(|replica| self.runs(id, **replica));
+            is_majority(running.count(), voters.len())
         };
         // A change whose newcomers do not vote yet is simply cancelled.
         let is_settled = self.topology.leader(id, self.now).is_some_and(|it| it.learners.is_some());

@@ -5,7 +5,7 @@ use super::salvage_plan::{Plan, PlannedRestart};
 use crate::state::MetaState;
 use crate::state::record::salvage::{Loss, LostRange, Stamp, Start, Verdict, merged};
 use crate::state::record::{Volume, Writer};
-use spline_types::{CopysetId, Epoch, VolumeId};
+use spline_types::{CopysetId, Epoch, PoolId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a session has told of the survivors' logs.
@@ -35,9 +35,15 @@ pub(crate) fn judge(
     plan: &Plan,
     answers: &Answers,
 ) -> BTreeMap<VolumeId, Option<Loss>> {
-    let own: BTreeMap<VolumeId, Option<Loss>> = (state.owners())
-        .filter_map(|volume| Some((volume.id, own_loss(state, volume, plan, answers)?)))
-        .collect();
+    let unheard_pools = unheard_pools(state, plan);
+    let loss_of = |volume: &Volume| {
+        if unheard_pools.contains(&volume.attributes.pool) && may_lack_segments(state, volume) {
+            let ranges = vec![LostRange { offset: 0, length: volume.size }];
+            return Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }));
+        }
+        own_loss(state, volume, plan, answers)
+    };
+    let own = BTreeMap::from_iter(state.owners().filter_map(|it| Some((it.id, loss_of(it)?))));
 
     let mut all = own.clone();
     for clone in state.owners() {
@@ -47,6 +53,21 @@ pub(crate) fn judge(
         }
     }
     all
+}
+
+/// The pools with copysets of the plan whose leaders have never told restored metadata what they
+/// stored.
+fn unheard_pools(state: &MetaState, plan: &Plan) -> BTreeSet<PoolId> {
+    let given_up = state.restored().into_iter().flat_map(|restored| &restored.given_up);
+    let planned = given_up.filter(|id| plan.contains_key(id));
+    planned.filter_map(|id| Some(state.copyset(*id)?.pool)).collect()
+}
+
+/// Whether a volume may have been written after the backup, by a gateway that has not told where.
+fn may_lack_segments(state: &MetaState, volume: &Volume) -> bool {
+    let is_older = state.restored().is_some_and(|restored| volume.id.get() <= restored.last_volume)
+        || state.segment_count(volume.id) > 0;
+    is_older && state.predates_restore(volume) && volume.writer != Some(Writer::Heard)
 }
 
 /// `None` if the volume has no segment in those copysets.

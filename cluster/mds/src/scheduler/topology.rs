@@ -16,7 +16,9 @@ mod usage;
 
 pub(crate) use demotions::{Cause, Demotion, HealthReport};
 pub(crate) use replicas::{HeldReplica, Leader};
-pub(crate) use report::{GatewayReport, Heartbeat, ReplicaReport, Unsound, VolumeWait};
+pub(crate) use report::{
+    GatewayReport, Heartbeat, RefusedVolume, ReplicaReport, Unsound, VolumeWait,
+};
 
 use crate::activity::Reports;
 use crate::config::Config;

@@ -4,7 +4,7 @@
 use super::Service;
 use super::cluster::legible;
 use crate::activity::{Reports, Watchers};
-use crate::scheduler::topology::{GatewayReport, Topology, VolumeWait};
+use crate::scheduler::topology::{GatewayReport, RefusedVolume, Topology, VolumeWait};
 use crate::state::MetaState;
 use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_rpc::caller::Origin;
@@ -71,7 +71,7 @@ impl pb::activity_server::Activity for Service {
         if !waits.is_empty() {
             let (gateway, host) = (legible(report.gateway.clone()), host_of(&who));
             let report =
-                GatewayReport { gateway, host, waits, relayed: Vec::new(), is_older: true };
+                GatewayReport { gateway, host, waits, is_older: true, ..Default::default() };
             context.topology().report_gateway(report, Instant::now());
         }
 
@@ -96,6 +96,7 @@ impl pb::activity_server::Activity for Service {
                 host: host_of(&who),
                 waits: told.waits.iter().map(volume_wait).collect(),
                 relayed: told.relayed.iter().map(pair).collect(),
+                refused: told.refused.into_iter().map(refused_volume).collect(),
                 is_older: false,
             };
             leadership.context.topology().report_gateway(report, Instant::now());
@@ -171,6 +172,14 @@ fn waits_of_older_build(state: &MetaState, report: &pb::VolumesActivity) -> Vec<
         (volume.session.as_ref()?.gateway.level < Level::WORKERS).then_some(wait)
     };
     report.volumes.iter().filter_map(wait).collect()
+}
+
+fn refused_volume(told: pb::RefusedVolume) -> RefusedVolume {
+    RefusedVolume {
+        name: legible(told.name),
+        time: Duration::from_millis(told.waiting_ms),
+        reason: legible(told.reason),
+    }
 }
 
 fn volume_wait(told: &pb::VolumeWait) -> VolumeWait {

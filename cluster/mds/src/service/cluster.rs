@@ -211,8 +211,10 @@ impl pb::cluster_server::Cluster for Service {
                      that with spline cluster rm ID --lost",
                 ));
             }
-            let copysets =
-                leadership.cluster.lose(ChunkserverId::new(asked.chunkserver_id)).await?;
+            let copysets = leadership
+                .cluster
+                .lose(ChunkserverId::new(asked.chunkserver_id), asked.force)
+                .await?;
             Ok(pb::RemoveChunkserverReply { copysets })
         })
         .await

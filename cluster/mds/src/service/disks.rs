@@ -39,7 +39,8 @@ impl pb::disks_server::Disks for Service {
     }
 
     async fn lose(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.execute("disks.lose", DiskAction::Lose, &request.into_inner().what).await
+        let pb::DisksRequest { what, force } = request.into_inner();
+        self.execute("disks.lose", DiskAction::Lose { force }, &what).await
     }
 
     async fn maintain(&self, request: Request<pb::MaintainDisksRequest>) -> Reply {

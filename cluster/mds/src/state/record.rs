@@ -310,6 +310,11 @@ pub struct Replacing {
     pub remove: ReplicaId,
 }
 
+/// Whether so many of a copyset's members are a quorum.
+pub(crate) const fn is_majority(some: usize, members: usize) -> bool {
+    2 * some > members
+}
+
 /// The rest of a deleted volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deletion {

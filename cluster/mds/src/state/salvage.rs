@@ -2,13 +2,13 @@
 //!
 //! Called by [`MetaState::apply`]. [`crate::scheduler::salvage_plan`] makes the decisions.
 
-use super::MetaState;
 use super::command::salvage::{Restart, SalvageCommand, VolumeLoss};
 use super::command::{Answer, Outcome};
 use super::record::salvage::{Fence, Loss, LostRange, SalvageOrder, Stamp, Stamps, merged};
 use super::record::{Copyset, Volume};
 use super::refusal::Refusal;
 use super::row_key::Key;
+use super::{MetaState, RESTORE_GAP};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Level, PoolId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +79,23 @@ impl MetaState {
         self.segments(volume).flat_map(|(_, segment)| segment.stripe()).copied().collect()
     }
 
+    /// The copysets of a volume's segments and of its layers, with repetitions.
+    pub fn copysets_read_by<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = CopysetId> {
+        let owners = self.layers(volume).map(|layer| layer.id.volume).chain([volume.id]);
+        owners.flat_map(|id| self.segments(id)).flat_map(|(_, segment)| segment.stripe()).copied()
+    }
+
+    /// Whether a volume was deleted for good, with all its snapshots.
+    pub fn is_purged(&self, id: VolumeId) -> bool {
+        // A restore has no rows of the volumes that were made after its backup, and continues the
+        // ids at a new multiple of the gap.
+        let (number, last) = (id.get(), self.counters.last_volume);
+        let is_forgotten = self.restored().is_some_and(|restored| {
+            number > restored.last_volume && number / RESTORE_GAP < last / RESTORE_GAP
+        });
+        number <= last && self.owner(id).is_none() && !is_forgotten
+    }
+
     /// The other volumes whose snapshots a volume, or one of its snapshots, reads through to.
     pub fn volumes_below<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = VolumeId> {
         self.chain(volume.lineage.layer.as_ref()).map(|layer| layer.id.volume)
@@ -147,6 +164,7 @@ impl MetaState {
             SalvageCommand::Ban(servers) => self.ban(&servers.0)?,
             SalvageCommand::RecordLosses(all) => all.iter().for_each(|it| self.record_loss(it)),
             SalvageCommand::Restart(all) => self.restart_copysets(all),
+            SalvageCommand::Reclaim { copyset, volumes } => self.reclaim_again(*copyset, volumes),
             SalvageCommand::AcceptLoss(id) => {
                 self.existing(*id)?;
                 self.change_volume(*id, |it| it.loss.iter_mut().for_each(|it| it.accepted = true));
@@ -184,6 +202,18 @@ impl MetaState {
         self.counters.last_epoch = self.counters.last_epoch.max(epoch);
         self.counters.has_losses = true;
         self.changed.insert(Key::Counters);
+    }
+
+    fn reclaim_again(&mut self, copyset: CopysetId, volumes: &BTreeSet<VolumeId>) {
+        for &id in volumes {
+            if self.is_purged(id) && self.copysets.contains_key(&copyset) {
+                let mut deletion = self.deletions.get(&id).cloned().unwrap_or_default();
+                // The copyset's row counts these chunks no more.
+                deletion.remaining.entry(copyset.get()).or_insert(0);
+                self.put_deletion(id, deletion);
+                self.changed.insert(Key::Deletion(id));
+            }
+        }
     }
 
     fn restart_copysets(&mut self, restarts: &[Restart]) {

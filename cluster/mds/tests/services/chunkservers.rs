@@ -200,7 +200,7 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
     lab.lead_all().await;
 
     let start = Instant::now();
-    let lose = |lost| pb::RemoveChunkserverRequest { chunkserver_id: 3, lost };
+    let lose = |lost| pb::RemoveChunkserverRequest { chunkserver_id: 3, lost, force: false };
     loop {
         lab.heartbeat(3, 7003, Vec::new()).await;
         let refused = lab.cluster.remove(lose(true)).await.expect_err("it is up");

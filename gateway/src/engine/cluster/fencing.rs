@@ -92,8 +92,8 @@ fn refused(session: &ClusterSession, why: NotFenced) -> OpenError {
             let mut text = format!(
                 "the last gateway of this volume did not close it and must be shut out first, but \
                  some copysets do not answer; start their chunkservers, see spline cluster status \
-                 --copysets; if their disks are lost for good, --force serves the rest: volume={} \
-                 copysets={}",
+                 --copysets; if their disks are lost for good, see spline cluster salvage; \
+                 --force serves only the rest: volume={} copysets={}",
                 session.name,
                 named.join(",")
             );

@@ -34,6 +34,7 @@ fn links_with(dir: &Path, iops: Option<u32>) -> (Arc<Links>, String) {
     let limits = SessionLimits { requests: 16, bytes: 64 << 20, grace: Duration::from_secs(600) };
     let registry = Registry::new(Box::new(engines), limits, Arc::clone(&metrics), leaving);
     let links = Links {
+        refusals: Default::default(),
         aliases: Default::default(),
         registry: Arc::new(registry),
         metrics,

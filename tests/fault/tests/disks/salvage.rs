@@ -1,18 +1,23 @@
-//! Copysets lose their quorum for good, and `spline cluster salvage` lets them go on.
+//! Copysets lose their quorum for good, and `spline cluster salvage` restarts them.
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use spline_fault::block;
+use spline_fault::nvme_load;
 use spline_fault::operator::{
     ensure_refused, forget, insist, list, pull_disk, stop, wait_for_warning, wait_until_healthy,
 };
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Cluster, Export, Shape, wait_until};
+use spline_harness::nvme::{Command, INACCESSIBLE};
+use spline_harness::{Cluster, Export, Process, Shape, wait_until};
 
 /// Distance between the blocks of a [`Disk`]: a chunk, so that each is in another copyset.
 const STRIDE: u64 = 16 << 20;
 const BLOCKS: u64 = 3;
+/// Operations of NVMe.
+const WRITE: u8 = 1;
+const READ: u8 = 2;
 
 /// An open volume with one block in each of its copysets.
 pub(crate) struct Disk {
@@ -84,6 +89,18 @@ fn wait_for_health(cluster: &Cluster, volume: &str, health: &str) -> anyhow::Res
     })
 }
 
+fn wait_until_only_volumes_use_space(cluster: &Cluster) -> anyhow::Result<()> {
+    wait_until("the chunks of the purged volume to be freed", RECOVERY_LIMIT, || {
+        let (pools, volumes) = (cluster.spline(&["df"])?, cluster.spline(&["volume", "ls"])?);
+        let stored: u64 = list(&volumes).iter().filter_map(|it| it["bytes_stored"].as_u64()).sum();
+        ensure!(
+            pools[0]["complete"] == true && pools[0]["used_bytes"] == stored,
+            "{pools} {volumes}"
+        );
+        Ok(Some(()))
+    })
+}
+
 /// Gives chunkservers up. Returns the command that plans their salvage.
 fn give_up(cluster: &Cluster, ids: &[u64]) -> anyhow::Result<Vec<String>> {
     let ids = Vec::from_iter(ids.iter().map(u64::to_string));
@@ -104,19 +121,23 @@ fn verdicts(salvage: &Value) -> Value {
 
 #[test]
 fn a_lagging_survivor_goes_on_and_each_volume_gets_its_verdict() -> anyhow::Result<()> {
-    let mut cluster = start()?;
+    // The ranges must be the guest's, whatever is stored.
+    let mut cluster = start()?.encrypted()?;
     let lost = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
     let (mut web, mut db) = (Disk::create(&cluster, "web")?, Disk::create(&cluster, "db")?);
     cluster.spline(&["snapshot", "create", "web@before"])?;
     web.write_all(2)?;
     Disk::create(&cluster, "cold")?.close(&cluster)?;
+    Disk::create(&cluster, "purged")?.close(&cluster)?;
     wait_until_all_have_closed_volumes(&cluster)?;
 
-    // The survivor misses one write of an open volume, and the whole life of another volume.
+    // The survivor misses a write of an open volume, a deletion, and the whole life of a volume.
     cluster.chunkservers[0].kill9()?;
+    cluster.spline(&["volume", "rm", "purged", "--purge", "--yes"])?;
     db.write(1, 2)?;
     Disk::create(&cluster, "late")?.close(&cluster)?;
     wait_for_health(&cluster, "web", "degraded")?;
+    wait_until_only_volumes_use_space(&cluster)?;
     cluster.chunkservers[1].kill9()?;
     cluster.chunkservers[2].kill9()?;
     cluster.chunkservers[0].start()?;
@@ -125,6 +146,16 @@ fn a_lagging_survivor_goes_on_and_each_volume_gets_its_verdict() -> anyhow::Resu
     let paused = std::thread::spawn(move || web.write(0, 2).map(|()| web));
 
     ensure_refused(&cluster, &["cluster", "salvage", &lost[0].to_string()], "within a minute")?;
+    let advice =
+        format!("spline cluster salvage {} {}", lost[0].min(lost[1]), lost[0].max(lost[1]));
+    let warning = wait_for_warning(&cluster, "unavailable")?;
+    ensure!(warning["text"].as_str().is_some_and(|text| text.ends_with(&advice)), "{warning}");
+    insist(&cluster, &["cluster", "rm", &lost[0].to_string(), "--lost"])?;
+    for what in [&lost[1].to_string(), "zone=z3"] {
+        let why = format!("{advice}, or add --force: volumes=web, db, cold, late");
+        ensure_refused(&cluster, &["cluster", "rm", what, "--lost"], &why)?;
+    }
+
     let salvage = give_up(&cluster, &lost)?;
     let warning = wait_for_warning(&cluster, "quorum_lost")?;
     ensure!(warning["severity"] == "critical", "{warning}");
@@ -140,6 +171,8 @@ fn a_lagging_survivor_goes_on_and_each_volume_gets_its_verdict() -> anyhow::Resu
     Disk::open(&cluster, "cold")?.ensure_has(1)?;
     Disk::open(&cluster, "web@before")?.ensure_has(1)?;
     wait_for_health(&cluster, "web", "last_replica")?;
+    wait_for_warning(&cluster, "last_replica")?;
+    wait_until_only_volumes_use_space(&cluster)?;
 
     // Its guest must not go on as if it had its write.
     ensure!(db.ensure_has(1).is_err(), "the session of a lost volume is served");
@@ -167,6 +200,34 @@ fn a_lagging_survivor_goes_on_and_each_volume_gets_its_verdict() -> anyhow::Resu
     // The new replicas have it all.
     stop(&mut cluster.chunkservers[0])?;
     web.ensure_has(2)
+}
+
+#[test]
+fn an_nvme_host_does_not_go_on_with_a_volume_that_has_lost_its_write() -> anyhow::Result<()> {
+    let mut cluster = start()?;
+    let lost = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
+    cluster.create_volume("vm", "16M")?;
+    let portal = cluster.start_portal("portal1", &cluster.gateway_socket())?;
+    let paths = nvme_load::export(&cluster, "vm", &[portal.address])?;
+    let mut host = nvme_load::optimized(&paths)?;
+    host.io.succeed(Command::io(WRITE, 0, 512), &mut [1; 512])?;
+
+    cluster.chunkservers[0].kill9()?;
+    host.io.succeed(Command::io(WRITE, 0, 512), &mut [2; 512])?;
+    cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
+    cluster.chunkservers[0].start()?;
+    cluster.chunkserver_id(0)?;
+    let done = run(&cluster, &give_up(&cluster, &lost)?, &["--yes"])?;
+    ensure!(done["volumes"][0]["verdict"] != "intact", "{done}");
+
+    let mut read = || anyhow::Ok(host.io.call(Command::io(READ, 0, 512), &mut [0; 512])?.status);
+    ensure!(read()? == INACCESSIBLE);
+    wait_for_warning(&cluster, "nvme_unserved")?;
+    ensure!(read()? == INACCESSIBLE);
+
+    drop(host);
+    cluster.spline(&["volume", "accept-loss", "vm"])?;
+    nvme_load::optimized(&paths)?.io.succeed(Command::io(WRITE, 0, 512), &mut [3; 512]).map(drop)
 }
 
 #[test]

@@ -300,6 +300,7 @@ fn the_metadata_and_two_disks_are_lost_and_a_salvage_saves_the_data() -> anyhow:
     let mut cluster = start(Shape { copysets: Some(3), ..Shape::default() })?;
     let lost = [cluster.chunkserver_id(0)?.to_string(), cluster.chunkserver_id(1)?.to_string()];
     closed(&cluster, "disk", &[0, 1, 65])?;
+    cluster.create_volume("later", "1G")?;
     // The last replica must have applied all writes.
     cluster.spline(&["cluster", "scrub"])?;
     let file = backup(&cluster)?;
@@ -316,6 +317,7 @@ fn the_metadata_and_two_disks_are_lost_and_a_salvage_saves_the_data() -> anyhow:
     let done = insist(&cluster, &["cluster", "salvage", &lost[0], &lost[1], "--yes"])?;
     // The restored metadata can not know what was written since its backup.
     ensure!(done["volumes"][0]["verdict"] == "unknown", "{done}");
+    ensure!(done["volumes"][1]["bytes"] == 1 << 30, "nor where it was written: {done}");
     cluster.spline(&["volume", "accept-loss", "disk"])?;
 
     for zone in [1, 2] {

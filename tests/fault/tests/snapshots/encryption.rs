@@ -5,6 +5,7 @@ use crate::{old_metadata, volume_io};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use spline_fault::history::History;
+use spline_fault::operator::{insist, wait_for_warning};
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Host, Rig, wait_until};
@@ -144,6 +145,24 @@ fn a_host_without_the_right_key_is_refused_and_fences_nobody() -> Result<()> {
     model.write(&mut moved, 100, 1000)?;
     ensure!(client.call(Kind::Write, 0, 512, &[0; 512])?.0 != 0, "the source is not fenced");
     model.check(&mut moved, 0, MIB)
+}
+
+#[test]
+fn a_guest_whose_gateway_has_lost_the_key_counts_as_waiting() -> Result<()> {
+    let mut cluster = volume_io::start()?.encrypted()?;
+    let model = Model::create(&cluster, "disk", MIB, &[(0, MIB)])?;
+    let export = cluster.export("disk", false)?;
+    let mut client = volume_io::connect(&export)?;
+
+    let (key, away) = (cluster.key_dir().join("main.key"), cluster.dir().join("away"));
+    fs::rename(&key, &away)?;
+    cluster.gateway.restart()?;
+    let warning = wait_for_warning(&cluster, "guest_waits")?.to_string();
+    ensure!(warning.contains("volume disk on") && warning.contains("wrapping key"), "{warning}");
+
+    fs::rename(&away, &key)?;
+    model.check(&mut client, 0, MIB)?;
+    insist(&cluster, &["cluster", "status"]).map(drop)
 }
 
 #[test]

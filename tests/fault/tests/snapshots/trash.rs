@@ -7,6 +7,7 @@ use anyhow::ensure;
 use serde_json::json;
 use spline_fault::operator::list;
 use spline_harness::{Cluster, Shape};
+use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
 
@@ -81,6 +82,26 @@ fn expiry(sh: &Shell) -> anyhow::Result<()> {
 
     sh.until("df", |pools| pools[0]["complete"] == true && pools[0]["used_bytes"] == 0)?;
     assert_eq!(sh.names("trash ls")?, "kept", "it keeps the time that it was promised");
+    Ok(())
+}
+
+#[test]
+fn a_server_that_starts_after_the_expiry_does_not_trust_its_clock() -> anyhow::Result<()> {
+    const KEPT: Duration = Duration::from_secs(3);
+    let mut sh = start("")?;
+    sh.script("spline cluster set trash_time=3s")?;
+    sh.until("volume create a 1M", |_| true)?;
+    let deleted = Instant::now();
+    sh.script("spline volume rm a --yes")?;
+    sh.0.mds.kill9()?;
+    let was_in_time = deleted.elapsed() < KEPT;
+
+    // To the server, this is a clock that is ahead.
+    std::thread::sleep(KEPT);
+    let started = Instant::now();
+    sh.0.mds.start()?;
+    sh.until("trash ls", |all| list(all).is_empty())?;
+    ensure!(started.elapsed() >= KEPT || !was_in_time, "it is purged at the start");
     Ok(())
 }
 

@@ -122,7 +122,7 @@ impl Servers {
 
     pub(super) async fn give_up(&self, id: u32) {
         self.lost.borrow_mut().push(id);
-        let remove = async || match self.calls.mds.lose_chunkserver(id).await {
+        let remove = async || match self.calls.mds.lose_chunkserver(id, true).await {
             Err(Error::NotFound(_)) => Ok(()),
             removed => removed.map(drop),
         };

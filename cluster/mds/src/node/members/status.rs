@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Why a server that does not lead knows no leader either.
-const NO_LEADER: &str =
-    "no metadata server leads: start a majority of them, or repair the network between them";
+const NO_LEADER: &str = "no metadata server leads: start a majority of them, or repair the network between them; if a \
+     majority is lost for good, run spline-mds restore, as the manual's page \"When disks or \
+     hosts are lost\" says";
 
 /// The group.
 #[derive(Clone, Debug)]

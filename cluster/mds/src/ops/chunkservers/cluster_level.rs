@@ -142,7 +142,7 @@ fn may_follow(
         old => Err(Refusal::precondition(format!(
             "chunkservers do not know the next level, or are silent: install the new build there \
              and start them; if a disk is lost, remove its chunkserver with spline cluster rm ID \
-             --lost: level={next} chunkservers={} count={}",
+             --lost, with --force before a salvage: level={next} chunkservers={} count={}",
             old[..old.len().min(NAMED_MAX)].join(","),
             old.len()
         ))),

@@ -30,7 +30,10 @@ pub(crate) enum DiskAction {
     /// Forget them; they are empty.
     Forget,
     /// Rebuild their replicas now; the disks are gone.
-    Lose,
+    Lose {
+        /// Also if that ends a quorum.
+        force: bool,
+    },
     /// Let them be away for this long.
     Maintain(Duration),
 }
@@ -132,13 +135,16 @@ impl Cluster {
         let before = self.disks(Some(what), Duration::MAX).await?;
         let ids: Vec<ChunkserverId> = before.disks.iter().map(|disk| disk.row.id).collect();
         let commands = self.context.meta_log.peek(|state| {
-            if action != DiskAction::Lose {
+            if !matches!(action, DiskAction::Lose { .. }) {
                 state.require_managed("this command")?;
             }
             let view = self.view(state, Instant::now());
             commands(action, &ids, &view, state.pools(), &self.context.config)
         })?;
 
+        if action == (DiskAction::Lose { force: false }) {
+            self.ensure_quorums_stay(&ids)?;
+        }
         if action == DiskAction::Forget
             && before.in_doubt
             && before.disks.iter().all(|disk| disk.replicas == 0)
@@ -219,7 +225,7 @@ fn commands(
             }
             Decision::Drain(chunkservers)
         }
-        DiskAction::Lose => {
+        DiskAction::Lose { .. } => {
             view.require_complete()?;
             return match ids.iter().find(|id| view.is_up(**id)) {
                 Some(id) => Err(Refusal::precondition(format!(

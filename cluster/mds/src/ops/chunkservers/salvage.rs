@@ -1,11 +1,12 @@
-//! A salvage: copysets that have lost their quorum go on from their last replica, or empty.
+//! A salvage: copysets that have lost their quorum restart from their last replica, or empty.
 //!
 //! Called by [`crate::service`]. The steps are logged in this order, and each may be repeated: the
 //! ban, the losses of volumes, the restart of the copysets. Must never know: generated types.
 
 use super::Cluster;
-use crate::scheduler::salvage_plan::{Plan, Planner};
+use crate::scheduler::salvage_plan::{Plan, Planner, TERM_STEP};
 use crate::scheduler::salvage_verdicts::{self, Answers, Evidence};
+use crate::scheduler::topology::{ReplicaReport, Topology};
 use crate::state::MetaState;
 use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
 use crate::state::command::{Command, Members};
@@ -104,7 +105,7 @@ impl Cluster {
             self.record_losses(losses).await?;
             self.log(SalvageCommand::Restart(plan.values().map(|it| it.restart).collect())).await?;
             self.context.metrics.operator("salvage");
-            tracing::warn!(copysets = plan.len(), "copysets go on with one replica each");
+            tracing::warn!(copysets = plan.len(), "copysets are salvaged, with one replica each");
         }
         Ok(salvaged)
     }
@@ -223,6 +224,23 @@ impl Cluster {
     async fn log(&self, command: SalvageCommand) -> Result<(), Refusal> {
         self.context.meta_log.propose(Command::Salvage(command)).await.map(drop)
     }
+}
+
+/// The deletions that the survivor of a salvage has missed, as its report of all its volumes shows.
+pub(super) fn missed_deletions(
+    state: &MetaState,
+    topology: &Topology,
+    leader: &ReplicaReport,
+) -> Option<Command> {
+    if leader.term < TERM_STEP || leader.usage_from != 0 {
+        return None;
+    }
+
+    let copyset = leader.copyset;
+    let mut volumes = BTreeSet::from_iter(topology.volumes_in(copyset).iter().map(|(id, _)| *id));
+    volumes.retain(|id| state.is_purged(*id));
+    state.deletions_in(copyset).for_each(|id| _ = volumes.remove(&id));
+    (!volumes.is_empty()).then_some(Command::Salvage(SalvageCommand::Reclaim { copyset, volumes }))
 }
 
 fn summary(state: &MetaState, plan: &Plan, losses: &BTreeMap<VolumeId, Option<Loss>>) -> Salvaged {

@@ -30,12 +30,18 @@ use std::time::{Duration, Instant};
 /// cluster: 2 s in the largest.
 const PAUSE_PER_COPYSET: Duration = Duration::from_micros(200);
 
+/// The pause after a count of the volumes' health is so many times as long as the count.
+const PAUSE_PER_COUNT: u32 = 100;
+
 /// What is kept between two looks.
 #[derive(Default)]
 pub(super) struct Watch {
     warnings: LoggedWarnings,
     past: Past,
     next: Option<Instant>,
+    /// The volumes by their health, and when they are counted again.
+    volume_health: Vec<(&'static str, usize)>,
+    next_count: Option<Instant>,
 }
 
 /// The cluster as operators see it.
@@ -102,6 +108,7 @@ impl Cluster {
         let waiters = self.context.waiters().prune(now);
         let transfers = self.transfers_in_flight().len();
 
+        self.count_volumes(now);
         let (levels, changes) = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let scene = self.scene(state, &topology);
@@ -122,7 +129,7 @@ impl Cluster {
             let unserved = state.nvme().iter().filter(|(_, it)| !portals.is_served(it, now));
             let levels = Levels {
                 volumes: state.volume_count(),
-                volume_health: VolumeSurvey::new(scene).count(&survey.copysets),
+                volume_health: watch.volume_health.clone(),
                 deletions: state.deletions().count(),
                 trash: state.trash_count(),
                 pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
@@ -146,6 +153,20 @@ impl Cluster {
 
         changes.iter().for_each(Change::log);
         self.context.metrics.set(&levels);
+    }
+
+    fn count_volumes(&self, now: Instant) {
+        if self.watched().next_count.is_some_and(|next| now < next) {
+            return;
+        }
+
+        let (counts, took) = self.context.meta_log.peek(|state| {
+            let survey = VolumeSurvey::of_all(&self.scene(state, &self.context.topology()));
+            let begun = Instant::now();
+            (survey.count(state), begun.elapsed())
+        });
+        let mut watch = self.watched();
+        (watch.volume_health, watch.next_count) = (counts, Some(now + took * PAUSE_PER_COUNT));
     }
 
     /// The cluster as it is now.

@@ -8,8 +8,9 @@ use super::Scene;
 use super::rebuild_estimate::Goal;
 use crate::scheduler::cluster_view::server_state;
 use crate::scheduler::pool_space::Space;
+use crate::scheduler::salvage_plan::TERM_STEP;
 use crate::scheduler::topology::ServerState;
-use crate::state::record::Copyset;
+use crate::state::record::{Copyset, is_majority};
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +34,11 @@ pub(super) enum Trouble {
 }
 
 impl Trouble {
+    /// Whether the member's disk does not serve, so that a rebuild needs another one.
+    pub(super) fn is_absence(self) -> bool {
+        matches!(self, Self::Gone | Self::Down | Self::Hangs)
+    }
+
     fn text(self, member: ChunkserverId) -> String {
         match self {
             Self::Lost => {
@@ -97,7 +103,7 @@ impl Health {
 
         let living = members.len()
             - troubles.iter().filter(|(_, trouble)| *trouble != Trouble::Behind).count();
-        let has_majority = living > members.len() / 2;
+        let has_majority = is_majority(living, members.len());
         let leader = topology.leader(id, now).map(|leader| leader.chunkserver);
         let is_cut_off =
             leader.is_some_and(|leader| topology.is_out_of_reach(id, &members, leader, now));
@@ -157,9 +163,14 @@ impl Health {
         wrong.join("; ")
     }
 
+    /// Whether it still has only the member with which a salvage has restarted it.
+    pub(super) fn is_salvaged_alone(&self) -> bool {
+        self.term >= TERM_STEP && self.members.len() == 1 && self.living == 1 && self.wanted > 1
+    }
+
     /// Whether failures have left it one living replica, or none.
     pub(super) fn is_at_risk(&self) -> bool {
-        self.living <= 1 && self.living < self.members.len()
+        self.living <= 1 && (self.living < self.members.len() || self.is_salvaged_alone())
     }
 }
 
@@ -340,7 +351,7 @@ impl Survey {
         let due =
             health.troubles.iter().filter(is_due).count() + health.wanted - health.members.len();
         // A leader without a quorum still reports as one.
-        if due > 0 && health.leader.is_some() && 2 * health.living > health.members.len() {
+        if due > 0 && health.leader.is_some() && is_majority(health.living, health.members.len()) {
             let has_begun = change.is_some()
                 || health.troubles.iter().any(|(_, trouble)| *trouble == Trouble::AwaitsSnapshot);
             self.is_rebuilding |= has_begun;

@@ -5,12 +5,16 @@
 use super::copyset_survey::{Health, Survey, Trouble};
 use super::phrases::{LINES_MAX, NAMED_MAX, are, have, span};
 use super::rebuild_estimate::{Goal, Speeds};
+use super::volumes_at_risk::volumes_in;
 use super::{Scene, is_trial};
 use crate::condition::{Condition, Writes};
 use crate::ops::trust_plan::named;
 use crate::scheduler::copyset_members::has_enough;
+use crate::scheduler::round::is_mass_silence;
 use crate::state::MetaState;
-use spline_types::{ByteSize, CopysetId, Level};
+use crate::state::record::Chunkserver;
+use crate::state::record::is_majority;
+use spline_types::{ByteSize, ChunkserverId, Level};
 use std::collections::BTreeSet;
 
 /// Warns about copysets in which writes wait or are refused.
@@ -29,7 +33,8 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
         };
         let text = format!(
             "reads and writes wait in {waiting} of {total} copysets, which have no leader or no \
-             majority: {remedy}"
+             majority: {remedy}{}",
+            salvage_hint(survey)
         );
         condition.warn(Writes::Wait, "unavailable", text);
     }
@@ -45,6 +50,23 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
             are(&full)
         );
         condition.warn(Writes::Refused, "full", text);
+    }
+}
+
+/// The next step if the chunkservers for which copysets wait never come back. Without `--yes` that
+/// command changes nothing.
+fn salvage_hint(survey: &Survey) -> String {
+    let waiting = survey.copysets.iter().filter(|health| health.waits);
+    let stuck = waiting.filter(|health| !is_majority(health.living, health.members.len()));
+    let absent = stuck.flat_map(|health| &health.troubles).filter(|(_, it)| it.is_absence());
+    match BTreeSet::from_iter(absent.map(|(id, _)| id)) {
+        ids if ids.is_empty() || ids.len() > NAMED_MAX => String::new(),
+        ids => {
+            let ids = String::from_iter(ids.iter().map(|id| format!(" {id}")));
+            format!(
+                "; if their data is lost for good, see the plan of: spline cluster salvage{ids}"
+            )
+        }
     }
 }
 
@@ -66,10 +88,12 @@ pub(super) fn warn_of_replicas(
                 format!("{one} of {total} copysets have one living replica, and {dead} have none")
             }
         };
-        let text = format!(
-            "{have}: bring their chunkservers back, and do not empty or replace their disks"
-        );
-        condition.warn(Writes::GoOn, "last_replica", text);
+        let remedy = if survey.count(Health::is_salvaged_alone) == at_risk {
+            "keep their chunkservers running until they are rebuilt"
+        } else {
+            "bring their chunkservers back, and do not empty or replace their disks"
+        };
+        condition.warn(Writes::GoOn, "last_replica", format!("{have}: {remedy}"));
     }
 
     let short: Vec<_> = survey
@@ -83,7 +107,7 @@ pub(super) fn warn_of_replicas(
         let text = format!(
             "{} of {total} copysets have {least}{living} of {wanted} replicas: {}",
             short.len(),
-            outlook(scene, survey, speeds)
+            outlook(scene, survey, speeds, short.len())
         );
         condition.warn(Writes::GoOn, "degraded", text);
     }
@@ -100,8 +124,27 @@ pub(super) fn warn_of_replicas(
     }
 }
 
-/// What happens about missing replicas.
-fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
+/// What happens about the missing replicas of `short` copysets.
+fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds, short: usize) -> String {
+    let down = survey.with(Trouble::Down);
+    let is_planned = !down.is_empty() && down.iter().all(|id| !scene.maintained_for(*id).is_zero());
+    let is_unknown = is_planned || scene.topology.is_starting(scene.now);
+    let start = if down.is_empty() { "" } else { "start what is down, or " };
+
+    match if is_unknown { 0 } else { count_without_place(scene, survey) } {
+        0 => rebuild_outlook(scene, survey, speeds),
+        all if all >= short && !survey.is_rebuilding => {
+            format!("{start}add a disk in another zone: no chunkserver could take their place")
+        }
+        some => format!(
+            "{some} have no chunkserver for a further replica, so {start}add a disk in another \
+             zone; the others: {}",
+            rebuild_outlook(scene, survey, speeds)
+        ),
+    }
+}
+
+fn rebuild_outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
     let down = survey.with(Trouble::Down);
     let Some(bytes) = survey.left.get(&Goal::Rebuild).copied() else {
         let unplanned = down.iter().filter(|id| scene.maintained_for(**id).is_zero());
@@ -110,10 +153,8 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
                 "this metadata server has just started and has not heard from the others yet"
                     .to_owned()
             }
-            Some(_) if !can_rebuild(scene, survey) => {
-                "start what is down, or add a disk in another zone: no chunkserver could take \
-                 their place"
-                    .to_owned()
+            Some(_) if has_mass_silence(scene, &down) => {
+                "start what is down; while so many are silent, nothing is rebuilt".to_owned()
             }
             Some(silence) => format!(
                 "start what is down, or they are rebuilt in {}",
@@ -132,22 +173,34 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
     }
 }
 
-/// Whether a replica that is down has a place: in its pool, and in a zone that the others leave
-/// free.
-fn can_rebuild(scene: &Scene, survey: &Survey) -> bool {
-    let Scene { state, topology, now, .. } = *scene;
-    let up = state.chunkservers().filter(|server| !server.gone && topology.is_up(server.id, now));
-    let up = Vec::from_iter(up);
+fn has_mass_silence(scene: &Scene, down: &BTreeSet<ChunkserverId>) -> bool {
+    let hosts = scene.state.hosts_by_chunkserver();
+    let silent = down.iter().filter(|id| scene.maintained_for(**id).is_zero());
+    let all = scene.state.chunkservers().filter(|server| !server.gone).count();
+    is_mass_silence(&Vec::from_iter(silent.filter_map(|id| hosts.get(id).copied())), all)
+}
 
-    let has_place = |health: &Health| {
-        let members = || up.iter().filter(|server| health.members.contains(&server.id));
-        up.iter().any(|server| {
-            !server.draining
-                && state.pools().has(health.pool, server)
-                && members().all(|member| member.zone != server.zone)
-        })
+/// The copysets that lack a replica, and have no place for one: in their pool, and in a zone that
+/// the other members leave free.
+fn count_without_place(scene: &Scene, survey: &Survey) -> usize {
+    let Scene { state, topology, now, .. } = *scene;
+    let has_room = |server: &&Chunkserver| {
+        !(server.gone || server.draining || topology.is_full(server.id))
+            && topology.can_store(server.id, now)
     };
-    survey.copysets.iter().filter(|health| health.state == "degraded").any(has_place)
+    let usable = Vec::from_iter(state.chunkservers().filter(has_room));
+
+    survey.count(|health| {
+        let is_absent = |id| health.troubles.iter().any(|it| it.0 == id && it.1.is_absence());
+        let staying = health.members.iter().filter(|id| !is_absent(**id));
+        let staying = Vec::from_iter(staying.filter_map(|id| state.chunkserver(*id)));
+        let fits = |server: &&Chunkserver| {
+            state.pools().has(health.pool, server)
+                && !health.members.contains(&server.id)
+                && staying.iter().all(|member| member.zone != server.zone)
+        };
+        health.state == "degraded" && staying.len() < health.wanted && !usable.iter().any(fits)
+    })
 }
 
 /// Warns about replicas that are not where they should be.
@@ -204,22 +257,10 @@ impl Condition {
         else {
             return;
         };
-        let at_risk: Vec<_> = survey
-            .copysets
-            .iter()
-            .filter(|health| health.is_at_risk())
-            .map(|health| health.id)
-            .collect();
-        let is_hit = |copyset: &CopysetId| at_risk.binary_search(copyset).is_ok();
-        let mut volumes = state.volumes().filter(|volume| {
-            state.segments(volume.id).any(|(_, segment)| segment.stripe().iter().any(is_hit))
-        });
-        let named: Vec<_> =
-            volumes.by_ref().take(NAMED_MAX).map(|volume| volume.name.as_str()).collect();
-        warning.text += &match volumes.count() {
-            _ if named.is_empty() => "; no volume has data there".to_owned(),
-            0 => format!("; volumes: {}", named.join(", ")),
-            more => format!("; volumes: {} and {more} more", named.join(", ")),
+        let at_risk = survey.copysets.iter().filter(|health| health.is_at_risk());
+        warning.text += &match volumes_in(state, &at_risk.map(|health| health.id).collect()) {
+            None => "; no volume has data there".to_owned(),
+            Some(volumes) => format!("; volumes: {volumes}"),
         };
     }
 }

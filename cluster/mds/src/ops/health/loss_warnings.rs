@@ -6,13 +6,15 @@ use super::Scene;
 use super::copyset_survey::{Health, Survey, Trouble};
 use super::phrases::{LINES_MAX, NAMED_MAX, and_more};
 use crate::condition::{Condition, Writes};
+use crate::state::record::is_majority;
 use std::collections::BTreeSet;
 
 /// Warns about copysets that no chunkserver can bring back by starting.
 pub(super) fn warn_of_lost_quorums(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     let is_lost = |trouble| matches!(trouble, Trouble::Gone | Trouble::Lost);
     let has_no_quorum = |health: &&Health| {
-        2 * health.troubles.iter().filter(|(_, it)| is_lost(*it)).count() >= health.members.len()
+        let lost = health.troubles.iter().filter(|(_, it)| is_lost(*it)).count();
+        !is_majority(health.members.len() - lost, health.members.len())
     };
     let hit = Vec::from_iter(survey.copysets.iter().filter(has_no_quorum));
     if hit.is_empty() {
@@ -27,7 +29,7 @@ pub(super) fn warn_of_lost_quorums(condition: &mut Condition, scene: &Scene, sur
         "a salvage has banned their chunkservers; to finish it, run"
     } else {
         "if one of their disks still has its data, start it, and do not empty it; otherwise see \
-         what going on without them costs"
+         what is lost without them"
     };
     let text = format!(
         "{} of {} copysets have lost their quorum, and are not rebuilt: {remedy}: spline cluster \

@@ -7,7 +7,7 @@ use super::Scene;
 use super::phrases::{LINES_MAX, names, span};
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::leases::Leases;
-use crate::scheduler::topology::{Cause, Demotion, GatewayReport, VolumeWait};
+use crate::scheduler::topology::{Cause, Demotion, GatewayReport, RefusedVolume, VolumeWait};
 use crate::state::MetaState;
 use spline_types::{ChunkserverId, CopysetId};
 use std::cmp::Reverse;
@@ -40,6 +40,25 @@ pub(super) fn warn_of_waits(condition: &mut Condition, scene: &Scene) {
             "guest_waits",
             format!("{} more volumes wait: see spline top", waits.len() - LINES_MAX),
         );
+    }
+}
+
+/// Warns about the volumes that gateways do not open again for their guests.
+pub(super) fn warn_of_refused(condition: &mut Condition, scene: &Scene) {
+    let reports = scene.topology.gateways(scene.now);
+    let mut refused = reports.flat_map(|from| from.refused.iter().map(move |it| (from, it)));
+
+    for (from, RefusedVolume { name, time, reason }) in refused.by_ref().take(LINES_MAX) {
+        let text = format!(
+            "volume {name} on {} has waited {}, because its gateway can not open it: {reason}",
+            host(from),
+            span(*time)
+        );
+        condition.warn(Writes::Wait, "guest_waits", text);
+    }
+    if let more @ 1.. = refused.count() {
+        let text = format!("gateways can not open {more} more volumes: see their logs");
+        condition.warn(Writes::Wait, "guest_waits", text);
     }
 }
 

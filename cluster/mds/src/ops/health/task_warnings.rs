@@ -39,8 +39,8 @@ impl Condition {
                 (task.work.store().unwrap_or_default(), task.findings.damaged_objects);
             let text = format!(
                 "task {id} found missing or damaged objects in backup store {store} ({count}); \
-                 spline backup ls shows which backups they hurt: make new ones, delete those, and \
-                 run spline backup sweep"
+                 spline backup ls shows which backups they hurt: make new ones, delete a damaged \
+                 one only if its volume has a sound one, and run spline backup sweep"
             );
             (id, text)
         });
@@ -51,7 +51,7 @@ impl Condition {
                 "task {id} found archived objects in backup store {store} ({count}), so backups \
                  that need them can not be restored, and may keep sweeps from freeing space: \
                  remove the lifecycle rule that archives them, make new backups, which send that \
-                 data again, and delete the old ones"
+                 data again, and delete an old one only if you do not need its state"
             );
             (id, text)
         });

@@ -158,6 +158,43 @@ fn two_of_three_are_lost_and_writes_wait_whatever_the_leader_says() {
     );
     assert!(lab.text(later).contains("wait in 2 of 2 copysets"), "{}", lab.text(later));
     lab.says(later, "2 of 2 copysets have one living replica: bring");
+    lab.says(later, "see the plan of: spline cluster salvage 2 3");
+}
+
+#[test]
+fn no_rebuild_is_promised_that_has_no_place() {
+    let mut lab = Lab::empty(&["a", "b", "c", "a"]);
+    let copysets = vec![Members([1, 2, 3].map(id).to_vec()); 2];
+    lab.state.apply(&Command::CreateCopysets { copysets }).expect("created");
+    let later = lab.start + DOWN_AFTER;
+    lab.hear_all(&[1, 2, 4], later);
+    lab.says(later, "start what is down, or add a disk in another zone: no chunkserver could");
+
+    let much_later = later + Duration::from_hours(1);
+    lab.hear_all(&[1, 2, 4], much_later);
+    lab.says(much_later, "no chunkserver could take their place");
+}
+
+#[test]
+fn copysets_without_a_place_are_counted_beside_those_that_have_one() {
+    let mut lab = Lab::empty(&["a", "b", "c", "a", "d"]);
+    let copysets = [[1, 2, 3], [2, 5, 3]].map(|it| Members(it.map(id).to_vec()));
+    lab.state.apply(&Command::CreateCopysets { copysets: copysets.to_vec() }).expect("created");
+    let later = lab.start + DOWN_AFTER;
+    lab.hear_all(&[1, 2, 4], later);
+    lab.hear(5, Heartbeat { full: true, ..Heartbeat::default() }, later);
+    lab.says(later, "1 have no chunkserver for a further replica, so start what is down, or add");
+    lab.says(later, "the others: start what is down, or they are rebuilt in 9 min");
+}
+
+#[test]
+fn no_rebuild_is_promised_while_many_hosts_are_silent() {
+    let mut lab = Lab::empty(&["a", "b", "c", "d", "e"]);
+    let copysets = [[1, 2, 3], [1, 2, 4]].map(|it| Members(it.map(id).to_vec()));
+    lab.state.apply(&Command::CreateCopysets { copysets: copysets.to_vec() }).expect("created");
+    let later = lab.start + DOWN_AFTER;
+    lab.hear_all(&[1, 2, 5], later);
+    lab.says(later, "while so many are silent, nothing is rebuilt");
 }
 
 #[test]
@@ -483,7 +520,7 @@ fn a_server_in_maintenance_may_be_down_until_that_ends() {
     lab.hear_all(&[1, 2], during);
     assert_eq!(lab.told(during).1, ["degraded"]);
     lab.says(during, "chunkserver 3 is down for maintenance");
-    lab.hear_all(&[1, 2], after);
+    lab.hear_all(&[1, 2, 4], after);
     lab.says(after, "silent for 12 min: start it; there: journalctl -u spline-chunkserver@disk3");
     lab.says(after, "wait to be rebuilt");
 }
@@ -569,6 +606,7 @@ fn a_wait_is_blamed_on_the_slow_followers_and_not_on_their_leader() {
         host: None,
         waits,
         relayed: Vec::new(),
+        refused: Vec::new(),
         is_older,
     };
     lab.topology.report_gateway(report(vec![wait], false), now);

@@ -2,6 +2,7 @@
 
 use super::Scene;
 use super::copyset_survey::Health;
+use crate::state::MetaState;
 use crate::state::record::Volume;
 use spline_types::CopysetId;
 use std::collections::HashMap;
@@ -52,39 +53,49 @@ impl VolumeHealth {
     }
 }
 
-/// Judges volumes at one moment, and looks at each copyset once.
-pub(crate) struct VolumeSurvey<'a> {
-    scene: Scene<'a>,
+/// Judges volumes at one moment, without the reports, so that heartbeats go on meanwhile.
+pub(crate) struct VolumeSurvey {
+    /// Only the copysets that are not healthy.
     copysets: HashMap<CopysetId, VolumeHealth>,
 }
 
-impl<'a> VolumeSurvey<'a> {
-    pub(crate) fn new(scene: Scene<'a>) -> Self {
-        Self { scene, copysets: HashMap::new() }
+impl VolumeSurvey {
+    /// Looks at the copysets of the volumes that are to be judged.
+    pub(crate) fn of(scene: &Scene, copysets: impl IntoIterator<Item = CopysetId>) -> Self {
+        let judge = |id| {
+            let health = VolumeHealth::of(&Health::of(scene, id, scene.state.copyset(id)?), scene);
+            (health != VolumeHealth::Healthy).then_some((id, health))
+        };
+        Self { copysets: copysets.into_iter().filter_map(judge).collect() }
+    }
+
+    /// Looks at all copysets.
+    pub(crate) fn of_all(scene: &Scene) -> Self {
+        Self::of(scene, scene.state.copysets().map(|(id, _)| id))
     }
 
     /// A clone also has the health of its layers.
-    pub(crate) fn health(&mut self, volume: &Volume) -> VolumeHealth {
-        let (scene, state) = (&self.scene, self.scene.state);
-        let owners = state.layers(volume).map(|layer| layer.id.volume).chain([volume.id]);
-        let copysets = owners.flat_map(|id| state.segments(id)).flat_map(|(_, it)| it.stripe());
-
-        let judge = |id: CopysetId| {
-            let health = state.copyset(id).map(|row| Health::of(scene, id, row));
-            health.map(|health| VolumeHealth::of(&health, scene)).unwrap_or_default()
-        };
-        let all = copysets.map(|id| *self.copysets.entry(*id).or_insert_with(|| judge(*id)));
-        all.max().unwrap_or_default()
+    pub(crate) fn health(&self, state: &MetaState, volume: &Volume) -> VolumeHealth {
+        if self.copysets.is_empty() {
+            return VolumeHealth::Healthy;
+        }
+        let all = state.copysets_read_by(volume).filter_map(|id| self.copysets.get(&id));
+        all.max().copied().unwrap_or_default()
     }
 
-    /// How many volumes have each health, by its name. `copysets` are all of the cluster.
-    pub(crate) fn count(mut self, copysets: &[Health]) -> Vec<(&'static str, usize)> {
-        let state = self.scene.state;
+    /// The higher, the more a volume needs an operator. A loss that is not accepted comes first.
+    pub(crate) fn urgency(&self, state: &MetaState, volume: &Volume) -> u64 {
+        let loss = volume.unaccepted_loss().map_or(0, |_| VolumeHealth::ALL.len());
+        (loss + self.health(state, volume) as usize) as u64
+    }
+
+    /// How many volumes have each health, by its name.
+    pub(crate) fn count(&self, state: &MetaState) -> Vec<(&'static str, usize)> {
         let mut counts = [0; VolumeHealth::ALL.len()];
-        if copysets.iter().all(|copyset| copyset.state == "healthy") {
+        if self.copysets.is_empty() {
             counts[VolumeHealth::Healthy as usize] = state.volume_count();
         } else {
-            state.volumes().for_each(|volume| counts[self.health(volume) as usize] += 1);
+            state.volumes().for_each(|volume| counts[self.health(state, volume) as usize] += 1);
         }
         VolumeHealth::ALL.map(VolumeHealth::name).into_iter().zip(counts).collect()
     }

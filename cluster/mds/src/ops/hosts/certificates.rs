@@ -83,8 +83,9 @@ impl Hosts {
         }
 
         // Checked before the log does, so that strangers write nothing.
+        let now_ms = context.clock.read().earliest_ms;
         let invited = context.meta_log.peek(|state| {
-            state.register().invited(token.secret.hash(), Some(key), unix_ms()).cloned()
+            state.register().invited(token.secret.hash(), Some(key), now_ms).cloned()
         });
         let name = invited.inspect_err(|refusal| {
             metrics.refused("token");
@@ -93,7 +94,7 @@ impl Hosts {
             );
         })?;
 
-        let signing = signing(&*self.signer(context)?, key);
+        let signing = Signing { at_ms: now_ms, ..signing(&*self.signer(context)?, key) };
         crate::storage::audited_call::note("host", &name);
         log(context, HostCommand::Join(token.secret.hash(), signing, from.and_then(outward)))
             .await?;

@@ -150,7 +150,7 @@ impl Hosts {
                 let invitation = Invitation {
                     hash: token.secret.hash(),
                     roles,
-                    expires_ms: unix_ms() + TOKEN_LIFE_MS,
+                    expires_ms: context.clock.read().steady_ms + TOKEN_LIFE_MS,
                     is_used: false,
                     is_by_signer,
                 };

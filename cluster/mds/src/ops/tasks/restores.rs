@@ -99,7 +99,7 @@ impl Tasks {
         if self.context.meta_log.read(is_used).await? {
             Err(Refusal::exists(format!(
                 "the volume exists, and has been opened since it was restored from this backup, \
-                 so nothing was restored; choose another name, or delete the volume first: \
+                 so nothing was restored; it may have newer data, so choose another name: \
                  name={name} backup={id}"
             )))
         } else {

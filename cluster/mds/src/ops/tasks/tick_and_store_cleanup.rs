@@ -7,6 +7,7 @@
 use super::Tasks;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::Question;
+use crate::state::MetaState;
 use crate::state::command::tasks::{Ending, TaskCommand};
 use crate::state::record::Volume;
 use crate::state::record::tasks::{Cleanup, RowId, Stage};
@@ -61,7 +62,13 @@ impl Tasks {
                 .chain(unpruned(task_table).map(|(_, store)| store))
                 .filter(|store| workers > 0 && !task_table.is_read_only(store))
                 .collect();
-            let mut due = task_table.due(unix_ms());
+            // A run after a jump of the clock would expire a snapshot or backup before its time.
+            let clock = context.clock.read();
+            let mut due = task_table.due(clock.earliest_ms);
+            if clock.doubted_for.is_some() {
+                let by_latest = BTreeSet::from_iter(task_table.due(clock.latest_ms));
+                due.retain(|id| by_latest.contains(id));
+            }
             // After a loss, new copies would take the place of the good ones.
             let is_paused = |it: &Volume| it.trashed.is_some() || it.unaccepted_loss().is_some();
             due.retain(|id| !state.owner(task_table.schedules[id].volume).is_some_and(is_paused));
@@ -75,7 +82,13 @@ impl Tasks {
     }
 
     pub(super) async fn keep_up(&self) -> Result<(), Refusal> {
-        if self.context.meta_log.peek(|state| state.needs_upkeep(unix_ms())) {
+        let clock = self.context.clock.read();
+        let is_due = |state: &MetaState| {
+            [clock.earliest_ms, clock.latest_ms]
+                .into_iter()
+                .all(|now_ms| state.needs_upkeep(now_ms))
+        };
+        if self.context.meta_log.peek(is_due) {
             self.log(TaskCommand::Upkeep).await?;
         }
         Ok(())

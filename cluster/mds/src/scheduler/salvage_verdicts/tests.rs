@@ -293,3 +293,23 @@ fn a_salvage_does_not_lower_the_number_of_replicas_that_the_next_leader_wants() 
     lab.apply(Command::Salvage(SalvageCommand::Restart(vec![restart])));
     assert_eq!(crate::Config::default().in_effect(&lab.state).map(|it| it.replicas), Ok(3));
 }
+
+#[test]
+fn a_deletion_is_repeated_only_for_a_volume_that_is_known_to_be_purged() {
+    let mut lab = Lab::new();
+    let repeated = |lab: &mut Lab| {
+        let volumes = [1, 2].map(VolumeId::new).into();
+        lab.apply(Command::Salvage(SalvageCommand::Reclaim { copyset: COPYSET, volumes }));
+        Vec::from_iter(lab.state.deletions_in(COPYSET))
+    };
+    assert_eq!(repeated(&mut lab), [], "one exists, and the other was never made");
+
+    lab.close();
+    lab.apply(Command::DeleteVolume { volume: VOLUME, epoch: lab.volume().epoch });
+    lab.apply(Command::Reclaimed { volume: VOLUME, copysets: vec![COPYSET] });
+    assert_eq!(repeated(&mut lab), [VOLUME]);
+
+    lab.state.begin_recovery(1);
+    assert!(lab.state.is_purged(VOLUME));
+    assert!(!lab.state.is_purged(VolumeId::new(2)), "it may be newer than the backup");
+}

@@ -52,8 +52,21 @@ pub(crate) struct GatewayReport {
     pub waits: Vec<VolumeWait>,
     /// Chunkservers that it reaches only by way of another, each with that one.
     pub relayed: Vec<(ChunkserverId, ChunkserverId)>,
+    /// Volumes that it keeps refusing to open again.
+    pub refused: Vec<RefusedVolume>,
     /// Its build tells only for how long volumes wait.
     pub is_older: bool,
+}
+
+/// A volume whose guest waits for its gateway to open it again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RefusedVolume {
+    /// Its name.
+    pub name: String,
+    /// For how long.
+    pub time: Duration,
+    /// The gateway's reason.
+    pub reason: String,
 }
 
 /// A request that waits.

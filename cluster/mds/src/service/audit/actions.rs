@@ -68,13 +68,13 @@ const ACTIONS: &[Action] = actions! {
     "Snapshots/Rollback" => "snapshot.rollback", RollbackRequest { name, force };
     "Snapshots/CreateClone" => "volume.clone",
         CreateCloneRequest { source, name, size_bytes, pool };
-    "Cluster/Remove" => "disk.lose", RemoveChunkserverRequest { chunkserver_id };
+    "Cluster/Remove" => "disk.lose", RemoveChunkserverRequest { chunkserver_id, force };
     "Cluster/Upgrade" => "cluster.upgrade", UpgradeClusterRequest { force };
     "Cluster/Scrub" => "cluster.scrub", ScrubRequest { volume, bytes_per_second };
     "Disks/Drain" => "disk.drain", DisksRequest { what };
     "Disks/Keep" => "disk.keep", DisksRequest { what };
     "Disks/Forget" => "disk.remove", DisksRequest { what };
-    "Disks/Lose" => "disk.lose", DisksRequest { what };
+    "Disks/Lose" => "disk.lose", DisksRequest { what, force };
     "Disks/Maintain" => "disk.maintain", MaintainDisksRequest { what, seconds };
     "Disks/BalanceLeaders" => "cluster.balance", BalanceLeadersRequest {};
     "Salvage/Run" => "cluster.salvage", SalvageRequest { chunkservers } if confirmed;

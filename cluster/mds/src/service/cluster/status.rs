@@ -40,6 +40,7 @@ fn chunkserver(server: ServerStatus, pools: &PoolTable) -> pb::ChunkserverStatus
     } = server;
     pb::ChunkserverStatus {
         id: row.id.get(),
+        banned: row.banned,
         pool: Some(pools.of(&row).map(|pool| pool.name.to_string()).unwrap_or_default()),
         class: row.class.map(|class| class.to_string()).unwrap_or_default(),
         address: row.address.unwrap_or_default(),

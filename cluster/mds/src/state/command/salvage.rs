@@ -1,10 +1,11 @@
 //! The commands of a salvage. Their JSON is part of version 9 of the commands.
 
 use super::Members;
-use crate::state::json_encoding::id;
+use crate::state::json_encoding::{id, ids};
 use crate::state::record::salvage::{Loss, Progress, Start};
 use serde::{Deserialize, Serialize};
 use spline_types::{ChunkserverId, CopysetId, VolumeId};
+use std::collections::BTreeSet;
 
 /// A step of a salvage, or evidence for one. Each may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,8 +17,17 @@ pub enum SalvageCommand {
     Ban(Members),
     /// Ends the sessions of volumes that are not intact, and makes them read-only.
     RecordLosses(Vec<VolumeLoss>),
-    /// Lets copysets go on with one member each.
+    /// Restarts copysets with one member each.
     Restart(Vec<Restart>),
+    /// Repeats deletions that a survivor has missed.
+    Reclaim {
+        /// The salvaged copyset.
+        #[serde(with = "id")]
+        copyset: CopysetId,
+        /// Purged volumes of which it still has chunks.
+        #[serde(with = "ids")]
+        volumes: BTreeSet<VolumeId>,
+    },
     /// Lets a volume be written again.
     AcceptLoss(#[serde(with = "id")] VolumeId),
 }
@@ -42,7 +52,7 @@ pub struct VolumeLoss {
     pub loss: Loss,
 }
 
-/// How a copyset goes on.
+/// How a copyset is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
     /// The copyset.

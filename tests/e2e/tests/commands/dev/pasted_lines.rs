@@ -12,7 +12,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// The heading before the lines.
-const HEADING: &str = "Paste into another terminal:";
+const HEADING: &str =
+    "Paste into another terminal (nbdcopy, qemu-img and fio overwrite the volume):";
 /// The last line of `spline dev` when it is ready.
 const LAST: &str = "the next start finds the data.";
 /// Size of the images that are copied to volumes.

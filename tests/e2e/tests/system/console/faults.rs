@@ -66,5 +66,13 @@ fn lose_two_disks(console: &mut Console) -> anyhow::Result<()> {
     console.cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
     console.browser.see("//td/*[@class='badge bad'][.='unavailable']")?;
     console.reads("The cluster needs attention")?;
-    console.look("unavailable")
+    console.look("unavailable")?;
+
+    let token = console.cluster.add_token("team --role operator --prefix vm/")?;
+    console.browser.click("//button[.='Log out']")?;
+    console.browser.fill("//input[@type='password']", &token)?;
+    console.browser.click("//button[@type='submit']")?;
+    console.go("Tasks")?;
+    console.browser.see("//p[contains(., 'Volumes need attention')]/a[.='vm/db']")?;
+    console.look("unavailable-with-prefix")
 }

@@ -1,6 +1,7 @@
 //! `init`, `join --start`, `disk` and `doctor` on three hosts, as the README has them.
 
 mod hosts;
+mod lost_hosts;
 mod mistakes;
 mod reconnecting_disk;
 
@@ -84,9 +85,16 @@ fn take_disks_back(hosts: &Hosts) -> anyhow::Result<()> {
         Ok((status.matches(r#""state": "down""#).count() == 2).then_some(()))
     })?;
     second.sh("spline disk rm disk0 --lost")?;
-    third.refuses("spline disk rm disk0 --lost", "unavailable=kept")?;
+    third.refuses("spline disk rm disk0 --lost", "volumes=kept")?;
     third.sh("spline disk rm disk0 --lost --force")?;
-    third.refuses("spline disk add /dev/sdb --wipe --confirm /dev/sdb", "wait for this disk")?;
+    third.refuses(
+        "spline disk add /dev/sdb --wipe --confirm /dev/sdb",
+        "no quorum without this disk",
+    )?;
+    // It might be a disk that somebody has formatted and mounted by hand.
+    third.sh("mkfs.ext4 -q /dev/sdc")?;
+    third.refuses("spline disk add /dev/sdc", "do not erase it")?;
+    third.refuses("spline disk add /dev/sdc --wipe --confirm /dev/sdc", "may be one of them")?;
 
     for host in [second, third] {
         let said = host.sh("spline disk add /dev/sdb")?;
@@ -146,6 +154,7 @@ fn the_readme_makes_a_cluster_that_refuses_mistakes_and_survives_reboots() -> an
 
 mod soak {
     use super::*;
+    use spline_harness::Tool;
 
     #[test]
     fn commands_that_are_killed_at_each_step_add_and_remove_disks_and_hosts() -> anyhow::Result<()>
@@ -159,6 +168,42 @@ mod soak {
         replace_third_host(&mut hosts)?;
         load.wait_for_beats(3)?;
         load.finish()?;
+        hosts.finish();
+        Ok(())
+    }
+
+    #[test]
+    fn two_hosts_are_destroyed_and_the_cluster_ends_healthy_on_new_ones() -> anyhow::Result<()> {
+        let mut hosts = Hosts::boot(5)?;
+        follow_readme(&hosts, Interruptions::None, || Ok(()))?;
+        lost_hosts::lose_and_replace_two(&mut hosts)?;
+        hosts.finish();
+        Ok(())
+    }
+
+    #[test]
+    fn a_disk_goes_on_with_its_data_in_another_host() -> anyhow::Result<()> {
+        let hosts = Hosts::boot(3)?;
+        follow_readme(&hosts, Interruptions::None, || Ok(()))?;
+        let [first, second, third] = &hosts.all[..] else { anyhow::bail!("three hosts") };
+        first.sh("seq 99999 >/tmp/a && truncate -s 1M /tmp/a && spline volume load /tmp/a kept")?;
+
+        // A copy of the device stands for the disk in its new place.
+        third.sh("systemctl stop spline-chunkserver@disk0")?;
+        wait_until("the disk to be down", LIMIT, || {
+            third.sh("spline disk rm disk0 --lost").map(Some)
+        })?;
+        let (from, to) = (third.disks[0].path(), second.disks[1].path());
+        let line = [format!("if={from}"), format!("of={to}")];
+        Tool::new("dd").args(line).args(["bs=4M", "conv=sparse,fsync"]).run()?;
+
+        let said = second.sh("spline disk add /dev/sdc 2>&1")?;
+        let adopt = said.lines().find_map(|line| line.get(line.find("spline host adopt")?..));
+        first.sh(adopt.with_context(|| said.clone())?)?;
+        first.sh("spline status --wait 2min")?;
+
+        first.sh("systemctl stop spline-chunkserver@disk0 && spline volume save kept /tmp/b")?;
+        first.sh("cmp /tmp/a /tmp/b")?;
         hosts.finish();
         Ok(())
     }

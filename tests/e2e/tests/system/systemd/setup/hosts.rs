@@ -26,7 +26,7 @@ pub(super) enum Interruptions {
 pub(super) struct Host {
     pub(super) machine: Machine,
     pub(super) network: Namespace,
-    _disks: [LoopDevice; 2],
+    pub(super) disks: [LoopDevice; 2],
 }
 
 /// `host1` at 192.0.2.11, `host2` at 192.0.2.12, and so on.
@@ -47,7 +47,7 @@ impl Hosts {
             machine.attach(disks[1].path(), "/dev/sdc");
             machine.share_network();
 
-            let mut host = Host { machine, network: switch.attach(10 + number)?, _disks: disks };
+            let mut host = Host { machine, network: switch.attach(10 + number)?, disks };
             host.boot()?;
             host.sh("systemd-sysusers && systemd-tmpfiles --create && systemctl daemon-reload")?;
             all.push(host);

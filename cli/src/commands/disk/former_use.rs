@@ -1,0 +1,182 @@
+//! Which chunkservers have used a device or a directory, and whether the cluster still needs their
+//! data. Nothing is mounted or changed.
+
+use crate::setup::block_device::BlockDevice;
+use crate::setup::program::{self, LOOK_LIMIT};
+use crate::ui::output::list;
+use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset};
+use spline_chunkserver::data_dir::{IDENTITY, Identity};
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// Most chunkservers that share a disk.
+pub(super) const SHARES_MAX: u8 = 16;
+
+/// What chunkservers have left on a disk.
+#[derive(Default)]
+pub(super) struct FormerUse {
+    /// One for each chunkserver of the disk: at its top, or in the directories 1, 2, and so on.
+    identities: Vec<Identity>,
+    /// The disk has something that could not be read, so it may have more.
+    is_uncertain: bool,
+}
+
+/// A look at one identity file.
+enum IdentityFile {
+    Read(Identity),
+    Missing,
+    Unreadable,
+}
+
+impl IdentityFile {
+    fn of(bytes: &[u8]) -> Self {
+        serde_json::from_slice(bytes).map_or(Self::Unreadable, Self::Read)
+    }
+}
+
+impl FormerUse {
+    pub(super) async fn of_device(device: &BlockDevice) -> anyhow::Result<Self> {
+        if !device.has_ext4() {
+            return Ok(Self {
+                identities: Vec::new(),
+                is_uncertain: !device.contents().is_empty(),
+            });
+        }
+
+        let found = Self::find(async |file| {
+            // With -c it also reads a file system that was not unmounted. It exits with 0 whatever
+            // happens.
+            let request = format!("cat {file}");
+            let line = ["env", "LC_ALL=C", "debugfs", "-c", "-R", &request, &device.path];
+            let said = program::attempt(&line, LOOK_LIMIT).await?;
+            let is_missing = String::from_utf8_lossy(&said.stderr).contains("File not found");
+            Ok(if is_missing { IdentityFile::Missing } else { IdentityFile::of(&said.stdout) })
+        });
+        let found = found.await?;
+        // Any directory of a file system may have been added.
+        Ok(Self { is_uncertain: found.is_uncertain || found.identities.is_empty(), ..found })
+    }
+
+    pub(super) async fn of_directory(dir: &Path) -> anyhow::Result<Self> {
+        Self::find(async |file| {
+            Ok(match std::fs::read(dir.join(file)) {
+                Ok(bytes) => IdentityFile::of(&bytes),
+                Err(error) if error.kind() == ErrorKind::NotFound => IdentityFile::Missing,
+                Err(_) => IdentityFile::Unreadable,
+            })
+        })
+        .await
+    }
+
+    async fn find(
+        read: impl AsyncFn(String) -> anyhow::Result<IdentityFile>,
+    ) -> anyhow::Result<Self> {
+        let shares = (1..=SHARES_MAX).map(|number| format!("{number}/{IDENTITY}"));
+        let mut found = Self::default();
+        for file in [IDENTITY.to_owned()].into_iter().chain(shares) {
+            match read(file).await? {
+                IdentityFile::Read(identity) => found.identities.push(identity),
+                IdentityFile::Missing => {}
+                IdentityFile::Unreadable => found.is_uncertain = true,
+            }
+        }
+        Ok(found)
+    }
+
+    /// How many chunkservers shared the disk; `None` if none is known.
+    pub(super) fn count(&self) -> Option<u8> {
+        u8::try_from(self.identities.len()).ok().filter(|count| *count > 0)
+    }
+
+    /// The cluster's chunkservers that can start again with their data here.
+    pub(super) fn returning<'a>(&self, status: &'a ClusterStatus) -> Vec<&'a Chunkserver> {
+        let may_start = |server: &&Chunkserver| server.state != "up" && !server.banned;
+        let mut returning = Vec::from_iter(self.known(status).filter(may_start));
+        // Their number decides where the others lie.
+        returning.retain(|_| !self.is_uncertain);
+        returning
+    }
+
+    /// Whether restored metadata waits for chunkservers, and the disk has one of this cluster that
+    /// the backup does not know. The metadata server takes that one in when it reports.
+    pub(super) fn is_newer_than_backup(&self, status: &ClusterStatus) -> bool {
+        is_recovering(status) && self.has_unknown(status) && !self.is_uncertain
+    }
+
+    /// Why a disk that is not empty is not started with its data, and what to do.
+    pub(super) fn why_not_returning(&self, status: &ClusterStatus) -> String {
+        let is_foreign = self.identities.iter().any(|it| it.cluster_id != status.cluster_id);
+        match self.known(status).next() {
+            _ if self.is_uncertain => "Spline can not tell whether a chunkserver has its data \
+                there; if one has, mount the disk, and add the directory with that data"
+                .to_owned(),
+            Some(Chunkserver { id, banned: true, .. }) => {
+                format!("it has the data of chunkserver {id}, which a salvage has banned")
+            }
+            Some(Chunkserver { id, .. }) => format!(
+                "it has the data of chunkserver {id}, which the cluster counts as up; if that has \
+                 just stopped, try again in some seconds"
+            ),
+            None if is_foreign => "it has the data of another cluster".to_owned(),
+            None => "it has the data of a chunkserver that this cluster has removed, or does not \
+                     know"
+                .to_owned(),
+        }
+    }
+
+    /// Why the disk must not be erased, if copysets have no quorum without it, or may have none.
+    pub(super) fn objection(&self, status: &ClusterStatus) -> Option<String> {
+        let own = Vec::from_iter(self.known(status).filter(|it| !it.banned).map(|it| it.id));
+        let helps = |id: &&u32| {
+            let is_up = |server: &Chunkserver| server.id == **id && server.state == "up";
+            !own.contains(id) && status.chunkservers.iter().any(is_up)
+        };
+        let may_be_any = self.is_uncertain || self.has_unknown(status);
+        if may_be_any && is_recovering(status) {
+            let why =
+                "restored metadata waits for chunkservers, and this may be one of their disks";
+            return Some(why.to_owned());
+        }
+
+        let needs_disk = |copyset: &&Copyset| {
+            let others = copyset.members.iter().filter(helps).count();
+            let is_member = copyset.members.iter().any(|id| own.contains(id));
+            let lacks_quorum = 2 * others <= copyset.members.len();
+            match is_member {
+                true => lacks_quorum || copyset.state == "unavailable",
+                false => lacks_quorum && may_be_any,
+            }
+        };
+
+        match status.copysets.iter().filter(needs_disk).count() {
+            0 => None,
+            count if may_be_any => Some(format!(
+                "{count} copysets without a quorum wait for disks, and this may be one of them; if \
+                 it is, mount it, and add the directory with its data"
+            )),
+            count => Some(format!(
+                "{count} copysets have no quorum without this disk (chunkservers {}); leave --wipe \
+                 out to start it with its data",
+                list(&own)
+            )),
+        }
+    }
+
+    fn has_unknown(&self, status: &ClusterStatus) -> bool {
+        let own = self.identities.iter().filter(|it| it.cluster_id == status.cluster_id);
+        own.count() > self.known(status).count()
+    }
+
+    fn known<'a>(&self, status: &'a ClusterStatus) -> impl Iterator<Item = &'a Chunkserver> {
+        status.chunkservers.iter().filter(move |server| {
+            let is_same = |it: &Identity| {
+                it.cluster_id == status.cluster_id && it.chunkserver_id == server.id
+            };
+            self.identities.iter().any(is_same)
+        })
+    }
+}
+
+fn is_recovering(status: &ClusterStatus) -> bool {
+    status.warnings.iter().any(|warning| warning.kind == "recovering")
+}

@@ -1,0 +1,139 @@
+//! Two of three hosts are destroyed under fio, and the steps of "When disks or hosts are lost" end
+//! with a healthy cluster on new ones. Each step must be named by a message before it.
+
+use super::super::host::LIMIT;
+use super::hosts::{self, Host, Hosts};
+use anyhow::{Context, ensure};
+use spline_harness::wait_until;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+const FIO: &str = "--name=try --ioengine=nbd --rw=randwrite --bs=16k --iodepth=8 --size=256M \
+                   --io_size=4M --verify=crc32c --randrepeat=0 --verify_state_save=0";
+/// A salvage waits for a minute of silence.
+const SILENCE_LIMIT: Duration = Duration::from_mins(3);
+
+/// `hosts` are the README's cluster, and two more.
+pub(super) fn lose_and_replace_two(hosts: &mut Hosts) -> anyhow::Result<()> {
+    let fio = Fio::start(&hosts.all[0])?;
+    fio.wait_for_round()?;
+    // From then on, the first host has every acknowledged write.
+    hosts.all[1].machine.power_off()?;
+    fio.wait_for_round()?;
+    hosts.all[2].machine.power_off()?;
+
+    let [first, _, _, new @ ..] = &hosts.all[..] else { anyhow::bail!("five hosts") };
+    restore_metadata(first)?;
+    salvage(first)?;
+    fio.wait_for_round()?;
+    replace_hosts(first, new)?;
+    fio.finish()
+}
+
+/// fio, which writes and verifies in rounds until its first error.
+struct Fio {
+    rounds: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<anyhow::Result<()>>,
+}
+
+impl Fio {
+    fn start(host: &Host) -> anyhow::Result<Self> {
+        let socket = host.machine.path(host.sh("spline export start disk0")?.trim());
+        let uri = format!("--uri=nbd+unix:///?socket={}", socket.display());
+        let (rounds, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+
+        let (done, is_over) = (Arc::clone(&rounds), Arc::clone(&stop));
+        let thread = std::thread::spawn(move || {
+            while !is_over.load(Ordering::Acquire) {
+                let ended = Command::new("fio").args(FIO.split(' ')).arg(&uri).output()?;
+                ensure!(ended.status.success(), "{ended:?}");
+                done.fetch_add(1, Ordering::Release);
+            }
+            Ok(())
+        });
+        Ok(Self { rounds, stop, thread })
+    }
+
+    /// Until a whole round has begun and ended.
+    fn wait_for_round(&self) -> anyhow::Result<()> {
+        let wanted = self.rounds.load(Ordering::Acquire) + 2;
+        wait_until("fio to go on", LIMIT, || {
+            let has_ended = self.thread.is_finished();
+            Ok((has_ended || self.rounds.load(Ordering::Acquire) >= wanted).then_some(()))
+        })
+    }
+
+    fn finish(self) -> anyhow::Result<()> {
+        self.wait_for_round()?;
+        self.stop.store(true, Ordering::Release);
+        self.thread.join().ok().context("the thread has panicked")?
+    }
+}
+
+/// Waits until a command, which may fail, says these words. Returns all that it says.
+fn wait_for_advice(host: &Host, command: &str, words: &str) -> anyhow::Result<String> {
+    let said = wait_until(words, LIMIT, || {
+        let said = host.sh(&format!("{command} 2>&1 || true"))?;
+        ensure!(said.contains(words), "{said}");
+        Ok(Some(said))
+    })?;
+    println!("$ {command}\n{said}");
+    Ok(said)
+}
+
+fn run(host: &Host, command: &str) -> anyhow::Result<String> {
+    let said = host.sh(&format!("{command} 2>&1"))?;
+    println!("$ {command}\n{said}");
+    Ok(said)
+}
+
+fn restore_metadata(host: &Host) -> anyhow::Result<()> {
+    wait_for_advice(host, "spline status", "spline mds status")?;
+    wait_for_advice(host, "spline mds status", "spline-mds restore")?;
+
+    host.sh("systemctl stop spline-mds")?;
+    let restore = "spline-mds --config /etc/spline/mds.toml restore /var/lib/spline/mds";
+    run(host, &format!("runuser -u spline -- {restore}"))?;
+    host.sh("systemctl start spline-mds")?;
+
+    wait_for_advice(host, "spline status", "spline mds accept-loss")?;
+    wait_for_advice(host, "spline mds accept-loss", "--yes")?;
+    run(host, "spline mds accept-loss --yes").map(drop)
+}
+
+fn salvage(host: &Host) -> anyhow::Result<()> {
+    let status = wait_for_advice(host, "spline status", "spline cluster salvage ")?;
+    let advice = status.lines().find_map(|line| line.get(line.find("spline cluster salvage ")?..));
+    let command = advice.unwrap_or_default();
+
+    let plan = wait_until("the plan", SILENCE_LIMIT, || run(host, command).map(Some))?;
+    ensure!(plan.contains("disk0   intact") && plan.contains(&format!("{command} --yes")));
+    run(host, &format!("{command} --yes")).map(drop)
+}
+
+fn replace_hosts(first: &Host, new: &[Host]) -> anyhow::Result<()> {
+    wait_for_advice(first, "spline status", "add a disk in another zone")?;
+    for lost in ["host2", "host3"] {
+        run(first, &format!("spline host rm {lost} --lost"))?;
+    }
+
+    let invitations = run(first, "spline host add host4 host5 --start")?;
+    for (host, name) in new.iter().zip(["host4", "host5"]) {
+        run(host, hosts::invitation(&invitations, name)?)?;
+        run(host, "spline disk add /dev/sdb")?;
+    }
+    run(first, "spline status --wait 5min")?;
+
+    wait_until("three metadata servers, and no warning", LIMIT, || {
+        first.sh("spline host rm host2 --lost && spline host rm host3 --lost")?;
+        let status = first.json("status")?;
+        let servers = status["chunkservers"].as_array().map(Vec::len);
+        ensure!(servers == Some(3) && status["warnings"] == serde_json::json!([]), "{status}");
+        Ok((first.sh("spline mds status")?.matches("follower").count() == 2).then_some(()))
+    })?;
+    run(first, "spline status && spline volume ls").map(drop)
+}
