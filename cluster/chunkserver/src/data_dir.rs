@@ -41,6 +41,8 @@ pub const IDENTITY: &str = "identity.json";
 const LOCK: &str = "lock";
 /// Directories with this prefix have data that was set aside.
 pub const QUARANTINE: &str = "quarantine-";
+/// The file of a directory that is known to be an old copy.
+pub const OLD_COPY: &str = "old-copy";
 /// The parts of the directory.
 const PARTS: [&str; 3] = [LOG, POOL, "copysets"];
 /// The part that has the data of chunks.

@@ -8,6 +8,7 @@ use crate::ui::output::{Output, list, unix_ms};
 use anyhow::Context;
 use futures_util::{StreamExt, stream};
 use spline_admin::MdsClient;
+use spline_admin::cluster::Warning;
 use spline_process::VERSION;
 use spline_trust::HostDir;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,13 +33,12 @@ pub(super) async fn check(global: &Global, findings: &mut Findings, output: Outp
     };
     match ask.await {
         Ok(((servers, warnings), client)) => {
-            let text = format!("warnings in the cluster's status: {warnings}");
-            let found = if warnings == 0 {
-                Finding::ok(text)
-            } else {
-                Finding::warning(text, "see spline status")
-            };
-            findings.add("cluster", Ok(found));
+            if warnings.is_empty() {
+                findings.add("cluster", Ok(Finding::ok("warnings in the cluster's status: 0")));
+            }
+            for Warning { text, .. } in warnings {
+                findings.add("cluster", Ok(Finding::warning(text, "see spline status")));
+            }
             findings.add("clock", clock(&client).await);
             findings.add(
                 "versions",
@@ -70,7 +70,7 @@ pub(super) async fn check(global: &Global, findings: &mut Findings, output: Outp
 }
 
 /// All servers, and the number of warnings in the status.
-async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, usize)> {
+async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning>)> {
     let (group, status) = (client.members().await?, client.status().await?);
     let server = |name, address, version| Server { name, address, version };
 
@@ -87,7 +87,7 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, usize)> {
     // A cluster of an early level has no workers, and refuses the call.
     let workers = client.tasks(false).await.map(|tasks| tasks.workers).unwrap_or_default();
     all.extend(workers.into_iter().map(|it| server("a worker".into(), it.address, it.version)));
-    Ok((all, status.warnings.len()))
+    Ok((all, status.warnings))
 }
 
 async fn check_network(servers: &[Server], findings: &mut Findings) {

@@ -65,6 +65,9 @@ pub(super) async fn check(findings: &mut Findings) {
         if let Some(finding) = overwrites(&config.data_dir).await {
             findings.add("mounts", Ok(finding));
         }
+        for finding in disk.chunkservers.values().flat_map(|it| set_aside(&it.data_dir)) {
+            findings.add("mounts", Ok(finding));
+        }
         findings.add("sync time", sync_time(&config.data_dir).await);
     }
 }
@@ -110,6 +113,22 @@ async fn overwrites(dir: &Path) -> Option<Finding> {
     };
     let text = format!("{} is on {}: {OVERWRITES_TAKE_SPACE}", dir.display(), found.kind);
     Some(Finding::warning(text, remedy))
+}
+
+/// The data that a chunkserver has stopped using. The status tells of that only for some seconds.
+fn set_aside(dir: &Path) -> impl Iterator<Item = Finding> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let aside =
+        entries.filter(|it| it.file_name().to_string_lossy().starts_with(data_dir::QUARANTINE));
+
+    aside.map(|entry| {
+        let path = entry.path();
+        let why = if path.join(data_dir::OLD_COPY).exists() { "an old copy" } else { "damaged" };
+        Finding::warning(
+            format!("{} has data that was set aside, because it was {why}", path.display()),
+            "keep it until spline status is healthy and no volume has lost data; then delete it",
+        )
+    })
 }
 
 async fn sync_time(dir: &Path) -> anyhow::Result<Finding> {

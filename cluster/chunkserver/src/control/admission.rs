@@ -4,9 +4,9 @@
 //! process with the same id would vote twice (`acked_is_durable`). Only the metadata server can
 //! tell. A refusal that holds for later starts too is kept as a file in the directory.
 
-use super::admission_messages::{Announcement, BANNED, OLD_COPY, Process, Refusal};
+use super::admission_messages::{Announcement, BANNED, Process, Refusal};
 use super::heartbeat::transport::{MdsClient, MdsError};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, OLD_COPY};
 use anyhow::{Context, bail};
 use spline_raft::RaftHost;
 use std::fs::{self, File};

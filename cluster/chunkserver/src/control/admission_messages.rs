@@ -1,13 +1,12 @@
 //! What a process tells the metadata server to be admitted, and the refusals that it may get.
 
 use crate::data_dir::DataDir;
+use crate::data_dir::OLD_COPY;
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// The file of a directory that is known to be an old copy.
-pub(super) const OLD_COPY: &str = "old-copy";
 /// The file of a chunkserver that a salvage has banned.
 pub(super) const BANNED: &str = "banned";
 

@@ -93,3 +93,27 @@ fn a_second_process_with_the_same_id_is_refused() -> anyhow::Result<()> {
     ensure!(!cluster.chunkservers[twin].log()?.contains("chunkserver serves"));
     Ok(())
 }
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn an_old_copy_at_another_address_leaves_its_id_to_the_original() -> anyhow::Result<()> {
+        let mut cluster = start()?;
+        let mut disk = Disk::create(&cluster, "disk")?;
+        let (id, copy) = (cluster.chunkserver_id(2)?, copy_of(&cluster, 2)?);
+        disk.write_all(2)?;
+        wait_until_healthy(&cluster)?;
+        stop(&mut cluster.chunkservers[2])?;
+
+        let twin = cluster.prepare_chunkserver(Some(copy), 3, "")?;
+        cluster.chunkservers[twin].start()?;
+        wait_until("its log to name the original", RECOVERY_LIMIT, || {
+            Ok(cluster.chunkservers[twin].log()?.find("start the one at"))
+        })?;
+
+        cluster.chunkservers[2].start()?;
+        ensure!(cluster.chunkserver_id(2)? == id, "the copy has given the id up");
+        disk.ensure_has(2)
+    }
+}

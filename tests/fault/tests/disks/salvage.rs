@@ -256,3 +256,30 @@ fn copysets_without_a_replica_begin_empty() -> anyhow::Result<()> {
     cluster.chunkservers[newcomer].restart()?;
     new.ensure_has(1)
 }
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_clone_keeps_the_lost_ranges_of_its_parent_when_it_is_flattened() -> anyhow::Result<()> {
+        let mut cluster = start()?;
+        let lost = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
+        cluster.chunkservers[0].kill9()?;
+        Disk::create(&cluster, "old")?.close(&cluster)?;
+        cluster.spline(&["snapshot", "create", "old@base"])?;
+        cluster.spline(&["clone", "old@base", "copy"])?;
+
+        cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
+        cluster.chunkservers[0].start()?;
+        cluster.chunkserver_id(0)?;
+        run(&cluster, &give_up(&cluster, &lost)?, &["--yes"])?;
+        let before = cluster.spline(&["volume", "losses", "copy"])?;
+        ensure!(!list(&before["ranges"]).is_empty(), "{before}");
+
+        let _worker = cluster.start_worker("")?;
+        insist(&cluster, &["flatten", "copy"])?;
+        let after = cluster.spline(&["volume", "losses", "copy"])?;
+        ensure!(after == before, "before={before} after={after}");
+        Ok(())
+    }
+}

@@ -87,6 +87,7 @@ fn take_disks_back(hosts: &Hosts) -> anyhow::Result<()> {
     second.sh("spline disk rm disk0 --lost")?;
     third.refuses("spline disk rm disk0 --lost", "volumes=kept")?;
     third.sh("spline disk rm disk0 --lost --force")?;
+    ensure!(first.sh("spline doctor || true")?.contains("have lost their quorum"));
     third.refuses(
         "spline disk add /dev/sdb --wipe --confirm /dev/sdb",
         "no quorum without this disk",
@@ -204,6 +205,37 @@ mod soak {
 
         first.sh("systemctl stop spline-chunkserver@disk0 && spline volume save kept /tmp/b")?;
         first.sh("cmp /tmp/a /tmp/b")?;
+        hosts.finish();
+        Ok(())
+    }
+
+    #[test]
+    fn a_host_that_is_put_back_is_filled_again_and_doctor_says_why() -> anyhow::Result<()> {
+        let hosts = Hosts::boot(3)?;
+        follow_readme(&hosts, Interruptions::None, || Ok(()))?;
+        let [first, _, third] = &hosts.all[..] else { anyhow::bail!("three hosts") };
+        let while_stopped = |work: &str| {
+            third.sh(&format!(
+                "systemctl stop spline-chunkserver@disk0; cd /var/lib/spline/chunkserver/disk0; \
+                 {work}; systemctl start --no-block spline-chunkserver@disk0"
+            ))
+        };
+
+        while_stopped("cp -a . /var/copy")?;
+        first.sh("seq 99999 >/tmp/a && truncate -s 1M /tmp/a && spline volume load /tmp/a kept")?;
+        wait_until("its report of the writes", LIMIT, || {
+            let status = first.json("status --wait 1min")?;
+            let mut all = status["chunkservers"].as_array().context("a list")?.iter();
+            Ok(all.all(|server| server["has_closed_volumes"] == true).then_some(()))
+        })?;
+        while_stopped("rm -r ./* && cp -a /var/copy/. .")?;
+
+        wait_until("doctor to name the cause", LIMIT, || {
+            Ok(third.sh("spline doctor || true")?.find("because it was an old copy"))
+        })?;
+        wait_until("its new id", LIMIT, || Ok(first.sh("spline status")?.find(" gone ")))?;
+        first.sh("spline status --wait 2min && systemctl stop spline-chunkserver@disk0")?;
+        first.sh("spline volume save kept /tmp/b && cmp /tmp/a /tmp/b")?;
         hosts.finish();
         Ok(())
     }
