@@ -189,6 +189,11 @@ impl Plan {
         }
     }
 
+    /// Whether a fault changes what a disk has stored.
+    pub(crate) fn damages_disks(&self) -> bool {
+        self.faults.iter().any(|fault| matches!(fault, Fault::BitRot | Fault::MisdirectedWrite))
+    }
+
     /// A run with a trash, and with either pools and quotas, or too little space.
     fn with_trash(self) -> Self {
         use Step::*;

@@ -177,7 +177,10 @@ impl Servers {
 
             let reports = scrub.chunkservers;
             // A damaged checksum makes a replica differ until it is repaired.
-            let has_damage = reports.iter().any(|report| report.damaged_blocks > 0);
+            // Nobody counts the damage of a replica that is removed before it is checked.
+            let has_skipped = reports.iter().any(|it| it.checked_bytes < it.total_bytes);
+            let has_damage = reports.iter().any(|report| report.damaged_blocks > 0)
+                || (has_skipped && self.calls.cluster.plan.damages_disks());
             if !has_damage && reports.iter().any(|report| report.differing_chunks > 0) {
                 trace::violation("replicas_identical", format!("{reports:?}"));
             }
