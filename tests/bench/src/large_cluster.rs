@@ -251,7 +251,7 @@ impl Server {
         fleet.silence_first(true);
         wait_until("volumes to be degraded", START_LIMIT, || {
             let degraded =
-                metrics::sum(self.metrics, "spline_mds_volume_health{health=\"degraded\"")?;
+                metrics::sum(self.metrics, "spline_mds_volume_health{state=\"degraded\"")?;
             Ok((degraded > 0.0).then_some(()))
         })?;
 

@@ -6,7 +6,7 @@
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::Scene;
-use crate::ops::health::volume_health::{VolumeHealth, VolumeSurvey};
+use crate::ops::health::volume_health::{RecentSurvey, VolumeHealth, VolumeSurvey};
 use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::MetaState;
 use crate::state::command::Command;
@@ -23,8 +23,7 @@ use spline_types::{
     BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeName,
 };
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Most volumes of a cluster, with those in the trash. Their state is kept in memory.
@@ -39,6 +38,8 @@ const RBD: &str = "rbd:";
 #[derive(Clone)]
 pub(crate) struct Volumes {
     context: Arc<Context>,
+    /// Locked before the topology.
+    recent_survey: Arc<Mutex<RecentSurvey>>,
 }
 
 /// The pool, the labels and the encryption that a caller asks for a new volume.
@@ -159,7 +160,7 @@ impl VolumeInfo {
 impl Volumes {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        Self { context }
+        Self { context, recent_survey: Arc::default() }
     }
 
     /// Creates a volume. A provisional one is deleted once nobody has held it for a lease, unless
@@ -214,7 +215,7 @@ impl Volumes {
         query: &VolumeQuery,
     ) -> Result<(Vec<VolumeInfo>, Option<String>), Refusal> {
         let page = self.context.meta_log.read(|state| {
-            let survey = LazyCell::new(|| self.look(state, VolumeSurvey::of_all));
+            let survey = LazyCell::new(|| self.survey(state));
             let (page, next) = query.page(state, |order, volume| match order {
                 Order::Size => volume.size,
                 // Locked for each volume, so that heartbeats get their turn.
@@ -408,9 +409,7 @@ impl Volumes {
     pub(super) fn complete(&self, mut rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
         self.context.meta_log.peek(|state| {
-            let copysets = rows.iter().flat_map(|row| state.copysets_read_by(&row.volume));
-            let copysets = BTreeSet::from_iter(copysets);
-            let survey = self.look(state, |scene| VolumeSurvey::of(scene, copysets));
+            let survey = self.survey(state);
             rows.iter_mut().for_each(|row| row.health = survey.health(state, &row.volume));
         });
 
@@ -426,9 +425,10 @@ impl Volumes {
         rows.into_iter().map(complete).collect()
     }
 
-    fn look<T>(&self, state: &MetaState, look: impl FnOnce(&Scene) -> T) -> T {
+    fn survey(&self, state: &MetaState) -> Arc<VolumeSurvey> {
+        let mut recent = self.recent_survey.lock().unwrap_or_else(PoisonError::into_inner);
         let (topology, config) = (&*self.context.topology(), &self.context.config);
-        look(&Scene { state, topology, config, now: Instant::now(), now_ms: unix_ms() })
+        recent.get(&Scene { state, topology, config, now: Instant::now(), now_ms: unix_ms() })
     }
 }
 

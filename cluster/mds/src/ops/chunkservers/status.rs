@@ -10,7 +10,7 @@ use crate::condition::Condition;
 use crate::metrics::Levels;
 use crate::metrics::pools::PoolLevels;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
-use crate::ops::health::copyset_survey::{Health, Share, Survey};
+use crate::ops::health::copyset_survey::{Health, PAUSE_PER_COPYSET, Share, Survey};
 use crate::ops::health::rebuild_estimate::Goal;
 use crate::ops::health::volume_health::VolumeSurvey;
 use crate::ops::health::{Past, Scene, condition};
@@ -25,10 +25,6 @@ use crate::state::refusal::Refusal;
 use spline_types::Level;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-
-/// The pause between two looks for each copyset, so that they take a small share of the time in any
-/// cluster: 2 s in the largest.
-const PAUSE_PER_COPYSET: Duration = Duration::from_micros(200);
 
 /// The pause after a count of the volumes' health is so many times as long as the count.
 const PAUSE_PER_COUNT: u32 = 100;
@@ -108,8 +104,7 @@ impl Cluster {
         let waiters = self.context.waiters().prune(now);
         let transfers = self.transfers_in_flight().len();
 
-        self.count_volumes(now);
-        let (levels, changes) = self.context.meta_log.peek(|state| {
+        let (mut levels, changes, volumes) = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let scene = self.scene(state, &topology);
             let survey = Survey::of(&scene);
@@ -129,7 +124,7 @@ impl Cluster {
             let unserved = state.nvme().iter().filter(|(_, it)| !portals.is_served(it, now));
             let levels = Levels {
                 volumes: state.volume_count(),
-                volume_health: watch.volume_health.clone(),
+                volume_health: Vec::new(),
                 deletions: state.deletions().count(),
                 trash: state.trash_count(),
                 pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
@@ -148,25 +143,25 @@ impl Cluster {
                 condition,
                 level: state.level(),
             };
-            (levels, changes)
+            (levels, changes, VolumeSurvey::of(&scene, survey.copysets.iter()))
         });
+        levels.volume_health = self.count_volumes(&volumes, now);
 
         changes.iter().for_each(Change::log);
         self.context.metrics.set(&levels);
     }
 
-    fn count_volumes(&self, now: Instant) {
-        if self.watched().next_count.is_some_and(|next| now < next) {
-            return;
+    /// The volumes by their health. They are counted again only if that is due.
+    fn count_volumes(&self, survey: &VolumeSurvey, now: Instant) -> Vec<(&'static str, usize)> {
+        if self.watched().next_count.is_none_or(|next| next <= now) {
+            let (counts, took) = self.context.meta_log.peek(|state| {
+                let begun = Instant::now();
+                (survey.count(state), begun.elapsed())
+            });
+            let mut watch = self.watched();
+            (watch.volume_health, watch.next_count) = (counts, Some(now + took * PAUSE_PER_COUNT));
         }
-
-        let (counts, took) = self.context.meta_log.peek(|state| {
-            let survey = VolumeSurvey::of_all(&self.scene(state, &self.context.topology()));
-            let begun = Instant::now();
-            (survey.count(state), begun.elapsed())
-        });
-        let mut watch = self.watched();
-        (watch.volume_health, watch.next_count) = (counts, Some(now + took * PAUSE_PER_COUNT));
+        self.watched().volume_health.clone()
     }
 
     /// The cluster as it is now.

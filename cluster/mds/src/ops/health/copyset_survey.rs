@@ -13,6 +13,11 @@ use crate::scheduler::topology::ServerState;
 use crate::state::record::{Copyset, is_majority};
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The pause between two looks for each copyset, so that they take a small share of the time in any
+/// cluster: 2 s in the largest.
+pub(crate) const PAUSE_PER_COPYSET: Duration = Duration::from_micros(200);
 
 /// Most members that the reason of one copyset names. With 10,000 copysets the status must stay
 /// below gRPC's limit of 4 MiB.

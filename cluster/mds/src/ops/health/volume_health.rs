@@ -1,11 +1,14 @@
 //! The health of volumes: that of the worst copyset with their data.
 
 use super::Scene;
-use super::copyset_survey::Health;
+use super::copyset_survey::{Health, PAUSE_PER_COPYSET};
 use crate::state::MetaState;
 use crate::state::record::Volume;
 use spline_types::CopysetId;
+use std::borrow::Borrow;
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
 
 /// How safe the data of a volume is, the best first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,18 +63,10 @@ pub(crate) struct VolumeSurvey {
 }
 
 impl VolumeSurvey {
-    /// Looks at the copysets of the volumes that are to be judged.
-    pub(crate) fn of(scene: &Scene, copysets: impl IntoIterator<Item = CopysetId>) -> Self {
-        let judge = |id| {
-            let health = VolumeHealth::of(&Health::of(scene, id, scene.state.copyset(id)?), scene);
-            (health != VolumeHealth::Healthy).then_some((id, health))
-        };
-        Self { copysets: copysets.into_iter().filter_map(judge).collect() }
-    }
-
-    /// Looks at all copysets.
-    pub(crate) fn of_all(scene: &Scene) -> Self {
-        Self::of(scene, scene.state.copysets().map(|(id, _)| id))
+    /// `copysets` are all of the cluster.
+    pub(crate) fn of(scene: &Scene, copysets: impl Iterator<Item = impl Borrow<Health>>) -> Self {
+        let all = copysets.map(|it| (it.borrow().id, VolumeHealth::of(it.borrow(), scene)));
+        Self { copysets: all.filter(|(_, health)| *health != VolumeHealth::Healthy).collect() }
     }
 
     /// A clone also has the health of its layers.
@@ -98,5 +93,23 @@ impl VolumeSurvey {
             state.volumes().for_each(|volume| counts[self.health(state, volume) as usize] += 1);
         }
         VolumeHealth::ALL.map(VolumeHealth::name).into_iter().zip(counts).collect()
+    }
+}
+
+/// The last survey. The pages of a list share it, because it looks at every copyset.
+#[derive(Default)]
+pub(crate) struct RecentSurvey(Option<(Instant, Arc<VolumeSurvey>)>);
+
+impl RecentSurvey {
+    /// A survey that is at most [`PAUSE_PER_COPYSET`] old for each copyset.
+    pub(crate) fn get(&mut self, scene: &Scene) -> Arc<VolumeSurvey> {
+        self.0.take_if(|(outdated_at, _)| *outdated_at <= scene.now);
+
+        let (_, survey) = self.0.get_or_insert_with(|| {
+            let all = scene.state.copysets().map(|(id, row)| Health::of(scene, id, row));
+            let life = PAUSE_PER_COPYSET * scene.state.copyset_count() as u32;
+            (scene.now + life, Arc::new(VolumeSurvey::of(scene, all)))
+        });
+        Arc::clone(survey)
     }
 }
