@@ -89,7 +89,8 @@ pub struct Filter {
     pub selectors: Vec<LabelSelector>,
     /// Only those whose names contain this, whatever their case. Needs a server that has tokens.
     pub search: String,
-    /// `size`, `stored`, `created` or `health`, the highest or worst first; empty: by name. Likewise.
+    /// `size`, `stored`, `created` or `health`, the highest or worst first; empty: by name.
+    /// Likewise.
     pub order: String,
     /// Most volumes of a page, if that is fewer than usual.
     pub limit: Option<u32>,

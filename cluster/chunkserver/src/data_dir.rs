@@ -497,7 +497,7 @@ mod tests {
             fs::rename(&part, &away).expect("moves");
             assert!(refused().contains("is missing; is its disk mounted"), "{}", refused());
             fs::create_dir(&part).expect("the mount point");
-            assert!(refused().contains(&format!("lost: path={}", part.display())));
+            assert!(refused().contains(&format!("again: path={}", part.display())));
             fs::write(
                 part.join(STORE),
                 fs::read(dirs[1].path().join("raft").join(STORE)).expect("marked"),

@@ -148,8 +148,11 @@ fn a_lagging_survivor_goes_on_and_each_volume_gets_its_verdict() -> anyhow::Resu
     ensure_refused(&cluster, &["cluster", "salvage", &lost[0].to_string()], "within a minute")?;
     let advice =
         format!("spline cluster salvage {} {}", lost[0].min(lost[1]), lost[0].max(lost[1]));
-    let warning = wait_for_warning(&cluster, "unavailable")?;
-    ensure!(warning["text"].as_str().is_some_and(|text| text.ends_with(&advice)), "{warning}");
+    wait_until("both chunkservers to be named", RECOVERY_LIMIT, || {
+        let warning = wait_for_warning(&cluster, "unavailable")?;
+        ensure!(warning["text"].as_str().is_some_and(|text| text.ends_with(&advice)), "{warning}");
+        Ok(Some(()))
+    })?;
     insist(&cluster, &["cluster", "rm", &lost[0].to_string(), "--lost"])?;
     for what in [&lost[1].to_string(), "zone=z3"] {
         let why = format!("{advice}, or add --force: volumes=web, db, cold, late");
