@@ -19,8 +19,12 @@ let changes = 0;
 // A template whose values are each one segment of a path.
 export const path = (texts, ...values) => String.raw(texts, ...values.map(encodeURIComponent));
 
-async function request(method, route, query, body) {
-  const given = Object.entries(query ?? {}).filter(([, value]) => value);
+async function request(method, wanted, query, body) {
+  // A proxy may decode the slash of a name, so such a name goes into the query.
+  const [, slashed] = wanted.match(/^\/[^/]+\/([^/]*%2F[^/]*)/) ?? [];
+  const route = slashed ? wanted.replace(slashed, "-") : wanted;
+  const name = slashed && decodeURIComponent(slashed);
+  const given = Object.entries({ name, ...query }).filter(([, value]) => value);
   const search = given.length ? `?${new URLSearchParams(given)}` : "";
   // With max-age, consoles share their answers.
   const headers = body ? { "Content-Type": "application/json" } : { "Cache-Control": "max-age=2" };
@@ -37,24 +41,32 @@ async function request(method, route, query, body) {
 
   if (response.status === 401 && route !== "/session") events.dispatchEvent(new Event("logout"));
   if (!response.ok) throw Object.assign(new Error(answer.detail), { code: answer.code });
-  return { answer, at: Date.now() - 1000 * Number(response.headers.get("Age")) };
+  return { answer, isNew: response.status === 201, at: Date.now() - 1000 * Number(response.headers.get("Age")) };
 }
 
 export const get = (route, query) => request("GET", route, query);
 
 // Polls rest meanwhile, so that none asks for what has just been deleted.
-export async function change(method, route, body, query) {
+async function send(method, route, body, query) {
   changes += 1;
   try {
     const running = Promise.allSettled([...polls].map((poll) => poll.running));
     await Promise.race([running, new Promise((resolve) => setTimeout(resolve, SETTLE_MS))]);
-    return (await request(method, route, query, body)).answer;
+    return await request(method, route, query, body);
   } finally {
     setTimeout(() => {
       changes -= 1;
       events.dispatchEvent(new Event("changed"));
     }, 100);
   }
+}
+
+export const change = async (method, route, body, query) => (await send(method, route, body, query)).answer;
+
+// The API takes a repeated creation for a success. A person would take the old object for new.
+export async function make(route, body) {
+  const { isNew } = await send("PUT", route, body);
+  if (!isNew) throw new Error("This name exists already, so nothing was made. Choose another one.");
 }
 
 // Why the figures on the page do not change any more, if they do not.

@@ -14,6 +14,7 @@ use std::time::Duration;
 /// Most bytes of a body. The largest names some hundred snapshots.
 const BODY_BYTES_MAX: usize = 64 << 10;
 const BODY_LIMIT: Duration = Duration::from_secs(10);
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A body in JSON. An empty one stands for `{}`.
 pub(crate) struct Json<T>(pub(crate) T);
@@ -23,13 +24,18 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
         let body = body_of(request).await?;
-        let read = serde_json::from_slice(if body.is_empty() { b"{}" } else { &body });
-        read.map(Self)
-            .map_err(|why| invalid(format!("the body does not fit: {:.300}", why.to_string())))
+        // Editors on Windows write one.
+        let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
+
+        let read = serde_json::from_slice(if text.is_empty() { b"{}" } else { text });
+        read.map(Self).map_err(|why| {
+            let fault = if why.is_data() { "does not fit" } else { "must be JSON" };
+            invalid(format!("the body {fault}: {:.300}", why.to_string()))
+        })
     }
 }
 
-async fn body_of(request: Request) -> Result<axum::body::Bytes, Problem> {
+pub(crate) async fn body_of(request: Request) -> Result<axum::body::Bytes, Problem> {
     let too_large =
         || Code::TooLarge.because(format!("the body is too large: limit={BODY_BYTES_MAX}"));
     let length = crate::guard::text(request.headers(), "content-length");

@@ -69,16 +69,20 @@ impl Guard {
         let (host, headers) = (self.host(request)?, request.headers());
         let origin = text(headers, "origin");
         let is_own = match (text(headers, "sec-fetch-site"), origin) {
-            (Some(site), _) if !matches!(site, "same-origin" | "none") => false,
+            // No page can forge it, and a proxy may have dropped the port from `Host`.
+            (Some("same-origin"), _) => true,
+            (Some(site), _) if site != "none" => false,
             (_, Some(origin)) => origin.split_once("://").is_some_and(|(_, it)| host == *it),
             _ => true,
         };
 
         // Other sites may link to the console.
         if !is_own && request.uri().path().starts_with("/api/") {
-            return Err(
-                Code::Forbidden.because("requests from the pages of other sites are refused")
-            );
+            return Err(Code::Forbidden.because(format!(
+                "requests from the pages of other sites are refused; a proxy must pass the header \
+                 Host on with its port: origin={:.255} host={host}",
+                origin.unwrap_or("none")
+            )));
         }
         let is_secure = self.has_tls || origin.is_some_and(|it| it.starts_with("https:"));
         Ok(Site { port: host.port_u16().unwrap_or(0), is_secure })
@@ -122,8 +126,10 @@ fn in_our_format(response: Response) -> Response {
         _ if text(response.headers(), "content-type") == Some(problem::MEDIA_TYPE) => {
             return response;
         }
-        StatusCode::NOT_FOUND => Code::NotFound
-            .because("no such route, see /openapi.json; in a name, write %2F for a slash"),
+        StatusCode::NOT_FOUND => Code::NoRoute.because(
+            "no such route, see /openapi.json; no route ends with a slash, and in a name a slash \
+             is %2F. If a proxy decodes that, write - for the name, and add ?name=NAME",
+        ),
         StatusCode::METHOD_NOT_ALLOWED => {
             Code::WrongMethod.because("this route has other methods, see /openapi.json")
         }

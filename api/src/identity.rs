@@ -137,14 +137,18 @@ pub(crate) fn cookie_name(site: Site) -> String {
 
 /// The token in the header `Authorization`, or else in the console's cookie.
 pub(crate) fn secret_in(request: &Parts) -> Result<ApiToken, Problem> {
-    let bearer = text(&request.headers, "authorization").map(|value| {
-        let parts = value.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"));
-        parts.map_or("", |(_, token)| token)
+    // Another scheme is meant for a proxy that asks for a password.
+    let bearer = text(&request.headers, "authorization").and_then(|value| {
+        let (scheme, token) = value.split_once(' ').unwrap_or((value, ""));
+        scheme.eq_ignore_ascii_case("bearer").then_some(token)
     });
+    // Browsers also send the cookies of other programs on the host, which need not be ASCII.
     let cookie = || {
         let name = cookie_name(*request.extensions.get()?);
-        let mut all = text(&request.headers, "cookie")?.split(';');
-        all.find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='))
+        let lines = request.headers.get_all("cookie").into_iter();
+        let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let mut texts = pairs.filter_map(|pair| str::from_utf8(pair).ok());
+        texts.find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='))
     };
 
     let none = "send a token from `spline token add` as: Authorization: Bearer TOKEN";

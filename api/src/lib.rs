@@ -4,8 +4,8 @@
 //! caller's token on, and the metadata server decides.
 //!
 //! A request passes `server` (connections and their limits) → `guard` (is it meant for this server,
-//! and from its own pages?) → `identity` (whose token?) → `cache` → `routes`. `console` serves the
-//! pages, which use only the API.
+//! and from its own pages?) → `identity` (whose token?) → `unread_parts` → `cache` → `routes`.
+//! `console` serves the pages, which use only the API.
 
 mod cache;
 mod config;
@@ -19,6 +19,7 @@ mod problem;
 mod routes;
 mod server;
 mod tls;
+mod unread_parts;
 
 pub use config::Config;
 
@@ -88,12 +89,16 @@ fn router(config: &Config, metrics: &metrics::Metrics) -> Router {
     let identities = Arc::new(identity::Identities::new(MdsClient::new(config.mds.clone())));
     let (open, guarded) = (routes::open(), routes::guarded());
     let description = description::of(open.get_openapi(), guarded.get_openapi());
+    let parsed: Arc<serde_json::Value> =
+        Arc::new(serde_json::from_str(&description).expect("the description is JSON"));
+    let refuse_unread = || from_fn_with_state(Arc::clone(&parsed), unread_parts::refuse);
     let description = console::asset("application/json", description.into());
 
     Router::from(guarded)
         .route_layer(from_fn_with_state(Arc::new(cache::Cache::new(metrics)), cache::serve))
+        .route_layer(refuse_unread())
         .route_layer(from_fn_with_state(Arc::clone(&identities), identity::require))
-        .merge(Router::from(open).layer(Extension(identities)))
+        .merge(Router::from(open).route_layer(refuse_unread()).layer(Extension(identities)))
         .route("/openapi.json", description)
         .merge(console::pages())
         .layer(from_fn_with_state(Arc::new(guard::Guard::new(config, metrics)), guard::check))

@@ -2,10 +2,12 @@
 
 use crate::Config;
 use anyhow::Context;
+use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -26,20 +28,26 @@ pub(crate) fn acceptor(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
             format!("can not make a certificate, check state_dir: path={}", own.display())
         })?;
     }
-    let loaded = load(certificate, key).with_context(|| {
-        let (certificate, key) = (certificate.display(), key.display());
-        format!("can not use the certificate and its key, both in PEM: {certificate} and {key}")
-    })?;
-    Ok(Some(Arc::new(loaded).into()))
+    Ok(Some(Arc::new(load(certificate, key)?).into()))
 }
 
 fn load(certificate: &Path, key: &Path) -> anyhow::Result<ServerConfig> {
-    let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
+    let chain: Vec<_> = (CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect))
+        .with_context(|| {
+            format!("can not read the certificate, in PEM: path={}", certificate.display())
+        })?;
+    let secret = PrivateKeyDer::from_pem_file(key).with_context(|| {
+        format!("can not read the key, in PEM and without a passphrase: path={}", key.display())
+    })?;
+
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    Ok(ServerConfig::builder_with_provider(provider)
+    let server = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(chain, PrivateKeyDer::from_pem_file(key)?)?)
+        .with_no_client_auth();
+    server.with_single_cert(chain, secret).with_context(|| {
+        let (certificate, key) = (certificate.display(), key.display());
+        format!("can not use the certificate with this key: {certificate} and {key}")
+    })
 }
 
 /// Writes certificate and key to `path`, and the certificate alone beside it, for clients.
@@ -48,14 +56,19 @@ fn self_sign(config: &Config, path: &Path) -> anyhow::Result<()> {
     names.extend(
         Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|it| it.to_string()),
     );
-    let made = rcgen::generate_simple_self_signed(names)?;
+    let key = KeyPair::generate()?;
+    let mut parameters = CertificateParams::new(names)?;
+    // Of several trusted certificates with one subject, OpenSSL tries only the first.
+    let unique = RandomState::new().hash_one(path);
+    parameters.distinguished_name.push(DnType::CommonName, format!("spline-api {unique:016x}"));
+    let certificate = parameters.self_signed(&key)?.pem();
 
     fs::create_dir_all(&config.state_dir)?;
     let (public, partial) = (path.with_extension("crt"), path.with_extension("new"));
-    fs::write(&public, made.cert.pem())?;
+    fs::write(&public, &certificate)?;
     let mut file =
         File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    file.write_all((made.cert.pem() + &made.signing_key.serialize_pem()).as_bytes())?;
+    file.write_all((certificate + &key.serialize_pem()).as_bytes())?;
     file.sync_all()?;
     fs::rename(partial, path)?;
 

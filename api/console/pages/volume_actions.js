@@ -1,6 +1,6 @@
 // What can be done with volumes and snapshots. dialog.js says what an action is.
 
-import { change, get, path } from "../api.js";
+import { change, get, make, path } from "../api.js";
 import { bytes, command, flag, labelsText, parseCount, parseLabels, parseSize, sizeText } from "../format.js";
 import { volumeHash } from "../widgets.js";
 
@@ -29,7 +29,7 @@ export const create = async (prefix) => ({
       encrypt ? ["--encrypt"] : []),
   async run({ name, size, pool, labels, encrypt }) {
     const body = { size_bytes: parseSize(size), pool: pool || null, labels: parseLabels(labels), encrypt };
-    await change("PUT", path`/volumes/${name}`, body);
+    await make(path`/volumes/${name}`, body);
     return { go: volumeHash(name) };
   },
 });
@@ -92,7 +92,7 @@ export const snapshot = (volume) => ({
   text: "It copies no data, and the guest goes on writing.",
   fields: [{ name: "name", label: "Name", value: new Date().toISOString().slice(0, 19) }],
   command: ({ name }) => command("snapshot create", `${volume.name}@${name}`),
-  run: ({ name }) => change("PUT", path`/snapshots/${`${volume.name}@${name}`}`, {}),
+  run: ({ name }) => make(path`/snapshots/${`${volume.name}@${name}`}`, {}),
 });
 
 export const clone = async (source, volume) => ({
@@ -101,7 +101,7 @@ export const clone = async (source, volume) => ({
   fields: [{ name: "name", label: "Name of the clone", value: `${volume.name}-clone` }, await poolField(volume.pool)],
   command: ({ name, pool }) => command("clone", source, name, flag("--pool", pool)),
   run: ({ name, pool }) =>
-    change("PUT", path`/volumes/${name}`, { source, pool: pool || null }).then(() => ({ go: volumeHash(name) })),
+    make(path`/volumes/${name}`, { source, pool: pool || null }).then(() => ({ go: volumeHash(name) })),
 });
 
 export const flatten = (volume) => ({

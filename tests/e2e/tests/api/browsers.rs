@@ -35,6 +35,13 @@ fn a_link_logs_in_once_and_only_the_own_pages_may_use_that() -> anyhow::Result<(
         let answer = api.send(&[&cookie, header], r#"PUT /volumes/a {"size_bytes":1048576}"#)?;
         assert_eq!(answer.status, status, "{header}: {answer:?}");
     }
+    for headers in [
+        ["Authorization: Basic YTpi", "Cookie: city=Köln"],
+        ["Sec-Fetch-Site: same-origin", "Origin: https://127.0.0.1:8443"],
+    ] {
+        let answer = api.send(&[headers[0], headers[1], &cookie], "GET /volumes")?;
+        assert_eq!(answer.status, 200, "behind a proxy: {headers:?} {answer:?}");
+    }
     let page = http::send(api.address, "GET /", &["Sec-Fetch-Site: cross-site"], "")?;
     ensure!(page.status == 200 && page.header("content-security-policy").contains("'self'"));
 
@@ -65,6 +72,33 @@ fn limits(api: &Api, admin: &str) -> anyhow::Result<()> {
         Ok(is_refused.then_some(()))
     })?;
     api.json(admin, "GET /status").map(drop)
+}
+
+#[test]
+fn a_client_can_trust_the_certificates_of_two_servers() -> anyhow::Result<()> {
+    let (dir, addresses) = (tempdir()?, ports::free(2)?);
+    let (mut servers, mut trusted) = (Vec::new(), Vec::new());
+    for port in addresses.iter().map(|address| address.port()) {
+        let state = dir.path().join(port.to_string());
+        let text =
+            format!("listen = \"0.0.0.0:{port}\"\nstate_dir = {state:?}\nmds = [\"/nowhere\"]\n");
+        let mut api = configured(dir.path(), &format!("api{port}"), "spline-api", &text)?;
+        api.start()?;
+        wait_until("the server", START_LIMIT, || Ok(TcpStream::connect(("localhost", port)).ok()))?;
+        trusted.extend(std::fs::read(state.join("self-signed.crt"))?);
+        servers.push(api);
+    }
+    let both = dir.path().join("both.crt");
+    std::fs::write(&both, trusted)?;
+
+    for port in addresses.iter().map(|address| address.port()) {
+        let connect = format!(
+            "import socket, ssl; ssl.create_default_context(cafile={both:?}).wrap_socket(\
+             socket.create_connection(('localhost', {port})), server_hostname='localhost')"
+        );
+        Tool::new("python3").args(["-c", &connect]).run()?;
+    }
+    Ok(())
 }
 
 #[test]

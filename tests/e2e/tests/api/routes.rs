@@ -76,7 +76,13 @@ fn refusals(fixture: &Fixture) -> anyhow::Result<()> {
         (r#"POST /tokens {"name":"x","role":"viewer","prefix":"a"}"#, 400, "invalid"),
         (r#"POST /tokens {"name":"root","role":"viewer"}"#, 409, "differs"),
         ("GET /volumes/x", 404, "not_found"),
-        ("GET /volumes/vm/a", 404, "not_found"),
+        ("GET /volumes/vm/a", 404, "no_route"),
+        ("GET /volumes?lable=env=test", 400, "invalid"),
+        ("GET /session?verbose=true", 400, "invalid"),
+        ("GET /volumes/x?name=d", 400, "invalid"),
+        ("DELETE /volumes/d?dry_run=true", 400, "invalid"),
+        (r#"DELETE /volumes/d {"dry_run":true}"#, 400, "invalid"),
+        ("DELETE /volumes/-?name=d {}", 409, "in_use"),
         ("POST /volumes", 405, "wrong_method"),
     ] {
         let answer = fixture.api.call(&fixture.admin, request)?;

@@ -66,6 +66,11 @@ fn snapshots(console: &Console) -> anyhow::Result<()> {
     let [monday, tuesday] = ["monday", "tuesday"].map(|it| format!("//li[contains(., '@{it}')]"));
     console.act(HEADER, "Snapshot", &["name=monday"], "snapshot create vm/web@monday")?;
     console.act(HEADER, "Snapshot", &["name=tuesday"], "snapshot create vm/web@tuesday")?;
+    console.begin(HEADER, "Snapshot", &["name=monday"])?;
+    console.submit()?;
+    console.reads("This name exists already")?;
+    console.browser.click("//dialog//button[.='Close']")?;
+    console.browser.see_no("//dialog")?;
     console.act(&monday, "Clone", &["name=vm/test"], "clone vm/web@monday vm/test")?;
     console.browser.click("//dd/a[.='vm/web']")?;
     console.browser.see(&format!("{monday}//li//a[.='vm/test']"))?;
