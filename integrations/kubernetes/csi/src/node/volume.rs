@@ -42,6 +42,9 @@ impl NodeVolume {
     }
 
     pub(super) async fn stage(&self, at: &Path, capability: &Capability) -> Result<(), Status> {
+        if matches!(capability.access, Access::Mount { .. }) {
+            ensure_shared_with_kubelet(at)?;
+        }
         let device = self.map(capability.migrates()).await?;
         let Access::Mount { file_system, flags } = &capability.access else {
             return self.format.remove();
@@ -54,7 +57,6 @@ impl NodeVolume {
             None => {
                 self.format_if_new(device, file_system.unwrap_or_default()).await?;
                 let kind = self.known_kind(mounter.probe(device).await?, *file_system)?;
-                std::fs::create_dir_all(at).map_err(failed_at(at))?;
                 mounter.mount(device, kind, flags, at).await?;
                 kind
             }
@@ -190,6 +192,7 @@ impl NodeVolume {
                         other.path.display()
                     )));
                 }
+                ensure_shared_with_kubelet(at.parent().unwrap_or(at))?;
                 let source = match capability.access {
                     Access::Block => create_file(at).map(|()| device.to_string().into()),
                     Access::Mount { .. } => {
@@ -349,8 +352,20 @@ async fn of_data_pod(
     Ok(state.path.parse().ok().map(|device| (device, state.health())))
 }
 
+/// The kubelet makes this directory. If it is missing, the kubelet's directory is not mounted here,
+/// and a mount there would stay in this container, while the pod writes to the node's own disk.
+fn ensure_shared_with_kubelet(dir: &Path) -> Result<(), Status> {
+    if dir.try_exists().is_ok_and(|exists| !exists) {
+        return Err(Status::failed_precondition(format!(
+            "the driver does not see the kubelet's directory; set the chart's nodes.kubeletDir to \
+             the one with which this path begins: path={}",
+            dir.display()
+        )));
+    }
+    Ok(())
+}
+
 fn create_file(at: &Path) -> std::io::Result<()> {
-    at.parent().map(std::fs::create_dir_all).transpose()?;
     std::fs::File::options().append(true).create(true).open(at).map(drop)
 }
 

@@ -26,6 +26,7 @@ impl<'a> Use<'a> {
         capability: pb::VolumeCapability,
     ) -> Result<Self, Status> {
         let (staging, target) = (rig.path(&format!("{name} staging")), rig.path(name));
+        std::fs::create_dir_all(&staging).expect("the kubelet makes it");
         let (volume, capability) = (rig.volume(name).await?, Some(capability));
         Ok(Self { rig, volume, capability, staging, target, readonly: false })
     }
@@ -306,5 +307,19 @@ async fn the_condition_has_the_health_of_the_replicas() -> anyhow::Result<()> {
             "{condition:?}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn nothing_is_mounted_where_the_kubelet_does_not_see_it() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let used = Use::new(&rig, "a", files("", Mode::SingleNodeMultiWriter)).await?;
+    let unseen = Use { staging: rig.path("snap/staging"), ..used.clone() };
+    refused(unseen.stage().await, FailedPrecondition, "nodes.kubeletDir");
+
+    used.stage().await?;
+    let unseen = Use { target: rig.path("snap/pod/mount"), ..used.clone() };
+    refused(unseen.publish().await, FailedPrecondition, "nodes.kubeletDir");
+    assert!(!Path::new(&rig.path("snap")).exists());
     Ok(())
 }
