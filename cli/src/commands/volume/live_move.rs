@@ -225,6 +225,10 @@ impl Follower<'_> {
         let source = self.gateway.locate(self.flags.source.as_str()).await;
         let source = source.context("the gateway of this host can not open the source")?;
         if source.name == *self.destination {
+            if is_of_cluster(self.destination.as_str()) {
+                let client = mds_connection::connect(self.mds, self.output).await?;
+                self.ensure_as_asked(&client.get(self.destination).await?)?;
+            }
             return Ok(VolumeMove {
                 source: self.flags.source.to_string(),
                 destination: source.name.to_string(),
@@ -297,23 +301,42 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// Refuses flags that a destination which exists does not fulfil.
+    fn ensure_as_asked(&self, found: &Volume) -> anyhow::Result<()> {
+        let Self { flags, destination, .. } = *self;
+        let labels =
+            Vec::from_iter(found.labels.iter().map(|(key, value)| format!("{key}={value}")));
+
+        let difference = if flags.pool.as_ref().is_some_and(|asked| asked.to_string() != found.pool)
+        {
+            "pool; choose another name"
+        } else if flags.encrypt && found.key.is_empty() {
+            "encryption; choose another name"
+        } else if flags.labels.labels.iter().any(|asked| !labels.contains(&asked.to_string())) {
+            "labels; set them with spline volume label"
+        } else {
+            return Ok(());
+        };
+        bail!(Refusal::Differs(format!(
+            "the destination exists, but differs in {difference}: destination={destination} pool={}",
+            found.pool
+        )))
+    }
+
     /// `old` is what the cluster knows of the source.
     async fn create(&self, source: &LocatedVolume, old: Volume) -> anyhow::Result<()> {
         let Self { flags, destination, .. } = *self;
         let client = mds_connection::connect(self.mds, self.output).await?;
         let encrypt = flags.encrypt || !old.key.is_empty();
 
-        if let Some(Volume { pool, key, block_size, .. }) = if_found(client.get(destination).await)?
-        {
-            let fits = flags.pool.as_ref().is_none_or(|asked| asked.to_string() == pool)
-                && block_size == source.block_size
-                && !(encrypt && key.is_empty());
+        if let Some(found) = if_found(client.get(destination).await)? {
             let why = format!(
-                "the destination exists, but differs in pool, block size or encryption; choose \
-                 another name: destination={destination} pool={pool}"
+                "the destination exists, but differs from the source in block size or encryption; \
+                 choose another name: destination={destination}"
             );
-            ensure!(fits, Refusal::Differs(why));
-            return Ok(());
+            let is_alike = old.key.is_empty() || !found.key.is_empty();
+            ensure!(is_alike && found.block_size == source.block_size, Refusal::Differs(why));
+            return self.ensure_as_asked(&found);
         }
 
         let inherited = (old.labels.iter())

@@ -294,7 +294,10 @@ impl Volumes {
         }
         self.context.may_decide().await?;
         self.may_limit().await?;
-        let volume = self.get(name).await?.volume.id;
+        let row = self.get(name).await?.volume;
+        row.require_unmoved()?;
+
+        let volume = row.id;
         tracing::info!(%name, %changes, "volume's limits change");
         self.context.meta_log.propose(Command::SetLimits { volume, changes }).await?;
         self.get(name).await
@@ -311,9 +314,14 @@ impl Volumes {
         command: impl FnOnce(VolumeId) -> AttributeCommand,
     ) -> Result<VolumeInfo, Refusal> {
         self.context.may_use_pools(what).await?;
-        let id = self.get(name).await?.volume.id;
-        self.context.meta_log.propose(Command::Attributes(command(id))).await?;
-        self.get_by_id(id).await
+        let volume = self.get(name).await?.volume;
+        let command = command(volume.id);
+        if matches!(command, AttributeCommand::Protect(_, true)) {
+            volume.require_unmoved()?;
+        }
+
+        self.context.meta_log.propose(Command::Attributes(command)).await?;
+        self.get_by_id(volume.id).await
     }
 
     /// Refuses while the cluster may have gateways that do not keep limits.

@@ -49,9 +49,15 @@ impl MetaState {
     pub fn adopt_key(&self, wrapped: &WrappedKey) -> Result<WrappedKey, Refusal> {
         let WrappedKey { name, wrapping_id: id, .. } = wrapped;
         let Some(known) = self.counters.keys.iter().find(|key| key.public.id() == *id) else {
+            let remedy = if self.counters.keys.iter().any(|key| key.name == *name) {
+                "another key has its name and must stay, so put it on the hosts under a new name, \
+                 and run spline key add with that"
+            } else {
+                "put that on this host, and run spline key add"
+            };
             return Err(Refusal::precondition(format!(
-                "the source is encrypted, and the cluster lacks its wrapping key; put that on \
-                 this host, and run spline key add: key={name} id={id}"
+                "the source is encrypted, and the cluster lacks its wrapping key; {remedy}: \
+                 key={name} id={id}"
             )));
         };
         let mut adopted = wrapped.clone();

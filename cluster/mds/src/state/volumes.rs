@@ -347,6 +347,17 @@ impl Volume {
         self.attributes.move_record.ensure_valid(&self.name).map_err(Refusal::precondition)
     }
 
+    /// Refuses a setting for the source of a finished move, on which it would have no effect.
+    ///
+    /// # Errors
+    /// `Precondition`, with the new name.
+    pub fn require_unmoved(&self) -> Result<(), Refusal> {
+        match self.attributes.move_record.redirect {
+            Some(_) => self.require_valid_content(),
+            None => Ok(()),
+        }
+    }
+
     /// Refuses `what`, such as "deleted", if the volume is protected.
     ///
     /// # Errors

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{SpanAnswer, Waiter};
 use spline_types::{
-    BlockOp, BlockRequest, ChunkId, ChunkOp, CopysetId, Epoch, Fault, Geometry, SegmentIndex,
-    VolumeLimits,
+    BlockOp, BlockRequest, ChunkId, ChunkOp, CopysetId, Epoch, Fault, Geometry, MoveRecord,
+    SegmentIndex, VolumeLimits,
 };
 use std::mem::replace;
 use std::sync::Arc;
@@ -118,6 +118,10 @@ impl Engine for WaitingEngine {
 
     fn traits(&self) -> EngineTraits {
         self.traits
+    }
+
+    fn move_record(&self) -> MoveRecord {
+        self.waiting.waiter.known().move_record.clone()
     }
 
     fn waits(&self) -> bool {

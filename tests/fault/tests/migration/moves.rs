@@ -8,7 +8,7 @@ use spline_fault::operator::ensure_refused;
 use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::moves::{self, file};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Export, Rig, Shape, wait_until};
+use spline_harness::{Cluster, Export, Host, Rig, Shape, wait_until};
 use std::fs;
 
 /// So slow that the copy does not end before the test raises the rate.
@@ -199,6 +199,29 @@ fn a_guest_moves_into_the_cluster_gets_encrypted_and_leaves() -> anyhow::Result<
 
     moves::run(&rig, &format!("{first} {last}"))?;
     workload::verify(&rig.export(&first, false)?.socket, &first, &mut history)
+}
+
+#[test]
+fn the_old_name_takes_no_settings_and_its_guest_can_migrate() -> anyhow::Result<()> {
+    let rig = with_cluster()?;
+    let cluster = cluster(&rig);
+    cluster.create_volume("a", &EXPORT_BYTES.to_string())?;
+    let export = cluster.export("a", false)?;
+    let load = loaded(&export)?;
+    moves::run(&rig, "a b")?;
+    let mut history = load.finish()?;
+
+    refused(&rig, "a b --encrypt", "differs in encryption")?;
+    refused(&rig, "a b --label env=prod", "differs in labels")?;
+    for line in
+        ["volume set a protected=true", "volume set a iops=10", "snapshot schedule a daily keep 2"]
+    {
+        ensure_refused(cluster, &Vec::from_iter(line.split(' ')), "moved_to=b")?;
+    }
+
+    let host = Host::of(cluster, "other", "")?;
+    let migrated = host.nbd("a", &["--migrate"])?;
+    workload::verify(&migrated.socket, "a", &mut history)
 }
 
 mod system {

@@ -52,7 +52,9 @@ impl Tasks {
             )));
         }
         self.may_change("a schedule").await?;
-        let volume = self.volume(name).await?.id;
+        let row = self.volume(name).await?;
+        row.require_unmoved()?;
+        let volume = row.id;
         let store = match store {
             Some(store) => Some(self.writable_store(store).await?.name),
             None => snapshot_name(name).map(|_| None)?,
