@@ -66,7 +66,7 @@ export const change = async (method, route, body, query) => (await send(method, 
 // The API takes a repeated creation for a success. A person would take the old object for new.
 export async function make(route, body) {
   const { isNew } = await send("PUT", route, body);
-  if (!isNew) throw new Error("This name exists already, so nothing was made. Choose another one.");
+  if (!isNew) throw new Error("This name exists already, perhaps from an earlier attempt. Look at it, or choose another name.");
 }
 
 // Why the figures on the page do not change any more, if they do not.

@@ -295,7 +295,10 @@ impl Volumes {
         self.context.may_decide().await?;
         self.may_limit().await?;
         let row = self.get(name).await?.volume;
-        row.require_unmoved()?;
+        // The console repeats the limits when it ends the protection.
+        if row.limits.with(&changes) != Ok(row.limits) {
+            row.require_unmoved()?;
+        }
 
         let volume = row.id;
         tracing::info!(%name, %changes, "volume's limits change");

@@ -218,6 +218,7 @@ fn the_old_name_takes_no_settings_and_its_guest_can_migrate() -> anyhow::Result<
     {
         ensure_refused(cluster, &Vec::from_iter(line.split(' ')), "moved_to=b")?;
     }
+    cluster.spline(&["volume", "set", "a", "iops=none", "protected=false"])?;
 
     let host = Host::of(cluster, "other", "")?;
     let migrated = host.nbd("a", &["--migrate"])?;
