@@ -5,20 +5,20 @@
 mod list;
 mod live_move;
 mod losses;
+mod remove;
 
 use crate::flags;
 use crate::flags::BlockSizeArg;
 use crate::flags::attributes::{AttributeFlags, SelectorFlags};
 use crate::flags::size::NewSize;
 use crate::mds_connection;
-use crate::ui::confirmation;
-use crate::ui::output::{Output, WrongUsage, ago, labels, pairs, unix_ms, utc};
+use crate::ui::output::{Output, WrongUsage, ago, labels, pairs, unix_ms};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::volumes::Rollback;
-use spline_admin::volumes::{Filter, SnapshotDisposal, Volume};
+use spline_admin::volumes::{Filter, Volume};
 use spline_types::OnUnavailable;
 use spline_types::{
     ByteSize, LabelChange, LimitChange, LimitChanges, PoolName, VolumeLimits, VolumeName,
@@ -35,14 +35,8 @@ pub(crate) async fn run(
     mds: &[String],
     output: Output,
 ) -> anyhow::Result<()> {
-    if let VolumeCommand::Rm(RemoveFlags { name, yes: false, .. }) = &command
-        && !confirmation::can_ask()
-    {
-        let why = format!(
-            "can not ask for confirmation without a terminal, add --yes to delete the volume: \
-             volume={name}"
-        );
-        return Err(WrongUsage(why).into());
+    if let VolumeCommand::Rm(flags) = &command {
+        flags.check_terminal()?;
     }
     if let VolumeCommand::Move(flags) = &command {
         return live_move::run(flags, mds, output).await;
@@ -111,7 +105,7 @@ pub(crate) async fn run(
             output.print(&client.rename(&name, &new_name, force).await?, changed)
         }
         VolumeCommand::Move(_) => unreachable!("it may need no cluster, and has run above"),
-        VolumeCommand::Rm(args) => remove(&client, args, output).await,
+        VolumeCommand::Rm(args) => remove::run(&client, args, output).await,
     }
 }
 
@@ -168,43 +162,6 @@ async fn set(
 
     let protection = protected.map(|is| format!("  protected: {is}")).unwrap_or_default();
     output.print(&volume, |volume| format!("{name}  limits: {}{protection}", volume.limits))
-}
-
-async fn remove(client: &MdsClient, args: RemoveFlags, output: Output) -> anyhow::Result<()> {
-    let RemoveFlags { name, yes, force, snapshots, purge } = args;
-    let volume = client.get(&name).await?;
-    anyhow::ensure!(
-        !volume.protected,
-        "the volume is protected, and can not be deleted; to end that, run spline volume set {name} \
-         protected=false: name={name}"
-    );
-
-    let (size, stored) = (ByteSize(volume.size_bytes), ByteSize(volume.bytes_stored));
-    let with = match (volume.snapshots, snapshots) {
-        (0, _) => "and all its data".to_owned(),
-        (count, Some(SnapshotsArg::Delete)) => format!("and all its snapshots ({count})"),
-        (count, Some(SnapshotsArg::Keep)) => format!("but keep its snapshots ({count})"),
-        (count, None) => anyhow::bail!(
-            "volume has snapshots, add --snapshots delete or --snapshots keep: volume={name} \
-             snapshots={count}"
-        ),
-    };
-
-    if !yes {
-        let is_kept = !purge && !client.trash_time().await?.is_zero();
-        let how = if is_kept { ", by way of the trash" } else { "" };
-        let question = format!("delete volume {name} ({size}, {stored} stored) {with}{how}?");
-        anyhow::ensure!(confirmation::confirmed(&question)?, "not deleted: volume={name}");
-    }
-
-    let expires = client.delete(&name, force, snapshots.map(Into::into), purge).await?;
-    let json = serde_json::json!({ "deleted": name.as_str(), "expires_unix_ms": expires });
-    output.print(&json, |_| match expires {
-        Some(at) => {
-            format!("deleted {name}; until {}, spline trash restore {name} brings it back", utc(at))
-        }
-        None => format!("deleted {name}"),
-    })
 }
 
 fn info(volume: &Volume, now_ms: u64) -> String {
@@ -387,7 +344,7 @@ pub(crate) enum VolumeCommand {
     /// for confirmation first. In a script, where nobody can answer, it needs --yes; without it,
     /// nothing is deleted and the exit status is 2
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
-    Rm(RemoveFlags),
+    Rm(remove::RemoveFlags),
     /// Move a volume while its guest runs: between a local file, an image of Ceph and the cluster,
     /// to another pool, or into an encrypted volume. Run it on the host that exports the volume.
     /// The source is kept, and its name leads to the destination. Snapshots do not move
@@ -396,28 +353,6 @@ pub(crate) enum VolumeCommand {
     /// Commands that copy content.
     #[command(flatten)]
     Transfer(crate::transfer::TransferCommand),
-}
-
-/// The volume to delete.
-#[derive(clap::Args, Debug)]
-pub(crate) struct RemoveFlags {
-    /// The volume's name
-    #[arg(value_parser = crate::flags::value::volume)]
-    name: VolumeName,
-    /// Do not ask for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Do it even if the gateway that has the volume open does not respond; only if that host
-    /// is gone for good
-    #[arg(long)]
-    force: bool,
-    /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
-    /// clones go on working in any case
-    #[arg(long, value_enum)]
-    snapshots: Option<SnapshotsArg>,
-    /// Do not keep it in the trash
-    #[arg(long)]
-    purge: bool,
 }
 
 /// One argument of `volume set`.
@@ -451,24 +386,6 @@ impl Setting {
 
     fn protected(&self) -> Option<bool> {
         if let Self::Protected(is) = self { Some(*is) } else { None }
-    }
-}
-
-/// What becomes of the snapshots of a volume that is deleted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum SnapshotsArg {
-    /// They are deleted too
-    Delete,
-    /// They stay, and can be read and cloned
-    Keep,
-}
-
-impl From<SnapshotsArg> for SnapshotDisposal {
-    fn from(snapshots: SnapshotsArg) -> Self {
-        match snapshots {
-            SnapshotsArg::Delete => Self::Delete,
-            SnapshotsArg::Keep => Self::Keep,
-        }
     }
 }
 

@@ -1,0 +1,103 @@
+//! `spline volume rm`
+
+use crate::ui::confirmation;
+use crate::ui::output::{Output, WrongUsage, utc};
+use spline_admin::MdsClient;
+use spline_admin::volumes::SnapshotDisposal;
+use spline_types::{ByteSize, VolumeName};
+
+/// The volume to delete.
+#[derive(clap::Args, Debug)]
+pub(crate) struct RemoveFlags {
+    /// The volume's name
+    #[arg(value_parser = crate::flags::value::volume)]
+    name: VolumeName,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+    /// Do it even if the gateway that has the volume open does not respond; only if that host
+    /// is gone for good
+    #[arg(long)]
+    force: bool,
+    /// What becomes of its snapshots. Without this, a volume that has any is not deleted. Its
+    /// clones go on working in any case
+    #[arg(long, value_enum)]
+    snapshots: Option<SnapshotsArg>,
+    /// Do not keep it in the trash
+    #[arg(long)]
+    purge: bool,
+}
+
+impl RemoveFlags {
+    /// Refuses if a confirmation is needed, and nobody can give it.
+    pub(super) fn check_terminal(&self) -> Result<(), WrongUsage> {
+        if self.yes || confirmation::can_ask() {
+            return Ok(());
+        }
+        Err(WrongUsage(format!(
+            "can not ask for confirmation without a terminal, add --yes to delete the volume: \
+             volume={}",
+            self.name
+        )))
+    }
+}
+
+/// What becomes of the snapshots of a volume that is deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(crate) enum SnapshotsArg {
+    /// They are deleted too
+    Delete,
+    /// They stay, and can be read and cloned
+    Keep,
+}
+
+impl From<SnapshotsArg> for SnapshotDisposal {
+    fn from(snapshots: SnapshotsArg) -> Self {
+        match snapshots {
+            SnapshotsArg::Delete => Self::Delete,
+            SnapshotsArg::Keep => Self::Keep,
+        }
+    }
+}
+
+/// Deletes a volume.
+pub(super) async fn run(
+    client: &MdsClient,
+    args: RemoveFlags,
+    output: Output,
+) -> anyhow::Result<()> {
+    let RemoveFlags { name, yes, force, snapshots, purge } = args;
+    let volume = client.get(&name).await?;
+    anyhow::ensure!(
+        !volume.protected,
+        "the volume is protected, and can not be deleted; to end that, run spline volume set {name} \
+         protected=false: name={name}"
+    );
+
+    let (size, stored) = (ByteSize(volume.size_bytes), ByteSize(volume.bytes_stored));
+    let with = match (volume.snapshots, snapshots) {
+        (0, _) => "and all its data".to_owned(),
+        (count, Some(SnapshotsArg::Delete)) => format!("and all its snapshots ({count})"),
+        (count, Some(SnapshotsArg::Keep)) => format!("but keep its snapshots ({count})"),
+        (count, None) => anyhow::bail!(
+            "volume has snapshots, add --snapshots delete or --snapshots keep: volume={name} \
+             snapshots={count}"
+        ),
+    };
+
+    if !yes {
+        let is_kept = !purge && !client.trash_time().await?.is_zero();
+        let how = if is_kept { ", by way of the trash" } else { "" };
+        let question = format!("delete volume {name} ({size}, {stored} stored) {with}{how}?");
+        anyhow::ensure!(confirmation::confirmed(&question)?, "not deleted: volume={name}");
+    }
+
+    let expires = client.delete(&name, force, snapshots.map(Into::into), purge).await?;
+    let json = serde_json::json!({ "deleted": name.as_str(), "expires_unix_ms": expires });
+    output.print(&json, |_| match expires {
+        Some(at) => {
+            format!("deleted {name}; until {}, spline trash restore {name} brings it back", utc(at))
+        }
+        None => format!("deleted {name}"),
+    })
+}
