@@ -244,11 +244,11 @@ enum Signal {
 
 /// Waits for the next such event. May be dropped and called again.
 async fn next_signal(membership: &mut Membership) -> Signal {
-    let leaving = membership.session.leaving.clone();
+    let lifecycle = Arc::clone(&membership.session.lifecycle);
     loop {
         tokio::select! {
             () = membership.stop.cancelled() => return Signal::End(Ending::Gone),
-            () = leaving.cancelled() => return Signal::End(Ending::Leaving),
+            () = lifecycle.leaving() => return Signal::End(Ending::Leaving),
             Ok(()) = membership.status.changed() => {
                 let now = *membership.status.borrow_and_update();
                 return if now.lost { Signal::End(Ending::Lost) } else { Signal::Resized(now.size) };
@@ -287,11 +287,10 @@ async fn wind_up(
         Ending::Leaving => Message::Leaving,
         Ending::Lost => Message::Lost,
         Ending::Detached | Ending::Gone | Ending::Frozen(_) => {
-            let leaving = session.leaving.clone();
             tokio::select! {
                 () = poll_fn(|cx| link.poll_ended(cx)) => {}
                 () = async {
-                    leaving.cancelled().await;
+                    session.lifecycle.leaving().await;
                     tokio::time::sleep(drain_limit).await
                 } => return,
             }

@@ -30,7 +30,6 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::UnixStream;
 use tokio_stream::Stream;
@@ -356,7 +355,7 @@ fn unix_ms(time: SystemTime) -> u64 {
 fn shown(session: &Session) -> pb::VolumeSession {
     let (inflight_requests, inflight_bytes) = session.admission.inflight();
     let (lent_links, lent_requests, lent_bytes) = session.loans.load();
-    let state = match (session.is_lost(), session.in_doubt.load(Ordering::Acquire)) {
+    let state = match (session.is_lost(), session.lifecycle.is_in_doubt()) {
         (true, _) => "fenced",
         (false, true) => "reopening",
         (false, false) => "serving",

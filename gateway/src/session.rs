@@ -10,6 +10,7 @@
 pub(crate) mod admission;
 pub(crate) mod aliases;
 pub(crate) mod frozen_link;
+mod lifecycle;
 mod loans;
 pub(crate) mod mirror;
 pub(crate) mod registry;
@@ -18,18 +19,16 @@ pub(crate) mod throttle;
 use crate::engine::{Content, Engine, EngineAnswer, EngineStatus, OpenMode, OpenOptions};
 use crate::metrics::VolumeMetrics;
 use admission::Admission;
-use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use frozen_link::Freeze;
 use futures_util::future::BoxFuture;
+use lifecycle::Lifecycle;
 pub(crate) use loans::Loans;
-use mirror::Mirror;
 use rustix::event::{PollFd, PollFlags, poll};
 use spline_link::InstanceId;
 use spline_types::{BlockOp, BlockRequest, Fault, Invalid, VolumeName};
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::SystemTime;
 use throttle::Throttle;
@@ -45,31 +44,12 @@ pub(crate) struct Session {
     pub(crate) throttle: Arc<Throttle>,
     /// The volume's metrics.
     pub(crate) metrics: Arc<VolumeMetrics>,
-    /// Cancelled when the session's links must end, because the gateway ends or an operator closed
-    /// the volume.
-    pub(crate) leaving: CancellationToken,
+    /// What upgrades, takeovers, moves and a close have done to the session.
+    pub(crate) lifecycle: Arc<Lifecycle>,
     /// When the session was opened.
     pub(crate) since: SystemTime,
-    /// The session is handed over to the next process of this gateway: requests that can not be
-    /// executed here are withdrawn, not failed.
-    pub(crate) is_handed_over: AtomicBool,
-    /// Set while a session that was handed over is not served yet: when the other process took its
-    /// last request, in nanoseconds of the monotonic clock.
-    pub(crate) paused: Mutex<Option<u64>>,
-    /// An upgrade failed after the new process may have opened the volume. Which session of this
-    /// gateway is the newest is unknown until the volume is reopened.
-    pub(crate) in_doubt: AtomicBool,
-    /// The session waits for its volume, and a request wants to change it.
-    due: AtomicBool,
-    /// Cancelled when a takeover has replaced this session, which waited.
-    pub(crate) replaced: CancellationToken,
     /// Held while the volume is reopened.
     pub(crate) opening: tokio::sync::Mutex<()>,
-    /// Set while the volume is the source of a move.
-    pub(crate) mirror: ArcSwapOption<Mirror>,
-    /// The engine has a volatile cache, but a guest knows the volume from before a move, when it
-    /// had none. That guest never flushes.
-    pub(crate) writes_through: AtomicBool,
     members: Mutex<Members>,
     /// The nebds that have borrowed the volume's file.
     pub(crate) loans: Arc<Loans>,
@@ -173,10 +153,7 @@ impl Session {
         leaving: CancellationToken,
     ) -> Self {
         let since = SystemTime::now();
-        let paused = Mutex::default();
         let members = Mutex::default();
-        let is_handed_over = AtomicBool::new(false);
-        let in_doubt = AtomicBool::new(false);
 
         metrics.follow(engine.limits());
         let admitted = admission.probe();
@@ -192,16 +169,9 @@ impl Session {
             admission,
             throttle,
             metrics,
-            leaving,
+            lifecycle: Arc::new(Lifecycle::new(leaving)),
             since,
-            is_handed_over,
-            paused,
-            in_doubt,
-            due: AtomicBool::new(false),
-            replaced: CancellationToken::new(),
             opening: tokio::sync::Mutex::default(),
-            mirror: ArcSwapOption::empty(),
-            writes_through: AtomicBool::new(false),
             members,
             loans,
             links: watch::Sender::new(0),
@@ -287,7 +257,7 @@ impl Session {
 
     /// Whether nebds may borrow the volume's file now.
     pub(crate) fn lends(&self) -> bool {
-        self.engine.lends() && self.mirror.load().is_none()
+        self.engine.lends() && self.lifecycle.mirror().is_none()
     }
 
     /// Ends the links that could borrow the file, so that their nebds reconnect and get it.
@@ -337,7 +307,7 @@ impl Session {
     /// Whether requests that fail with `Fenced` are withdrawn, so that nebd sends them again to the
     /// next gateway process.
     pub(crate) fn withdraws(&self) -> bool {
-        self.leaving.is_cancelled() || self.is_handed_over.load(Ordering::Acquire)
+        self.lifecycle.is_leaving() || self.lifecycle.is_handed_over()
     }
 
     /// The conditions for reopening the volume as a continuation of this session.
@@ -362,12 +332,12 @@ impl Session {
 
     /// Whether new links are refused, because the session is lost or its links must end.
     pub(crate) fn is_over(&self) -> bool {
-        self.is_lost() || self.leaving.is_cancelled()
+        self.is_lost() || self.lifecycle.is_leaving()
     }
 
     /// Whether the session waits for its volume, and must now take it over.
     pub(crate) fn is_due(&self) -> bool {
-        self.due.load(Ordering::Acquire)
+        self.lifecycle.is_due()
     }
 
     /// Executes a request that was [checked](Self::ensure_allowed). A session that waits has
@@ -377,9 +347,9 @@ impl Session {
         mut request: BlockRequest,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
-        request.fua |= self.writes_through.load(Ordering::Relaxed) && request.op.modifies();
-        if let Some(mirror) = &*self.mirror.load() {
-            return Box::pin(Arc::clone(mirror).execute(request, payload));
+        request.fua |= self.lifecycle.writes_through() && request.op.modifies();
+        if let Some(mirror) = self.lifecycle.mirror() {
+            return Box::pin(mirror.execute(request, payload));
         }
 
         let waits = self.engine.waits();
@@ -393,8 +363,7 @@ impl Session {
         if !request.op.modifies() {
             return Box::pin(std::future::ready(Ok(EngineAnswer::Done)));
         }
-        self.due.store(true, Ordering::Release);
-        self.leaving.cancel();
+        self.lifecycle.request_takeover();
         Box::pin(std::future::ready(Err(Fault::Fenced)))
     }
 
@@ -404,11 +373,11 @@ impl Session {
         &self,
         request: BlockRequest,
     ) -> impl Future<Output = Result<EngineAnswer, Fault>> + use<> {
-        let (engine, leaving) = (Arc::clone(&self.engine), self.leaving.clone());
+        let (engine, lifecycle) = (Arc::clone(&self.engine), Arc::clone(&self.lifecycle));
         async move {
             let answer = engine.execute(request, Bytes::new()).await?;
             if engine.has_moved().await {
-                leaving.cancel();
+                lifecycle.close();
                 return Err(Fault::Fenced);
             }
             Ok(answer)

@@ -216,7 +216,7 @@ async fn lend(
         ))
     };
     if let Some(shown) = shown {
-        if let Some(mirror) = session.mirror.load().as_ref().filter(|_| access.writes) {
+        if let Some(mirror) = session.lifecycle.mirror().filter(|_| access.writes) {
             mirror.bypassed();
         }
         if membership.has_alias() && access.writes {
@@ -256,7 +256,7 @@ async fn lend(
         return Err(too_many());
     }
     // A move sets its mirror and then waits for the loans, so one of the two sees the other.
-    if session.mirror.load().is_some() {
+    if session.lifecycle.mirror().is_some() {
         session.loans.returned(hello.instance);
         return Err(later("a move of the file has just begun; try again".to_owned()));
     }

@@ -13,7 +13,6 @@ use spline_link::{HEADER_BYTES, Header, LoanCounters, Message};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -88,7 +87,7 @@ impl LentLink {
         // notices nothing.
         let is_closed = matches!(ending, Ending::Leaving)
             && !links.registry.is_leaving()
-            && !session.is_handed_over.load(Ordering::Acquire);
+            && !session.lifecycle.is_handed_over();
         if is_closed || matches!(ending, Ending::Lost) {
             self.recall(links.drain_limit).await;
         }

@@ -80,7 +80,7 @@ impl Participant {
         let volume = &self.session.name;
         while let Some(membership) = &mut self.membership {
             tokio::select! {
-                () = self.session.leaving.cancelled() => break,
+                () = self.session.lifecycle.leaving() => break,
                 Ok(()) = membership.status.changed() => {
                     let is_lost = membership.status.borrow().lost;
                     let what = if is_lost { "gone to another gateway" } else { "grown" };
@@ -133,7 +133,7 @@ pub(super) async fn hold(
     session: &Arc<Session>,
 ) -> Result<HeldSession, OpenError> {
     // A close has the cell, and waits for all members.
-    let held = session.leaving.run_until_cancelled(registry.hold_one(session)).await.flatten();
+    let held = session.lifecycle.unless_leaving(registry.hold_one(session)).await.flatten();
     held.filter(|_| !session.is_over()).ok_or_else(|| {
         OpenError::Unavailable(format!("the volume was closed meanwhile: volume={}", session.name))
     })

@@ -206,7 +206,7 @@ impl<'a> Steps<'a> {
     /// Returns when every change of the source passes the mirror.
     async fn begin_mirror(&self) -> Result<(), Stop> {
         let source = &self.source;
-        source.mirror.store(Some(Arc::clone(&self.mirror)));
+        source.lifecycle.begin_move(Arc::clone(&self.mirror));
         drop(source.admission.acquire_all(STALL_LIMIT).await.ok_or(CopyError::Stalled)?);
 
         for link in source.links_orders() {
@@ -283,7 +283,7 @@ impl<'a> Steps<'a> {
         let redirect = Some(Box::new(self.redirect()));
         let record = MoveRecord { redirect, ..source.engine.move_record() };
         let stored = source.engine.record_move(record).await;
-        source.leaving.cancel();
+        source.lifecycle.close();
         drop(held);
 
         let ended = Arc::clone(source);
@@ -307,12 +307,12 @@ impl<'a> Steps<'a> {
     /// Leaves the source as it was before the move.
     fn give_up(&self) {
         self.mirror.fail(CopyError::Over);
-        if self.source.mirror.swap(None).is_some() {
+        if self.source.lifecycle.abort_move() {
             self.source.lend_again();
         }
         // The next attempt needs a new session, which no late write of this one can reach.
         if self.destination.engine.move_record().is_destination_of(self.id) {
-            self.destination.leaving.cancel();
+            self.destination.lifecycle.close();
         }
     }
 }

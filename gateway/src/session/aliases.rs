@@ -65,7 +65,7 @@ impl Aliases {
         let traits = session.engine.traits();
         membership.set_kind(MemberKind::Alias(name.clone()));
         if caller.access.writes && traits.volatile_cache && !disk.volatile_cache {
-            session.writes_through.store(true, Ordering::Relaxed);
+            session.lifecycle.begin_write_through();
         }
 
         let destination = (session.name.clone(), traits.identity);

@@ -18,7 +18,6 @@ use crate::session::{MemberKind, PartedSocket};
 pub(crate) use handover::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -365,7 +364,7 @@ impl Registry {
     /// Called when a link is served. If the session was handed over by another process, the first
     /// link ends the pause. A nebd that has borrowed the file (`kept`) had no pause.
     fn goes_on(&self, session: &Session, kept: bool) {
-        let paused = session.paused.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let paused = session.lifecycle.end_pause();
         if let Some(since) = paused.filter(|_| !kept) {
             let pause = Duration::from_nanos(monotonic_ns().saturating_sub(since));
             self.metrics.upgrade_pause.observe(pause.as_secs_f64());
@@ -376,7 +375,7 @@ impl Registry {
     /// Closes a session. Returns whether it was lost to another gateway.
     async fn end(&self, session: &Session) -> bool {
         let mut lost = session.is_lost();
-        if session.in_doubt.swap(false, Ordering::AcqRel) && !lost {
+        if session.lifecycle.end_doubt() && !lost {
             lost = self.settle(session).await;
         } else if session.loans.any() {
             // A borrower without a link still has the file and its lock.
@@ -495,7 +494,7 @@ impl Registry {
         let mut held = cell.lock().await;
         let session = held.take();
         if let Some(session) = &session {
-            session.leaving.cancel();
+            session.lifecycle.close();
             session.deserted().await;
             self.end(session).await;
         }

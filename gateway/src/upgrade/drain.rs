@@ -5,7 +5,6 @@
 
 use crate::session::frozen_link::{Freeze, Frozen};
 use crate::session::{Order, Session};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -23,10 +22,10 @@ const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 /// handed over as they are, or `None` if a request may still run. In that case all links end.
 pub(super) async fn stop(session: &Session, drain_limit: Duration) -> Option<Vec<Frozen>> {
     // From here on requests that can not be executed are withdrawn.
-    session.is_handed_over.store(true, Ordering::Release);
+    session.lifecycle.hand_over();
     session.engine.commit_handover();
     let frozen = freeze(session, drain_limit.min(DRAIN_LIMIT)).await;
-    session.leaving.cancel();
+    session.lifecycle.close();
     let left = timeout(drain_limit + LINK_END_MARGIN, session.deserted()).await.is_ok();
     match timeout(RELEASE_LIMIT, session.engine.release()).await {
         Ok(true) if left => Some(frozen),

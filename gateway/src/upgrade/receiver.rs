@@ -21,7 +21,7 @@ use spline_process::standard_streams;
 use std::collections::HashMap;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -271,8 +271,7 @@ impl PendingSessions {
         let frozen = self.arriving.take(number);
         let Some(reserved) = self.reserved.remove(&number) else { return };
         if frozen.is_empty() {
-            *reserved.session.paused.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(stopped_ns);
+            reserved.session.lifecycle.begin_pause(stopped_ns);
         }
         // These links join before the session is released to others, so that new links find them.
         let resumed = frozen.into_iter().map(|frozen| {

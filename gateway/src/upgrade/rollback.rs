@@ -15,7 +15,6 @@ use crate::link::{self, Links};
 use crate::session::Session;
 use crate::session::registry::HeldSession;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
@@ -59,7 +58,7 @@ impl Reopening {
     /// Begins to reopen these sessions, which are in doubt from now on.
     pub(crate) fn begin(&self, sessions: Vec<Arc<Session>>) {
         for session in sessions {
-            session.in_doubt.store(true, Ordering::Release);
+            session.lifecycle.begin_doubt();
             let this = self.clone();
             self.under_way.spawn(async move { this.reopen(&session).await });
         }
@@ -108,7 +107,7 @@ impl Reopening {
         let registry = &self.links.registry;
         let opening = async {
             let _opening = session.opening.lock().await;
-            if session.in_doubt.load(Ordering::Acquire) {
+            if session.lifecycle.is_in_doubt() {
                 registry.engines().open(&session.name, session.anew()).await.map(Some)
             } else {
                 Ok(None)

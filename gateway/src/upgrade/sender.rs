@@ -195,7 +195,7 @@ impl HandoverSender {
             .sessions
             .iter()
             .filter(|held| held.session.engine.waits())
-            .for_each(|held| held.session.leaving.cancel());
+            .for_each(|held| held.session.lifecycle.close());
 
         let pid = child.id();
         match self.commit(&channel, &given.0, pid).await {

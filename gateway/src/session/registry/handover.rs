@@ -9,7 +9,6 @@ use super::{Registry, Session, VolumeListing};
 use crate::engine::{Engine, OpenError};
 use spline_types::VolumeName;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{timeout, timeout_at};
@@ -99,14 +98,14 @@ impl HeldSession {
     /// reconnect.
     pub(crate) async fn close(&mut self, registry: &Registry, limit: Duration, lost: bool) {
         let session = Arc::clone(&self.session);
-        session.leaving.cancel();
+        session.lifecycle.close();
         session.engine.commit_handover();
         if timeout(limit, session.deserted()).await.is_err() {
             tracing::warn!(
                 volume = %session.name, links = session.links(), "links did not end in time"
             );
         }
-        session.in_doubt.store(false, Ordering::Release);
+        session.lifecycle.end_doubt();
         session.engine.close().await;
         registry.ended(&session, lost);
         *self.cell = None;

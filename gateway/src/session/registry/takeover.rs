@@ -28,7 +28,7 @@ pub(super) async fn let_writer_return(cell: &SessionCell) {
     let due = cell.lock().await.clone().filter(|open| open.is_due());
     if let Some(waiting) = due {
         // The cell tells how it went.
-        let _ = tokio::time::timeout(RETURN_LIMIT, waiting.replaced.cancelled()).await;
+        let _ = tokio::time::timeout(RETURN_LIMIT, waiting.lifecycle.replaced()).await;
     }
 }
 
@@ -104,7 +104,7 @@ impl Registry {
             ))),
             // A guest that uses the disk comes before one that may never arrive.
             (OpenMode::Alone, _) => {
-                waiting.leaving.cancel();
+                waiting.lifecycle.close();
                 Ok(())
             }
             (OpenMode::Take, Some(_)) if waiting.is_due() => {
@@ -166,8 +166,7 @@ impl Registry {
         *cell = Some(Arc::clone(&session));
         self.link_left(session, None);
 
-        waiting.leaving.cancel();
-        waiting.replaced.cancel();
+        waiting.lifecycle.replace();
         self.metrics.sessions.dec();
         // The guest need not wait for this.
         self.graces.spawn(async move {
