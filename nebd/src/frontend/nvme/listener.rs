@@ -1,7 +1,7 @@
 //! The process at a portal's port. It serves discovery, and passes each other connection on once
 //! its Connect names the subsystem. It reaches no volume.
 
-use super::command::{Connect, DISCOVERY_NQN, Status};
+use super::command::{Connect, DISCOVERY_NQN, IO_QUEUES_MAX, Status};
 use super::connection::Connection;
 use super::controller::View;
 use super::pages;
@@ -28,6 +28,9 @@ const PORT: u64 = 1;
 const CONNECTIONS_MAX: usize = 768;
 const PER_ADDRESS_MAX: usize = 64;
 const STRANGERS_MAX: usize = 32;
+/// An address may have so many for each export that lists it, if that is more. Linux reconnects all
+/// its controllers at once, and opens all queues of each before it sends their Connect commands.
+const PER_EXPORT_MAX: usize = 1 + IO_QUEUES_MAX as usize;
 /// Most controllers for discovery, and how long one may be idle if its host names no time.
 const CONTROLLERS_MAX: usize = 128;
 const IDLE_LIMIT: Duration = Duration::from_mins(2);
@@ -137,11 +140,9 @@ impl Listener {
 
     fn has_room_for(&self, peer: IpAddr) -> bool {
         let all = &self.queues.all;
-        let lists = |it: &Subsystem| it.hosts.iter().any(|host| it.allows(&host.nqn, peer));
-        all.len() < STRANGERS_MAX
-            || (all.len() < CONNECTIONS_MAX
-                && all.values().filter(|it| it.peer == peer).count() < PER_ADDRESS_MAX
-                && self.subsystems.values().any(lists))
+        let own = all.values().filter(|it| it.peer == peer).count();
+        let lists = |it: &&Subsystem| it.hosts.iter().any(|host| it.allows(&host.nqn, peer));
+        has_room(all.len(), own, self.subsystems.values().filter(lists))
     }
 
     fn serve(&mut self, id: ConnectionId, peer: IpAddr, now: Instant) {
@@ -177,6 +178,13 @@ impl Listener {
     }
 }
 
+/// Whether an address that has `own` of `all` connections gets another. `exports` yields those that
+/// list it, and is read no further than needed.
+fn has_room(all: usize, own: usize, mut exports: impl Iterator) -> bool {
+    let used_up = if own < PER_ADDRESS_MAX { 0 } else { own / PER_EXPORT_MAX };
+    all < STRANGERS_MAX || (all < CONNECTIONS_MAX && exports.nth(used_up).is_some())
+}
+
 fn pass_on(queues: &mut Queues, id: ConnectionId, nqn: String) -> io::Result<()> {
     let Some(mut queue) = queues.remove(id) else { return Ok(()) };
     let socket = queue.socket.as_fd();
@@ -184,4 +192,21 @@ fn pass_on(queues: &mut Queues, id: ConnectionId, nqn: String) -> io::Result<()>
     queue.connection.flush(socket)?;
     let received = queue.connection.handshake().unwrap_or_default();
     portal_channel::send(&Arrival { nqn, received }, &[socket])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_room_for_all_queues_of_its_exports() {
+        let accepted = |exports: usize| {
+            (0..=CONNECTIONS_MAX).take_while(|open| has_room(*open, *open, 0..exports)).count()
+        };
+
+        assert_eq!(accepted(0), STRANGERS_MAX);
+        assert_eq!(accepted(1), PER_ADDRESS_MAX);
+        assert_eq!(accepted(48), 48 * PER_EXPORT_MAX);
+        assert_eq!(accepted(1000), CONNECTIONS_MAX);
+    }
 }
