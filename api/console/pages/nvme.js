@@ -15,7 +15,7 @@ const put = (volume, portals = []) => ({
   fields: [{
     name: "portals", label: "Portals", optional: !portals.length, value: portals.map((it) => it.address).join(", "),
     placeholder: "192.0.2.1:4420, 192.0.2.2:4420",
-    hint: portals.length ? "Up to three. Connect the hosts to each new one." : "By default the three that have the fewest exports.",
+    hint: portals.length ? "Up to three. Connect the hosts to each new one." : "By default three, on different hosts if possible.",
   }],
   command: (typed) => command("nvme export", volume, ...words(typed.portals).map((it) => flag("--portal", it))),
   run: (typed) => change("PUT", path`/volumes/${volume}/nvme`, { portals: words(typed.portals) }),
@@ -59,7 +59,7 @@ function connectLine(address, nqn) {
   return `nvme connect -t tcp -a ${ip} -s ${port} -n ${nqn} --ctrl-loss-tmo -1 --reconnect-delay 1`;
 }
 
-function Details({ volume, nqn, uuid, portals, hosts }) {
+function Details({ volume, nqn, uuid, portals, hosts, one_gateway }) {
   const rows = [
     ["Portals", html`<${Portals} portals=${portals} />`],
     ["Connect", html`<div class="stack">${portals.map((it) => html`<${Code} text=${connectLine(it.address, nqn)} />`)}</div>`],
@@ -74,6 +74,7 @@ function Details({ volume, nqn, uuid, portals, hosts }) {
   const empty = html`<${Empty} title="No host is allowed">Allow a host, then run each of these commands on it.<//>`;
   return html`
     <div class="stack">
+      ${one_gateway && html`<p class="notice warn">All portals that are up depend on one gateway. Add a portal of another host.</p>`}
       <${Facts} rows=${rows} />
       <${Table} columns=${columns} rows=${hosts} id=${(host) => host.nqn} empty=${empty} />
     </div>`;

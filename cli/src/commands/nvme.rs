@@ -23,7 +23,7 @@ pub(crate) enum NvmeCommand {
         /// The volume
         volume: VolumeName,
         /// The address of a spline-nvme, up to three times. By default an export keeps its portals,
-        /// and a new one gets the three that have the fewest exports
+        /// and a new one gets three: on different hosts, and in the networks of --from if possible
         #[arg(long, value_name = "IP:PORT")]
         portal: Vec<SocketAddr>,
         /// Also allow the host that has this name in /etc/nvme/hostnqn. May be repeated
@@ -96,6 +96,7 @@ pub(crate) async fn run(
         }
         NvmeCommand::Deny { volume, host } => {
             let export = client.deny_nvme_host(&volume, host).await?;
+            warn_of_unlisted_host(&export, output);
             for NvmePortal { address, .. } in export.portals.iter().filter(|it| is_down(it)) {
                 output
                     .warn(&format!("portal {address} is down, and learns of this when it is back"));
@@ -125,6 +126,14 @@ fn is_down(portal: &NvmePortal) -> bool {
     portal.state == "down"
 }
 
+fn warn_of_unlisted_host(export: &NvmeExport, output: Output) {
+    let Some(host) = &export.unlisted_host else { return };
+
+    let listed = Vec::from_iter(export.hosts.iter().map(|it| it.nqn.as_str()));
+    let listed = if listed.is_empty() { "none".to_owned() } else { listed.join(" ") };
+    output.warn(&format!("no host {host} was listed; the hosts that stay allowed: {listed}"));
+}
+
 fn warn_of_gaps(export: &NvmeExport, output: Output) {
     for portal in export.portals.iter().filter(|it| is_down(it) || it.state == "waiting") {
         output.warn(&format!("portal {} is {}", portal.address, state(portal)));
@@ -133,6 +142,12 @@ fn warn_of_gaps(export: &NvmeExport, output: Output) {
         output.warn(
             "the export has one portal, so its hosts wait whenever that is down; start spline-nvme \
              on another host, and name both with --portal",
+        );
+    }
+    if export.one_gateway {
+        output.warn(
+            "all portals that are up depend on one gateway, so the export's hosts wait whenever \
+             that is down; start spline-nvme on another host, and name it too with --portal",
         );
     }
     if export.hosts.is_empty() {

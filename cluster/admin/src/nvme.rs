@@ -22,6 +22,11 @@ pub struct NvmeExport {
     pub portals: Vec<NvmePortal>,
     /// Who may connect.
     pub hosts: Vec<NvmeHost>,
+    /// Several portals are up, but all depend on the same gateway, and fail with it.
+    pub one_gateway: bool,
+    /// Only in the answer to denying a host: its NQN, if no such host was listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unlisted_host: Option<String>,
 }
 
 plain_message!(NvmePortal { address: String, state: String, obstacle: String });
@@ -31,7 +36,7 @@ plain_message!(NvmeHost { nqn: String, networks: Vec<String>, connected: bool })
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewNvmeExport {
-    /// Up to three, as `IP:PORT`. By default those that it has, or the least loaded ones.
+    /// Up to three, as `IP:PORT`. By default those that it has, or some on different hosts.
     pub portals: Vec<String>,
     /// The NQNs of hosts to allow, beside those that are allowed already.
     pub hosts: Vec<String>,
@@ -40,8 +45,16 @@ pub struct NewNvmeExport {
 }
 
 impl From<pb::NvmeExport> for NvmeExport {
-    fn from(pb::NvmeExport { volume, nqn, uuid, portals, hosts }: pb::NvmeExport) -> Self {
-        Self { volume, nqn, uuid, portals: plain_list(portals), hosts: plain_list(hosts) }
+    fn from(export: pb::NvmeExport) -> Self {
+        Self {
+            volume: export.volume,
+            nqn: export.nqn,
+            uuid: export.uuid,
+            portals: plain_list(export.portals),
+            hosts: plain_list(export.hosts),
+            one_gateway: export.one_gateway,
+            unlisted_host: export.unlisted_host,
+        }
     }
 }
 

@@ -26,7 +26,7 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 /// How nebds are started.
 pub(crate) struct Program {
     path: PathBuf,
-    gateway_socket: PathBuf,
+    pub(crate) gateway_socket: PathBuf,
     log_json: bool,
 }
 

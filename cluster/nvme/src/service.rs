@@ -134,7 +134,9 @@ impl Service {
         leaving: bool,
     ) -> anyhow::Result<pb::PortalPollReply> {
         let (address, known_version) = (self.address.to_string(), self.version.unwrap_or(0));
-        let request = pb::PortalPollRequest { address, known_version, leaving, reports };
+        let gateway_socket = self.shared.program.gateway_socket.display().to_string();
+        let request =
+            pb::PortalPollRequest { address, known_version, leaving, reports, gateway_socket };
         let call = Call { cluster: self.cluster.get(), repeat: Repeat::Harmless };
         let send = |to, request| async move {
             NvmeClient::new(to).max_decoding_message_size(ANSWER_BYTES_MAX).poll(request).await

@@ -4,6 +4,7 @@
 //! Called by [`crate::service`]. Must never know: generated types, the protocol of NVMe.
 
 pub(crate) mod portal_poll;
+mod portal_selection;
 
 use crate::ops::context::Context;
 use crate::ops::soft_state::portal_registry::PortalRegistry;
@@ -16,6 +17,7 @@ use crate::state::nvme::{PORTAL_EXPORTS_MAX, PORTALS_MAX};
 use crate::state::record::Volume;
 use crate::state::record::nvme::{AllowedHosts, NvmeExport};
 use crate::state::refusal::Refusal;
+use portal_selection::Available;
 use spline_types::{VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -38,6 +40,14 @@ pub(crate) struct ExportInfo {
     pub portals: Vec<(SocketAddr, &'static str, String)>,
     /// Host NQNs.
     pub connected: BTreeSet<String>,
+    /// See [`PortalRegistry::has_one_gateway`].
+    pub has_one_gateway: bool,
+}
+
+/// The result of [`deny`].
+pub(crate) struct Denial {
+    pub export: ExportInfo,
+    pub was_listed: bool,
 }
 
 /// A page of the exports whose volumes have a prefix, by id, and whether more follow.
@@ -77,7 +87,7 @@ pub(crate) async fn export(
     if !replaces {
         portals = match old {
             Some(old) => old.addresses().collect(),
-            None => least_loaded(context, id).await?,
+            None => select_portals(context, id, &hosts).await?,
         };
     }
 
@@ -89,6 +99,30 @@ pub(crate) async fn export(
     };
     change(context, id, NvmeCommand::Export { portals, replaces, hosts }, is_ready).await?;
     get(context, name).await
+}
+
+/// Takes a host off the list. One that is not listed is no error, so that this may be repeated.
+///
+/// # Errors
+/// `Invalid` if a listed host differs only in case, and would stay allowed. See [`change_hosts`].
+pub(crate) async fn deny(
+    context: &Context,
+    name: &VolumeName,
+    host: &str,
+) -> Result<Denial, Refusal> {
+    let old = find(context, name).await?.and_then(|(_, export)| export);
+    let listed = old.map(|export| export.hosts).unwrap_or_default();
+    let was_listed = listed.contains_key(host);
+    if !was_listed && let Some(similar) = listed.keys().find(|it| it.eq_ignore_ascii_case(host)) {
+        return Err(Refusal::invalid(format!(
+            "no such host is listed, but one whose NQN differs only in case; if you mean that one, \
+             write it as it is listed: name={name} host={host} listed={similar}"
+        )));
+    }
+
+    // Also if it is not listed: the portals may not follow an earlier attempt yet.
+    let export = change_hosts(context, name, NvmeCommand::Deny(host.to_owned())).await?;
+    Ok(Denial { export, was_listed })
 }
 
 /// Allows or denies hosts.
@@ -201,28 +235,40 @@ async fn find(
     context.meta_log.read(look).await
 }
 
-async fn least_loaded(context: &Context, id: VolumeId) -> Result<Vec<SocketAddr>, Refusal> {
+async fn select_portals(
+    context: &Context,
+    id: VolumeId,
+    hosts: &AllowedHosts,
+) -> Result<Vec<SocketAddr>, Refusal> {
     until(context, REPORT_LIMIT, |_, portals, now| {
         !portals.is_starting(now) || portals.staying(now).count() >= PORTALS_MAX
     })
     .await;
 
-    let mut portals = Vec::from_iter(context.portals().staying(Instant::now()));
     context.meta_log.peek(|state| {
-        portals.retain(|portal| state.nvme().count_at(*portal) < PORTAL_EXPORTS_MAX);
-        portals.sort_by_key(|portal| state.nvme().count_at(*portal));
-    });
-    portals.truncate(PORTALS_MAX);
+        let (portals, now) = (context.portals(), Instant::now());
+        let available = |address: SocketAddr| Available {
+            address,
+            gateway: portals.gateway_of(address, now),
+            is_in_network: hosts.values().flatten().any(|it| it.contains(address.ip())),
+            exports: state.nvme().count_at(address),
+        };
+        let mut all = Vec::from_iter(portals.staying(now).map(available));
+        if all.is_empty() {
+            return Err(Refusal::precondition(
+                "no portal runs: start spline-nvme on two or three hosts that have a gateway",
+            ));
+        }
 
-    // The first one serves, so they take turns.
-    let first = id.get().checked_rem(portals.len() as u64).ok_or_else(|| {
-        Refusal::precondition(format!(
-            "no portal is up that has fewer than {PORTAL_EXPORTS_MAX} exports: start spline-nvme \
-             on two or three hosts that have a gateway"
-        ))
-    })?;
-    portals.rotate_left(first as usize);
-    Ok(portals)
+        all.retain(|it| it.exports < PORTAL_EXPORTS_MAX);
+        if all.is_empty() {
+            return Err(Refusal::precondition(format!(
+                "each portal that is up has {PORTAL_EXPORTS_MAX} exports already: start \
+                 spline-nvme on more hosts that have a gateway"
+            )));
+        }
+        Ok(portal_selection::select(all, id))
+    })
 }
 
 /// Logs a command. Returns whether the old and new portals have followed it and `is_done` has held
@@ -286,5 +332,6 @@ fn info(context: &Context, volume: &Volume, row: &NvmeExport) -> ExportInfo {
         row: row.clone(),
         portals: portals.candidates(row, now).map(portal).collect(),
         connected: portals.connected(row, now),
+        has_one_gateway: portals.has_one_gateway(row, now),
     }
 }

@@ -4,6 +4,7 @@
 //! never know: the operations, generated types.
 
 mod found_pools;
+pub(crate) mod gateway_location;
 pub(crate) mod host_reports;
 pub(crate) mod inventory;
 pub(crate) mod leases;

@@ -1,7 +1,8 @@
 //! The service `Nvme`. For the command line, the HTTP API and portals.
 
 use super::{Service, name, optional_name};
-use crate::ops::nvme::{self, ExportInfo, portal_poll};
+use crate::ops::nvme::{self, Denial, ExportInfo, portal_poll};
+use crate::ops::soft_state::gateway_location::GatewayLocation;
 use crate::ops::soft_state::portal_registry::{Poll, Report};
 use crate::state::command::nvme::NvmeCommand;
 use crate::state::nvme::{HOSTS_MAX, PORTAL_EXPORTS_MAX, PORTALS_MAX};
@@ -64,8 +65,10 @@ impl pb::nvme_server::Nvme for Service {
     async fn deny(&self, request: Request<pb::DenyNvmeRequest>) -> Reply<pb::NvmeExport> {
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("nvme.deny", async {
-            let (name, command) = (name(&asked.volume)?, NvmeCommand::Deny(host_nqn(&asked.host)?));
-            nvme::change_hosts(&leadership.context, &name, command).await.map(message)
+            let (name, host) = (name(&asked.volume)?, host_nqn(&asked.host)?);
+            let Denial { export, was_listed } =
+                nvme::deny(&leadership.context, &name, &host).await?;
+            Ok(pb::NvmeExport { unlisted_host: (!was_listed).then_some(host), ..message(export) })
         })
         .await
     }
@@ -81,7 +84,8 @@ impl pb::nvme_server::Nvme for Service {
     }
 
     async fn poll(&self, request: Request<pb::PortalPollRequest>) -> Reply<pb::PortalPollReply> {
-        let host = Origin::of(&request).host.map(|host| host.name.to_string());
+        let origin = Origin::of(&request);
+        let host = origin.host.as_ref().map(|host| host.name.to_string());
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("nvme.poll", async {
             let address = portal(&asked.address)?;
@@ -89,6 +93,8 @@ impl pb::nvme_server::Nvme for Service {
             let reports = asked.reports.into_iter().take(2 * PORTAL_EXPORTS_MAX);
             let poll = Poll {
                 host_names: host.into_iter().chain([address.ip().to_string()]).collect(),
+                gateway: (!asked.gateway_socket.is_empty())
+                    .then(|| GatewayLocation::of(&origin, &asked.gateway_socket)),
                 known_version: asked.known_version,
                 is_leaving: asked.leaving,
                 reports: reports.map(report).collect(),
@@ -134,6 +140,17 @@ fn host_nqn(text: &str) -> Result<String, Refusal> {
     )))
 }
 
+/// Stricter than [`host_nqn`], which must take all that an older build has allowed.
+fn new_host_nqn(text: &str) -> Result<String, Refusal> {
+    let nqn = host_nqn(text)?;
+    if nqn.contains(",nqn.") {
+        return Err(Refusal::invalid(format!(
+            "this is a list of host NQNs; allow each host by itself: host={nqn:?}"
+        )));
+    }
+    Ok(nqn)
+}
+
 fn allowed_hosts(hosts: &[String], networks: &[String]) -> Result<AllowedHosts, Refusal> {
     let are_too_many = hosts.len() > HOSTS_MAX || networks.len() > NETWORKS_MAX;
     if are_too_many || hosts.is_empty() != networks.is_empty() {
@@ -147,7 +164,7 @@ fn allowed_hosts(hosts: &[String], networks: &[String]) -> Result<AllowedHosts, 
 
     let networks: Result<Vec<_>, _> = networks.iter().map(|it| it.parse::<Network>()).collect();
     let networks = networks.map_err(|why| Refusal::invalid(format!("{:.200}", why.to_string())))?;
-    hosts.iter().map(|host| Ok((host_nqn(host)?, networks.clone()))).collect()
+    hosts.iter().map(|host| Ok((new_host_nqn(host)?, networks.clone()))).collect()
 }
 
 /// Its texts come from a process that faces the network.
@@ -167,7 +184,8 @@ fn hosts(allowed: AllowedHosts, connected: &BTreeSet<String>) -> Vec<pb::NvmeHos
     allowed.into_iter().map(host).collect()
 }
 
-fn message(ExportInfo { name, row, portals, connected, .. }: ExportInfo) -> pb::NvmeExport {
+fn message(export: ExportInfo) -> pb::NvmeExport {
+    let ExportInfo { name, row, portals, connected, has_one_gateway, .. } = export;
     let portals = portals.into_iter().map(|(address, state, obstacle)| pb::NvmePortal {
         address: address.to_string(),
         state: state.to_owned(),
@@ -179,6 +197,8 @@ fn message(ExportInfo { name, row, portals, connected, .. }: ExportInfo) -> pb::
         uuid: row.uuid,
         portals: portals.collect(),
         hosts: hosts(row.hosts, &connected),
+        one_gateway: has_one_gateway,
+        unlisted_host: None,
     }
 }
 

@@ -22,7 +22,12 @@ struct Portal {
 }
 
 impl Portal {
+    /// One of an older build, which does not name its gateway.
     async fn start(lab: &Lab, host: u32) -> Self {
+        Self::start_beside(lab, host, "").await
+    }
+
+    async fn start_beside(lab: &Lab, host: u32, gateway_socket: &'static str) -> Self {
         let (leaving, is_leaving) = watch::channel(false);
         let (tell, told) = watch::channel(pb::PortalPollReply::default());
         let mut client = NvmeClient::new(channel(lab));
@@ -34,6 +39,7 @@ impl Portal {
                     known_version: last.version,
                     leaving: *is_leaving.borrow(),
                     reports: last.orders.iter().map(report).collect(),
+                    gateway_socket: gateway_socket.into(),
                 };
                 let Ok(reply) = client.poll(request).await else { continue };
 
@@ -116,6 +122,55 @@ async fn changes_reach_the_portals_and_outlast_a_restart() {
         .await;
 }
 
+#[tokio::test]
+async fn portals_of_one_gateway_are_reported_and_selected_last() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut lab = Lab::start(config(dir.path())).await;
+    let mut nvme = NvmeClient::new(channel(&lab));
+    lab.create("a", GIB).await.expect("created");
+    let _portals = [
+        Portal::start_beside(&lab, 1, "/run/a.sock").await,
+        Portal::start_beside(&lab, 2, "/run/a.sock").await,
+        Portal::start_beside(&lab, 3, "/run/b.sock").await,
+        Portal::start(&lab, 4).await,
+    ];
+
+    let made = nvme.export(export(&[])).await.expect("exported").into_inner();
+    let mut selected = Vec::from_iter(made.portals.into_iter().map(|portal| portal.address));
+    selected.sort();
+    assert_eq!(selected, [1, 3, 4].map(address));
+
+    for (portals, one_gateway) in [([1, 2], true), ([1, 3], false), ([1, 4], false)] {
+        let changed = nvme.export(export(&portals)).await.expect("changed").into_inner();
+        assert_eq!(changed.one_gateway, one_gateway, "{portals:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_mistyped_host_nqn_is_refused_or_reported() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut lab = Lab::start(config(dir.path())).await;
+    let mut nvme = NvmeClient::new(channel(&lab));
+    lab.create("a", GIB).await.expect("created");
+    let _portal = Portal::start(&lab, 1).await;
+    nvme.export(export(&[1])).await.expect("exported");
+    let deny = |host: &str| pb::DenyNvmeRequest { volume: "a".into(), host: host.into() };
+
+    let refused = nvme.deny(deny(&HOST.replace(":a", ":A"))).await.expect_err("differs in case");
+    assert!(refused.message().contains(&format!("listed={HOST}")), "{refused}");
+
+    let two = format!("{HOST},{HOST}");
+    let both = pb::ExportNvmeRequest { hosts: vec![two.clone()], ..export(&[1]) };
+    assert_eq!(nvme.export(both).await.expect_err("is a list").code(), Code::InvalidArgument);
+    let denied = nvme.deny(deny(&two)).await.expect("is no error").into_inner();
+    assert_eq!((denied.unlisted_host, denied.hosts.len()), (Some(two), 1));
+
+    for unlisted in [None, Some(HOST)] {
+        let denied = nvme.deny(deny(HOST)).await.expect("may be repeated").into_inner();
+        assert_eq!(denied.unlisted_host.as_deref(), unlisted);
+    }
+}
+
 mod soak {
     use super::*;
 
@@ -136,6 +191,17 @@ mod soak {
             text.clear();
             encode(&mut text, &lab.registry).expect("encodes");
         }
+    }
+
+    #[tokio::test]
+    async fn an_export_without_a_portal_says_that_none_runs() {
+        let dir = tempfile::tempdir().expect("directory");
+        let mut lab = Lab::start(config(dir.path())).await;
+        let mut nvme = NvmeClient::new(channel(&lab));
+        lab.create("a", GIB).await.expect("created");
+
+        let refused = nvme.export(export(&[])).await.expect_err("has no portal");
+        assert!(refused.message().contains("no portal runs"), "{refused}");
     }
 
     #[tokio::test]

@@ -18,6 +18,9 @@ pub(crate) fn exports(fixture: &Fixture) -> anyhow::Result<()> {
         assert_eq!(fixture.json(request)?["hosts"], fixture.json(request)?["hosts"]);
     }
 
+    let repeated = fixture.json("DELETE /volumes/vm%2Fa/nvme/hosts/nqn.a")?;
+    assert_eq!(repeated["unlisted_host"], "nqn.a");
+
     let export = wait_until("both to show that the portal serves", START_LIMIT, || {
         let export = fixture.json("GET /volumes/vm%2Fa/nvme")?;
         let is_same = json!([export]) == fixture.spline("nvme ls")?;
@@ -50,6 +53,7 @@ fn refusals(fixture: &Fixture) -> anyhow::Result<()> {
         (r#"PUT /volumes/c/nvme {"portals":["[::1]:1","[::1]:1"]}"#, "invalid", "each once"),
         (r#"PUT /volumes/c/nvme {"hosts":["nqn.a"]}"#, "invalid", "networks=0"),
         (r#"PUT /volumes/c/nvme/hosts/nqn.a {"networks":["::/129"]}"#, "invalid", "not a network"),
+        ("DELETE /volumes/vm%2Fa/nvme/hosts/nqn.B:c%2Fd", "invalid", "listed=nqn.b:c/d"),
         ("DELETE /volumes/c/nvme/hosts/web1", "invalid", "hostnqn"),
         ("DELETE /volumes/c/nvme/hosts/%FF", "invalid", "UTF-8"),
     ] {

@@ -3,6 +3,7 @@
 //! Called by [`crate::ops::nvme`], which passes the time. The work for a poll grows only with the
 //! exports of that portal. Must never know: the log, generated types.
 
+use super::gateway_location::GatewayLocation;
 use crate::scheduler::portal_choice::{Candidate, Choice, Presence, choose};
 use crate::state::MetaState;
 use crate::state::record::nvme::NvmeExport;
@@ -18,11 +19,15 @@ use tokio::sync::Notify;
 const DOWN_AFTER: Duration = Duration::from_secs(4);
 /// Most live portals: more than a cluster has hosts.
 const LIVE_MAX: usize = 4096;
+/// A host that has had one path for so long is not about to connect to the other portals.
+const ONE_PATH_AFTER: Duration = Duration::from_mins(3);
 
 /// What a portal says.
 pub(crate) struct Poll {
     /// The name in its certificate, if it has one, and its IP address.
     pub host_names: Vec<String>,
+    /// An older portal does not name it.
+    pub gateway: Option<GatewayLocation>,
     /// The version of the orders that it follows.
     pub known_version: u64,
     pub is_leaving: bool,
@@ -37,6 +42,14 @@ pub(crate) struct Report {
     pub obstacle: String,
     /// Host NQNs.
     pub connected: Vec<String>,
+}
+
+/// A host whose connections to an export all depend on one gateway.
+pub(crate) struct MissingPath {
+    /// The host's NQN.
+    pub host: String,
+    /// A portal with another gateway, to which it could connect.
+    pub portal: SocketAddr,
 }
 
 struct Portal {
@@ -56,12 +69,14 @@ pub(crate) struct PortalRegistry {
     choices: BTreeMap<VolumeId, Choice>,
     /// See [`MetaState::maintained_hosts`].
     maintained: BTreeSet<String>,
+    /// Since when each host, by its NQN, has had a [`MissingPath`].
+    one_path_since: BTreeMap<VolumeId, BTreeMap<String, Instant>>,
 }
 
 impl PortalRegistry {
     pub(crate) fn new(now: Instant) -> Self {
-        let (portals, choices, maintained) = Default::default();
-        Self { started: now, portals, choices, maintained }
+        let (portals, choices, maintained, one_path_since) = Default::default();
+        Self { started: now, portals, choices, maintained, one_path_since }
     }
 
     /// Whether live portals may not have found this leader yet.
@@ -97,6 +112,8 @@ impl PortalRegistry {
     pub(crate) fn decide(&mut self, state: &MetaState, at: SocketAddr, now: Instant, now_ms: u64) {
         self.maintained = state.maintained_hosts(now_ms);
         for (id, export) in state.nvme().at(at) {
+            self.note_paths(id, export, now);
+
             let before = self.ordered(id);
             let all = Vec::from_iter(self.candidates(export, now));
             // Its hosts must not go on as if they had all their writes.
@@ -130,6 +147,7 @@ impl PortalRegistry {
     /// Forgets an export that was removed.
     pub(crate) fn forget(&mut self, id: VolumeId) {
         self.choices.remove(&id);
+        self.one_path_since.remove(&id);
     }
 
     /// The portal that is told to serve a volume.
@@ -146,6 +164,32 @@ impl PortalRegistry {
     /// The portals that are live, and not about to stop.
     pub(crate) fn staying(&self, now: Instant) -> impl Iterator<Item = SocketAddr> {
         self.portals.keys().copied().filter(move |it| self.presence(*it, now) < Presence::Leaving)
+    }
+
+    /// The gateway of a live portal, if it has named one.
+    pub(crate) fn gateway_of(&self, portal: SocketAddr, now: Instant) -> Option<&GatewayLocation> {
+        self.portals.get(&portal).filter(|it| it.is_live(now))?.poll.gateway.as_ref()
+    }
+
+    /// Whether several portals of an export are live, and all depend on the same gateway.
+    pub(crate) fn has_one_gateway(&self, export: &NvmeExport, now: Instant) -> bool {
+        let live = export.addresses().filter(|it| self.presence(*it, now).is_live());
+        let live = Vec::from_iter(live);
+        live.len() > 1 && live.iter().all(|it| self.share_gateway(live[0], *it, now))
+    }
+
+    /// The paths that hosts of an export have lacked for some minutes.
+    pub(crate) fn long_missing_paths(
+        &self,
+        id: VolumeId,
+        export: &NvmeExport,
+        now: Instant,
+    ) -> Vec<MissingPath> {
+        let Some(since) = self.one_path_since.get(&id) else { return Vec::new() };
+
+        let mut paths = self.missing_paths(export, now);
+        paths.retain(|path| since.get(&path.host).is_some_and(|at| now >= *at + ONE_PATH_AFTER));
+        paths
     }
 
     /// What a portal says of an export, unless it is down.
@@ -208,6 +252,35 @@ impl PortalRegistry {
                 && !self.candidates(export, now).any(|it| it.serves && !is_there(&it))
         };
         state.nvme().iter().filter(depends).count()
+    }
+
+    /// A portal that names no gateway shares it with no other.
+    fn share_gateway(&self, a: SocketAddr, b: SocketAddr, now: Instant) -> bool {
+        a == b || self.gateway_of(a, now).is_some_and(|it| self.gateway_of(b, now) == Some(it))
+    }
+
+    fn missing_paths(&self, export: &NvmeExport, now: Instant) -> Vec<MissingPath> {
+        let running = || export.addresses().filter(|at| self.report(*at, export, now).is_some());
+        let missing = |host: &String| {
+            let is_connected = |at: &SocketAddr| {
+                self.report(*at, export, now).is_some_and(|it| it.connected.contains(host))
+            };
+            let used = running().find(is_connected)?;
+            let others = || running().filter(|at| !self.share_gateway(used, *at, now));
+
+            let portal = others().next().filter(|_| !others().any(|at| is_connected(&at)))?;
+            Some(MissingPath { host: host.clone(), portal })
+        };
+        export.hosts.keys().filter_map(missing).collect()
+    }
+
+    fn note_paths(&mut self, id: VolumeId, export: &NvmeExport, now: Instant) {
+        let before = self.one_path_since.remove(&id).unwrap_or_default();
+
+        for MissingPath { host, .. } in self.missing_paths(export, now) {
+            let since = before.get(&host).copied().unwrap_or(now);
+            self.one_path_since.entry(id).or_default().insert(host, since);
+        }
     }
 
     fn presence(&self, address: SocketAddr, now: Instant) -> Presence {
