@@ -11,6 +11,10 @@ use tonic::Status;
 
 /// The exit status of `blkid` that has recognised nothing, or could not read.
 const NOTHING_FOUND: i32 = 2;
+/// The defaults of `mkfs.xfs` for Linux 5.15, all of which 5.14 knows too. Part of xfsprogs.
+const XFS_FEATURES: &str = "options=/usr/share/xfsprogs/mkfs/lts_5.15.conf";
+/// Before Linux 5.15, an ext4 with an orphan file can not be written after a newer node has died.
+const EXT4_FEATURES: &str = "^orphan_file";
 
 /// A file system on an NBD device, or such a device itself, at a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -81,14 +85,9 @@ impl Mounter for Linux {
         Ok(Some(text(&blkid, &output)?).filter(|found| !found.is_empty()))
     }
 
-    /// With blocks of 4 KiB, which the cluster writes fastest. There is nothing to discard.
     async fn format(&self, device: Device, kind: FileSystem) -> Result<(), Status> {
-        let flags: &[&str] = match kind {
-            FileSystem::Ext4 => &["-q", "-F", "-b", "4096", "-m", "0", "-E", "nodiscard"],
-            FileSystem::Xfs => &["-q", "-f", "-s", "size=4096", "-K"],
-        };
         let mut mkfs = Command::new(format!("mkfs.{}", kind.as_str()));
-        run(mkfs.args(flags).arg(device.to_string())).await.map(drop)
+        run(mkfs.args(format_flags(kind)).arg(device.to_string())).await.map(drop)
     }
 
     async fn mount(
@@ -130,6 +129,17 @@ impl Mounter for Linux {
     }
 }
 
+/// Blocks of 4 KiB, which the cluster writes fastest, and only features that the oldest supported
+/// kernel knows, because a volume may move to any node. There is nothing to discard.
+fn format_flags(kind: FileSystem) -> &'static [&'static str] {
+    match kind {
+        FileSystem::Ext4 => {
+            &["-q", "-F", "-b", "4096", "-m", "0", "-E", "nodiscard", "-O", EXT4_FEATURES]
+        }
+        FileSystem::Xfs => &["-q", "-f", "-s", "size=4096", "-K", "-c", XFS_FEATURES],
+    }
+}
+
 /// Reads `id parent major:minor root path options … - type source options`.
 fn mount_of(line: &str) -> Option<Mount> {
     let (own, shared) = line.split_once(" - ")?;
@@ -160,6 +170,18 @@ fn mount_of(line: &str) -> Option<Mount> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_file_systems_suit_the_oldest_kernel() {
+        assert!(format_flags(FileSystem::Ext4).ends_with(&["-O", "^orphan_file"]));
+        assert!(format_flags(FileSystem::Xfs).ends_with(&["-c", XFS_FEATURES]));
+
+        let recipe = include_str!("../../../../../packaging/build-image");
+        assert!(
+            recipe.contains(XFS_FEATURES.trim_start_matches("options=/")),
+            "it checks the file"
+        );
+    }
 
     #[test]
     fn file_systems_and_bound_devices_are_found() {
