@@ -26,6 +26,8 @@ const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const GROWTH_POLL: Duration = Duration::from_millis(100);
 /// How long the statistics wait for the cluster.
 const HEALTH_LIMIT: Duration = Duration::from_secs(2);
+/// The name of the directory at which the kubelet stages a file system.
+const KUBELET_MOUNT_POINT: &str = "globalmount";
 
 /// A device, and its health.
 type Mapping = (Device, DeviceHealth);
@@ -146,6 +148,7 @@ impl NodeVolume {
             )));
         }
         self.unmount(at).await?;
+        detach_copies(at);
 
         // No other node could tell a half-made file system from a damaged one.
         if let Some((device, DeviceHealth::Serving | DeviceHealth::Waiting)) = mapping
@@ -363,6 +366,18 @@ fn ensure_shared_with_kubelet(dir: &Path) -> Result<(), Status> {
         )));
     }
     Ok(())
+}
+
+/// A container that mounts the node's directories keeps a copy of the mount, and so keeps the
+/// device busy. Removing the mount point ends all copies. The staging directory of a raw device
+/// must stay: without it, the kubelet would not repeat an unstage that has failed.
+fn detach_copies(staging: &Path) {
+    if staging.ends_with(KUBELET_MOUNT_POINT)
+        && let Err(error) = std::fs::remove_dir(staging)
+        && error.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(path = %staging.display(), %error, "could not remove the mount point");
+    }
 }
 
 fn create_file(at: &Path) -> std::io::Result<()> {

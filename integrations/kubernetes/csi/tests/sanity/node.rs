@@ -323,3 +323,25 @@ async fn nothing_is_mounted_where_the_kubelet_does_not_see_it() -> anyhow::Resul
     assert!(!Path::new(&rig.path("snap")).exists());
     Ok(())
 }
+
+#[tokio::test]
+async fn only_a_mount_point_is_removed_before_the_unmap() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let used = Use { staging: rig.path("globalmount"), ..Use::new(&rig, "a", ext4()).await? };
+    std::fs::create_dir(&used.staging)?;
+    used.stage().await?;
+
+    // After both points of the unmount, so the unmap fails.
+    rig.machine.state().fails_in = Some(2);
+    assert!(used.unstage().await.is_err());
+    assert_eq!(rig.machine.state().devices.len(), 1);
+    assert!(!Path::new(&used.staging).exists());
+    used.unstage().await?;
+    used.assert_nothing_is_left();
+
+    let raw = Use::new(&rig, "raw", block(Mode::SingleNodeWriter)).await?;
+    raw.stage().await?;
+    raw.unstage().await?;
+    assert!(Path::new(&raw.staging).exists());
+    Ok(())
+}
