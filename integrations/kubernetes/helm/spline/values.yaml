@@ -24,6 +24,9 @@ storage:
   replicas: 3
   # How long a deleted volume can be restored.
   trashTime: 1d
+  # A job lets an upgrade begin only if the cluster is healthy. Argo CD also runs it before the
+  # first sync, where it fails: set false for that one.
+  upgradeCheck: true
   # Directories on each of those nodes: one for each disk, which you have mounted there. Add new
   # ones at the end, because a disk's place in the list decides its port.
   disks:
@@ -42,6 +45,7 @@ hostPrefix: k8s-
 
 # The nodes on which pods can use volumes. Each gets a data pod and a node plugin.
 nodes:
+  # The scheduler does not know this. If you narrow it, give pods with volumes the same selector.
   selector:
     kubernetes.io/os: linux
   tolerations:
@@ -62,6 +66,10 @@ controller:
   resources:
     requests: {cpu: 10m, memory: 64Mi}
   tolerations: []
+
+# The SELinux type of the controller, the storage pods and the upgrade check, which use the node's
+# directories. Nodes without SELinux ignore it. Empty: the runtime's default.
+seLinuxType: spc_t
 
 # By name. Each may have default, reclaimPolicy, volumeBindingMode, mountOptions and parameters.
 storageClasses:

@@ -51,6 +51,11 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
+{{/* For pods that use the node's directories or the data pod's socket, and are not privileged. */}}
+{{- define "spline.seLinux" -}}
+securityContext: {{ with .Values.seLinuxType }}{seLinuxOptions: {type: {{ quote . }}}}{{ else }}{}{{ end }}
+{{- end }}
+
 {{/* Sockets and the state of devices. Apart from that of a gateway outside of Kubernetes. */}}
 {{- define "spline.runVolume" -}}
 - name: run

@@ -14,6 +14,7 @@ spec:
         {{- include "spline.selector" "controller" | nindent 8 }}
     spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      {{- include "spline.seLinux" . | nindent 6 }}
       serviceAccountName: spline-controller
       priorityClassName: system-cluster-critical
       # It has no key, and reaches the cluster through the gateway of its node.

@@ -51,6 +51,7 @@ spec:
         checksum/config: {{ list (omit .Values.config "gateway") $storage.trashTime $storage.metadataServers | toJson | sha256sum | quote }}
     spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      {{- include "spline.seLinux" . | nindent 6 }}
       serviceAccountName: spline-storage
       priorityClassName: system-node-critical
       hostNetwork: true

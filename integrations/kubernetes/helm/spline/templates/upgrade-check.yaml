@@ -1,4 +1,5 @@
-{{- if .Values.storage.nodes }}
+{{- /* With --reuse-values, the value of an older release is missing. */}}
+{{- if and .Values.storage.nodes (dig "upgradeCheck" true .Values.storage) }}
 # An upgrade stops the first storage pod at once, so all others must be healthy before.
 apiVersion: batch/v1
 kind: Job
@@ -13,6 +14,7 @@ spec:
   template:
     spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      {{- include "spline.seLinux" . | nindent 6 }}
       automountServiceAccountToken: false
       restartPolicy: Never
       nodeSelector: {{ toJson .Values.nodes.selector }}
