@@ -9,8 +9,11 @@ use tonic::Status;
 /// What Kubernetes' provisioners add to the parameters.
 pub(crate) const CLAIM: &str = "csi.storage.k8s.io/pvc/name";
 pub(crate) const NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
+const VOLUME: &str = "csi.storage.k8s.io/pv/name";
 /// The parameter that they turn into the capability's file system.
 pub(crate) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+/// The label that keeps the parameter `trash`, because a deletion gets no parameters.
+pub(super) const TRASH_LABEL: &str = "csi-trash";
 
 /// Checked parameters.
 #[derive(Debug, Default)]
@@ -57,17 +60,48 @@ impl Parameters {
             "backupStore" => self.backup_store = value.to_owned(),
             MIGRATABLE => self.is_migratable = flag()?,
             "encrypted" => self.attributes.encrypt = flag()?,
+            "trash" => {
+                let uses_trash: bool = flag()?;
+                if !uses_trash {
+                    self.attributes.labels.push(label(TRASH_LABEL)?);
+                }
+            }
             CLAIM => self.attributes.labels.push(label("claim")?),
             NAMESPACE => self.attributes.labels.push(label("namespace")?),
-            _ if key.starts_with("csi.storage.k8s.io/") => {}
+            FS_TYPE | VOLUME => {}
+            _ if names_secret(key) => {}
             _ => {
                 return Err(format!(
                     "the driver knows pool, iops, bandwidth, burst, blockSize, onUnavailable, \
-                     snapshotSchedule, backupSchedule, backupStore, migratable, encrypted and \
-                     {FS_TYPE}"
+                     snapshotSchedule, backupSchedule, backupStore, migratable, encrypted, trash \
+                     and {FS_TYPE}"
                 ));
             }
         }
         Ok(())
+    }
+}
+
+/// Kubernetes defines such parameters for all drivers. This one needs no secrets.
+fn names_secret(key: &str) -> bool {
+    key.starts_with("csi.storage.k8s.io/")
+        && (key.ends_with("secret-name") || key.ends_with("secret-namespace"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_parameter_of_kubernetes_is_refused() {
+        let parse = |name: &str| {
+            let given = [(format!("csi.storage.k8s.io/{name}"), "xfs".to_owned())];
+            Parameters::parse(&HashMap::from(given))
+        };
+
+        for name in ["fstype", "pv/name", "provisioner-secret-name", "secret-namespace"] {
+            assert!(parse(name).is_ok(), "{name}");
+        }
+        assert!(parse("fsType").is_err_and(|status| status.message().contains("fsType")));
     }
 }

@@ -1,6 +1,6 @@
 //! The controller's calls on volumes.
 
-use super::parameters::Parameters;
+use super::parameters::{Parameters, TRASH_LABEL};
 use super::snapshots::Snapshots;
 use crate::busy::Busy;
 use crate::capability::{Access, Capability, FileSystem, MIGRATABLE, is_migratable};
@@ -97,11 +97,7 @@ impl Volumes {
         source: &str,
         parameters: &mut Parameters,
     ) -> Result<Provisioned, Status> {
-        let least = ByteSize(if source.contains('@') {
-            Snapshots(self.clone()).get(source).await?.size_bytes.unsigned_abs()
-        } else {
-            self.get(source).await?.size_bytes
-        });
+        let least = self.size_of_source(source).await?;
         let size = size(range, least, least)?;
 
         let label = LabelChange::setting(&format!("{SOURCE_LABEL}={source}")).map_err(internal)?;
@@ -110,6 +106,40 @@ impl Volumes {
         let clone = self.mds.create_clone(&source, name, Some(size), &parameters.attributes);
         let clone = clone.await.map_err(of_cluster)?;
         Ok(Provisioned { row: clone.volume, created_here: !clone.existed })
+    }
+
+    async fn size_of_source(&self, source: &str) -> Result<ByteSize, Status> {
+        Ok(ByteSize(if source.contains('@') {
+            Snapshots(self.clone()).get(source).await?.size_bytes.unsigned_abs()
+        } else {
+            self.get(source).await?.size_bytes
+        }))
+    }
+
+    /// Refuses a clone that would be larger than an empty volume of the same request. CSI allows
+    /// that, but a ResourceQuota counts only what claims request.
+    pub(crate) async fn ensure_source_fits(
+        &self,
+        asked: &pb::CreateVolumeRequest,
+    ) -> Result<(), Status> {
+        let Some(source) = source_id(asked.volume_content_source.as_ref())? else { return Ok(()) };
+        // The source may have grown since an earlier attempt has made the clone.
+        let name = self.name(&self.prefix.volume_id(&asked.name))?;
+        if self.mds.find(&name).await.map_err(of_cluster)?.is_some() {
+            return Ok(());
+        }
+
+        let is_migratable = Parameters::parse(&asked.parameters)?.is_migratable;
+        let least = least_size(&asked.volume_capabilities, is_migratable)?;
+        let requested = size(asked.capacity_range.unwrap_or_default(), least, USUAL_SIZE)?;
+        let needed = self.size_of_source(source).await?;
+        if requested < needed {
+            return Err(Status::out_of_range(format!(
+                "the claim is smaller than its source, make it anew with at least the source's \
+                 size: requested={requested} source={needed}"
+            )));
+        }
+        Ok(())
     }
 
     /// Sets what the creation itself can not.
@@ -137,6 +167,9 @@ impl Volumes {
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         let Ok(name) = self.name(required("volume_id", id)?) else { return Ok(()) };
         let _busy = self.busy.enter(id)?;
+        let Some(volume) = self.mds.find(&name).await.map_err(of_cluster)? else { return Ok(()) };
+        let purge = volume.labels.get(TRASH_LABEL).is_some_and(|value| value == "false");
+
         let snapshots = match self.mds.snapshots(Some(&name), false).await {
             Err(Error::NotFound(_)) => return Ok(()),
             listed => listed.map_err(of_cluster)?,
@@ -145,7 +178,7 @@ impl Volumes {
         let keeps = snapshots.iter().any(|snapshot| !snapshot.scheduled);
         let disposal = if keeps { SnapshotDisposal::Keep } else { SnapshotDisposal::Delete };
         // Force only overrides a session whose lease has ended, as that of a dead node has.
-        match self.mds.delete(&name, true, Some(disposal), false).await {
+        match self.mds.delete(&name, true, Some(disposal), purge).await {
             Ok(_) if !keeps => return Ok(()),
             Ok(_) | Err(Error::NotFound(_)) => {}
             Err(error) => return Err(of_cluster(error)),

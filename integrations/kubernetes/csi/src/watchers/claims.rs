@@ -10,10 +10,11 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kube::api::PostParams;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 use spline_rpc::csi::{self as pb, Mode};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,6 +23,10 @@ use std::sync::Arc;
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 /// Keeps a claim until a PersistentVolume answers for its volume.
 const FINALIZER: &str = "csi.spline.io/provisioning";
+/// Deprecated, but Kubernetes still prefers it to `storageClassName`.
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+/// The condition of a claim whose volume has grown. The kubelet removes it.
+const RESIZE_PENDING: &str = "FileSystemResizePending";
 const BLOCK: &str = "Block";
 
 pub(super) async fn reconcile(
@@ -86,10 +91,11 @@ impl Claim<'_> {
         }
 
         let classes = Api::<StorageClass>::all(self.context.client.clone());
-        let class = self.spec.storage_class_name.as_ref().context("the claim names no class")?;
+        let class = class_name(self.object).context("the claim names no class")?;
         let class = classes.get(class).await?;
         ensure!(class.provisioner == DRIVER, "the class is for {}", class.provisioner);
         let request = self.request(&class).await?;
+        self.context.controller.volumes.ensure_source_fits(&request).await?;
         let volume = self.context.controller.volumes.create(&request).await?;
 
         let file_system = request.volume_capabilities.iter().find_map(|it| it.mount.as_ref());
@@ -234,7 +240,7 @@ impl Claim<'_> {
         if range.required_bytes
             <= storage(volume.spec.as_ref().and_then(|it| it.capacity.as_ref()))?
         {
-            return Ok(());
+            return self.report_resize_pending().await;
         }
 
         let request = pb::ExpandRequest { volume_id, capacity_range: Some(range) };
@@ -242,8 +248,42 @@ impl Claim<'_> {
         let capacity = json!({ "storage": quantity::text(size) });
         patch(&self.volumes, &volume, json!({ "spec": { "capacity": capacity } })).await?;
         tracing::info!(volume = request.volume_id, size, "grown");
+        self.report_resize_pending().await
+    }
+
+    /// Fails if the claim has changed, because the kubelet may have finished meanwhile.
+    async fn report_resize_pending(&self) -> anyhow::Result<()> {
+        let Some(conditions) = with_resize_pending(self.object) else { return Ok(()) };
+
+        let change = Patch::Merge(json!({
+            "metadata": { "resourceVersion": self.object.resource_version() },
+            "status": { "conditions": conditions },
+        }));
+        self.claims.patch_status(&self.object.name_any(), &PatchParams::default(), &change).await?;
         Ok(())
     }
+}
+
+fn class_name(claim: &PersistentVolumeClaim) -> Option<&str> {
+    let in_spec = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
+    claim.annotations().get(CLASS_ANNOTATION).or(in_spec).map(String::as_str)
+}
+
+/// The claim's conditions and [`RESIZE_PENDING`]; `None` if it has that already.
+fn with_resize_pending(claim: &PersistentVolumeClaim) -> Option<Vec<Value>> {
+    let found = claim.status.as_ref().and_then(|status| status.conditions.as_deref());
+    let found = found.unwrap_or_default();
+    if found.iter().any(|condition| condition.type_ == RESIZE_PENDING) {
+        return None;
+    }
+
+    let pending = json!({
+        "type": RESIZE_PENDING,
+        "status": "True",
+        "lastTransitionTime": Timestamp::now().to_string(),
+        "message": "the volume has grown; the claim shows its new size once a pod uses it",
+    });
+    Some(found.iter().map(|condition| json!(condition)).chain([pending]).collect())
 }
 
 fn access_mode(name: &str) -> Mode {
@@ -261,4 +301,35 @@ fn storage(resources: Option<&BTreeMap<String, Quantity>>) -> anyhow::Result<i64
     let Some(Quantity(text)) = resources.and_then(|all| all.get("storage")) else { return Ok(0) };
     quantity::bytes(text)
         .with_context(|| format!("not a size that a volume can have: value={text:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(described: Value) -> PersistentVolumeClaim {
+        serde_json::from_value(described).expect("a claim")
+    }
+
+    #[test]
+    fn the_annotation_names_the_class_before_the_spec() {
+        let mut described = json!({ "metadata": {}, "spec": { "storageClassName": "new" } });
+        assert_eq!(class_name(&claim(described.clone())), Some("new"));
+
+        described["metadata"]["annotations"] = json!({ CLASS_ANNOTATION: "old" });
+        assert_eq!(class_name(&claim(described)), Some("old"));
+    }
+
+    #[test]
+    fn a_pending_resize_is_reported_once_and_keeps_other_conditions() {
+        let with = |conditions: Value| {
+            claim(json!({ "metadata": {}, "status": { "conditions": conditions } }))
+        };
+
+        let other = json!({ "type": "Other", "status": "True" });
+        let conditions = with_resize_pending(&with(json!([other]))).expect("a change");
+        assert_eq!(conditions[0], other);
+        assert_eq!(conditions[1]["type"], RESIZE_PENDING);
+        assert!(with_resize_pending(&with(json!(conditions))).is_none());
+    }
 }

@@ -222,3 +222,29 @@ async fn parameters_reach_volumes_and_clones_and_a_wrong_one_leaves_nothing() ->
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_class_can_skip_the_trash() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    rig.cluster.spline(&["cluster", "set", "trash_time=1d"])?;
+    let with_trash = |value: &str| pb::CreateVolumeRequest {
+        parameters: map(&[("trash", value)]),
+        ..create("temporary", GIB)
+    };
+    refused(rig.create(with_trash("no")).await, InvalidArgument, "trash");
+
+    // A clone goes by its own class.
+    let temporary = rig.create(with_trash("false")).await?.volume_id;
+    let source = Some(pb::ContentSource { volume: Some(id(&temporary)), snapshot: None });
+    let clone = pb::CreateVolumeRequest { volume_content_source: source, ..create("kept", GIB) };
+    let kept = rig.create(clone).await?.volume_id;
+    for volume in [&kept, &temporary] {
+        rig.controller().delete_volume(id(volume)).await?;
+    }
+
+    let trash = rig.cluster.spline(&["trash", "ls"])?;
+    let names =
+        Vec::from_iter(trash.as_array().into_iter().flatten().map(|it| it["name"].as_str()));
+    assert_eq!(names, [Some(kept.as_str())], "{trash}");
+    Ok(())
+}

@@ -87,6 +87,13 @@ impl<'a> Chart<'a> {
             .map(drop)
     }
 
+    /// What one template gives for a cluster on three nodes, with this setting.
+    pub(crate) fn render(&self, template: &str, setting: &str) -> anyhow::Result<String> {
+        let only = format!("--show-only=templates/{template}.yaml");
+        let nodes = "--set=storage.nodes={a,b,c}";
+        self.kubernetes.helm(&["template", "spline", CHART, nodes, &only, "--set", setting])
+    }
+
     pub(crate) fn uninstall(&self) -> anyhow::Result<()> {
         self.kubernetes.helm(&["uninstall", "spline", NAMESPACE])?;
         self.kubernetes.wait_for(&["pods", "--all", NAMESPACE], "delete")

@@ -27,6 +27,7 @@ fn claims_get_volumes_and_nothing_leaks() -> anyhow::Result<()> {
         ])?;
         print_memory(kubernetes, "at its start")?;
 
+        values_shape_the_pods(&chart)?;
         a_claim_is_bound_grown_and_cloned(kubernetes)?;
         super::snapshots::are_made_restored_and_deleted(kubernetes)?;
         refusals_are_events(kubernetes)?;
@@ -53,6 +54,18 @@ fn claims_get_volumes_and_nothing_leaks() -> anyhow::Result<()> {
     })
 }
 
+fn values_shape_the_pods(chart: &Chart<'_>) -> anyhow::Result<()> {
+    for template in ["controller", "storage", "upgrade-check"] {
+        assert!(chart.render(template, "metrics=false")?.contains("spc_t"), "{template}");
+        assert!(!chart.render(template, "seLinuxType=")?.contains("seLinux"), "{template}");
+    }
+
+    // Helm finds no template that gives nothing.
+    let without = chart.render("upgrade-check", "storage.upgradeCheck=false");
+    assert!(without.is_err_and(|error| format!("{error:#}").contains("could not find template")));
+    Ok(())
+}
+
 fn a_claim_is_bound_grown_and_cloned(kubernetes: &Kubernetes) -> anyhow::Result<()> {
     let begun = Instant::now();
     let name = bind(kubernetes, "first", "spline", &json!({}))?;
@@ -64,8 +77,12 @@ fn a_claim_is_bound_grown_and_cloned(kubernetes: &Kubernetes) -> anyhow::Result<
     let object = name.trim_start_matches("k8s/");
     kubernetes.wait_for(&["pv", object], "jsonpath={.spec.capacity.storage}=2Gi")?;
     assert_eq!(kubernetes.spline(&["volume", "info", &name])?["size_bytes"], 2u64 << 30);
+    kubernetes.wait_for(&["pvc", "first"], "condition=FileSystemResizePending")?;
 
     let source = json!({"kind": "PersistentVolumeClaim", "name": "first"});
+    kubernetes.apply(&claim("small", "spline", &json!({"dataSource": source})).to_string())?;
+    wait_for_event(kubernetes, "small", "smaller than its source")?;
+
     let more = json!({"dataSource": source, "resources": {"requests": {"storage": "3Gi"}}});
     let clone =
         kubernetes.spline(&["volume", "info", &bind(kubernetes, "clone", "spline", &more)?])?;
