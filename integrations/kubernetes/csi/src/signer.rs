@@ -12,6 +12,7 @@ use crate::metrics::Metrics;
 use crate::names;
 use crate::status::internal;
 use crate::storage_nodes::StorageNodes;
+use crate::watchers::watch_config;
 use anyhow::Context;
 use futures_util::StreamExt;
 use k8s_openapi::ByteString;
@@ -111,7 +112,7 @@ pub struct Signer {
 impl Signer {
     /// Runs for ever.
     pub async fn run(&self) {
-        let ours = watcher::Config::default().fields(&format!("spec.signerName={SIGNER}"));
+        let ours = watch_config().fields(&format!("spec.signerName={SIGNER}"));
         let requests = watcher(self.requests(), ours).default_backoff().applied_objects();
         let answers = requests.for_each_concurrent(REQUESTS_MAX, |request| async move {
             match request {

@@ -35,6 +35,8 @@ const STEP_LIMIT: Duration = Duration::from_secs(60);
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Longest note of an event, bytes.
 const NOTE_BYTES_MAX: usize = 1024;
+/// How long one request of a watch lasts. Only its end shows that an API server has died.
+const WATCH_SECONDS: u32 = 40;
 
 /// What each step works with.
 struct Context {
@@ -55,6 +57,11 @@ pub async fn run(client: Client, controller: Controller) {
         snapshots::watch_single(&context),
         snapshots::watch_groups(&context),
     );
+}
+
+/// The settings of all watches.
+pub(crate) fn watch_config() -> watcher::Config {
+    watcher::Config::default().timeout(WATCH_SECONDS)
 }
 
 /// Calls `step` for each object of a kind, at each change and after each failure. A failure becomes
@@ -96,7 +103,7 @@ async fn watch<K, F>(
         }
     };
 
-    kube::runtime::Controller::new_with(api, watcher::Config::default(), kind.clone())
+    kube::runtime::Controller::new_with(api, watch_config(), kind.clone())
         .with_config(Config::default().concurrency(CONCURRENCY))
         .run(
             reconcile,
@@ -160,4 +167,14 @@ where
     K: Resource + Clone + Debug + DeserializeOwned,
 {
     api.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(change)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_watch_ends_within_a_minute() {
+        assert!(matches!(watch_config().timeout, Some(1..60)));
+    }
 }
