@@ -37,7 +37,8 @@ test: services $(DISK)
 	../../qemu/guest-image tools
 	PATH="$(BIN_DIR):$$PATH" SPLINE_BRICK_DISK="$(DISK)" \
 		unshare --net sh -c 'ip link set lo up && exec "$$@"' - \
-		"$(SERVICES)/bin/python" -W ignore -m unittest --verbose $(TESTS:%=-k %) tests.acceptance
+		"$(SERVICES)/bin/python" -W ignore -m unittest --verbose $(TESTS:%=-k %) \
+		tests.client tests.acceptance
 
 linters:
 	@$(call environment,$(LINTERS),--no-compile ruff==$(RUFF) mypy==$(MYPY))

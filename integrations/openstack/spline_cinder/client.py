@@ -68,8 +68,10 @@ class Export(TypedDict):
     hosts: list[Host]
 
 
-def _path(*segments: str) -> str:
-    return "".join(f"/{quote(segment, safe='')}" for segment in segments)
+def _path(collection: str, name: str, *below: str, **query: str) -> str:
+    """The name goes into the query, because a proxy may decode its slashes in the path."""
+    path = "".join(f"/{quote(segment, safe='')}" for segment in (collection, "-", *below))
+    return f"{path}?{urlencode({'name': name, **query})}"
 
 
 class Client:
@@ -106,7 +108,7 @@ class Client:
                 raise
 
     def delete(self, name: str) -> None:
-        self._call("DELETE", _path("volumes", name) + "?snapshots=delete")
+        self._call("DELETE", _path("volumes", name, snapshots="delete"))
 
     def snapshots(self, **filters: str) -> Iterator[SnapshotInfo]:
         return self._items("/snapshots", **filters)
@@ -149,8 +151,9 @@ class Client:
             self._call("DELETE", _path("volumes", name, "nvme", "hosts", nqn))
 
     def unexport(self, name: str, *, force: bool = False) -> None:
+        query = {"force": "true"} if force else {}
         with unless_gone():
-            self._call("DELETE", _path("volumes", name, "nvme") + ("?force=true" if force else ""))
+            self._call("DELETE", _path("volumes", name, "nvme", **query))
 
     def _items(self, path: str, **query: str) -> Iterator[Any]:
         while True:

@@ -44,6 +44,8 @@ class Transport:
         self._current = 0
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         self._tls = ssl.create_default_context(cafile=ca_file)
+        # Otherwise OpenSSL tries only the first of several self-signed ones with the same subject.
+        self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
         for server in self._servers:
             if server.scheme not in ("http", "https") or not server.hostname:
