@@ -61,6 +61,12 @@ impl MdsClient {
         }
     }
 
+    /// Whether a disk of this pool is so full that the trash may purge its volumes at once.
+    pub async fn is_trash_short_of_space(&self, pool: &str) -> Result<bool> {
+        let page = self.trash_page(String::new(), u64::MAX).await?;
+        Ok(page.nearly_full_pools.iter().any(|name| name == pool))
+    }
+
     async fn trash_page(&self, name: String, after: u64) -> Result<pb::ListTrashReply> {
         let request = pb::ListTrashRequest { name, after };
         self.look(request, |to, request| async { TrashClient::new(to).list(request).await }).await

@@ -85,19 +85,30 @@ pub(super) async fn run(
         ),
     };
 
+    // A failure only costs the warning.
+    let is_at_risk = !purge && client.is_trash_short_of_space(&volume.pool).await.unwrap_or(false);
+    let risk = is_at_risk.then(|| {
+        format!("a disk of pool {} is nearly full, so the trash may purge it at once", volume.pool)
+    });
+
     if !yes {
         let is_kept = !purge && !client.trash_time().await?.is_zero();
-        let how = if is_kept { ", by way of the trash" } else { "" };
+        let how = match &risk {
+            _ if !is_kept => String::new(),
+            Some(risk) => format!(", perhaps for good ({risk})"),
+            None => ", by way of the trash".to_owned(),
+        };
         let question = format!("delete volume {name} ({size}, {stored} stored) {with}{how}?");
         anyhow::ensure!(confirmation::confirmed(&question)?, "not deleted: volume={name}");
     }
 
     let expires = client.delete(&name, force, snapshots.map(Into::into), purge).await?;
     let json = serde_json::json!({ "deleted": name.as_str(), "expires_unix_ms": expires });
-    output.print(&json, |_| match expires {
-        Some(at) => {
+    output.print(&json, |_| match (expires, &risk) {
+        (Some(_), Some(risk)) => format!("deleted {name}; {risk}, see spline trash ls"),
+        (Some(at), None) => {
             format!("deleted {name}; until {}, spline trash restore {name} brings it back", utc(at))
         }
-        None => format!("deleted {name}"),
+        (None, _) => format!("deleted {name}"),
     })
 }

@@ -13,7 +13,7 @@ use crate::state::command::pools::TrashCommand;
 use crate::state::refusal::Refusal;
 use crate::state::trash::not_in_trash;
 use crate::storage::audited_call;
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{PoolName, VolumeId, VolumeName};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -61,6 +61,13 @@ impl Trash {
         });
         let (rows, has_more) = page.await?;
         Ok((self.volumes.complete(rows), has_more))
+    }
+
+    /// The pools whose trash may be purged at once.
+    pub(crate) fn nearly_full_pools(&self) -> Vec<PoolName> {
+        let (context, now) = (&self.context, Instant::now());
+        let find = |state: &_| trash_purge::nearly_full_pools(state, &context.topology(), now);
+        context.meta_log.peek(find)
     }
 
     /// Takes a volume out, by default under the name that it had. Succeeds also if an earlier call
@@ -115,7 +122,8 @@ impl Trash {
         Ok(())
     }
 
-    /// Purges what has expired, and what a pool needs. If that fails, the next tick tries again.
+    /// Purges what has expired, and what keeps space or snapshots that are needed. If that fails,
+    /// the next tick tries again.
     pub(in crate::ops) async fn tidy(&self) {
         if self.context.meta_log.peek(MetaState::trash_count) == 0
             || self.context.may_use_pools("the trash").await.is_err()
@@ -123,7 +131,8 @@ impl Trash {
             return;
         }
 
-        if let Err(refusal) = self.expire().await.and(self.make_room().await) {
+        let tidied = self.expire().await.and(self.make_room().await);
+        if let Err(refusal) = tidied.and(self.release_snapshots().await) {
             tracing::warn!(%refusal, "could not purge the trash");
         }
     }
@@ -170,6 +179,21 @@ impl Trash {
                 "volume purged from the trash before its time: a disk of its pool is full, or more than \
                  {PURGE_PERCENT} % full"
             );
+        }
+        Ok(())
+    }
+
+    async fn release_snapshots(&self) -> Result<(), Refusal> {
+        let context = &self.context;
+        let mut clones = context.meta_log.peek(trash_purge::surplus_clones);
+        clones.truncate(EARLY_MAX);
+
+        for (id, name) in self.names_of(&clones) {
+            let details = [("name", name.as_str()), ("id", &id.to_string())];
+            // `PurgeEarly` would make the status say that the pool was nearly full.
+            let purge = self.log(TrashCommand::Purge(vec![id]));
+            audit::unasked(context, "(snapshots)", "trash.purge", &details, purge).await?;
+            self.note("snapshots", &[(id, name)]);
         }
         Ok(())
     }

@@ -22,10 +22,12 @@ impl pb::trash_server::Trash for Service {
             let (name, after) = (optional_name(&asked.name)?, VolumeId::new(asked.after));
             let (page, has_more) =
                 leadership.trash.list(&token::prefix(), name.as_ref(), after).await?;
+            let nearly_full = leadership.trash.nearly_full_pools();
             Ok(pb::ListTrashReply {
                 entries: page.iter().filter_map(entry).collect(),
                 next: page.last().filter(|_| has_more).map(|last| last.volume.id.get()),
                 trash_time_ms: millis(leadership.volumes.trash_time()),
+                nearly_full_pools: nearly_full.iter().map(ToString::to_string).collect(),
             })
         })
         .await

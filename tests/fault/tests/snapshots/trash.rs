@@ -6,7 +6,8 @@ use crate::volume_io::{content, write};
 use anyhow::ensure;
 use serde_json::json;
 use spline_fault::operator::list;
-use spline_harness::{Cluster, Shape};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::{Cluster, Shape, wait_until};
 use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
@@ -123,6 +124,51 @@ fn a_nearly_full_pool_purges_the_oldest_and_no_more() -> anyhow::Result<()> {
     assert_eq!(sh.names("trash ls")?, "empty newer");
     let said = sh.script("spline df; spline audit --action trash.purge")?;
     ensure!(said.contains("before their time, last oldest") && said.contains("(space)"), "{said}");
+    Ok(())
+}
+
+#[test]
+fn a_nearly_full_pool_keeps_a_volume_whose_data_a_clone_needs() -> anyhow::Result<()> {
+    let sh = start("capacity = \"64M\"\n")?;
+    for (name, mib) in [("image", 16), ("newer", 8)] {
+        sh.0.create_volume(name, "16M")?;
+        write(&sh.0, name, 0, &vec![1; mib * MIB])?;
+    }
+    sh.script("spline clone image vm; spline volume rm image --yes; spline volume rm newer --yes")?;
+    sh.0.create_volume("guest", "20M")?;
+    write(&sh.0, "guest", 0, &vec![2; 8 * MIB + 4096])?;
+
+    sh.until("trash ls", |all| list(all).len() < 2)?;
+    assert_eq!(sh.names("trash ls")?, "image");
+    Ok(())
+}
+
+#[test]
+fn a_deletion_in_a_nearly_full_pool_promises_nothing() -> anyhow::Result<()> {
+    let sh = start("capacity = \"64M\"\n")?;
+    let delete = || sh.script("spline volume create a 1M; spline volume rm a --yes");
+    ensure!(delete()?.contains("brings it back"), "there is space");
+
+    sh.0.create_volume("guest", "40M")?;
+    write(&sh.0, "guest", 0, &vec![2; 32 * MIB + 4096])?;
+    wait_until("the warning", RECOVERY_LIMIT, || {
+        Ok(delete()?.contains("may purge it at once").then_some(()))
+    })
+}
+
+#[test]
+fn clones_in_the_trash_leave_their_source_room_for_snapshots() -> anyhow::Result<()> {
+    /// Three quarters of the limit.
+    const KEPT_MAX: usize = 192;
+    let sh = start("")?;
+    sh.script(&format!(
+        "spline volume create vm 1M
+         for n in $(seq 0 {KEPT_MAX}); do spline clone vm c$n; spline volume rm c$n --yes; done"
+    ))?;
+
+    sh.until("trash ls", |all| list(all).len() == KEPT_MAX)?;
+    assert_eq!(sh.names("trash ls c0")?, "", "the oldest goes first");
+    ensure!(!sh.script("spline df")?.contains("nearly full"), "the pool has space");
     Ok(())
 }
 
