@@ -16,9 +16,9 @@ use crate::ui::output::{Output, WrongUsage, ago, labels, pairs, unix_ms};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
-use spline_admin::MdsClient;
 use spline_admin::volumes::Rollback;
 use spline_admin::volumes::{Filter, Volume};
+use spline_admin::{Error, MdsClient};
 use spline_types::OnUnavailable;
 use spline_types::{
     ByteSize, LabelChange, LimitChange, LimitChanges, PoolName, VolumeLimits, VolumeName,
@@ -91,8 +91,7 @@ pub(crate) async fn run(
             output.print(&volume, changed)
         }
         VolumeCommand::Set { name, settings } if matches!(settings[..], [Setting::Plain]) => {
-            client.declare_plain(&name).await?;
-            output.print(&client.get(&name).await?, |_| format!("{name}  encrypted: false"))
+            declare_plain(&client, &name, output).await
         }
         VolumeCommand::Set { name, settings } => {
             set(&client, &name, &settings, &changes, output).await
@@ -132,6 +131,23 @@ async fn warn_of_size(client: &MdsClient, volume: &Volume, output: Output) {
             volume.name,
             pool.name
         ));
+    }
+}
+
+async fn declare_plain(
+    client: &MdsClient,
+    name: &VolumeName,
+    output: Output,
+) -> anyhow::Result<()> {
+    client.declare_plain(name).await?;
+
+    let text = format!("{name}  encrypted: false");
+    match client.get(name).await {
+        // It is deleted, and has kept snapshots.
+        Err(Error::NotFound(_)) => {
+            output.print(&serde_json::json!({ "name": name.as_str(), "key": "" }), |_| text)
+        }
+        volume => output.print(&volume?, |_| text),
     }
 }
 

@@ -5,10 +5,11 @@ use crate::ops::keys;
 use crate::state::MetaState;
 use crate::state::command::keys::KeyCommand;
 use crate::state::record::Volume;
-use crate::state::record::keys::KnownKey;
+use crate::state::record::keys::{Encryption, KnownKey};
 use crate::state::refusal::Refusal;
 use spline_keys::{KeyName, WrappedKey};
 use spline_rpc::{mds as pb, token};
+use spline_types::{VolumeId, VolumeName};
 use std::collections::BTreeMap;
 use tonic::{Request, Response, Status};
 
@@ -111,12 +112,29 @@ impl pb::keys_server::Keys for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("keys.declare_plain", async {
-            let id = leadership.volumes.get(&name(&asked.volume)?).await?.volume.id;
+            let wanted = name(&asked.volume)?;
+            let find = |state: &MetaState| owner_to_declare(state, &wanted);
+            let found = leadership.context.meta_log.read(find).await?;
+            let id = match found {
+                Some(id) => id,
+                // For its refusal, which knows of a recovery.
+                None => leadership.volumes.get(&wanted).await?.volume.id,
+            };
             keys::change(&leadership, KeyCommand::DeclarePlain(id)).await?;
             Ok(pb::KeyReply::default())
         })
         .await
     }
+}
+
+/// The volume of this name, or a deleted one whose snapshots have kept it. One whose encryption is
+/// unknown comes first, and then the one that exists.
+fn owner_to_declare(state: &MetaState, name: &VolumeName) -> Option<VolumeId> {
+    let is_unknown = |id: &VolumeId| {
+        state.owner(*id).is_some_and(|it| it.attributes.encryption == Encryption::Unknown)
+    };
+    let owners = state.owners_named(name).into_iter();
+    owners.max_by_key(|id| (is_unknown(id), state.volume(*id).is_some()))
 }
 
 /// The key of a volume, for a caller that will read its data. An older build would take the

@@ -180,6 +180,29 @@ fn the_history_holds_through_an_upgrade_and_a_kill() -> Result<()> {
 }
 
 #[test]
+fn a_found_snapshot_of_a_deleted_volume_can_be_declared_plain() -> Result<()> {
+    let mut cluster = volume_io::start()?.with_key_dir()?;
+    let backup = cluster.dir().join("backup");
+    cluster.spline(&["key", "add", "main"])?;
+    cluster.spline(&["mds", "backup", &backup.to_string_lossy()])?;
+    let model = Model::create(&cluster, "a", MIB, &[(0, 4096)])?;
+    let id = cluster.spline(&["volume", "info", "a"])?["id"].as_u64().context("an id")?;
+    cluster.spline(&["snapshot", "create", "a@s"])?;
+    cluster.spline(&["volume", "rm", "a", "--yes", "--purge", "--snapshots", "keep"])?;
+    wait_until("the copysets to hear of the deletion", RECOVERY_LIMIT, || {
+        Ok((cluster.spline(&["df"])?[0]["snapshot_bytes"].as_u64() > Some(0)).then_some(()))
+    })?;
+
+    old_metadata::restore(&mut cluster, &backup)?;
+    let found = format!("found-{id}");
+    let listed = cluster.spline(&["snapshot", "ls", &found])?;
+    let snapshot = format!("{found}@{}", listed[0]["name"].as_str().context("a snapshot")?);
+    cluster.spline(&["volume", "set", &found, "encrypted=false"])?;
+    cluster.spline(&["clone", &snapshot, "c"])?;
+    model.ensure_in(&cluster, "c")
+}
+
+#[test]
 fn restored_metadata_never_takes_ciphertext_for_data() -> Result<()> {
     let cluster = volume_io::start()?;
     let backup = cluster.dir().join("backup");
