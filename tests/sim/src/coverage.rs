@@ -50,6 +50,8 @@ const OWN: &[&str] = &[
     "request.sent_again",
     "request.fenced",
     "request.no_space",
+    "request.part_of_unit",
+    "volume.encrypted",
     "fault.crash_at_members",
     "fault.crash_at_stall",
     "verdict.intact",

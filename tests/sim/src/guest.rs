@@ -343,6 +343,9 @@ impl Guest {
         };
 
         coverage::add(&format!("request.{}", request.op.name()), 1);
+        if kind == Kind::Write && sectors::splits_unit(&request.sectors) {
+            coverage::add("request.part_of_unit", 1);
+        }
         let first = request.sectors.start;
         self.volume.record(Operation {
             kind,

@@ -11,6 +11,7 @@ mod allocator;
 mod campaign;
 mod cluster;
 mod coverage;
+mod encryption;
 mod faults;
 mod guest;
 mod history;

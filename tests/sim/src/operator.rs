@@ -14,7 +14,7 @@ mod volumes;
 use crate::cluster::Cluster;
 use crate::guest::{Guest, Order};
 use crate::plan::{one_of, up_to};
-use crate::{coverage, slot_audit, trace};
+use crate::{coverage, encryption, slot_audit, trace};
 use calls::Calls;
 use servers::Servers;
 use snapshots::Snapshots;
@@ -127,6 +127,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     let (mut volumes, mut snapshots) = (Volumes::new(&calls), Snapshots::new(&calls));
     let mut trash = Trash::new(&calls);
     servers.wait_until_healthy().await;
+    if calls.cluster.plan.encrypts {
+        add_key(&calls).await;
+    }
     volumes.create().await;
     begin_faults();
 
@@ -202,6 +205,13 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     volumes.delete_all().await;
     servers.wait_for_space().await;
     calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
+}
+
+/// Comes before every backup of the metadata, so that a restore knows all keys.
+async fn add_key(calls: &Calls) {
+    let name = encryption::key_name();
+    let public = encryption::key_dir().load(&name).await.expect("it is installed").public();
+    calls.persist("add the key", async || calls.mds.add_key(&name, public).await).await;
 }
 
 /// Takes random steps until the cluster is calm. `take` returns whether the step was possible.

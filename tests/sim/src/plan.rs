@@ -11,6 +11,10 @@ use rand::distr::uniform::{SampleRange, SampleUniform};
 use spline_types::Level;
 use std::time::Duration;
 
+/// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
+/// plans.
+const ENCRYPTING_SEEDS: u64 = 11;
+
 /// A random value of a range.
 pub(crate) fn draw<T: SampleUniform>(range: impl SampleRange<T>) -> T {
     kernel::with(|kernel| kernel.random.random_range(range))
@@ -119,6 +123,8 @@ pub(crate) struct Plan {
     pub(crate) trash_time: Duration,
     /// Half of the disks have another class, so there can be two pools.
     pub(crate) has_two_classes: bool,
+    /// There is a wrapping key, and some volumes are encrypted.
+    pub(crate) encrypts: bool,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -174,11 +180,12 @@ impl Plan {
             trims: chance(0.1),
             trash_time: Duration::ZERO,
             has_two_classes: false,
+            encrypts: false,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
-        match draw(0..100) {
+        let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
             _ if seed % 10 == 5 => plan.with_trash(),
             _ if seed % 10 == 8 => plan.with_disasters(),
@@ -186,7 +193,16 @@ impl Plan {
             20..25 => plan.focused(Focus::Members),
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
-        }
+        };
+        if Self::has_encryption(seed) { plan.with_encryption() } else { plan }
+    }
+
+    pub(crate) fn has_encryption(seed: u64) -> bool {
+        seed.is_multiple_of(ENCRYPTING_SEEDS)
+    }
+
+    fn with_encryption(self) -> Self {
+        Self { encrypts: true, level: self.level.max(Level::POOLS.get()), ..self }
     }
 
     /// Whether a fault changes what a disk has stored.

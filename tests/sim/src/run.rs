@@ -6,7 +6,7 @@ use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress};
 use crate::plan::{Plan, one_of};
 use crate::trace::{self, Detail};
-use crate::{allocator, coverage, write_order};
+use crate::{allocator, coverage, encryption, sectors, write_order};
 use std::hash::Hasher;
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,11 +27,16 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         libc::alarm(REAL_SECONDS_MAX);
         // The backtrace of an error would read this program's file.
         std::env::set_var("RUST_LIB_BACKTRACE", "0");
+        // Each look for a key would try one more file.
+        std::env::remove_var("CREDENTIALS_DIRECTORY");
         // Simulated threads never run at once, so one arena serves them all.
         libc::mallopt(libc::M_ARENA_MAX, 1);
         allocator::begin();
     }
     trace::install(seed, detail);
+    if Plan::has_encryption(seed) {
+        encryption::make_keys_repeat();
+    }
 
     kernel::run(seed, move || {
         let cluster = set_up(seed);
@@ -64,7 +69,16 @@ fn set_up(seed: u64) -> Rc<Cluster> {
         (kernel.network.delay_max, kernel.network.window) = (packets, window);
         kernel.disk(HostId::DIRECTOR).install(&format!("{SHARED_DIR}/mounted"), b"");
     });
-    Cluster::start(plan)
+    if plan.encrypts && !plan.whole_blocks {
+        sectors::halve();
+    }
+
+    let cluster = Cluster::start(plan);
+    if cluster.plan.encrypts {
+        let gateways = cluster.with_role(Role::Gateway).map(|node| node.host);
+        gateways.chain([HostId::DIRECTOR]).for_each(encryption::install_key);
+    }
+    cluster
 }
 
 fn disturb(cluster: &Rc<Cluster>) {

@@ -1,19 +1,22 @@
 //! The sectors that guests use, and what they write there: data that names its write and its place.
 
 use spline_chunkserver::store::checksum::crc32c;
+use spline_keys::UNIT_BYTES;
 use spline_types::ByteRange;
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub(crate) const SECTOR_BYTES: usize = 512;
+const SECTOR_BYTES_MAX: usize = 512;
+/// The size of a sector in this run.
+static SECTOR_BYTES: AtomicUsize = AtomicUsize::new(SECTOR_BYTES_MAX);
 /// The size of every volume: two segments.
 pub(crate) const VOLUME_BYTES: u64 = 2 << 30;
 /// Guests use only a few regions of a volume, so that their requests meet. Each has four parts of
-/// a chunk.
+/// a chunk, or two after [`halve`].
 pub(crate) const REGION_SECTORS: usize = 512;
-/// Where the regions begin: in one chunk, across two chunks, and in the second segment.
-const REGIONS: [u64; 3] = [0, (32 << 20) - (128 << 10), 1 << 30];
+const REGIONS: usize = 3;
 /// Sectors are numbered through all regions.
-pub(crate) const SECTORS: usize = REGIONS.len() * REGION_SECTORS;
+pub(crate) const SECTORS: usize = REGIONS * REGION_SECTORS;
 
 /// The number of the write whose data a sector has.
 pub(crate) type Value = u32;
@@ -28,10 +31,31 @@ pub(crate) struct Tag {
 
 const MARK: u16 = 0xFFFE;
 
+/// Lets two sectors share a unit of encryption. Then a write has to read and rewrite its edges,
+/// and the history of the neighbour shows if that undoes another write.
+pub(crate) fn halve() {
+    SECTOR_BYTES.store(UNIT_BYTES / 2, Ordering::Relaxed);
+}
+
+fn sector_bytes() -> usize {
+    SECTOR_BYTES.load(Ordering::Relaxed)
+}
+
+/// Whether these sectors begin or end within a unit of encryption.
+pub(crate) fn splits_unit(sectors: &Range<usize>) -> bool {
+    [sectors.start, sectors.end].iter().any(|at| !(at * sector_bytes()).is_multiple_of(UNIT_BYTES))
+}
+
+/// Where the regions begin: in one chunk, across two chunks, and in the second segment.
+fn region_offsets() -> [u64; REGIONS] {
+    let half_region = (REGION_SECTORS * sector_bytes() / 2) as u64;
+    [0, (32 << 20) - half_region, 1 << 30]
+}
+
 /// The tags of the sectors that lie in some data, at any alignment.
 pub(crate) fn tags_in(data: &[u8]) -> impl Iterator<Item = Tag> {
     let mut last = None;
-    let tags = data.chunks(SECTOR_BYTES / 2).filter_map(|part| {
+    let tags = data.chunks(sector_bytes() / 2).filter_map(|part| {
         let [first, second, ..] = part.as_chunks::<8>().0 else { return None };
         let word = (first == second).then(|| u64::from_le_bytes(*first))?;
         let word =
@@ -48,9 +72,9 @@ pub(crate) fn regions() -> impl Iterator<Item = Range<usize>> {
 
 /// Where sectors of one region lie in the volume.
 pub(crate) fn range_of(sectors: &Range<usize>) -> ByteRange {
-    let inside = sectors.start % REGION_SECTORS * SECTOR_BYTES;
-    let offset = REGIONS[sectors.start / REGION_SECTORS] + inside as u64;
-    ByteRange::new(offset, (sectors.len() * SECTOR_BYTES) as u64).expect("far from the limit")
+    let inside = sectors.start % REGION_SECTORS * sector_bytes();
+    let offset = region_offsets()[sectors.start / REGION_SECTORS] + inside as u64;
+    ByteRange::new(offset, (sectors.len() * sector_bytes()) as u64).expect("far from the limit")
 }
 
 fn fill(data: &mut [u8], sector: usize, value: Value, ends_in_crc: bool) {
@@ -58,15 +82,15 @@ fn fill(data: &mut [u8], sector: usize, value: Value, ends_in_crc: bool) {
     let word = if value == ZEROS { 0 } else { tagged };
     data.as_chunks_mut().0.fill(word.to_le_bytes());
     if ends_in_crc && value != ZEROS {
-        let (body, crc) = data.split_at_mut(SECTOR_BYTES - size_of::<u32>());
+        let (body, crc) = data.split_at_mut(sector_bytes() - size_of::<u32>());
         crc.copy_from_slice(&crc32c(body).to_le_bytes());
     }
 }
 
 /// The data of a write.
 pub(crate) fn encode(sectors: Range<usize>, value: Value, ends_in_crc: bool) -> Vec<u8> {
-    let mut data = vec![0; sectors.len() * SECTOR_BYTES];
-    for (sector, data) in sectors.zip(data.chunks_mut(SECTOR_BYTES)) {
+    let mut data = vec![0; sectors.len() * sector_bytes()];
+    for (sector, data) in sectors.zip(data.chunks_mut(sector_bytes())) {
         fill(data, sector, value, ends_in_crc);
     }
     data
@@ -81,13 +105,13 @@ pub(crate) fn decode(
     data: &[u8],
     ends_in_crc: bool,
 ) -> Result<Vec<Value>, usize> {
-    let mut expected = [0; SECTOR_BYTES];
-    let mut parts = data.as_chunks::<SECTOR_BYTES>().0.iter();
+    let mut expected = vec![0; sector_bytes()];
+    let mut parts = data.chunks_exact(sector_bytes());
     let decode_next = |sector| {
         let data = parts.next().ok_or(sector)?;
         let value = Value::from_le_bytes([data[0], data[1], data[2], data[3]]);
         fill(&mut expected, sector, value, ends_in_crc);
-        if *data == expected { Ok(value) } else { Err(sector) }
+        if *data == expected[..] { Ok(value) } else { Err(sector) }
     };
     sectors.map(decode_next).collect()
 }

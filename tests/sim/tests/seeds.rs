@@ -104,6 +104,14 @@ fn an_old_copy_of_a_directory_does_not_vote() {
     reach(1558, &["step.PutBackCopy"]);
 }
 
+/// This seed has found no bug. Its keys must repeat too, or the hashes differ.
+#[test]
+fn writes_to_encrypted_volumes_keep_their_edges_and_the_run_repeats_exactly() {
+    const SEED: u64 = 11;
+    reach(SEED, &["volume.encrypted", "request.part_of_unit"]);
+    assert_eq!(run(SEED, &["--quiet"]), run(SEED, &["--quiet"]));
+}
+
 mod soak {
     use super::*;
 

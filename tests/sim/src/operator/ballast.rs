@@ -42,7 +42,7 @@ pub(super) async fn write_again(calls: &Calls, volumes: &Volumes) {
 }
 
 async fn with_volume(calls: &Calls, volumes: &Volumes, work: impl AsyncFnOnce(&dyn Engine)) {
-    let name = volumes.create_empty("ballast").await;
+    let name = volumes.create_empty("ballast", false).await;
     let gateway = gateway(&calls.cluster, &name.to_string(), &mut Registry::default());
     let open = async || gateway.open(&name, OpenOptions::default()).await;
     let engine = calls.persist(&format!("open {name}"), open).await;

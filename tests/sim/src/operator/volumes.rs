@@ -3,7 +3,7 @@
 use super::calls::Calls;
 use crate::cluster::{Node, Role};
 use crate::guest::{Guest, Order};
-use crate::plan::any;
+use crate::plan::{any, chance};
 use crate::sectors::{VOLUME_BYTES, Value};
 use crate::volume::Volume;
 use crate::{coverage, faults, trace};
@@ -15,6 +15,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const VOLUMES_MAX: usize = 3;
+/// The share of encrypted volumes after the first, in a run that has a key.
+const ENCRYPTED_SHARE: f64 = 0.6;
 /// For 250 ms after a migration, its source may still read a clone's layers.
 const LAYER_TRUST: Duration = Duration::from_millis(300);
 
@@ -96,14 +98,21 @@ impl Volumes {
             return false;
         }
 
-        let name = self.create_empty("volume").await;
+        let has_key = self.calls.cluster.plan.encrypts;
+        let encrypt = has_key && (self.all.is_empty() || chance(ENCRYPTED_SHARE));
+        let name = self.create_empty("volume", encrypt).await;
+        if encrypt {
+            let get = async || self.calls.mds.get(&name).await;
+            let found = self.calls.persist(&format!("find the key of {name}"), get).await;
+            coverage::add("volume.encrypted", u64::from(!found.key.is_empty()));
+        }
         self.add(name, None);
         true
     }
 
-    pub(super) async fn create_empty(&self, prefix: &str) -> VolumeName {
+    pub(super) async fn create_empty(&self, prefix: &str, encrypt: bool) -> VolumeName {
         let (calls, name) = (&self.calls, self.calls.new_name(prefix));
-        let attributes = super::pools::any_attributes(calls);
+        let attributes = Attributes { encrypt, ..super::pools::any_attributes(calls) };
         let create = async || self.try_create(&name, &attributes).await;
         calls.persist(&format!("create {name}"), create).await;
         name
