@@ -24,6 +24,7 @@ mod reader;
 mod referenced_objects;
 mod store;
 mod store_location;
+mod store_marker;
 mod store_probe;
 mod sweep;
 #[cfg(test)]

@@ -36,10 +36,7 @@ impl Store {
     /// backups either, or refuses removals alone.
     pub async fn probe(&self) -> Result<ProbeReport> {
         self.prepare().await?;
-        let mut probed = ProbeReport {
-            is_new: self.folders(&format!("{ROOT}/")).await?.is_empty(),
-            ..ProbeReport::default()
-        };
+        let mut probed = ProbeReport { is_new: self.is_new().await?, ..ProbeReport::default() };
 
         let folder = test_folder();
         let mut names = Vec::new();
@@ -58,6 +55,11 @@ impl Store {
 
         probed.warnings.extend(self.backend.warnings());
         Ok(probed)
+    }
+
+    /// Whether no cluster has anything in it.
+    pub async fn is_new(&self) -> Result<bool> {
+        Ok(self.folders(&format!("{ROOT}/")).await?.is_empty())
     }
 
     /// Adds the names of those that were written. They look like real keys, which a file system
