@@ -110,6 +110,10 @@ impl Layers {
         let store = &layer.source.store.name;
         let backup = layer.source.backup.id;
         layer.unanswered.asked(Instant::now());
+        if shared.sightings.is_unseen(store) {
+            return Err(AWAY);
+        }
+
         let read = tokio::time::timeout(REQUEST_LIMIT, self.read(shared, &layer, command))
             .await
             .map_err(|_| AWAY)?;

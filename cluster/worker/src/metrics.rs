@@ -19,6 +19,7 @@ impl Outcomes {
 pub(crate) struct Metrics {
     pub(crate) connected: Gauge,
     pub(crate) running: Gauge,
+    pub(crate) unseen_stores: Gauge,
     pub(crate) attempts: Outcomes,
     pub(crate) questions: Outcomes,
     pub(crate) requests: Outcomes,
@@ -31,6 +32,7 @@ impl Metrics {
         let all = Self {
             connected: Gauge::default(),
             running: Gauge::default(),
+            unseen_stores: Gauge::default(),
             attempts: Outcomes::default(),
             questions: Outcomes::default(),
             requests: Outcomes::default(),
@@ -45,6 +47,11 @@ impl Metrics {
             all.connected.clone(),
         );
         registry.register("running_tasks", "Tasks that run here", all.running.clone());
+        registry.register(
+            "unseen_stores",
+            "Backup stores that this worker does not see",
+            all.unseen_stores.clone(),
+        );
         registry.register("attempts", "Attempts of tasks that have ended", all.attempts.0.clone());
         registry.register("questions", "Answered questions about stores", all.questions.0.clone());
         registry.register("requests", "Answered requests for backups", all.requests.0.clone());

@@ -10,8 +10,10 @@ mod conversions;
 mod mds_client;
 mod stall_detector;
 mod store_query;
+mod store_watch;
 
 pub(crate) use mds_client::Mds;
+pub(crate) use store_watch::Sightings;
 
 use crate::Shared;
 use attempt::Attempt;
@@ -65,19 +67,25 @@ pub(crate) async fn under_policy(
 
 async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {
     let mut trouble = None;
+    let mut watchers = store_watch::Watchers::default();
     loop {
         let report = pb::PollWorkRequest {
             stalled_stores: shared.layers.stalled_stores(),
+            reads_markers: true,
+            sightings: shared.sightings.all(),
             ..work.report(tasks)
         };
         shared.metrics.running.set(report.running.len() as i64);
+        shared.metrics.unseen_stores.set(shared.sightings.count_unseen() as i64);
         match shared.mds.poll(report).await {
-            Ok(reply) => {
+            Ok(mut reply) => {
                 if shared.metrics.connected.set(1) == 0 {
                     tracing::info!("the metadata server knows this worker");
                 }
                 trouble = None;
+                let stores = std::mem::take(&mut reply.stores);
                 work.follow(shared, reply);
+                watchers.follow(shared, stores).await;
             }
             Err(failure) => {
                 shared.metrics.connected.set(0);

@@ -18,7 +18,7 @@ pub(crate) enum StoreCommand {
     Add {
         /// The store's name in this cluster
         name: String,
-        /// s3://BUCKET/PREFIX, or the absolute path of a directory that all workers share
+        /// s3://BUCKET/PREFIX, or the absolute path of a directory. Only workers that see it use it
         url: String,
         /// The S3 server. There is no default
         #[arg(long, value_name = "URL")]

@@ -6,7 +6,8 @@
 //!
 //! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks stores through
 //! them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what
-//! restored volumes read. [`tick_and_store_cleanup`] is what the leader does unasked.
+//! restored volumes read; `store_survey` chooses the worker that tests a store.
+//! [`tick_and_store_cleanup`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
 pub(crate) mod backups;
@@ -14,6 +15,7 @@ mod pins;
 pub(crate) mod restores;
 pub(crate) mod schedules;
 pub(crate) mod store_queries;
+mod store_survey;
 pub(crate) mod stores;
 pub(crate) mod tick_and_store_cleanup;
 pub(crate) mod worker_poll;
@@ -21,6 +23,7 @@ pub(crate) mod worker_poll;
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::snapshot::Snapshots;
+use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::ops::volume::no_such_volume;
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
@@ -123,7 +126,11 @@ impl Tasks {
             Stage::Waiting if worker_registry.is_missing(Instant::now()) => {
                 task.error = "no worker runs: start spline-worker".to_owned()
             }
-            Stage::Waiting => task.error = state.obstacle(&task.work).unwrap_or(task.error),
+            Stage::Waiting => {
+                let obstacle = (state.obstacle(&task.work))
+                    .or_else(|| why_store_unseen(state, &worker_registry, &task.work));
+                task.error = obstacle.unwrap_or(task.error);
+            }
             _ => {}
         }
         task
@@ -178,6 +185,15 @@ impl Tasks {
     fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed)
     }
+}
+
+/// Why no worker gets this work, if none sees its store.
+fn why_store_unseen(state: &MetaState, workers: &WorkerRegistry, work: &Work) -> Option<String> {
+    state.task_table().stores().find_map(|row| {
+        let why = workers.why_unseen(&row.location, Instant::now())?;
+        let store = work.store().or_else(|| state.store_finder()(work))?;
+        (store == row.location.name).then_some(why)
+    })
 }
 
 /// A caller's text as one line of limited length.

@@ -23,11 +23,8 @@ impl pb::backups_server::Backups for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("backups.add_store", async {
-            let pb::BackupStore { name, url, endpoint, region, read_only } = asked;
-            let AddedStore { existed, read_only, warnings } = leadership
-                .tasks
-                .add_store(Location { name, url, endpoint, region, read_only })
-                .await?;
+            let AddedStore { existed, read_only, warnings, .. } =
+                leadership.tasks.add_store(location(asked)).await?;
             Ok(pb::AddStoreReply { existed, read_only, warnings })
         })
         .await
@@ -203,8 +200,13 @@ async fn is_covered_id(leadership: &Leadership, store: &str, id: &str) -> Result
 }
 
 pub(super) fn store(location: &Location) -> pb::BackupStore {
-    let Location { name, url, endpoint, region, read_only } = location.clone();
+    let Location { name, url, endpoint, region, read_only, .. } = location.clone();
     pb::BackupStore { name, url, endpoint, region, read_only }
+}
+
+pub(super) fn location(store: pb::BackupStore) -> Location {
+    let pb::BackupStore { name, url, endpoint, region, read_only } = store;
+    Location { name, url, endpoint, region, read_only, marker: String::new() }
 }
 
 pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {

@@ -1,9 +1,9 @@
 //! The service `Workers`, and the workers' part of the routes.
 
 use super::Service;
-use super::backups::{listed, store};
+use super::backups::{listed, location, store};
 use crate::ops::context::Context;
-use crate::ops::soft_state::store_query::{Question, Reply};
+use crate::ops::soft_state::store_query::{Question, Reply, Seen, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use crate::ops::tasks::clipped;
 use crate::ops::tasks::worker_poll::{Orders, Report};
@@ -21,8 +21,8 @@ use tonic::{Request, Response, Status};
 
 /// Most hurt backups that a task's row names. `backup ls` shows all.
 const HURT_MAX: usize = 16;
-/// Most warnings of a test, and most stalled attempts and stores of a worker: as many as it can
-/// have.
+/// Most warnings of a test, and most stalled attempts and reported stores of a worker: as many as
+/// it can have.
 const NOTES_MAX: usize = 64;
 
 #[tonic::async_trait]
@@ -46,6 +46,7 @@ impl pb::workers_server::Workers for Service {
                 ),
                 stop: stop.into_iter().map(stopped).collect(),
                 questions: questions.into_iter().map(question).collect(),
+                stores: leadership.context.meta_log.peek(watched_stores),
             })
         })
         .await
@@ -89,6 +90,7 @@ impl pb::workers_server::Workers for Service {
                 same_as,
                 is_full: asked.full,
                 is_new: asked.is_new,
+                marker: clipped(&asked.marker),
             };
             let answer = asked.failure.map(refusal).map_or(Ok(reply), Err);
             leadership.context.worker_registry().answer(asked.question, answer);
@@ -174,6 +176,7 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
         attempts: asked.running.iter().filter_map(stalled).take(NOTES_MAX).collect(),
         stores: asked.stalled_stores.iter().take(NOTES_MAX).map(|name| clipped(name)).collect(),
     };
+    let sightings = Vec::from_iter(asked.sightings.into_iter().take(NOTES_MAX).map(sighting));
 
     Ok(Report {
         worker: Worker {
@@ -185,9 +188,29 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
         running: asked.running.into_iter().map(attempt).collect(),
         answering: asked.answering,
         stalls,
+        sightings: asked.reads_markers.then_some(sightings),
         room: asked.room,
         leaving: asked.leaving,
     })
+}
+
+fn watched_stores(state: &MetaState) -> Vec<pb::WatchedStore> {
+    let rows = state.task_table().stores().map(|row| &row.location);
+    rows.map(|row| pb::WatchedStore { store: Some(store(row)), marker: row.marker.clone() })
+        .collect()
+}
+
+fn sighting(told: pb::StoreSighting) -> Sighting {
+    let seen = if told.pending {
+        Seen::Pending
+    } else if told.failure.is_empty() {
+        Seen::Marker(clipped(&told.marker))
+    } else {
+        Seen::Failure(clipped(&told.failure))
+    };
+    let watched = told.watched.unwrap_or_default();
+    let store = Location { marker: watched.marker, ..location(watched.store.unwrap_or_default()) };
+    Sighting { store, seen, has_matched: told.has_matched }
 }
 
 fn attempt(told: pb::TaskAttempt) -> (Attempt, Progress) {
@@ -290,6 +313,7 @@ fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQue
             others.extend(stores.iter().map(store));
             QuestionMessage::Test(true)
         }
+        Question::Look => QuestionMessage::Look(true),
         Question::ListAll => QuestionMessage::List(any),
         Question::ListVolume(cluster, volume) => {
             QuestionMessage::List(pb::BackupAddress { cluster, volume_id: volume.get(), ..any })

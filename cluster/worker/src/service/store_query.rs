@@ -15,12 +15,14 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(55);
 /// Longest time for the few small requests that compare two stores.
 const COMPARISON_LIMIT: Duration = Duration::from_secs(10);
+/// Longest time for a look at a store. `backup store add` waits for that of every worker.
+const LOOK_LIMIT: Duration = Duration::from_secs(5);
 /// Volumes whose backups are listed at once, because each waits for several requests in a row.
 const FAMILIES_AT_ONCE: usize = 16;
 
 pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
     let kind = match asked.question {
-        Some(Question::Test(_)) => "test",
+        Some(Question::Test(_) | Question::Look(_)) => "test",
         Some(Question::List(_)) => "list",
         Some(Question::Delete(_)) => "delete",
         Some(Question::Pin(_)) => "pin",
@@ -67,7 +69,15 @@ async fn find(
             let ProbeReport { is_new, read_only, warnings } = store.probe().await?;
             (answer.is_new, answer.warnings) = (is_new, warnings);
             answer.unwritable = read_only.filter(|_| !spec.read_only).unwrap_or_default();
+            answer.marker = store.ensure_marker().await?.unwrap_or_default();
             compare(shared, &store, others, answer).await;
+        }
+        Question::Look(_) => {
+            let late = Error::Unavailable(format!(
+                "it does not answer, check it: limit={}s",
+                LOOK_LIMIT.as_secs()
+            ));
+            tokio::time::timeout(LOOK_LIMIT, look(&store, answer)).await.map_err(|_| late)??;
         }
         Question::List(filter) => {
             let found = list(&store, filter).await?;
@@ -90,6 +100,12 @@ async fn find(
         }
         Question::Unpin(pin) => store.unpin(&conversions::backup(pin.backup)?, &pin.user).await?,
     }
+    Ok(())
+}
+
+async fn look(store: &Store, answer: &mut pb::StoreAnswer) -> Result<(), Error> {
+    answer.marker = store.marker().await?.unwrap_or_default();
+    answer.is_new = store.is_new().await?;
     Ok(())
 }
 

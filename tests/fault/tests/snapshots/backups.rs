@@ -6,7 +6,10 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Kind, errno};
-use spline_harness::wait_until;
+use spline_harness::{Cluster, Process, binaries, wait_until};
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::Path;
 
 /// Data in two chunks and across their border. The volume ends within an eighth.
 fn volume(fixture: &BackupFixture) -> anyhow::Result<Model> {
@@ -36,6 +39,8 @@ fn a_second_backup_sends_only_changes_and_deletion_empties_the_store() -> anyhow
 
     let copy = fixture.cluster.add_store("copy")?;
     spline_harness::Tool::new("cp").args(["-aT"]).args([&fixture.store, &copy]).run()?;
+    // The copy has brought the marker of the original.
+    fixture.cluster.add_store("copy")?;
     fixture.says(&format!("backup rm {first} --yes"), 1, "--store")?;
     fixture.run("backup store rm copy")?;
     fixture.says(&format!("backup rm {first}"), 2, "--yes")?;
@@ -84,11 +89,7 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
     let metrics = spline_harness::ports::free(1)?[0];
     fixture.worker = fixture.cluster.start_worker(&format!("metrics_listen = \"{metrics}\""))?;
     wait_until("the worker to miss the store", RECOVERY_LIMIT, || {
-        let refused = match spline_harness::rounds(1) {
-            1 => r#"spline_backup_requests_total{op="list",result="failed""#,
-            // The worker gives a request up only after ten seconds.
-            _ => r#"spline_worker_requests_total{kind="read",outcome="unavailable""#,
-        };
+        let refused = r#"spline_worker_requests_total{kind="read",outcome="unavailable""#;
         Ok((spline_harness::metrics::sum(metrics, refused)? > 0.0).then_some(()))
     })?;
     ensure!(!guest.is_finished(), "the guest must wait");
@@ -100,6 +101,60 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
     fixture.sweep_until_empty()?;
     fixture.worker.kill9()?;
     model.check(&mut client, 0, 21 * MIB)
+}
+
+/// Starts a worker for which `/proc/self/cwd` is `host`.
+fn worker_in(cluster: &Cluster, host: &Path, listen: SocketAddr) -> anyhow::Result<Process> {
+    std::fs::create_dir(host)?;
+    let config = host.join("worker.toml");
+    let text = format!("mds = [\"{}\"]\nlisten = \"{listen}\"\n", cluster.mds_address());
+    std::fs::write(&config, text)?;
+
+    let binary = std::path::absolute(binaries::find("spline-worker")?)?;
+    let arguments: Vec<OsString> =
+        vec!["-C".into(), host.into(), binary.into(), "--config".into(), config.into()];
+    let mut worker = Process::new("worker", "env".into(), arguments, host);
+    worker.start().map(|()| worker)
+}
+
+#[test]
+fn a_worker_that_sees_another_directory_gets_no_work_for_the_store() -> anyhow::Result<()> {
+    let cluster = volume_io::start()?;
+    let run = |line: &str| cluster.spline(&line.split(' ').collect::<Vec<_>>());
+    let [right, wrong] = ["right", "wrong"].map(|host| cluster.dir().join(host));
+    let listen = spline_harness::ports::free(2)?;
+    let _workers =
+        [worker_in(&cluster, &right, listen[0])?, worker_in(&cluster, &wrong, listen[1])?];
+    wait_until("both workers", RECOVERY_LIMIT, || {
+        Ok(run("task ls")?["workers"].get(1).map(drop))
+    })?;
+
+    let add_store = || -> anyhow::Result<()> {
+        let add = ["backup", "store", "add", "local", "/proc/self/cwd/store"];
+        let output = cluster.command(&add)?.output()?;
+        let words = format!("worker {} does not see", listen[1]);
+        let is_said = String::from_utf8_lossy(&output.stderr).contains(&words);
+        ensure!(output.status.success() && is_said, "{output:?}");
+        Ok(())
+    };
+    std::fs::create_dir(right.join("store"))?;
+    add_store()?;
+    std::fs::create_dir_all(wrong.join("store/spline1"))?;
+    add_store()?;
+
+    let model = Model::create(&cluster, "vm", MIB, &[(0, 4096)])?;
+    for count in 1..=2 {
+        let id = id_of(&run("backup create vm")?)?;
+        ensure!(run("backup ls")?.as_array().map(Vec::len) == Some(count));
+        run(&format!("backup restore {id} lazy{count} --lazy"))?;
+        model.ensure_in(&cluster, &format!("lazy{count}"))?;
+    }
+    ensure!(objects(&wrong.join("store"), "")?.is_empty());
+    wait_until("the status to name the worker", RECOVERY_LIMIT, || {
+        let warnings = run("cluster status")?["warnings"].to_string();
+        let is_named = warnings.contains(&listen[1].to_string());
+        Ok((is_named && warnings.contains("store_differs")).then_some(()))
+    })
 }
 
 #[test]

@@ -4,13 +4,17 @@ use super::phrases::{LINES_MAX, and_more};
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::state::MetaState;
-use crate::state::record::tasks::{Attempt, RowId, Stage, Task};
+use crate::state::record::tasks::{Attempt, Location, RowId, Stage, Task};
 use crate::state::task_table::TaskTable;
+use spline_types::Level;
+use std::net::SocketAddr;
 use std::time::Instant;
 
 /// A task that is still tried is warned of after so many failures. Fewer come from an ordinary
 /// restart.
 const FAILURES_TOLD: u32 = 3;
+/// Most workers that a warning names.
+const WORKERS_NAMED: usize = 4;
 
 impl Condition {
     /// Adds what is wrong with the task table.
@@ -141,8 +145,9 @@ impl Condition {
             state.task_table().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
         self.warn_of_some("task_failed", untold.filter_map(stalled));
 
-        let stores = state.task_table().stores().map(|store| &store.location.name);
+        let stores = state.task_table().stores().map(|store| &store.location);
         let unserved = stores.filter(|store| worker_registry.waits_for(store, now)).map(|store| {
+            let store = &store.name;
             let text = format!(
                 "reads of restored volumes wait for backup store {store}: check it and the way to \
                  it, see the log of spline-worker"
@@ -150,6 +155,12 @@ impl Condition {
             (store, text)
         });
         self.warn_of_some("backup_unserved", unserved);
+
+        let differing = state.task_table().stores().flat_map(|row| {
+            let lines = differences(&row.location, worker_registry, now);
+            lines.into_iter().map(move |text| (&row.location.name, text))
+        });
+        self.warn_of_some("store_differs", differing);
     }
 
     fn warn_of_no_worker(&mut self, state: &MetaState) {
@@ -188,4 +199,39 @@ impl Condition {
             self.warn_about(kind, subject.to_string(), and_more(&text, lines.count()));
         }
     }
+}
+
+/// What the workers do not agree on about a store.
+fn differences(store: &Location, worker_registry: &WorkerRegistry, now: Instant) -> Vec<String> {
+    if let Some(why) = worker_registry.why_unseen(store, now) {
+        return vec![why];
+    }
+
+    let (name, mut lines) = (&store.name, Vec::new());
+    let without = worker_registry.not_seeing(store, now);
+    if let Some((first, problem)) = without.first_key_value() {
+        lines.push(format!(
+            "some workers ({}) do not see backup store {name}, and get no work for it; share the \
+             store with them, or stop them if they are not needed: worker {first}: {problem}",
+            named(&Vec::from_iter(without.keys().copied()))
+        ));
+    }
+
+    let disagreeing = worker_registry.one_for_each_marker(store, now);
+    if store.marker.is_empty() && disagreeing.len() > 1 {
+        lines.push(format!(
+            "workers {} see different directories as backup store {name}, so its backups are \
+             scattered; delete none of them, flatten restored volumes, stop the workers whose \
+             directory is not to be the store, and make new backups; at level {} run spline \
+             backup store add again, then those workers may run",
+            named(&disagreeing),
+            Level::SALVAGE
+        ));
+    }
+    lines
+}
+
+fn named(workers: &[SocketAddr]) -> String {
+    let first = Vec::from_iter(workers.iter().take(WORKERS_NAMED).map(SocketAddr::to_string));
+    and_more(&first.join(", "), workers.len() - first.len())
 }

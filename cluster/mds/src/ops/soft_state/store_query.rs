@@ -8,6 +8,8 @@ use spline_types::{Era, SegmentIndex, VolumeId};
 pub(crate) enum Question {
     /// Tests whether it is fit for backups, and none of these other stores.
     Test(Vec<Location>),
+    /// Reads its marker, and writes nothing.
+    Look,
     /// Lists all backups.
     ListAll,
     /// Lists those of a cluster's volume.
@@ -39,8 +41,61 @@ pub(crate) struct Reply {
     pub same_as: String,
     /// A deletion has found the store full.
     pub is_full: bool,
-    /// The tested store is empty.
+    /// The store that was tested or looked at is empty.
     pub is_new: bool,
+    /// The id in its marker; empty if it has none.
+    pub marker: String,
+}
+
+/// Who may get a question.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Addressee {
+    /// Any worker that may use the store.
+    Any,
+    /// This one, whatever it sees.
+    Worker(u64),
+    /// Any worker of a build that reads no markers.
+    Older,
+}
+
+/// What a worker finds at the place of a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Seen {
+    /// It does not know yet.
+    Pending,
+    /// A marker with this id; empty if there is no marker.
+    Marker(String),
+    /// It can not read there, for this reason.
+    Failure(String),
+}
+
+impl Seen {
+    /// Whether this is the store. Without a recorded id, any place that can be read may be.
+    pub(crate) fn fits(&self, store: &Location) -> bool {
+        matches!(self, Self::Marker(id) if store.marker.is_empty() || *id == store.marker)
+    }
+
+    /// Why this is not the store, if that is known.
+    pub(crate) fn problem(&self, store: &Location) -> Option<&str> {
+        match self {
+            Self::Pending => None,
+            Self::Failure(why) => Some(why.as_str()),
+            Self::Marker(_) if self.fits(store) => None,
+            Self::Marker(id) if id.is_empty() => Some("the store's marker is not there"),
+            Self::Marker(_) => Some("the marker of another store or disk is there"),
+        }
+    }
+}
+
+/// A worker's report on one store.
+#[derive(Clone, Debug)]
+pub(crate) struct Sighting {
+    /// The store, as the worker was told of it.
+    pub store: Location,
+    /// What it has found last.
+    pub seen: Seen,
+    /// It has found the recorded id, now or earlier.
+    pub has_matched: bool,
 }
 
 /// A backup as its store describes it. The fields are those of `VolumeBackup` in `tasks.proto`.

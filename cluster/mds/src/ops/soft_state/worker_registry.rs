@@ -4,7 +4,9 @@
 //! Soft state of one leadership; callers pass the time. Its lock is taken last. Must never know:
 //! the log, generated types.
 
-use crate::ops::soft_state::store_query::{Question, Reply};
+mod sightings;
+
+use crate::ops::soft_state::store_query::{Addressee, Question, Reply, Sighting};
 use crate::state::record::tasks::{Attempt, Location, Progress};
 use crate::state::refusal::Refusal;
 use spline_types::ChunkserverId;
@@ -47,6 +49,8 @@ struct Member {
     server_id: ChunkserverId,
     heard: Instant,
     stalls: Stalls,
+    /// `None`: its build reads no markers.
+    sightings: Option<Vec<Sighting>>,
 }
 
 /// What a worker waits for.
@@ -61,6 +65,7 @@ pub(crate) struct Stalls {
 struct PendingQuestion {
     store: Location,
     question: Question,
+    addressee: Addressee,
     /// The worker that has it, and when that last said so.
     holder: Option<(u64, Instant)>,
     reply: oneshot::Sender<Result<Reply, Refusal>>,
@@ -109,8 +114,13 @@ impl WorkerRegistry {
                     "too many workers run, stop some: limit={WORKERS_MAX}"
                 ))
             })?;
-        let member =
-            Member { worker: worker.clone(), server_id, heard: now, stalls: Stalls::default() };
+        let member = Member {
+            worker: worker.clone(),
+            server_id,
+            heard: now,
+            stalls: Stalls::default(),
+            sightings: None,
+        };
         if self.members.insert(worker.id, member).is_none() {
             tracing::info!(address = %worker.address, "a worker has joined");
         }
@@ -135,11 +145,27 @@ impl WorkerRegistry {
             .map(String::as_str)
     }
 
-    /// Whether reads of restored volumes wait for this store.
-    pub(crate) fn waits_for(&self, store: &str, now: Instant) -> bool {
-        self.members
-            .values()
-            .any(|member| now < member.heard + SILENCE && member.stalls.stores.contains(store))
+    /// Whether reads of restored volumes wait for this store. Those that a worker refuses because
+    /// it does not see the store go to one that does.
+    pub(crate) fn waits_for(&self, store: &Location, now: Instant) -> bool {
+        let is_served = self.living_members(now).any(|member| member.may_use(store));
+        self.living_members(now).any(|member| {
+            member.stalls.stores.contains(&store.name) && (member.may_use(store) || !is_served)
+        })
+    }
+
+    fn living_members(&self, now: Instant) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(move |member| now < member.heard + SILENCE)
+    }
+
+    /// Whether a worker has called so recently that a question for it is worth the wait.
+    pub(in crate::ops) fn is_calling(&self, worker: u64, now: Instant) -> bool {
+        self.members.get(&worker).is_some_and(|member| now < member.heard + QUESTION_SILENCE)
+    }
+
+    /// Whether the workers have had time to find this leader.
+    pub(in crate::ops) fn is_settled(&self, now: Instant) -> bool {
+        now >= self.began + QUESTION_SILENCE
     }
 
     pub(in crate::ops) fn leave(&mut self, worker: u64) {
@@ -152,13 +178,12 @@ impl WorkerRegistry {
 
     /// The living workers, with their ids in the reserved copyset.
     pub(crate) fn living(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &Worker)> {
-        let living = self.members.values().filter(move |member| now < member.heard + SILENCE);
-        living.map(|member| (member.server_id, &member.worker))
+        self.living_members(now).map(|member| (member.server_id, &member.worker))
     }
 
     /// Whether no worker lives, although they have had time to find this leader.
     pub(crate) fn is_missing(&self, now: Instant) -> bool {
-        now >= self.began + QUESTION_SILENCE && self.living(now).next().is_none()
+        self.is_settled(now) && self.living(now).next().is_none()
     }
 
     pub(in crate::ops) fn advance(&mut self, attempt: Attempt, progress: Progress, now: Instant) {
@@ -193,6 +218,7 @@ impl WorkerRegistry {
         &mut self,
         store: Location,
         question: Question,
+        addressee: Addressee,
     ) -> Result<oneshot::Receiver<Result<Reply, Refusal>>, Refusal> {
         self.questions.retain(|_, asked| !asked.reply.is_closed());
         if self.questions.values().filter(|asked| asked.store.name == store.name).count()
@@ -211,12 +237,12 @@ impl WorkerRegistry {
         }
         let (reply, receiver) = oneshot::channel();
         self.last_question += 1;
-        self.questions
-            .insert(self.last_question, PendingQuestion { store, question, holder: None, reply });
+        let asked = PendingQuestion { store, question, addressee, holder: None, reply };
+        self.questions.insert(self.last_question, asked);
         Ok(receiver)
     }
 
-    /// Gives a worker the oldest questions that nobody has.
+    /// Gives a worker the oldest questions that nobody has, and that it may get.
     pub(in crate::ops) fn hand_out(
         &mut self,
         worker: u64,
@@ -232,10 +258,17 @@ impl WorkerRegistry {
             *held.entry(asked.store.name.clone()).or_default() += 1;
         }
 
+        let member = self.members.get(&worker);
         let mut given = Vec::new();
         for (id, asked) in &mut self.questions {
+            let is_addressed = match asked.addressee {
+                Addressee::Any => member.is_none_or(|member| member.may_use(&asked.store)),
+                Addressee::Worker(addressee) => addressee == worker,
+                Addressee::Older => member.is_none_or(|member| member.sightings.is_none()),
+            };
             let held = held.entry(asked.store.name.clone()).or_default();
-            if *held < QUESTIONS_PER_WORKER
+            if is_addressed
+                && *held < QUESTIONS_PER_WORKER
                 && asked.holder.is_none_or(|(_, heard)| now >= heard + QUESTION_SILENCE)
             {
                 *held += 1;
@@ -260,7 +293,7 @@ mod tests {
     use super::*;
     use crate::state::record::tasks::RowId;
 
-    fn worker(id: u64) -> Worker {
+    pub(super) fn worker(id: u64) -> Worker {
         Worker {
             id,
             address: ([127, 0, 0, 1], 1).into(),
@@ -290,7 +323,9 @@ mod tests {
         let start = Instant::now();
         let at = |steps: u32| start + steps * QUESTION_SILENCE;
         let mut worker_registry = WorkerRegistry::new(start);
-        let waiting = worker_registry.ask(Location::default(), Question::ListAll).expect("queued");
+        let waiting = worker_registry
+            .ask(Location::default(), Question::ListAll, Addressee::Any)
+            .expect("queued");
         let id = worker_registry.hand_out(1, at(0))[0].0;
         worker_registry.hear(&worker(1), &[], at(0)).expect("heard");
         assert_eq!(worker_registry.hand_out(1, at(0)).len(), 1, "it never arrived");
@@ -306,16 +341,16 @@ mod tests {
         let now = Instant::now();
         let mut worker_registry = WorkerRegistry::new(now);
         let at = |name: &str| Location { name: name.into(), ..Location::default() };
-        let waiting = Vec::from_iter(
-            (0..QUESTIONS_MAX)
-                .map_while(|_| worker_registry.ask(at("hung"), Question::ListAll).ok()),
-        );
+        let waiting = Vec::from_iter((0..QUESTIONS_MAX).map_while(|_| {
+            worker_registry.ask(at("hung"), Question::ListAll, Addressee::Any).ok()
+        }));
         assert_eq!(
             (waiting.len(), worker_registry.hand_out(1, now).len()),
             (QUESTIONS_PER_STORE, QUESTIONS_PER_WORKER)
         );
 
-        let _sound = worker_registry.ask(at("sound"), Question::ListAll).expect("queued");
+        let _sound =
+            worker_registry.ask(at("sound"), Question::ListAll, Addressee::Any).expect("queued");
         assert_eq!(
             Vec::from_iter(
                 worker_registry.hand_out(1, now).into_iter().map(|(_, store, _)| store.name)

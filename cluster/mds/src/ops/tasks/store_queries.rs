@@ -2,7 +2,7 @@
 //! backups there are.
 
 use super::Tasks;
-use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
+use crate::ops::soft_state::store_query::{Addressee, Question, Reply, StoredBackup};
 use crate::ops::soft_state::worker_registry::QUESTION_SILENCE;
 use crate::state::MetaState;
 use crate::state::record::tasks::{Address, Location};
@@ -18,6 +18,9 @@ use std::time::{Duration, Instant};
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 /// How often a question that waits checks whether an answer can still come.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How long a question waits for a store that no worker sees. One that was just mounted is reported
+/// sooner.
+const UNSEEN_LIMIT: Duration = Duration::from_secs(5);
 /// How long a search that has found a backup waits for the other stores. One of them may hang.
 const COPIES_LIMIT: Duration = Duration::from_secs(10);
 /// Longest id of a cluster in a store, bytes.
@@ -38,6 +41,7 @@ impl Question {
                 }
                 Self::Find(wanted) => id == wanted,
                 Self::Test(_)
+                | Self::Look
                 | Self::Delete(_)
                 | Self::Pin(..)
                 | Self::PinIfWritable(..)
@@ -65,8 +69,18 @@ impl Tasks {
         store: Location,
         question: Question,
     ) -> Result<Reply, Refusal> {
+        self.ask_worker(Addressee::Any, &store, question).await
+    }
+
+    pub(super) async fn ask_worker(
+        &self,
+        addressee: Addressee,
+        store: &Location,
+        question: Question,
+    ) -> Result<Reply, Refusal> {
         let (name, began) = (store.name.clone(), Instant::now());
-        let mut reply = self.context.worker_registry().ask(store, question.clone())?;
+        let mut reply =
+            self.context.worker_registry().ask(store.clone(), question.clone(), addressee)?;
         self.news.notify_waiters();
 
         while began.elapsed() < ANSWER_LIMIT {
@@ -85,16 +99,34 @@ impl Tasks {
             if began.elapsed() >= QUESTION_SILENCE
                 && self.context.worker_registry().is_missing(Instant::now())
             {
-                return Err(Refusal::precondition(format!(
-                    "no worker runs, and only workers reach backup stores: start spline-worker: \
-                     store={name}"
-                )));
+                return Err(no_worker(&name));
+            }
+            if let Some(why) = self.why_unanswered(addressee, store, began.elapsed()) {
+                return Err(Refusal::precondition(why));
             }
         }
         Err(Refusal::precondition(format!(
             "the store has not answered in time, see the log of spline-worker: store={name} \
              limit={ANSWER_LIMIT:?}"
         )))
+    }
+
+    /// Why no worker will take a question, although some live.
+    fn why_unanswered(
+        &self,
+        addressee: Addressee,
+        store: &Location,
+        waited: Duration,
+    ) -> Option<String> {
+        let (workers, now) = (self.context.worker_registry(), Instant::now());
+        match addressee {
+            Addressee::Any if waited >= UNSEEN_LIMIT => workers.why_unseen(store, now),
+            Addressee::Worker(id) if !workers.is_calling(id, now) => Some(format!(
+                "a worker has fallen silent, see `spline task ls` and try again: store={}",
+                store.name
+            )),
+            _ => None,
+        }
     }
 
     pub(super) async fn ask(&self, store: &str, question: Question) -> Result<Reply, Refusal> {
@@ -243,6 +275,12 @@ impl Tasks {
             store => Ok(vec![store.to_owned()]),
         }
     }
+}
+
+pub(super) fn no_worker(store: &str) -> Refusal {
+    Refusal::precondition(format!(
+        "no worker runs, and only workers reach backup stores: start spline-worker: store={store}"
+    ))
 }
 
 fn is_id(text: &str) -> bool {

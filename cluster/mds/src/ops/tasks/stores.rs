@@ -22,6 +22,8 @@ pub(crate) struct AddedStore {
     pub existed: bool,
     /// Nothing is written to it.
     pub read_only: bool,
+    /// The id in its marker; empty if it has none.
+    pub marker: String,
     /// What the operator should know about it.
     pub warnings: Vec<String>,
 }
@@ -54,7 +56,9 @@ impl Tasks {
             let _turn = self.adding.lock().await;
             if stores().await??.iter().all(|row| known.contains(row)) {
                 let AddedStore { existed, read_only, .. } = added;
-                self.log(TaskCommand::AddStore(Location { read_only, ..store.clone() })).await?;
+                let tested = Location { read_only, marker: added.marker.clone(), ..store.clone() };
+                let row = self.context.meta_log.peek(|state| state.storable(tested));
+                self.log(TaskCommand::AddStore(row)).await?;
                 tracing::info!(
                     name = store.name,
                     url = store.url,
@@ -78,8 +82,9 @@ impl Tasks {
     ) -> Result<AddedStore, Refusal> {
         let before = known.iter().find(|row| row.name == store.name);
         let others = || known.iter().filter(|row| row.name != store.name);
-        let Reply { mut warnings, unwritable, same_as, is_new, .. } =
-            self.ask_at(store.clone(), Question::Test(others().cloned().collect())).await?;
+        let test = Question::Test(others().cloned().collect());
+        let Reply { mut warnings, unwritable, same_as, is_new, marker, .. } =
+            self.test_by_any(store, before, test).await?;
 
         if let Some(Location { name, url, .. }) = others().find(|other| other.name == same_as) {
             let text = format!(
@@ -117,7 +122,18 @@ impl Tasks {
                     .to_owned(),
             );
         }
-        Ok(AddedStore { existed: before.is_some(), read_only, warnings })
+
+        if before.is_some_and(|before| !before.marker.is_empty() && before.marker != marker) {
+            warnings.push(
+                "no running worker sees the store's former disk, so this one takes its place; if \
+                 you have swapped no disk, mount the former one or start its worker, stop the \
+                 other workers, and add the store again"
+                    .to_owned(),
+            );
+        }
+        let tested = Location { marker, ..store.clone() };
+        warnings.extend(self.name_workers_without(&tested).await);
+        Ok(AddedStore { existed: before.is_some(), read_only, marker: tested.marker, warnings })
     }
 
     /// Until then, workers may run that do not know `what`.

@@ -3,7 +3,7 @@
 
 use super::Tasks;
 use crate::clock::unix_ms;
-use crate::ops::soft_state::store_query::Question;
+use crate::ops::soft_state::store_query::{Question, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use crate::state::MetaState;
 use crate::state::command::Answer;
@@ -26,6 +26,8 @@ pub(crate) struct Report {
     pub answering: Vec<u64>,
     /// What it waits for.
     pub stalls: Stalls,
+    /// What it sees of the stores; `None` if its build reads no markers.
+    pub sightings: Option<Vec<Sighting>>,
     /// How many more tasks it takes.
     pub room: u32,
     /// It ends.
@@ -69,6 +71,7 @@ impl Tasks {
             let mut worker_registry = self.context.worker_registry();
             worker_registry.hear(worker, answering, now)?;
             worker_registry.hear_stalls(worker.id, report.stalls.clone());
+            worker_registry.hear_sightings(worker.id, report.sightings.clone());
         }
         for (attempt, progress) in running.iter().filter(|(attempt, _)| self.counts(*attempt)) {
             self.context.worker_registry().advance(*attempt, *progress, now);
@@ -83,7 +86,8 @@ impl Tasks {
                 .filter(|attempt| !self.counts(*attempt))
                 .collect();
             let questions = self.context.worker_registry().hand_out(worker.id, Instant::now());
-            if begin.is_some() || !stop.is_empty() || !questions.is_empty() {
+            let lacks_store = self.context.meta_log.peek(|state| lacks_store(state, report));
+            if begin.is_some() || !stop.is_empty() || !questions.is_empty() || lacks_store {
                 return Ok(Orders { begin, stop, questions });
             }
             // Either way, the loop's condition decides.
@@ -101,9 +105,18 @@ impl Tasks {
             return Ok(None);
         }
         let _turn = self.choosing.lock().await;
-        let next = |state: &MetaState| match barred_store(state, report) {
-            Some(store) => state.next_attempt_without(store, unix_ms()),
-            None => state.next_attempt(unix_ms()),
+        let next = |state: &MetaState| {
+            let mut barred = Vec::from_iter(barred_store(state, report));
+            for row in state.task_table().stores() {
+                if !self.context.worker_registry().may_use(report.worker.id, &row.location) {
+                    barred.push(row.location.name.as_str());
+                }
+            }
+            if barred.is_empty() {
+                state.next_attempt(unix_ms())
+            } else {
+                state.next_attempt_without(&barred, unix_ms())
+            }
         };
         let Some(attempt) = self.context.meta_log.peek(next) else {
             return Ok(None);
@@ -152,6 +165,13 @@ impl Tasks {
         }
         Ok(())
     }
+}
+
+/// Whether a worker has yet to be told of a store as it is now. Each reply tells it.
+fn lacks_store(state: &MetaState, report: &Report) -> bool {
+    report.sightings.as_ref().is_some_and(|told| {
+        state.task_table().stores().any(|row| told.iter().all(|it| it.store != row.location))
+    })
 }
 
 /// The store that has all other places of a worker. It does not get the last one: it may hang, or

@@ -35,7 +35,7 @@ pub enum TaskCommand {
     /// Cancels a task, or ends its alarm.
     Cancel(RowId),
     /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and
-    /// its tasks pause no longer.
+    /// its tasks pause no longer. From format 9 on, it takes the new `marker` too.
     AddStore(Location),
     /// Forgets a store and its cleanups.
     RemoveStore(String),

@@ -18,6 +18,12 @@ const STORES_MAX: usize = 32;
 pub(super) const NO_LAYER: VolumeId = VolumeId::new(0);
 
 impl Location {
+    /// Whether both have one name and one address, whatever their rights and their disks.
+    pub fn is_same_store(&self, other: &Self) -> bool {
+        (&self.name, &self.url, &self.endpoint, &self.region)
+            == (&other.name, &other.url, &other.endpoint, &other.region)
+    }
+
     /// Refuses if nothing may be written to it.
     pub fn require_writable(&self) -> Result<(), Refusal> {
         if self.read_only {
@@ -77,13 +83,11 @@ impl TaskTable {
             old.name == new.name || (&old.url, &old.endpoint) == (&new.url, &new.endpoint)
         };
         match self.stores().map(|store| &store.location).find(clashes) {
-            Some(old) if *old != (Location { read_only: old.read_only, ..new.clone() }) => {
-                Err(Refusal::exists(format!(
-                    "a backup store of this name or at this place exists, use or remove it: \
-                     name={} url={}",
-                    old.name, old.url
-                )))
-            }
+            Some(old) if !old.is_same_store(new) => Err(Refusal::exists(format!(
+                "a backup store of this name or at this place exists, use or remove it: name={} \
+                 url={}",
+                old.name, old.url
+            ))),
             old => Ok(old.is_some()),
         }
     }
@@ -94,10 +98,11 @@ impl TaskTable {
     }
 
     /// A known store has passed its test, perhaps with another disk.
-    fn renew_store(&mut self, Location { name, read_only, .. }: &Location) {
+    fn renew_store(&mut self, Location { name, read_only, marker, .. }: &Location) {
         for (id, store) in self.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
         {
             store.location.read_only = *read_only;
+            store.location.marker.clone_from(marker);
             self.changed.insert(Key::TaskTable(*id));
         }
         for (id, task) in self.open.iter_mut().filter(|(_, task)| task.work.store() == Some(name)) {
@@ -130,7 +135,16 @@ impl MetaState {
         }
     }
 
+    /// A store without what the format of the metadata has no field for.
+    pub fn storable(&self, mut location: Location) -> Location {
+        if self.format_level() < Level::SALVAGE {
+            location.marker.clear();
+        }
+        location
+    }
+
     pub(super) fn add_store(&mut self, location: Location, now_ms: u64) -> Result<(), Refusal> {
+        let location = self.storable(location);
         if !self.task_table.has_store(&location)? {
             require_room(self.task_table.stores.len(), STORES_MAX, "backup stores, remove one")?;
             self.add_task_row(Row::Store(Store { location, swept_ms: now_ms }));

@@ -126,10 +126,10 @@ impl MetaState {
         self.next_attempt_of(now_ms, |_| true)
     }
 
-    /// The same, among the tasks that do not depend on this store.
-    pub fn next_attempt_without(&self, store: &str, now_ms: u64) -> Option<Attempt> {
+    /// The same, among the tasks that do not depend on these stores.
+    pub fn next_attempt_without(&self, stores: &[&str], now_ms: u64) -> Option<Attempt> {
         let store_of = self.store_finder();
-        self.next_attempt_of(now_ms, |work| store_of(work) != Some(store))
+        self.next_attempt_of(now_ms, |work| store_of(work).is_none_or(|it| !stores.contains(&it)))
     }
 
     fn next_attempt_of<'a>(

@@ -397,7 +397,7 @@ fn tasks_that_keep_failing_go_last_and_a_store_can_be_passed_over() {
     let flatten = lab.log(Start(Work::Flatten(VOLUME)));
     let backup = lab.back_up("1");
     let other = lab.log(Start(Work::Sweep { store: "t".into(), all_clusters: false }));
-    let beside = lab.state.next_attempt_without("s", lab.now).unwrap();
+    let beside = lab.state.next_attempt_without(&["s"], lab.now).unwrap();
     assert_eq!(beside.task, other, "the flatten reads from that store too");
 
     for expected in [flatten, flatten, backup, backup, other, other, flatten, backup] {
@@ -428,6 +428,20 @@ fn a_store_that_is_added_again_ends_pauses_and_may_become_read_only() {
     lab.log(Start(Work::Verify { store: "s".into(), only: None, percent: 5 }));
     lab.log(AddStore(store("s", false)));
     assert!(lab.state.needs_upkeep(lab.now), "its sweep is due");
+}
+
+#[test]
+fn the_marker_of_a_store_is_recorded_from_format_9_on() {
+    let mut lab = Lab::new();
+    let marked = |marker: &str| AddStore(Location { marker: marker.into(), ..store("s", false) });
+    for (level, marker, recorded) in [(Level::WORKERS, "a", ""), (Level::SALVAGE, "b", "b")] {
+        lab.apply(Command::RaiseLevel { level, force: false }).unwrap();
+        lab.log(marked(marker));
+        assert_eq!(lab.state.task_table.store("s").unwrap().marker, recorded);
+    }
+
+    let written = Command::TaskTable(marked("b").into(), 9).encode(Level::SALVAGE);
+    assert!(String::from_utf8(written).unwrap().contains(r#""region":"","marker":"b"}"#));
 }
 
 #[test]

@@ -193,7 +193,8 @@ impl Fixture {
         }
         wait_calmly("only marks of deletion to be left", RECOVERY_LIMIT, || {
             self.spline("backup sweep")?;
-            Ok((self.proxy.objects("/") == self.proxy.objects("/x/")).then_some(()))
+            let kept = self.proxy.objects("/x/") + self.proxy.objects("/store.id");
+            Ok((self.proxy.objects("/") == kept).then_some(()))
         })
     }
 }

@@ -1,0 +1,222 @@
+//! Asks all workers what they find at the place of a store, and chooses the one that tests it. What
+//! that one sees is the store from then on.
+
+use super::Tasks;
+use super::store_queries::no_worker;
+use crate::ops::soft_state::store_query::{Addressee, Question, Reply, Seen};
+use crate::ops::soft_state::worker_registry::QUESTION_SILENCE;
+use crate::state::MetaState;
+use crate::state::record::tasks::Location;
+use crate::state::refusal::Refusal;
+use futures_util::future::join_all;
+use spline_types::Level;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// How often a wait for workers checks whether they have come.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// No further worker is tried after this time, because the caller waits about a minute.
+const TESTS_LIMIT: Duration = Duration::from_secs(25);
+
+/// What one worker finds.
+struct Finding {
+    worker: u64,
+    address: SocketAddr,
+    seen: Seen,
+    has_backups: bool,
+    /// Its last regular read has shown the recorded id.
+    last_matched: bool,
+    /// Any of them has.
+    has_matched: bool,
+}
+
+impl Tasks {
+    /// Has one worker after the other test a store, until one succeeds. `known` is its row.
+    pub(super) async fn test_by_any(
+        &self,
+        store: &Location,
+        known: Option<&Location>,
+        test: Question,
+    ) -> Result<Reply, Refusal> {
+        let began = Instant::now();
+        let recorded = known.unwrap_or(store);
+        self.await_workers(!recorded.marker.is_empty()).await;
+        let findings = self.survey(recorded).await;
+        if known.is_some() && self.context.meta_log.peek(MetaState::format_level) >= Level::SALVAGE
+        {
+            require_one_choice(&findings, recorded)?;
+        }
+
+        let mut failure = None;
+        for tester in testers(&findings, recorded, self.has_older_worker()) {
+            match self.ask_worker(tester, store, test.clone()).await {
+                // It reads no markers, so it can not show that the disk is another one.
+                Ok(reply) if tester == Addressee::Older => {
+                    return Ok(Reply { marker: recorded.marker.clone(), ..reply });
+                }
+                Ok(reply) => return Ok(reply),
+                Err(refusal) => failure = failure.or(Some(refusal)),
+            }
+            if began.elapsed() >= TESTS_LIMIT {
+                break;
+            }
+        }
+        Err(failure.unwrap_or_else(|| no_worker(&store.name)))
+    }
+
+    /// A line for each worker that does not see the store that was just tested.
+    pub(super) async fn name_workers_without(&self, store: &Location) -> Vec<String> {
+        let line = |finding: &Finding| {
+            Some(format!(
+                "worker {} does not see this store: {}",
+                finding.address,
+                finding.seen.problem(store)?
+            ))
+        };
+        self.survey(store).await.iter().filter_map(line).collect()
+    }
+
+    /// Gives a worker that is just being started time to call. With `all`, a new leader waits for
+    /// the others too: one of them may see the recorded store.
+    async fn await_workers(&self, all: bool) {
+        let have_come = || {
+            let (workers, now) = (self.context.worker_registry(), Instant::now());
+            let is_any = workers.living(now).next().is_some();
+            is_any && (!all || workers.is_settled(now))
+        };
+        let began = Instant::now();
+        while !have_come() && began.elapsed() < QUESTION_SILENCE {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    fn has_older_worker(&self) -> bool {
+        let workers = self.context.worker_registry();
+        workers.living(Instant::now()).any(|(_, worker)| !workers.reads_markers(worker.id))
+    }
+
+    /// The living workers that read markers.
+    fn marker_readers(&self) -> BTreeMap<u64, SocketAddr> {
+        let workers = self.context.worker_registry();
+        workers
+            .living(Instant::now())
+            .filter(|(_, worker)| workers.reads_markers(worker.id))
+            .map(|(_, worker)| (worker.id, worker.address))
+            .collect()
+    }
+
+    async fn survey(&self, store: &Location) -> Vec<Finding> {
+        let workers = self.marker_readers().into_iter();
+        let looks = workers.map(|(worker, address)| self.look(worker, address, store));
+        join_all(Vec::from_iter(looks)).await
+    }
+
+    async fn look(&self, worker: u64, address: SocketAddr, store: &Location) -> Finding {
+        let answer = self.ask_worker(Addressee::Worker(worker), store, Question::Look).await;
+        let last = self.context.worker_registry().sighting(worker, store).cloned();
+        Finding {
+            worker,
+            address,
+            has_backups: answer.as_ref().is_ok_and(|reply| !reply.is_new),
+            seen: match answer {
+                Ok(reply) => Seen::Marker(reply.marker),
+                Err(refusal) => Seen::Failure(refusal.message),
+            },
+            last_matched: last.as_ref().is_some_and(|last| last.seen.fits(store)),
+            has_matched: last.is_some_and(|last| last.has_matched),
+        }
+    }
+}
+
+/// The workers that still see the recorded id. One that does not answer now is taken at its last
+/// word.
+fn holders<'a>(findings: &'a [Finding], store: &Location) -> Vec<&'a Finding> {
+    if store.marker.is_empty() {
+        return Vec::new();
+    }
+
+    let sure = Vec::from_iter(findings.iter().filter(|it| it.seen.fits(store)));
+    let is_likely = |it: &&Finding| it.last_matched && matches!(it.seen, Seen::Failure(_));
+    if sure.is_empty() { findings.iter().filter(is_likely).collect() } else { sure }
+}
+
+/// Who may test a store, the best first. If nobody sees the recorded id, a disk was swapped: most
+/// likely where it was seen before.
+fn testers(findings: &[Finding], store: &Location, has_older: bool) -> Vec<Addressee> {
+    let addressee = |finding: &Finding| Addressee::Worker(finding.worker);
+    let holders = holders(findings, store);
+    if !holders.is_empty() {
+        return holders.into_iter().map(addressee).collect();
+    }
+
+    let mut all = Vec::from_iter(findings);
+    all.sort_by_key(|it| (!it.has_matched, !it.has_backups, matches!(it.seen, Seen::Failure(_))));
+    all.into_iter().map(addressee).chain(has_older.then_some(Addressee::Older)).collect()
+}
+
+/// Refuses to choose for a store without a recorded id whose backups lie in several directories.
+/// Those in the others would vanish from the list, and restored volumes may need them.
+fn require_one_choice(findings: &[Finding], store: &Location) -> Result<(), Refusal> {
+    let mut places = BTreeMap::new();
+    for finding in findings.iter().filter(|it| it.has_backups) {
+        if let Seen::Marker(id) = &finding.seen
+            && !id.is_empty()
+        {
+            places.insert(id, finding.address.to_string());
+        }
+    }
+    if !store.marker.is_empty() || places.len() <= 1 {
+        return Ok(());
+    }
+
+    Err(Refusal::precondition(format!(
+        "workers see different directories with backups at this place; delete none of them, \
+         flatten restored volumes, stop the workers whose directory is not to be the store, add \
+         the store again, and start them: store={} workers={}",
+        store.name,
+        Vec::from_iter(places.into_values()).join(",")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finding(worker: u64, marker: &str, has_backups: bool) -> Finding {
+        Finding {
+            worker,
+            address: ([127, 0, 0, 1], 1).into(),
+            seen: Seen::Marker(marker.into()),
+            has_backups,
+            last_matched: false,
+            has_matched: false,
+        }
+    }
+
+    fn store(marker: &str) -> Location {
+        Location { marker: marker.into(), ..Location::default() }
+    }
+
+    #[test]
+    fn a_store_stays_where_a_worker_sees_it_and_a_swap_is_looked_for_there() {
+        let mut findings = [finding(1, "", false), finding(2, "b", true), finding(3, "a", false)];
+        assert_eq!(testers(&findings, &store("a"), true), [Addressee::Worker(3)]);
+        assert_eq!(testers(&findings, &store(""), false), [2, 1, 3].map(Addressee::Worker));
+
+        findings[2].seen = Seen::Failure("hangs".into());
+        (findings[2].last_matched, findings[2].has_matched) = (true, true);
+        assert_eq!(testers(&findings, &store("a"), true), [Addressee::Worker(3)]);
+
+        findings[2].last_matched = false;
+        assert_eq!(testers(&findings, &store("a"), false), [3, 2, 1].map(Addressee::Worker));
+    }
+
+    #[test]
+    fn no_directory_is_chosen_for_a_store_whose_backups_are_scattered() {
+        let findings = [finding(1, "a", true), finding(2, "b", false), finding(3, "c", true)];
+        assert!(require_one_choice(&findings, &store("")).is_err());
+        assert!(require_one_choice(&findings[..2], &store("")).is_ok());
+        assert!(require_one_choice(&findings, &store("a")).is_ok());
+    }
+}
