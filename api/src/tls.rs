@@ -6,10 +6,9 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use std::fs::{self, File};
+use spline_atomic_file::{Mode, Options, replace_durably};
+use std::fs;
 use std::hash::{BuildHasher, RandomState};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
@@ -64,13 +63,11 @@ fn self_sign(config: &Config, path: &Path) -> anyhow::Result<()> {
     let certificate = parameters.self_signed(&key)?.pem();
 
     fs::create_dir_all(&config.state_dir)?;
-    let (public, partial) = (path.with_extension("crt"), path.with_extension("new"));
-    fs::write(&public, &certificate)?;
-    let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    file.write_all((certificate + &key.serialize_pem()).as_bytes())?;
-    file.sync_all()?;
-    fs::rename(partial, path)?;
+    // The key comes last, because a start that finds it makes nothing.
+    let public = path.with_extension("crt");
+    replace_durably(&public, certificate.as_bytes(), Options::default())?;
+    let private = Options { mode: Mode::PRIVATE, ..Options::default() };
+    replace_durably(path, (certificate + &key.serialize_pem()).as_bytes(), private)?;
 
     tracing::info!(path = %public.display(), "made a self-signed certificate; give it to clients");
     Ok(())

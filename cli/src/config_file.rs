@@ -1,12 +1,13 @@
 //! Writes configs and units for services, which may read them at any time.
 
-use std::fs::{self, File, Permissions};
-use std::io::{ErrorKind, Write};
+use spline_atomic_file::{Mode, Options, replace_durably};
+use std::fs::{self, Permissions};
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Gives a file this text, durably and at once. Everybody can read it, whatever the caller's umask
-/// is. The caller must be the only writer. Its next call reuses what an interrupted one has left.
+/// is. The caller must be the only writer. Its next call deletes what an interrupted one has left.
 pub(crate) fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     replace_with(path, &path.with_added_extension("new"), text)
 }
@@ -23,12 +24,8 @@ fn replace_with(path: &Path, new: &Path, text: &str) -> std::io::Result<()> {
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
 
-    let mut file = File::create(new)?;
-    file.set_permissions(Permissions::from_mode(0o644))?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    File::open(dir)?.sync_all()
+    let options = Options { mode: Mode::Exact(0o644), owner: None, temporary: Some(new) };
+    replace_durably(path, text.as_bytes(), options)
 }
 
 /// A line of a config. JSON writes texts, numbers and lists as TOML does.

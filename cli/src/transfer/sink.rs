@@ -11,6 +11,7 @@ use crate::ui::output::WrongUsage;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use spline_atomic_file::sync_directory;
 use spline_types::limits::EIGHTH_BYTES;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
@@ -167,7 +168,7 @@ impl PartialFile {
             Err(Errno::INVAL | Errno::EXIST) => bail!(exists(&self.target)),
             renamed => renamed,
         };
-        let sync = |()| self.target.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all());
+        let sync = |()| self.target.parent().map_or(Ok(()), sync_directory);
         renamed
             .map_err(io::Error::from)
             .and_then(sync)

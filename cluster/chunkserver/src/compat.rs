@@ -22,6 +22,7 @@ use crate::store::checksum::crc32c;
 use crate::store::chunk_map::{Map, PART_BLOCKS, PARTS, Slot};
 use crate::store::slab::{Kind, STEP};
 use anyhow::Context;
+use spline_atomic_file::sync_directory;
 use spline_types::limits::CHUNK_BLOCKS;
 use spline_types::{ChunkId, CopysetId, Level, Versions};
 use std::collections::BTreeSet;
@@ -68,7 +69,7 @@ pub fn convert(data_dir: &Path, level: Level) -> anyhow::Result<()> {
                 .with_context(|| format!("could not take over path={}", dir.display()))?;
         }
     }
-    File::open(&pool)?.sync_all()?;
+    sync_directory(&pool)?;
     Ok(())
 }
 

@@ -13,13 +13,12 @@ pub mod copy_on_write;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::{Options, replace_durably};
 use spline_types::{ChunkserverId, Level, Versions};
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
-
-use crate::state_machine::checkpoint::replace_file;
 
 /// Versions of the data directory.
 const VERSIONS: Versions = Versions::new(&[
@@ -389,7 +388,7 @@ fn mark_parts(path: &Path, store_uuid: &str) -> anyhow::Result<()> {
     for part in PARTS.map(|part| path.join(part)) {
         fs::create_dir_all(&part)
             .with_context(|| format!("could not create path={}", part.display()))?;
-        replace_file(&part, STORE, store_uuid.as_bytes())
+        replace_durably(&part.join(STORE), store_uuid.as_bytes(), Options::default())
             .with_context(|| format!("path={}", part.display()))?;
     }
     Ok(())
@@ -413,7 +412,7 @@ fn format(path: &Path, cluster: &str, replaces: &str) -> anyhow::Result<Identity
 }
 
 fn save(path: &Path, identity: &Identity) -> anyhow::Result<()> {
-    replace_file(path, IDENTITY, &serde_json::to_vec_pretty(identity)?)
+    replace_durably(&path.join(IDENTITY), &serde_json::to_vec_pretty(identity)?, Options::default())
         .context("could not write the identity")
 }
 

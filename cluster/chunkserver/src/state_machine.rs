@@ -25,6 +25,7 @@ use command::{Command, encode_answer};
 use fence::FenceTable;
 use futures_util::future::{BoxFuture, join_all};
 use last_change::{ChunkIndexes, Freshness, PieceIndexes};
+use spline_atomic_file::sync_directory;
 use spline_process::resource_shortage::Shortage;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
@@ -85,7 +86,7 @@ impl ReplicaFiles {
         let mut arriving = IncomingMaps::load(dir, copyset, meta.position)?;
         // The process before may have died between a rename and its sync. Older files must not come
         // back once their slots are used again.
-        std::fs::File::open(dir)?.sync_all()?;
+        sync_directory(dir)?;
         let maps = meta
             .maps
             .values_mut()

@@ -4,8 +4,9 @@
 //! `next.key` is the key for which a certificate is being asked: after a crash the host asks again
 //! for the same key. `mds` lists the metadata servers; only that file is for all users to read.
 
-use crate::private_files::{self, Owner};
+use crate::private_files;
 use crate::{Credentials, HostKey, TrustError};
+use spline_atomic_file::{Owner, sync_directory};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::net::SocketAddr;
@@ -168,7 +169,7 @@ impl HostDir {
                         let owner = servers_user(owner_of(parent)?);
                         lchown(&self.0, Some(owner.uid), Some(owner.gid))?;
                     }
-                    File::open(parent)?.sync_all()?;
+                    sync_directory(parent)?;
                 }
             }
             is_root.then(|| owner_of(&self.0)).transpose()

@@ -1,20 +1,14 @@
 //! Small private files that are replaced as a whole. Blocks. Must not know what they hold.
 
 use crate::TrustError;
+use spline_atomic_file::{Mode, Options, Owner, replace_durably};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::path::Path;
 
 /// The mode of a file that only its owner may read.
 pub(crate) const PRIVATE: u32 = 0o600;
-
-/// User and group of a file.
-#[derive(Clone, Copy)]
-pub(crate) struct Owner {
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-}
 
 /// The text of a file; `None` if there is none.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, TrustError> {
@@ -57,17 +51,8 @@ pub(crate) fn replace_with_mode(
     // Writers may overlap, as two gateways do in an upgrade.
     let draft =
         path.with_added_extension(format!("{}.new", rustix::thread::gettid().as_raw_nonzero()));
-    let write = || {
-        // Root writes into the directory of another user, so it must not open a link that lies
-        // there.
-        let _ = fs::remove_file(&draft);
-        let mut file = create(&draft, owner, mode)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
-        File::open(parent(path))?.sync_all()
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&draft))).map_err(TrustError::file(path))
+    let options = Options { mode: Mode::Masked(mode), owner, temporary: Some(&draft) };
+    replace_durably(path, bytes, options).map_err(TrustError::file(path))
 }
 
 /// The directory that holds `path`.

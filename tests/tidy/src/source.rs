@@ -57,6 +57,7 @@ const STORE: &str = "cluster/chunkserver/src/store";
 const SIMULATED: &[&str] = &[
     "cluster/",
     "gateway/src/engine/cluster",
+    "lib/atomic-file/",
     "proto/rpc/",
     "proto/trust/",
     "proto/types/",

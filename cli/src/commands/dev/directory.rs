@@ -8,6 +8,7 @@ use anyhow::{Context, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::{Options, replace};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -265,9 +266,8 @@ fn reserve(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
 }
 
 fn write_state(root: &Path, state: &State) -> anyhow::Result<()> {
-    let partial = root.join("state.json.new");
-    std::fs::write(&partial, serde_json::to_string_pretty(state)?)?;
-    Ok(std::fs::rename(partial, root.join(STATE_FILE))?)
+    let text = serde_json::to_string_pretty(state)?;
+    Ok(replace(&root.join(STATE_FILE), text.as_bytes(), Options::default())?)
 }
 
 /// Whether the directory belongs to `spline dev`: it has its state file, or its data if the state

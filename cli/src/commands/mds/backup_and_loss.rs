@@ -8,10 +8,8 @@ use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::metadata_backup::Loss;
+use spline_atomic_file::{Mode, Options, replace_durably};
 use std::fmt::Display;
-use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// The commands.
@@ -113,14 +111,7 @@ fn describe(loss: &Loss) -> String {
 
 /// Writes a file durably. If that fails, an older one stays as it is.
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    let path = std::path::absolute(path)?;
-    let mut partial = path.clone().into_os_string();
-    partial.push(format!(".{}.new", std::process::id()));
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&partial)?;
-    let written = file
-        .write_all(bytes)
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&partial, &path));
-    written.inspect_err(|_| _ = fs::remove_file(&partial))?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
+    let options = Options { mode: Mode::Masked(mode), owner: None, temporary: Some(&temporary) };
+    replace_durably(path, bytes, options)
 }

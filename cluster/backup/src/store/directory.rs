@@ -7,11 +7,12 @@ use super::{Activity, Answer, Backend, Item, OBJECT_BYTES_MAX, aside};
 use crate::object_keys::{ROOT, is_plain};
 use crate::{Error, Result};
 use bytes::Bytes;
+use spline_atomic_file::{Mode, Options, replace, sync_directory};
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use tokio::runtime;
@@ -132,21 +133,6 @@ fn make_folder(path: &Path) -> io::Result<()> {
     unless(ErrorKind::AlreadyExists, fs::DirBuilder::new().mode(0o770).create(path)).map(drop)
 }
 
-/// SMB and many file systems in user space can not sync a folder. Their servers decide when a name
-/// is durable.
-fn if_supported(sync: io::Result<()>) -> io::Result<()> {
-    match sync {
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
-            Ok(())
-        }
-        other => other,
-    }
-}
-
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    if_supported(File::open(folder)?.sync_all())
-}
-
 fn read(path: &Path) -> io::Result<Option<Bytes>> {
     let Some(metadata) = unless(ErrorKind::NotFound, fs::metadata(path))? else { return Ok(None) };
     // Opening a FIFO would take the thread for ever.
@@ -165,15 +151,10 @@ fn write(top: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
         path.ancestors().skip(1).take_while(|folder| folder.starts_with(top)).collect();
     folders.iter().rev().skip(1).try_for_each(|folder| make_folder(folder))?;
 
+    // A sweep takes such a file if it is left behind.
     let partial = path.with_file_name(format!(".{:016x}.part", rand::random::<u64>()));
-    let mut file = File::options().write(true).create_new(true).mode(0o660).open(&partial)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    // SMB may refuse to rename an open file.
-    drop(file);
-    let renamed = written.and_then(|()| fs::rename(&partial, path));
-    if let Err(error) = renamed {
-        // If the removal fails too, a sweep takes the file.
-        let _ = fs::remove_file(&partial);
+    let options = Options { mode: Mode::Masked(0o660), owner: None, temporary: Some(&partial) };
+    if let Err(error) = replace(path, bytes, options) {
         // SMB and SFTP may refuse to replace a file. A key has one content, so there is no need.
         if read(path).ok().flatten().is_none_or(|present| present != bytes) {
             return Err(error);
@@ -181,7 +162,7 @@ fn write(top: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     }
 
     // Also folders that were there: who made them may not have synced them yet.
-    folders.into_iter().try_for_each(sync_folder)
+    folders.into_iter().try_for_each(sync_directory)
 }
 
 /// The names in a folder, with what they are.
@@ -206,7 +187,7 @@ impl Backend for Directory {
     fn prepare(&self) -> Answer<'_, ()> {
         let path = self.0.clone();
         let prepare = move || {
-            make_folder(&path.join(ROOT)).and_then(|()| sync_folder(&path)).map_err(|error| {
+            make_folder(&path.join(ROOT)).and_then(|()| sync_directory(&path)).map_err(|error| {
                 match error.kind() {
                     ErrorKind::NotFound | ErrorKind::NotADirectory => Error::Refused(format!(
                         "no such directory, make or mount it on each worker's host: path={}",

@@ -6,8 +6,8 @@
 //! Saved when orders are executed, loaded at the start. Must not know: connections.
 
 use crate::replica::copyset::host_of;
-use crate::state_machine::checkpoint::replace_file;
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::{Options, replace_durably};
 use spline_raft::{Address, HostId};
 use spline_types::{ChunkserverId, Level, Versions};
 use std::collections::{BTreeMap, HashMap};
@@ -99,7 +99,7 @@ pub(crate) fn save(
 ) -> std::io::Result<()> {
     let kept =
         ClusterFile { format: VERSIONS.at(level), seen, level: level.get(), chunkservers: book };
-    replace_file(dir, FILE, &serde_json::to_vec(&kept)?)
+    replace_durably(&dir.join(FILE), &serde_json::to_vec(&kept)?, Options::default())
 }
 
 /// Loads what was saved in earlier runs.

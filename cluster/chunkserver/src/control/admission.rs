@@ -8,8 +8,9 @@ use super::admission_messages::{Announcement, BANNED, Process, Refusal};
 use super::heartbeat::transport::{MdsClient, MdsError};
 use crate::data_dir::{DataDir, OLD_COPY};
 use anyhow::{Context, bail};
+use spline_atomic_file::sync_directory;
 use spline_raft::RaftHost;
-use std::fs::{self, File};
+use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -96,7 +97,7 @@ fn forget_old_copy(dir: &Path) -> anyhow::Result<()> {
     for path in [OLD_COPY, ACCEPT_OLD_COPY].map(|name| dir.join(name)) {
         if path.exists() {
             fs::remove_file(&path).with_context(|| format!("path={}", path.display()))?;
-            File::open(dir)?.sync_all()?;
+            sync_directory(dir)?;
         }
     }
     Ok(())

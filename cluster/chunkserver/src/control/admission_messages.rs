@@ -2,7 +2,8 @@
 
 use crate::data_dir::DataDir;
 use crate::data_dir::OLD_COPY;
-use std::fs::{self, File};
+use spline_atomic_file::sync_directory;
+use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -57,7 +58,7 @@ impl Refusal {
         };
         if !dir.join(name).exists() {
             fs::write(dir.join(name), why)?;
-            File::open(dir)?.sync_all()?;
+            sync_directory(dir)?;
         }
         Ok(())
     }

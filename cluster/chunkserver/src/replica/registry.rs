@@ -19,11 +19,12 @@ use crate::store::Disk;
 use crate::store::chunk_map::Slot;
 use anyhow::Context;
 use directories::ReplicaDirectories;
+use spline_atomic_file::sync_directory;
 use spline_raft::SoleMember;
 use spline_raft::{GroupId, RaftError, RaftHost};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -211,7 +212,7 @@ impl Copysets {
         let create = move || {
             fs::create_dir_all(&dir)?;
             Meta::default().save(&dir, id, level)?;
-            File::open(parent)?.sync_all()
+            sync_directory(&parent)
         };
         blocking(create).await?;
         self.start(id, replica).await
@@ -257,7 +258,7 @@ impl Copysets {
             if from != to {
                 fs::rename(from, to)?;
             }
-            File::open(parent)?.sync_all()
+            sync_directory(&parent)
         })
         .await?;
         self.leave_tombstone(id, replica.number().saturating_sub(1)).await?;
@@ -478,8 +479,7 @@ impl Copysets {
     async fn clear_leftovers(&self, id: CopysetId, replica: ReplicaId) -> anyhow::Result<()> {
         let (dir, parent) = (self.path(id, replica), self.dir.clone());
         let removed =
-            blocking(move || fs::remove_dir_all(dir).and_then(|()| File::open(parent)?.sync_all()))
-                .await;
+            blocking(move || fs::remove_dir_all(dir).and_then(|()| sync_directory(&parent))).await;
         removed.with_context(|| {
             format!("could not remove path={}", self.path(id, replica).display())
         })?;

@@ -34,10 +34,11 @@ use crate::store::chunk_map::Map;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut, Bytes};
 use map_file::{MapFile, Prefix};
+use spline_atomic_file::{Options, replace_durably};
 use spline_raft::LogPosition;
 use spline_types::{ChunkId, ChunkIndex, CopysetId, Epoch, Era, Level, Seq, Versions, VolumeId};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -250,7 +251,8 @@ impl Meta {
         let Prefix { number, bytes } =
             map_file.store(&self.maps, freshness, dir, copyset, level)?;
         let section = [number, bytes].map(u64::to_le_bytes).concat();
-        replace_file(dir, FILE_NAME, &self.encode_with((MAP_FILE, &section), copyset, level))?;
+        let bytes = self.encode_with((MAP_FILE, &section), copyset, level);
+        replace_durably(&dir.join(FILE_NAME), &bytes, Options::default())?;
         if let Err(error) = map_file.remove_others(dir) {
             tracing::warn!(
                 %copyset,
@@ -266,7 +268,7 @@ impl Meta {
     /// # Errors
     /// If the disk fails or is full.
     pub fn save(&self, dir: &Path, copyset: CopysetId, level: Level) -> io::Result<()> {
-        replace_file(dir, FILE_NAME, &self.encode(copyset, level))
+        replace_durably(&dir.join(FILE_NAME), &self.encode(copyset, level), Options::default())
     }
 
     /// Reads the file in `dir`.
@@ -317,20 +319,6 @@ pub fn checked<'a>(
         return Err("checksum does not match".into());
     }
     Ok((version, body))
-}
-
-/// Replaces a file durably. After a crash it has either the old content or the new, complete.
-/// Blocks.
-///
-/// # Errors
-/// If the disk fails or is full.
-pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(name))?;
-    File::open(dir)?.sync_all()
 }
 
 /// Appends a fence, without its eras.

@@ -16,6 +16,7 @@ use crate::storage::tables::{Store, TABLES};
 use crate::storage::voters::node_of;
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
+use spline_atomic_file::sync_directory;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
 use spline_rpc::metadata_leader::Failure;
 use spline_trust::{Credentials, HostDir, Role};
@@ -160,7 +161,7 @@ fn create_tables(dir: &Path) -> std::io::Result<()> {
     File::create(&partial)?;
     drop(Store::open(&partial)?);
     std::fs::rename(partial, dir.join(TABLES))?;
-    File::open(dir)?.sync_all()
+    sync_directory(dir)
 }
 
 /// Completes the identity of a directory whose tables belong to `cluster`, which is empty for new

@@ -4,9 +4,10 @@
 use crate::state::record::members::MemberId;
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::{Options, replace_durably};
 use spline_types::{Level, Versions};
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 /// Name of the file.
@@ -81,14 +82,8 @@ impl Identity {
     /// # Errors
     /// If the disk fails.
     pub(crate) fn save(&self, dir: &Path) -> anyhow::Result<()> {
-        let write = || {
-            let partial = dir.join(format!("{FILE}.new"));
-            let mut file = File::create(&partial)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            file.sync_all()?;
-            fs::rename(partial, dir.join(FILE))?;
-            File::open(dir)?.sync_all()
-        };
+        let write =
+            || replace_durably(&dir.join(FILE), &serde_json::to_vec(self)?, Options::default());
         write().with_context(|| format!("can not write {FILE}: data_dir={}", dir.display()))
     }
 

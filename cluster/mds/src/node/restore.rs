@@ -19,6 +19,7 @@ use crate::storage::tables::{Store, TABLES};
 use anyhow::{Context, bail, ensure};
 use catalogue_fetch::Gathering;
 use futures_util::future::LocalBoxFuture;
+use spline_atomic_file::sync_directory;
 use spline_types::Level;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -222,12 +223,12 @@ fn install(state: &MetaState, dir: &Path) -> std::io::Result<()> {
             .flatten()
             .filter(|entry| entry.path().is_file())
             .try_for_each(|entry| remove(&entry.path()))?;
-        File::open(&log)?.sync_all()?;
+        sync_directory(&log)?;
     }
     remove(&dir.join(super::identity::FILE))?;
-    File::open(dir)?.sync_all()?;
+    sync_directory(dir)?;
     fs::rename(&unfinished, dir.join(TABLES))?;
-    File::open(dir)?.sync_all()
+    sync_directory(dir)
 }
 
 fn remove(file: &Path) -> std::io::Result<()> {

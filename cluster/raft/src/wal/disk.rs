@@ -3,6 +3,7 @@
 //! Called by recovery, the committer, the preparer and the reader. Tests implement the same traits
 //! with a simulated disk. Knows no format.
 
+use spline_atomic_file::sync_directory;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -169,7 +170,7 @@ impl Disk for Directory {
         }
         let path = self.path.join(name);
         let file = self.options().create_new(true).open(&path)?;
-        let filled = fill(&file, bytes).and_then(|()| File::open(&self.path)?.sync_all());
+        let filled = fill(&file, bytes).and_then(|()| sync_directory(&self.path));
         if let Err(error) = filled {
             let _ = std::fs::remove_file(&path);
             return Err(error);

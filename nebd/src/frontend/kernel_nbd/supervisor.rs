@@ -16,6 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
+use spline_atomic_file::{Options, replace};
 use spline_link::fd_passing;
 use spline_nbd_device::{Change, Device, DeviceGeometry, Kernel, RUN_DIR, backend, sees_all_users};
 use spline_process::signals::Stop;
@@ -169,10 +170,8 @@ impl Supervisor {
 
     /// Replaces that file at once, because this process may be killed at any time.
     fn remember(&self, known: KnownSession) -> std::io::Result<()> {
-        let partial = self.memory().with_extension("known.new");
         std::fs::create_dir_all(RUN_DIR)?;
-        std::fs::write(&partial, serde_json::to_vec(&known)?)?;
-        std::fs::rename(partial, self.memory())
+        replace(&self.memory(), &serde_json::to_vec(&known)?, Options::default())
     }
 
     /// Answers nebd until it has ended, or this process is told to stop.

@@ -4,6 +4,7 @@
 //! The file has two lines: the configured addresses, and the listed ones. It is only a hint. It is
 //! ignored after a change of the configuration, which may then mean another cluster.
 
+use spline_atomic_file::{Options, replace_durably};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -83,9 +84,8 @@ impl AddressBook {
     fn save(&self) -> std::io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
         let listed: Vec<&str> = self.listed.iter().map(String::as_str).collect();
-        let partial = file.with_extension("partial");
-        std::fs::write(&partial, format!("{}\n{}\n", self.configured.join(","), listed.join(",")))?;
-        std::fs::rename(partial, file)
+        let text = format!("{}\n{}\n", self.configured.join(","), listed.join(","));
+        replace_durably(file, text.as_bytes(), Options::default())
     }
 
     /// Asks this server first from now on.

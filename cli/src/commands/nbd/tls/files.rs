@@ -5,6 +5,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use spline_atomic_file::{Mode, Options, Owner, replace_durably};
 use spline_nbds::keys::Authority;
 use spline_process::config::path;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -100,13 +101,13 @@ pub(super) fn create_dir(dir: &Path, files: &[(&str, String)]) -> anyhow::Result
 /// one. The caller has the lock.
 pub(super) fn replace(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let new = path.with_extension("partial");
     let old = fs::metadata(&path).ok();
-    // Left by a command that was killed.
-    let _ = fs::remove_file(&new);
-    create(&new, text, old.as_ref().map_or(mode, MetadataExt::mode))?;
-    old.map_or(Ok(()), |old| std::os::unix::fs::chown(&new, Some(old.uid()), Some(old.gid())))
-        .and_then(|()| fs::rename(&new, &path))
-        .and_then(|()| File::open(path.with_file_name("."))?.sync_all())
+    let options = Options {
+        mode: Mode::Exact(old.as_ref().map_or(mode, MetadataExt::mode)),
+        owner: old.map(|old| Owner { uid: old.uid(), gid: old.gid() }),
+        temporary: None,
+    };
+
+    replace_durably(&path, text.as_bytes(), options)
         .with_context(|| format!("can not replace the file: path={}", path.display()))
 }

@@ -1,9 +1,9 @@
 //! Threads that hang, and the errors of file systems that a test can not mount.
 
-use super::{ALL_THREADS_MAX, Access, Backend, Directory, THREADS_MAX, if_supported, judge, read};
+use super::{ALL_THREADS_MAX, Access, Backend, Directory, THREADS_MAX, judge, read};
 use crate::Error;
 use futures_util::FutureExt;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::RwLock;
@@ -44,11 +44,4 @@ fn errors_say_what_to_do() {
     assert!(matches!(judged(Access::Read, ErrorKind::PermissionDenied), Error::Refused(_)));
     assert!(matches!(judged(Access::Write, ErrorKind::QuotaExceeded), Error::Full(_)));
     assert!(judged(Access::Read, ErrorKind::StaleNetworkFileHandle).is_transient());
-}
-
-#[test]
-fn a_file_system_need_not_sync_folders_but_a_failed_sync_counts() {
-    let [invalid, unsupported, failed] =
-        [22, 95, 5].map(|errno| if_supported(Err(io::Error::from_raw_os_error(errno))));
-    assert!(invalid.is_ok() && unsupported.is_ok() && failed.is_err());
 }

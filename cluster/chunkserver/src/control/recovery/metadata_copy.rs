@@ -5,8 +5,8 @@
 //! Used by [`super::RecoveryReporter`]. Blocks.
 
 use crate::control::address_book::Revision;
-use crate::state_machine::checkpoint::replace_file;
 use bytes::{Buf, BufMut};
+use spline_atomic_file::{Options, replace_durably};
 use spline_types::{Level, Versions};
 use std::path::Path;
 
@@ -40,7 +40,8 @@ impl Catalogue {
     pub(super) fn save(&self, dir: &Path) -> std::io::Result<()> {
         let before = Self::load(dir);
         if before.revision.history < self.revision.history && !before.data.is_empty() {
-            replace_file(dir, &format!("{FILE}.{}", before.revision.history), &before.data)?;
+            let aside = dir.join(format!("{FILE}.{}", before.revision.history));
+            replace_durably(&aside, &before.data, Options::default())?;
         }
         let mut bytes = Vec::new();
         bytes.put_u32_le(VERSIONS.at(Level::FIRST));
@@ -48,7 +49,7 @@ impl Catalogue {
         bytes.put_u64_le(self.revision.revision);
         bytes.put_u32_le(crc_fast::crc32_iscsi(&bytes));
         bytes.put_slice(&self.data);
-        replace_file(dir, FILE, &bytes)
+        replace_durably(&dir.join(FILE), &bytes, Options::default())
     }
 }
 

@@ -9,6 +9,7 @@
 //! for each copyset that has left the store.
 
 use crate::data_dir::{QUARANTINE, STORE};
+use spline_atomic_file::sync_directory;
 use spline_types::CopysetId;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -82,7 +83,7 @@ pub(crate) fn leave_tombstone(
     if let Some(before) = before.filter(|before| *before != number) {
         fs::remove_file(name(before))?;
     }
-    File::open(dir)?.sync_all()
+    sync_directory(dir)
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use crate::state_machine::last_change::ChunkIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::{MapId, Maps};
 use bytes::{Buf, BufMut};
+use spline_atomic_file::sync_directory;
 use spline_types::{CopysetId, Era, Level, Versions};
 use std::fs::{self, File};
 use std::io;
@@ -108,7 +109,7 @@ impl MapFile {
             file.write_all_at(&record, at)?;
             file.sync_data()?;
             if is_new {
-                File::open(dir)?.sync_all()?;
+                sync_directory(dir)?;
                 self.first_bytes = record.len() as u64;
             }
             self.prefix = Prefix { number, bytes: at + record.len() as u64 };

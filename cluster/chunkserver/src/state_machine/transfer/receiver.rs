@@ -15,17 +15,16 @@
 //! the checkpoint | crc32c u32.
 
 use crate::blocking::blocking;
-use crate::state_machine::checkpoint::{
-    checked, put_maps, put_position, replace_file, take_maps, take_position,
-};
+use crate::state_machine::checkpoint::{checked, put_maps, put_position, take_maps, take_position};
 use crate::store::checksum::crc32c;
 use crate::store::slot_io::Page;
 use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
+use spline_atomic_file::{Options, replace_durably, sync_directory};
 use spline_raft::LogPosition;
 use spline_types::{CopysetId, Level, Versions};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -163,7 +162,7 @@ impl IncomingChunks {
             let remove = move || match fs::remove_file(dir.join(FILE_NAME)) {
                 // It was never written, or the whole directory is gone.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                removed => removed.and_then(|()| File::open(dir)?.sync_all()),
+                removed => removed.and_then(|()| sync_directory(&dir)),
             };
             blocking(remove).await?;
             self.has_file = false;
@@ -224,7 +223,11 @@ impl IncomingChunks {
         self.has_file = true;
         let dir = dir.to_owned();
         let level = store.disk().level.get();
-        blocking(move || replace_file(&dir, FILE_NAME, &encode(&arriving, copyset, level))).await
+        blocking(move || {
+            let bytes = encode(&arriving, copyset, level);
+            replace_durably(&dir.join(FILE_NAME), &bytes, Options::default())
+        })
+        .await
     }
 
     /// Makes all chunks durable, and returns their maps.
@@ -300,7 +303,7 @@ mod tests {
         let at = |index| Some(LogPosition { term: 1, node: 1, index });
         let arriving = IncomingMaps { position: at(4), maps: Maps::new() };
         let load = |installed| IncomingMaps::load(dir.path(), copyset, installed).expect("loads");
-        replace_file(dir.path(), FILE_NAME, &encode(&arriving, copyset, Level::FIRST))
+        fs::write(dir.path().join(FILE_NAME), encode(&arriving, copyset, Level::FIRST))
             .expect("writes");
         assert_eq!(load(at(3)), arriving);
         assert_eq!(load(at(4)), IncomingMaps::default());

@@ -7,8 +7,9 @@ use crate::store::chunk_map::SLOTS_MAX;
 use crate::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
+use spline_atomic_file::sync_directory;
 use spline_process::resource_shortage::remedy;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -131,9 +132,8 @@ impl Slabs {
             .or_else(|_| allocate(FallocateFlags::empty()))
             .map_err(io::Error::from);
         let ready = ready.and_then(|()| Slab::format(&file, first, slots, self.level.get()));
-        let ready = ready
-            .and_then(|()| fs::rename(&new, &path))
-            .and_then(|()| File::open(&self.dir)?.sync_all());
+        let ready =
+            ready.and_then(|()| fs::rename(&new, &path)).and_then(|()| sync_directory(&self.dir));
 
         match ready.and_then(|()| Slab::open(&path, Kind::Made, first)) {
             Ok(slab) => Ok(Arc::new(slab)),

@@ -17,6 +17,7 @@ use super::{Address, Page};
 use bytes::Bytes;
 use format::{FIRST_LEVEL, RECORD_BYTES, Record};
 use nix::fcntl::{FallocateFlags, fallocate};
+use spline_atomic_file::sync_directory;
 use spline_disk::AlignedBuffer;
 use spline_types::Level;
 use std::collections::BTreeSet;
@@ -77,7 +78,7 @@ impl ChecksumLog {
         };
         make().inspect_err(|_| drop(fs::remove_file(&new)))?;
 
-        File::open(dir)?.sync_all()?;
+        sync_directory(dir)?;
         Ok(Self::empty(spline_disk::open_direct(&path)?, records))
     }
 
@@ -91,7 +92,7 @@ impl ChecksumLog {
         spline_disk::wait_for_writes(&file);
         // A killed process may have left a record that is not durable, and its tail is believed.
         file.sync_data()?;
-        File::open(dir)?.sync_all()?;
+        sync_directory(dir)?;
 
         let records = file.metadata()?.len() / RECORD_BYTES as u64;
         if records < *RECORDS.start() {

@@ -5,12 +5,12 @@
 
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::{Mode, Options, replace_durably};
 use spline_trust::{Authority, Fingerprint};
 use spline_types::{Level, Versions};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -68,16 +68,9 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Keys> {
 
 /// Replaces the file in a data directory, durably.
 pub(crate) fn write(dir: &Path, keys: &Keys) -> io::Result<()> {
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(dir.join(UNFINISHED))?;
-    file.write_all(&encode(keys))?;
-    file.sync_all()?;
-    fs::rename(dir.join(UNFINISHED), dir.join(FILE))?;
-    File::open(dir)?.sync_all()
+    let temporary = dir.join(UNFINISHED);
+    let options = Options { mode: Mode::PRIVATE, owner: None, temporary: Some(&temporary) };
+    replace_durably(&dir.join(FILE), &encode(keys), options)
 }
 
 /// The keys of a running server.

@@ -3,10 +3,11 @@
 
 use crate::state::MetaState;
 use crate::state::hosts::Later;
+use spline_atomic_file::{Options, replace_durably};
 use spline_trust::{HostDir, Plain, Policy, Role};
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 
 /// Name of the copy.
 const COPY: &str = "mds-policy.json";
@@ -68,11 +69,8 @@ pub(super) fn save(dir: &HostDir, policy: &Policy) -> io::Result<()> {
     {
         return Ok(());
     }
-    // The directory may belong to another user, whose links must not be followed.
-    let partial = dir.path().join(format!("{COPY}.{}.new", std::process::id()));
-    let _ = fs::remove_file(&partial);
-    let mut file = File::create_new(&partial)?;
-    file.write_all(&policy.encode())?;
-    file.sync_all()?;
-    fs::rename(partial, dir.path().join(COPY))
+
+    let temporary = dir.path().join(format!("{COPY}.{}.new", std::process::id()));
+    let options = Options { temporary: Some(&temporary), ..Options::default() };
+    replace_durably(&dir.path().join(COPY), &policy.encode(), options)
 }
