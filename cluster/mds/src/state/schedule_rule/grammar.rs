@@ -6,6 +6,7 @@
 use super::days::{Days, MonthDay, ORDINALS, WEEKDAYS, Weekdays};
 use super::{DAY, HOUR, INTERVAL_MAX, Period, Rule, SECOND, UNITS, WEEK, When};
 use jiff::civil::Time;
+use spline_types::duration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
@@ -15,9 +16,12 @@ const FILLERS: [&str; 5] = ["and", "the", "of", "in", "time"];
 const ZONE_BYTES_MAX: usize = 64;
 /// More runs a day are an interval.
 const TIMES_MAX: usize = 24;
+/// An interval has at most a number and a name for each unit.
+const INTERVAL_WORDS_MAX: usize = 2 * UNITS.len();
 
 const WRONG_INTERVAL: &str =
-    "\"every\" takes an interval such as 30s, 15m, 1h, 2d, 1w or 3 months, or days of the week";
+    "\"every\" takes an interval such as 30s, 15m, 1h30m, 2d, 1w or 3 months, or days of the week";
+const WRONG_LENGTH: &str = "the interval must be from 1s to 366d";
 const WRONG_TIME: &str = "\"at\" takes times from 00:00 to 23:59, and then a time zone such as \
                           Europe/Berlin; without one they are in UTC";
 
@@ -52,7 +56,7 @@ fn parse(text: &str) -> Parsed<Rule> {
         return Err("a schedule has one time zone");
     }
     // Taken for minutes, a month would expire the whole history at once.
-    if typed.iter().any(|word| word.trim_start_matches(char::is_numeric) == "M") {
+    if typed.iter().flat_map(|word| word.split(char::is_numeric)).any(|unit| unit == "M") {
         return Err("M could mean minutes or months, write m or months");
     }
 
@@ -146,6 +150,18 @@ fn every<'a, 'w>(words: &'a [&'w str]) -> Parsed<(Step, &'a [&'w str])> {
         return Ok((Step::Millis(WEEK), words));
     }
 
+    // A duration as in flags and configs, such as "1h30m" or "1 hour 30 minutes".
+    for count in (1..=words.len().min(INTERVAL_WORDS_MAX)).rev() {
+        let (typed, rest) = words.split_at(count);
+        let Ok(interval) = duration::parse(&typed.join(" ")) else { continue };
+        // The tables have no unit below the second.
+        if interval.subsec_nanos() != 0 {
+            return Err(WRONG_INTERVAL);
+        }
+        let step = step_of(interval.as_secs().saturating_mul(SECOND));
+        return Ok((step.ok_or(WRONG_LENGTH)?, rest));
+    }
+
     let digits = first.find(|c: char| !c.is_ascii_digit() && c != '+').unwrap_or(first.len());
     let (count, unit, rest) = match (first.split_at(digits), rest) {
         (("", unit), rest) => ("1", unit, rest),
@@ -161,11 +177,13 @@ fn every<'a, 'w>(words: &'a [&'w str]) -> Parsed<(Step, &'a [&'w str])> {
         "mo" | "month" | "months" => months(1).map(Step::Months),
         "quarter" | "quarters" => months(3).map(Step::Months),
         "y" | "year" | "years" => months(12).map(Step::Months),
-        _ => Some(u64::from(count) * length_of(unit)?)
-            .filter(|interval| (SECOND..=INTERVAL_MAX).contains(interval))
-            .map(Step::Millis),
+        _ => step_of(u64::from(count) * length_of(unit)?),
     };
-    Ok((step.ok_or("the interval must be from 1s to 366d")?, rest))
+    Ok((step.ok_or(WRONG_LENGTH)?, rest))
+}
+
+fn step_of(interval: u64) -> Option<Step> {
+    (SECOND..=INTERVAL_MAX).contains(&interval).then_some(Step::Millis(interval))
 }
 
 fn length_of(unit: &str) -> Parsed<u64> {

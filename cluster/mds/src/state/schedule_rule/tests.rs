@@ -119,6 +119,24 @@ fn the_usual_spellings_are_understood() {
     assert_eq!(rule("daily keep daily 7 weekly 4"), rule("every day keep 7 daily 4 weekly"));
 }
 
+/// Released builds read only one whole number with one unit.
+#[test]
+fn an_interval_of_several_units_is_stored_with_one() {
+    for (typed, stored) in [
+        ("1h30m", "90m"),
+        ("1H 30min", "90m"),
+        ("1 hour and 30 minutes", "90m"),
+        ("1.5h", "90m"),
+        ("1m30s", "90s"),
+        ("1d12h", "36h"),
+        ("1w 1d at 02:00", "8d at 02:00"),
+    ] {
+        let read = rule(&format!("every {typed} keep 7"));
+        assert_eq!(read.to_string(), format!("every {stored} keep 7 last"));
+        assert_eq!(read.level(), Level::SNAPSHOTS, "{typed}");
+    }
+}
+
 /// The next runs after a time in UTC.
 fn runs(text: &str, after: &str, count: usize) -> Vec<u64> {
     let after = after.parse::<Timestamp>().expect("a time").as_millisecond().cast_unsigned();
@@ -198,6 +216,11 @@ fn a_wrong_rule_is_told_what_is_wrong() {
         ("daily Europe/Berlin Asia/Tokyo keep 1", "one time zone"),
         ("daily keep daily 7 4 weekly", "followed by"),
         ("every 1M keep 1", "minutes or months"),
+        ("every 1w1M keep 1", "minutes or months"),
+        ("every 1.5M keep 1", "minutes or months"),
+        ("every 1s500ms keep 1", "takes an interval"),
+        ("every 1h30 keep 1", "takes an interval"),
+        ("every 52w3d keep 1", "to 366d"),
         ("every 0s keep 1", "from 1s"),
         ("every 4000000000w keep 1", "to 366d"),
         ("every 1h at 02:00 keep 1", "whole days"),
