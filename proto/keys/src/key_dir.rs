@@ -3,6 +3,7 @@
 
 use crate::{KeyId, KeyName, VolumeKey, WrappedKey, WrappingKey};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use spline_atomic_file::sync_directory;
 use std::collections::HashMap;
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -122,10 +123,7 @@ impl KeyDir {
             file.write_all(text.as_bytes())?;
             file.set_permissions(Permissions::from_mode(0o640))?;
             file.sync_all()?;
-            path.ancestors()
-                .skip(1)
-                .take(2)
-                .try_for_each(|dir| File::open(dir.join("."))?.sync_all())
+            path.ancestors().skip(1).take(2).try_for_each(sync_directory)
         };
         write().inspect_err(|_| drop(std::fs::remove_file(&path)))
     }
@@ -142,7 +140,8 @@ fn parsed(name: &KeyName, path: &Path, text: io::Result<Text>) -> Loaded {
     let unreadable = |why| KeyError::Unreadable { name: name.clone(), path: path.into(), why };
     let text = text.map_err(|error| unreadable(error.to_string()))?;
     let key = WrappingKey::parse(&text).map(Arc::new);
-    key.ok_or_else(|| unreadable("it must be 64 hexadecimal digits".into()))
+    let why = "it must be 64 hexadecimal digits, like the output of `openssl rand -hex 32`";
+    key.ok_or_else(|| unreadable(why.into()))
 }
 
 async fn limited(load: impl Future<Output = io::Result<Text>>) -> io::Result<Text> {
@@ -167,8 +166,27 @@ async fn run(command: &Path, name: &KeyName) -> io::Result<Text> {
 
     let mut text = Text::new(Vec::with_capacity(2 * TEXT_BYTES_MAX));
     if let Some(output) = child.stdout.take() {
-        output.take(TEXT_BYTES_MAX as u64).read_to_end(&mut text).await?;
+        let mut output = output.take(TEXT_BYTES_MAX as u64);
+        let mut has_ended = false;
+        // The output need not end with the command: an agent that it has started may keep it open.
+        while !has_ended || WrappingKey::parse(&text).is_none() {
+            tokio::select! {
+                biased;
+                count = output.read_buf(&mut *text) => {
+                    if count? == 0 {
+                        break;
+                    }
+                }
+                status = child.wait(), if !has_ended => {
+                    if !status?.success() {
+                        break;
+                    }
+                    has_ended = true;
+                }
+            }
+        }
     }
+
     match child.wait().await? {
         status if status.success() => Ok(text),
         status => Err(io::Error::other(format!("run the command by hand to see why ({status})"))),
@@ -203,6 +221,27 @@ mod tests {
 
         assert!(matches!(keys.load_as(&name, id(b'1')).await, Err(KeyError::Wrong { .. })));
         assert!(keys.create(&name).is_err(), "no key is replaced");
+    }
+
+    #[tokio::test]
+    async fn a_command_may_leave_an_agent_running() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (keys, name) = (KeyDir::new(dir.path().into()), "a".parse().expect("a name"));
+        // It ends when the directory is deleted.
+        let agent = "while [ -e \"$0\" ]; do sleep 0.01; done &";
+        command(dir.path(), &format!("{agent}\necho {}", "1".repeat(64)));
+
+        keys.load(&name).await.expect("does not wait for the agent");
+    }
+
+    #[tokio::test]
+    async fn a_key_in_base64_is_refused_with_a_remedy() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (keys, name) = (KeyDir::new(dir.path().into()), "a".parse().expect("a name"));
+        write(keys.file(&name), format!("{}=\n", "Q".repeat(43))).expect("writes");
+
+        let text = keys.load(&name).await.expect_err("has no digits").to_string();
+        assert!(text.contains("openssl rand -hex 32"), "{text}");
     }
 
     #[tokio::test]
