@@ -100,7 +100,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 
 .PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools doc-tests tests-default tests-system guest-images \
-	nightly nightly-tools optimised-programs prometheus seaweedfs actionlint \
+	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
 
 demo: toolchain
@@ -124,7 +124,7 @@ test-system: root toolchain
 lint: toolchain
 	@.ci/steps $@ $(LINTS)
 
-test-tools: tools prometheus nextest
+test-tools: tools prometheus nginx nextest
 
 # Tests start the binaries of other packages, which nextest would not build.
 test-programs: toolchain
@@ -165,7 +165,7 @@ optimised-programs: BINARIES += spline-csi
 optimised-programs: build
 
 nightly-tools: TOOLS += $(NODE_TOOLS) tshark:tshark
-nightly-tools: guest-images prometheus kubernetes-tools seaweedfs schemathesis
+nightly-tools: guest-images prometheus nginx kubernetes-tools seaweedfs schemathesis
 	qemu/guest-image libvirt
 	SPLINE_GUEST_SUITE=trixie qemu/guest-image tools
 
@@ -404,6 +404,14 @@ prometheus: tools
 		apt-get download prometheus && dpkg-deb --extract prometheus_*.deb . && rm prometheus_*.deb && \
 		ln -sf ../prometheus/usr/bin/prometheus ../prometheus/usr/bin/promtool "$(TOOLS_DIR)/bin"; } || \
 		{ echo "tests need prometheus and promtool: add them to PATH, or run sudo apt-get update, so that make can fetch them"; exit 1; }
+
+# Unpacked for the same reason.
+nginx: tools
+	@command -v nginx >/dev/null || { \
+		dir="$(TOOLS_DIR)/nginx"; rm -rf "$$dir"; mkdir -p "$$dir" "$(TOOLS_DIR)/bin" && cd "$$dir" && \
+		apt-get download nginx && dpkg-deb --extract nginx_*.deb . && rm nginx_*.deb && \
+		ln -sf ../nginx/usr/sbin/nginx "$(TOOLS_DIR)/bin"; } || \
+		{ echo "tests need nginx: add it to PATH, or run sudo apt-get update, so that make can fetch it"; exit 1; }
 
 # Installs the packages $(3) of conda-forge into the folder $(1) of the tools, unless the programs $(2) are on PATH.
 from_conda = @for name in $(2); do command -v $$name >/dev/null || missing=$$name; done; [ -n "$$missing" ] || exit 0; \
