@@ -8,7 +8,7 @@ use serde::Deserialize;
 use spline_types::ByteSize;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// mkfs discards the whole device, which takes minutes on some.
@@ -62,6 +62,11 @@ impl BlockDevice {
     pub(crate) fn uuid(&self) -> Option<&str> {
         let [only] = &self.signatures[..] else { return None };
         only.uuid.as_deref()
+    }
+
+    /// Whether it is the device `major:minor` under another name, as with two cables to one disk.
+    pub(crate) fn is_second_path_to(&self, number: &str) -> bool {
+        sysfs_of(number).is_ok_and(|other| is_same_medium(&self.sysfs, &other))
     }
 
     /// Whether it has just a file system of the kind that [`Self::format`] makes.
@@ -153,10 +158,59 @@ pub(crate) async fn has_uuid(uuid: &str) -> anyhow::Result<bool> {
     Ok(program::attempt(&["blkid", "--uuid", uuid], LOOK_LIMIT).await?.status.success())
 }
 
+/// Whether two directories of sysfs describe one disk, or the same partition of one disk.
+fn is_same_medium(one: &Path, other: &Path) -> bool {
+    let partition = |sysfs: &Path| fs::read(sysfs.join("partition")).ok();
+    let wwid = |sysfs: &Path| {
+        let disk = if partition(sysfs).is_some() { sysfs.parent()? } else { sysfs };
+        // As SCSI has it, and as NVMe does.
+        let wwid = ["device/wwid", "wwid"].iter().find_map(|name| fs::read(disk.join(name)).ok());
+        wwid.filter(|wwid| !wwid.trim_ascii().is_empty())
+    };
+
+    wwid(one).is_some() && wwid(one) == wwid(other) && partition(one) == partition(other)
+}
+
 fn number_of(node: &fs::Metadata) -> String {
     format!("{}:{}", rustix::fs::major(node.rdev()), rustix::fs::minor(node.rdev()))
 }
 
 fn sysfs_of(number: &str) -> std::io::Result<PathBuf> {
     fs::canonicalize(format!("/sys/dev/block/{number}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_paths_to_one_disk_have_one_wwid() {
+        let sysfs = tempfile::tempdir().expect("a directory");
+        for (file, text) in [
+            ("sda/device/wwid", "naa.1"),
+            ("sda/sda1/partition", "1"),
+            ("sdb/device/wwid", "naa.1"),
+            ("sdb/sdb1/partition", "1"),
+            ("sdb/sdb2/partition", "2"),
+            ("sdc/device/wwid", "naa.2"),
+            ("nvme0n1/wwid", "eui.1"),
+            ("nvme1n1/wwid", "eui.1"),
+        ] {
+            let path = sysfs.path().join(file);
+            fs::create_dir_all(path.parent().expect("has one")).expect("creates");
+            fs::write(path, text).expect("writes");
+        }
+
+        for (one, other, is_same) in [
+            ("sda", "sdb", true),
+            ("sda/sda1", "sdb/sdb1", true),
+            ("nvme0n1", "nvme1n1", true),
+            ("sda/sda1", "sdb/sdb2", false),
+            ("sda", "sdc", false),
+            ("loop0", "loop1", false),
+        ] {
+            let found = is_same_medium(&sysfs.path().join(one), &sysfs.path().join(other));
+            assert_eq!(found, is_same, "{one} {other}");
+        }
+    }
 }

@@ -127,7 +127,7 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
     };
 
     let all = disks::all()?;
-    let mut medium = inspect(&args, &all).await?;
+    let mut medium = inspect(&args, &all, output).await?;
     // A new chunkserver can not start without the metadata servers.
     let client = mds_connection::connect_as(global, output).await?;
     let status = client.status().await?;
@@ -190,12 +190,26 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
     }
 
     let data = if has_data { ", with its data" } else { "" };
-    let text =
+    let mut text =
         format!("{} is in use as {}{data}: {}", args.path.display(), disk.name, list(&units));
+    if !steps.is_dry_run() {
+        text.extend(class_and_pool(disk, &client).await);
+    }
     steps.finish(json!({ "disk": disk.name, "units": units }), &text)
 }
 
-async fn inspect(args: &AddFlags, all: &[LocalDisk]) -> anyhow::Result<Medium> {
+/// A line that shows where a disk has landed, because the kernel's class may not be the expected
+/// one. `None` if the cluster does not say.
+async fn class_and_pool(disk: &LocalDisk, client: &MdsClient) -> Option<String> {
+    let written = disks::all().ok()?.into_iter().find(|it| it.name == disk.name)?;
+    let address = written.chunkservers.values().next()?.listen().ok()?.to_string();
+
+    let status = client.status().await.ok()?;
+    let server = status.chunkservers.iter().find(|it| it.address == address && it.state == "up")?;
+    Some(format!("\nit has the class {}, and is in the pool {}", server.class, server.pool))
+}
+
+async fn inspect(args: &AddFlags, all: &[LocalDisk], output: Output) -> anyhow::Result<Medium> {
     let given = args.path.display();
     let path = fs::canonicalize(&args.path)
         .with_context(|| format!("name a device that lsblk lists, or a directory: path={given}"))?;
@@ -205,7 +219,7 @@ async fn inspect(args: &AddFlags, all: &[LocalDisk]) -> anyhow::Result<Medium> {
 
     let kind = fs::metadata(&path)?.file_type();
     if kind.is_block_device() {
-        inspect_device(BlockDevice::probe(text).await?, all).await
+        inspect_device(BlockDevice::probe(text).await?, all, output).await
     } else if kind.is_dir() {
         inspect_directory(text, args, all).await
     } else {
@@ -213,7 +227,11 @@ async fn inspect(args: &AddFlags, all: &[LocalDisk]) -> anyhow::Result<Medium> {
     }
 }
 
-async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Result<Medium> {
+async fn inspect_device(
+    device: BlockDevice,
+    all: &[LocalDisk],
+    output: Output,
+) -> anyhow::Result<Medium> {
     let mut begun = None;
     for disk in all {
         let Some(MountUnit { source: source @ Source::Device { uuid, path }, .. }) = &disk.mount
@@ -232,6 +250,20 @@ async fn inspect_device(device: BlockDevice, all: &[LocalDisk]) -> anyhow::Resul
                 let source = source.clone();
                 return Ok(Medium { source, size: device.size, blank: None, former_use });
             }
+
+            // The kernel protects only the path that is mounted.
+            let mounted = FileSystem::of(&disk.mount_point()).await?;
+            ensure!(
+                !device.is_second_path_to(&mounted.number),
+                "the device is a second path to {}, which is in use; name another disk: device={}",
+                disk.name,
+                device.path
+            );
+            output.warn(&format!(
+                "{} has the UUID of {}, which is in use; erase it only if it is a copy, and not \
+                 another path to that disk",
+                device.path, disk.name
+            ));
         } else if *path == device.path
             && disk.chunkservers.is_empty()
             && !block_device::has_uuid(uuid).await?
