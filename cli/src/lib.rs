@@ -144,7 +144,8 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
             commands::cluster::ClusterCommand::Status { wait, copysets },
             &mds()?,
             output,
-        )),
+        ))
+        .map_err(|it| mds_addresses::advise_setup(it, &cli.global.mds, &cli.global.trust_dir)),
         args::Command::Mds(command) => block_on(commands::mds::run(command, &mds()?, output)),
         args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
         args::Command::Top(args) => block_on(commands::top::run(args, &mds()?, output)),

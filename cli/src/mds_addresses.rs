@@ -9,7 +9,7 @@ use crate::flags::{GATEWAY_ADMIN, Global, MDS, RUNTIME_DIR};
 use spline_process::environment::variable;
 use spline_trust::{HostDir, Settings, Trust};
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Longest wait for the addresses of a name. A resolver that works needs far less.
@@ -31,6 +31,16 @@ pub(crate) fn prepare(global: &Global) -> anyhow::Result<Vec<String>> {
         has_key,
     };
     Ok(routes.in_order(&global.mds))
+}
+
+/// Adds the first steps to an error, if no server answers on a host that knows of none.
+pub(crate) fn advise_setup(error: anyhow::Error, given: &[String], trust: &Path) -> anyhow::Error {
+    let is_silent = matches!(error.downcast_ref(), Some(spline_admin::Error::NoServer(_)));
+    if is_silent && given == MDS && HostDir::new(trust).servers().is_empty() {
+        error.context("this host has joined no cluster; if it is new, run spline init or join")
+    } else {
+        error
+    }
 }
 
 /// The socket of this host's gateway, which passes calls on.
@@ -82,6 +92,20 @@ fn resolve(name: &str) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_host_without_servers_is_told_of_init() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let is_told = |given: &[String]| {
+            let error = anyhow::Error::new(spline_admin::Error::NoServer("no answer".into()));
+            advise_setup(error, given, dir.path()).to_string().contains("spline init")
+        };
+        let (usual, named) = (MDS.map(str::to_owned), ["192.0.2.1:6700".to_owned()]);
+        assert!(is_told(&usual) && !is_told(&named));
+
+        HostDir::new(dir.path()).set_servers(&named).expect("writes");
+        assert!(!is_told(&usual));
+    }
 
     #[test]
     fn the_gateway_comes_first_for_users_without_the_key_and_only_for_its_own_cluster() {

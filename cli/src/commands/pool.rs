@@ -8,6 +8,12 @@ use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
 use spline_types::{DiskClass, PoolName};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Longest wait for the copysets of a new pool: enough for a few elections.
+const ELECTIONS_LIMIT: Duration = Duration::from_secs(10);
+/// Time between two calls while waiting for that.
+const ELECTIONS_LOOK: Duration = Duration::from_millis(200);
 
 /// Commands on pools.
 #[derive(clap::Subcommand, Debug)]
@@ -95,6 +101,7 @@ pub(crate) async fn run(
         PoolCommand::Create { name, class, replicas } => {
             let pool = client.create_pool(&name, &class, replicas).await?;
             warn_of_two(Some(pool.replicas), output);
+            until_available(&client, &pool).await;
             pool
         }
         PoolCommand::Set { name, replicas: Some(replicas), yes, .. } => {
@@ -113,6 +120,17 @@ pub(crate) async fn run(
         PoolCommand::Rename { name, new_name } => client.rename_pool(&name, &new_name).await?,
     };
     output.print(&pool, |pool| list(std::slice::from_ref(pool)))
+}
+
+/// Waits until a new pool's copysets have leaders. Until then the status calls them unavailable.
+async fn until_available(client: &MdsClient, pool: &Pool) {
+    let deadline = Instant::now() + ELECTIONS_LIMIT;
+    while Instant::now() < deadline
+        && let Ok(status) = client.status().await
+        && status.copysets.iter().any(|it| it.pool == pool.name && it.state == "unavailable")
+    {
+        tokio::time::sleep(ELECTIONS_LOOK).await;
+    }
 }
 
 async fn set_replicas(

@@ -21,7 +21,7 @@ pub(crate) const API: &str = "spline-api.service";
 /// Role and unit of the cluster's clients, and how each reads its settings again.
 const CLIENTS: [(Role, &str, &str); 2] =
     [(Role::Gateway, GATEWAY, "reload"), (Role::Worker, WORKER, "restart")];
-/// Has a file for each client that must do so, which outlasts an interrupted command.
+/// Has a file for each service that must do so, which outlasts an interrupted command.
 const MARK_DIR: &str = "/run/spline-setup";
 
 /// The config of a program, such as `mds`.
@@ -109,12 +109,24 @@ impl MdsConfig {
         format!("{}\n\n{}", self.text.trim_end(), self.added)
     }
 
-    /// Writes the file, and starts the server.
+    /// Writes the file, and starts the server. One that runs with the old file is restarted.
     pub(crate) async fn start(&self, steps: &mut Steps) -> anyhow::Result<()> {
+        let is_active = program::is_active(MDS).await?;
         if !self.added.is_empty() {
             let text = self.new_text();
             Self::parse(text.clone())?.found.check().map_err(anyhow::Error::msg)?;
+            if is_active {
+                steps.write(&mark_of(MDS), "").await?;
+            }
             steps.write(&config_of("mds"), &text).await?;
+        }
+
+        // A dry run has made no mark.
+        if is_active && (!self.added.is_empty() || mark_of(MDS).exists()) {
+            steps.systemctl("restart", &["restart"], MDS).await?;
+        }
+        if mark_of(MDS).exists() {
+            steps.delete(&mark_of(MDS), true).await?;
         }
         steps.enable_and_start(MDS).await
     }
