@@ -105,6 +105,8 @@ async fn answer(stream: Box<dyn Io>, ends: Ends, router: Router, stop: Cancellat
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT).max_buf_size(HEAD_BYTES_MAX);
+    // The limit of the buffer alone lets a longer head pass if it comes in one read.
+    http.max_header_size(HEAD_BYTES_MAX);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
 
     // Its errors are the client's: it has gone away, or does not speak HTTP.

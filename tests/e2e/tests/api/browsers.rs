@@ -59,7 +59,7 @@ fn limits(api: &Api, admin: &str) -> anyhow::Result<()> {
     let bearer = format!("Authorization: Bearer {admin}");
     assert_eq!(api.send(&[&bearer, "Content-Length: 70000"], "PUT /volumes/b")?.status, 413);
     // The server may close before it has read all, and then the answer is lost.
-    let long = api.send(&[&bearer, &format!("X: {}", "x".repeat(70_000))], "GET /status");
+    let long = api.send(&[&bearer, &format!("X: {}", "x".repeat(33_000))], "GET /status");
     ensure!(long.is_err() || long?.status == 431);
 
     let guess = format!("splt1-{}", "0".repeat(64));
