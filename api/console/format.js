@@ -8,9 +8,11 @@ export const count = (number) => Math.round(number).toLocaleString("en");
 
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 
+// As the command does: rounded down to a tenth of the unit.
 export function bytes(number) {
   const power = Math.min(UNITS.length - 1, Math.max(0, Math.floor(Math.log2(number) / 10)));
-  return `${short(number / 1024 ** power)} ${UNITS[power]}`;
+  const size = power ? Math.floor((10 * number) / 1024 ** power) / 10 : Math.floor(number);
+  return `${size} ${UNITS[power]}`;
 }
 
 export const rate = (number) => `${bytes(number)}/s`;
@@ -29,11 +31,15 @@ export const left = ({ bytes_left, seconds_left }) =>
 // The Swedish format is that of ISO 8601.
 export const time = (ms) => new Date(ms).toLocaleString("sv");
 
-// Reads a size as the command does: K, M, G and T are powers of 1024.
-export function parseSize(text) {
-  const [, number, unit] = /^(\d+(?:\.\d+)?) ?(?:([KMGT])(?:iB)?)?$/i.exec(text) ?? [];
-  if (!number) throw new Error(`“${text}” is not a size; write it like 20G or 512M`);
-  return Math.round(number * 1024 ** (unit ? "KMGT".indexOf(unit.toUpperCase()) + 1 : 0));
+// Reads a size as the command does: units are powers of 1024 however they are written, and a
+// fraction is rounded up to the next smaller unit. With a sign it is added to `now`, if that is given.
+export function parseSize(text, now) {
+  const [, sign, number, unit] = /^(\+)?(\d+(?:\.\d+)?) *(?:([KMGTP])i?B?|B|bytes?)?$/i.exec(text.trim()) ?? [];
+  const isSize = number && (unit || Number.isInteger(Number(number))) && (!sign || now !== undefined);
+  if (!isSize) throw new Error(`“${text}” is not a size; write it like 20G or 512M`);
+
+  const size = unit ? Math.ceil(number * 1024) * 1024 ** "KMGTP".indexOf(unit.toUpperCase()) : Number(number);
+  return sign ? now + size : size;
 }
 
 // The shortest text that parseSize reads as exactly this.

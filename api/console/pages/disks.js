@@ -1,6 +1,6 @@
 // A map of the disks by zone and host; the hosts and the metadata servers.
 
-import { change, path, usePoll } from "../api.js";
+import { change, get, path, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, command, count, duration, left, parseCount } from "../format.js";
 import { Badge, Card, Code, Empty, Meter, Page, Table, html, none } from "../widgets.js";
@@ -10,6 +10,9 @@ const NEARLY_FULL = 0.85;
 
 // A host that runs reports several times within this time.
 const SILENT_MS = 60000;
+
+// So many metadata servers survive the loss of one.
+const METADATA_HOSTS = 3;
 
 // A disk that was given up matters as long as copysets count on it.
 export const isShown = (disk) => disk.state !== "gone" || disk.copysets > 0;
@@ -38,13 +41,24 @@ const keep = (what, name) => ({
   run: () => mark(what, "keep"),
 });
 
+// As `host add --start`: a new host gets a metadata server and a worker until three hosts have one.
+async function rolesFor(name) {
+  const { hosts } = (await get("/hosts")).answer;
+  const isNamed = (host) => host.name === name.toLowerCase();
+  if (hosts.some((host) => isNamed(host) && host.state === "joined")) return [];
+
+  const counts = (host) => host.state === "joined" || (host.token_expires_unix_ms > Date.now() && !isNamed(host));
+  const servers = hosts.filter((host) => host.roles.includes("mds") && counts(host));
+  return servers.length < METADATA_HOSTS ? ["gateway", "chunkserver", "mds", "worker"] : [];
+}
+
 const invite = () => ({
   title: "Add a host",
-  text: "It may run a gateway and chunkservers.",
+  text: "It may run a gateway and chunkservers. Until three hosts have a metadata server, it also gets one, and a worker.",
   fields: [{ name: "name", label: "Name" }],
-  command: ({ name }) => command("host add", name || "NAME"),
+  command: ({ name }) => command("host add", name || "NAME", "--start"),
   async run({ name }) {
-    const { servers, token } = await change("POST", path`/hosts/${name}/invite`, {});
+    const { servers, token } = await change("POST", path`/hosts/${name}/invite`, { roles: await rolesFor(name) });
     const line = `sudo ${command("join", servers.join(","), token, "--start")}`;
     return { show: html`<p>Run this on ${name}, within an hour. It works once.</p><${Code} text=${line} />` };
   },

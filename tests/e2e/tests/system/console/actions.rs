@@ -49,7 +49,7 @@ fn create(console: &Console) -> anyhow::Result<()> {
 }
 
 fn change(console: &Console) -> anyhow::Result<()> {
-    console.act(HEADER, "Grow", &["size=128M"], "volume resize vm/web 128M")?;
+    console.act(HEADER, "Grow", &["size=128MB"], "volume resize vm/web 128MB")?;
     console.act("", "Set limits", &["iops=500"], "volume set vm/web iops=500 bandwidth=none")?;
     console.act("", "Set labels", &["labels=tier=db"], "volume label vm/web tier=db env-")?;
     console.reads("500 IOPS")?;
