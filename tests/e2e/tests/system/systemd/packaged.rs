@@ -100,6 +100,9 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
         "the configuration stays"
     );
 
+    let said = machine.run("dpkg", &["--install", "/root/new.deb"])?;
+    ensure!(said.contains("systemctl start spline.target"), "says that nothing runs: {said}");
+
     let said = machine.run("dpkg", &["--purge", PACKAGE])?;
     ensure!(said.contains("/var/lib/spline/images"), "names the data that it leaves: {said}");
     machine.run("test", &["-s", "/var/lib/spline/images/first"])?;
