@@ -6,6 +6,7 @@ pub(crate) mod client_count;
 pub(crate) mod guest_export;
 pub(crate) mod nbd_client;
 pub(crate) mod nebd;
+mod old_names;
 pub(crate) mod qemu_version;
 pub(crate) mod systemctl;
 mod systemd_unit;
@@ -287,6 +288,7 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
             found.pid
         );
     }
+    old_names::ensure_current(volume)?;
     Ok(found)
 }
 

@@ -174,6 +174,29 @@ pub(crate) fn warn_unless_raw(volume: &str, output: Output) {
     }
 }
 
+/// Refuses a move from a file that is no raw disk, or to one whose name promises something else.
+/// A move copies bytes, and converts nothing.
+pub(crate) fn ensure_raw_move(source: &VolumeName, destination: &VolumeName) -> anyhow::Result<()> {
+    let named = |path| container_formats::Container::of_name(path).map(|(named, _)| named);
+    if let Some(path) = source.as_str().strip_prefix("file:")
+        && let Some(found) = source::container_at(path.as_ref()).unwrap_or_else(|_| named(path))
+    {
+        anyhow::bail!(
+            "the source looks like {}, and a move would copy it as it is; `spline volume load \
+             {path} NAME` says how to get the disk out, and --format raw moves it all the same",
+            found.what
+        );
+    }
+    if let Some(promised) = destination.as_str().strip_prefix("file:").and_then(named) {
+        anyhow::bail!(
+            "the name of the destination promises {}, but a move writes a raw disk; choose another \
+             name, or add --format raw: destination={destination}",
+            promised.what
+        );
+    }
+    Ok(())
+}
+
 /// The ways to a cluster's metadata and to its data.
 struct Cluster {
     mds: MdsClient,

@@ -256,6 +256,21 @@ pub trait Engine: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(OpenError::NotFound(why))))
     }
 
+    /// Gives the volume's name and identity to its new copy, whose engine has these traits. Nothing
+    /// may be executed afterwards, also if this fails.
+    ///
+    /// # Errors
+    /// Then only the next open can tell which copy has the name.
+    fn switch_to(&self, _copy: EngineTraits) -> BoxFuture<'_, Result<(), OpenError>> {
+        let why = "only a volume of the cluster keeps its name in a move".to_owned();
+        Box::pin(std::future::ready(Err(OpenError::Internal(why))))
+    }
+
+    /// Whether only portals may begin to write the volume, as of [`Engine::verify_ownership`].
+    fn has_nvme_export(&self) -> bool {
+        false
+    }
+
     /// Whether another gateway has moved the volume. Asked after each read of an engine that does
     /// not hold its volume, unless it learns that in another way.
     fn has_moved(&self) -> BoxFuture<'_, bool> {
@@ -348,6 +363,8 @@ pub enum Content {
     Valid,
     /// It is the destination of this move, which has switched.
     MovedBy(MoveId),
+    /// It is the destination of a move, and has served the caller. So that move has switched.
+    Served,
     /// Also what a move has only begun to fill.
     Incomplete,
     /// Also what a move has left behind.

@@ -12,6 +12,7 @@ use crate::link::event_loops::EventLoops;
 use crate::link::listener::Listener;
 use crate::metrics::{self, Metrics};
 use crate::mover::Mover;
+use crate::service::heartbeat::Heartbeat;
 use crate::service::watchdog;
 use crate::service::{
     Admin, Service, activity_reporter, serve_people, take_from_parent, wait_report,
@@ -164,7 +165,21 @@ impl Parts {
         }
         let link_path = listener.path().to_owned();
         let mut at_socket = guard.clone();
+        let mover = Arc::new(Mover::new(Arc::clone(&shared)));
         if let Some(client) = registry.engines().cluster_client() {
+            let heartbeat = Heartbeat {
+                gateway: id.clone(),
+                link_socket: config.link_socket.display().to_string(),
+                key_dir: spline_keys::KeyDir::new(config.key_dir.clone()),
+                client: client.clone(),
+                registry: Arc::clone(&registry),
+                mover: Arc::clone(&mover),
+            };
+            // Only the process that has the sessions reports.
+            let heartbeat = committed.clone().run_until_cancelled_owned(heartbeat.run());
+            let stopped = leaving.clone().run_until_cancelled_owned(heartbeat);
+            servers.spawn(gone.clone().run_until_cancelled_owned(stopped));
+
             let mds = client.metadata_leader();
             servers.spawn(gone.clone().run_until_cancelled_owned(wait_report::report(
                 id.clone(),
@@ -187,7 +202,6 @@ impl Parts {
             );
             servers.spawn(gone.clone().run_until_cancelled_owned(reports));
         }
-        let mover = Mover::new(Arc::clone(&shared));
         servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
 
         let admin_address = admin.as_ref().map(Admin::address);

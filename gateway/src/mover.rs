@@ -12,7 +12,7 @@ mod steps;
 use crate::engine::{Content, Engine, OpenError};
 use crate::link::Links;
 use participant::Participant;
-pub(crate) use report::{Report, State};
+pub(crate) use report::{Order, Report, State, Stop};
 use spline_types::{MoveRecord, VolumeName};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -74,12 +74,8 @@ impl Mover {
     }
 
     /// Begins a move. If it is under way already, only sets its rate, in bytes per second.
-    pub(crate) fn start(
-        &self,
-        source: &VolumeName,
-        destination: &VolumeName,
-        rate: Option<u64>,
-    ) -> Result<Report, OpenError> {
+    pub(crate) fn start(&self, asked: Report, rate: Option<u64>) -> Result<Report, OpenError> {
+        let Report { source, destination, .. } = &asked;
         let mut moves = self.moves();
         let running = || moves.iter().filter(|it| it.is_running());
         if let Some(other) = running().find(|it| it.concerns(source) || it.concerns(destination)) {
@@ -99,20 +95,46 @@ impl Mover {
             )));
         }
 
-        moves.retain(|it| it.report.borrow().source != *source);
+        let last = moves.extract_if(.., |it| it.report.borrow().source == *source).last();
+        let last_stop = match last.map(|it| it.report.borrow().state.clone()) {
+            Some(State::Stopped(Stop::Interrupted(why))) => why,
+            _ => String::new(),
+        };
         if moves.len() >= LISTED_MAX
             && let Some(oldest) = moves.iter().position(|it| !it.is_running())
         {
             moves.remove(oldest);
         }
 
-        let report = Report::new(source.clone(), destination.clone(), rate.unwrap_or(0));
+        let report = Report { rate: rate.unwrap_or(0), last_stop, ..asked };
         let cancelled = CancellationToken::new();
         let new = Move { report: watch::Sender::new(report.clone()), cancelled };
         moves.push(new.clone());
         // On a thread of the links, whose connections to chunkservers it then shares.
         self.links.loops.spawn(&Default::default(), run(Arc::clone(&self.links), new));
         Ok(report)
+    }
+
+    /// Makes the moves that the metadata server orders, and stops its others. One that was
+    /// interrupted begins again. Returns those that can not begin, with the reason.
+    pub(crate) fn follow(&self, orders: Vec<Report>) -> Vec<Report> {
+        let mut ended = Vec::new();
+        for known in self.moves().iter() {
+            let Report { order: Some(order), state, .. } = &*known.report.borrow() else {
+                continue;
+            };
+            if orders.iter().all(|it| it.order != Some(*order)) {
+                known.cancelled.cancel();
+            } else if matches!(state, State::Done { .. } | State::Stopped(Stop::Failed(_))) {
+                ended.push(Some(*order));
+            }
+        }
+
+        let refused = orders.into_iter().filter(|it| !ended.contains(&it.order)).filter_map(|it| {
+            let error = self.start(it.clone(), Some(it.rate)).err()?;
+            Some(Report { state: State::Stopped(Stop::Interrupted(error.to_string())), ..it })
+        });
+        refused.collect()
     }
 
     /// Ends the last move from or to a volume, unless its switch has begun. Returns how it ended.
@@ -125,13 +147,19 @@ impl Mover {
             ))
         })?;
 
+        if report.borrow().order.is_some() {
+            return Err(OpenError::Held(format!(
+                "the metadata server has ordered this move; if it is not over, cancel it with a \
+                 spline of this build that reaches the cluster: volume={name}"
+            )));
+        }
         cancelled.cancel();
         // The sender is here.
         let _ = report.subscribe().wait_for(|report| report.state.has_ended()).await;
         Ok(report.borrow().clone())
     }
 
-    /// Removes the redirect of a volume that has moved. Returns where it led.
+    /// Makes either end of a move a volume of its own. Returns where it led, if it had moved.
     pub(crate) async fn forget(&self, name: &VolumeName) -> Result<Option<VolumeName>, OpenError> {
         let registry = &self.links.registry;
         if registry.served_as(name) != *name {
@@ -141,14 +169,22 @@ impl Mover {
             )));
         }
 
+        if self.moves().iter().any(|it| it.is_running() && it.concerns(name)) {
+            return Err(OpenError::Held(format!(
+                "the volume's move is under way, cancel that first: volume={name}"
+            )));
+        }
+
         let source = Participant::join(registry, name, Content::Stale).await?.without_orders();
         let held = source.hold().await?;
-        let Some(redirect) = source.session.engine.move_record().redirect else { return Ok(None) };
-        // Its origin goes too, so that no earlier name leads to the stale content.
-        source.session.engine.record_move(MoveRecord::default()).await?;
+        let record = source.session.engine.move_record();
+        if record.ensure_valid(name).is_err() {
+            // Its origin goes too, so that no earlier name leads to content that may be stale.
+            source.session.engine.record_move(MoveRecord::default()).await?;
+        }
         drop(held);
         source.leave().await;
-        Ok(Some(redirect.to))
+        Ok(record.redirect.map(|it| it.to))
     }
 }
 

@@ -6,13 +6,15 @@
 //! caller may do what. The socket also passes calls on to the metadata servers.
 
 pub(crate) mod activity_reporter;
+pub(crate) mod heartbeat;
+mod key_checks;
 pub(crate) mod wait_report;
 pub(crate) mod watchdog;
 
 use crate::engine::{Engine, OpenError};
 use crate::mover::{Mover, Report, State};
+use crate::session::Session;
 use crate::session::registry::Registry;
-use crate::session::{MemberKind, Session};
 use crate::upgrade::{HandoverSender, UpgradeError, Upgraded};
 use anyhow::Context;
 use spline_rpc::caller::{Origin, unix};
@@ -22,7 +24,6 @@ use spline_rpc::guard::{Guard, Guarded};
 use spline_rpc::server::{self, Connection};
 use spline_trust::Acceptor;
 use spline_types::VolumeName;
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
@@ -148,10 +149,10 @@ impl Service {
     pub(crate) fn new(
         id: String,
         registry: Arc<Registry>,
-        mover: Mover,
+        mover: Arc<Mover>,
         handover: Option<Arc<HandoverSender>>,
     ) -> Self {
-        Self { id, registry, mover: Arc::new(mover), since: SystemTime::now(), handover }
+        Self { id, registry, mover, since: SystemTime::now(), handover }
     }
 
     pub(crate) fn guarded(self: &Arc<Self>, guard: &Guard) -> Server {
@@ -244,7 +245,7 @@ impl GatewayService for Service {
         let (by, asked) = (Origin::of(&request), request.into_inner());
         let (source, destination) = (name(&asked.source)?, name(&asked.destination)?);
         info!(%by, %source, %destination, "asked to move a volume");
-        let report = self.mover.start(&source, &destination, asked.bytes_per_second);
+        let report = self.mover.start(Report::new(source, destination, 0), asked.bytes_per_second);
         Ok(Response::new(shown_move(report.map_err(status_of)?)))
     }
 
@@ -360,19 +361,14 @@ fn shown(session: &Session) -> pb::VolumeSession {
         (false, true) => "reopening",
         (false, false) => "serving",
     };
-    let members = session.member_kinds();
-    let aliases = BTreeSet::from_iter(members.iter().filter_map(|kind| match kind {
-        MemberKind::Alias(name) => Some(name.to_string()),
-        MemberKind::Link | MemberKind::Mover => None,
-    }));
 
     pb::VolumeSession {
-        aliases: aliases.into_iter().collect(),
+        aliases: session.aliases().iter().map(ToString::to_string).collect(),
         volume: session.name.to_string(),
         engine: session.engine.name().to_owned(),
         epoch: session.engine.traits().epoch.get(),
         size_bytes: session.engine.geometry().size,
-        links: members.iter().filter(|kind| **kind != MemberKind::Mover).count() as u32,
+        links: session.exports() as u32,
         inflight_requests: inflight_requests + u64::from(lent_requests),
         inflight_bytes: inflight_bytes + lent_bytes,
         state: state.to_owned(),

@@ -27,7 +27,7 @@ pub(crate) use loans::Loans;
 use rustix::event::{PollFd, PollFlags, poll};
 use spline_link::InstanceId;
 use spline_types::{BlockOp, BlockRequest, Fault, Invalid, VolumeName};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::SystemTime;
@@ -248,6 +248,20 @@ impl Session {
     /// The number of links.
     pub(crate) fn links(&self) -> usize {
         *self.links.borrow()
+    }
+
+    /// The number of links, without the gateway's own mover.
+    pub(crate) fn exports(&self) -> usize {
+        self.members().now.values().filter(|member| member.kind != MemberKind::Mover).count()
+    }
+
+    /// The names from before a move by which links know the volume.
+    pub(crate) fn aliases(&self) -> BTreeSet<VolumeName> {
+        let aliases = self.member_kinds().into_iter().filter_map(|kind| match kind {
+            MemberKind::Alias(name) => Some(name),
+            MemberKind::Link | MemberKind::Mover => None,
+        });
+        aliases.collect()
     }
 
     /// What each member is.

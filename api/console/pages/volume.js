@@ -9,19 +9,24 @@ import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeHealth, VolumeLink,
 import { BackupList } from "./backups.js";
 import { NvmeCard } from "./nvme.js";
 import * as actions from "./volume_actions.js";
-import { Holder } from "./volumes.js";
+import { Holder, MoveMarks } from "./volumes.js";
 
 // Most snapshots whose clones are looked up, and most clones of each.
 const [BRANCHES, CLONES] = [10, 50];
 // Snapshots that are shown until all are asked for.
 const NEWEST = 8;
 
+function moveText({ moving, size_bytes }) {
+  const detail = moving.state === "copying" ? `${bytes(moving.done_bytes)} of ${bytes(size_bytes)}` : moving.reason;
+  return `to pool ${moving.pool}${moving.encrypted ? ", encrypted" : ""}: ${[moving.state, detail].filter(Boolean).join(", ")}`;
+}
+
 function Details({ volume }) {
   const { iops, bandwidth_bytes } = volume.limits;
   const limits = [iops && `${count(iops)} IOPS`, bandwidth_bytes && rate(bandwidth_bytes)].filter(Boolean);
   const [parent, snapshot] = volume.parent.split("@");
   const rows = [
-    ["Health", html`<${VolumeHealth} volume=${volume} />`],
+    ["Health", html`<${VolumeHealth} volume=${volume} /><${MoveMarks} volume=${volume} />`],
     ["Size", `${bytes(volume.size_bytes)}, ${bytes(volume.bytes_stored)} stored`],
     ["Pool", volume.pool],
     ["Open on", html`<${Holder} session=${volume.session} />`],
@@ -31,6 +36,7 @@ function Details({ volume }) {
     ["Labels", html`<${Labels} labels=${volume.labels} />`],
     parent && ["Clone of", /[ (]/.test(parent) ? parent : html`<${VolumeLink} name=${parent} />${snapshot && `@${snapshot}`}`],
     volume.rollback && ["Rollback", `to ${volume.rollback.snapshot}, ${volume.rollback.copysets_left} copysets left`],
+    volume.moving && ["Move", moveText(volume)],
     ["Created", time(volume.created_unix_ms)],
   ];
   return html`<${Facts} rows=${rows} />`;
@@ -123,6 +129,8 @@ export function Volume({ name }) {
     <${Action} label="Clone" of=${() => actions.clone(name, volume)} />
     <${Action} label="Back up" of=${() => actions.backUp(name)} />
     <${Action} label="Grow" of=${() => actions.grow(volume)} />
+    <${Action} label="Move" of=${() => actions.move(volume)} />
+    ${volume.moving && html`<${Action} label="Cancel move" of=${() => actions.cancelMove(volume)} />`}
     ${volume.parent && html`<${Action} label="Flatten" of=${() => actions.flatten(volume)} />`}
     <${Action} label="Delete" kind="danger" of=${() => actions.remove(volume)} />`;
   const settings = volume && html`

@@ -39,7 +39,29 @@ export const grow = (volume) => ({
   text: `It has ${bytes(volume.size_bytes)} now, and can never shrink. A running guest sees the new size.`,
   fields: [{ name: "size", label: "New size", value: sizeText(volume.size_bytes) }],
   command: ({ size }) => command("volume resize", volume.name, size.replaceAll(" ", "")),
-  run: ({ size }) => patch(volume, { size_bytes: parseSize(size) }),
+  run: ({ size }) => patch(volume, { size_bytes: parseSize(size, volume.size_bytes) }),
+});
+
+export const move = async (volume) => ({
+  title: `Move ${volume.name}`,
+  text: "It keeps its name, and its guest goes on. Snapshots stay with the old copy: they can be cloned, but not rolled back to.",
+  fields: [await poolField(volume.moving?.pool ?? volume.pool),
+    { name: "encrypt", label: "Encrypt it", checkbox: true, value: Boolean(volume.key || volume.moving?.encrypted) }],
+  command: ({ pool, encrypt }) => command("volume move", volume.name, flag("--pool", pool), encrypt ? ["--encrypt"] : []),
+  async run({ pool, encrypt }) {
+    if (volume.key && !encrypt) throw new Error("An encrypted volume stays so.");
+    if (!volume.moving && (pool || volume.pool) === volume.pool && encrypt === Boolean(volume.key)) {
+      throw new Error("Choose another pool, or encrypt it.");
+    }
+    await change("PUT", path`/volumes/${volume.name}/move`, { pool: pool || null, encrypt });
+  },
+});
+
+export const cancelMove = (volume) => ({
+  title: `Cancel the move of ${volume.name}`,
+  text: "The volume stays as it is, and the unfinished copy is deleted.",
+  command: () => command("volume move --cancel", volume.name),
+  run: () => change("DELETE", path`/volumes/${volume.name}/move`),
 });
 
 export const limit = (volume) => ({
@@ -80,6 +102,7 @@ export function remove(volume) {
   return {
     title: `Delete ${volume.name}`,
     text: `This deletes ${bytes(volume.bytes_stored)} of data${snapshots && ", and the volume's snapshots"}. ` +
+      (volume.moved_from ? `${volume.moved_from} has moved here, and has only stale data. ` : "") +
       "It can be brought back only while it is in the trash, and only if the cluster has one. " +
       "If a disk of its pool is nearly full, the trash may purge it at once.",
     confirm: volume.name,

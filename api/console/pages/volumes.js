@@ -13,6 +13,20 @@ export function Holder({ session }) {
   return html`<${Badge} tone="good">${session.gateway}<//>`;
 }
 
+// The part that a volume has in moves.
+export function MoveMarks({ volume }) {
+  const failed = volume.moving?.state === "failed";
+  const marks = [
+    volume.move_in_doubt && ["warn", "move in doubt"],
+    volume.moved_to && ["warn", `stale, moved to ${volume.moved_to}`],
+    volume.moving_from && ["warn", `unfinished copy of ${volume.moving_from}`],
+    volume.old_copy_of && ["info", `old copy of ${volume.old_copy_of}`],
+    volume.moved_from && ["info", `moved from ${volume.moved_from}`],
+    volume.moving_to && (failed ? ["warn", "move failed"] : ["info", volume.moving ? "moving" : `moving to ${volume.moving_to}`]),
+  ];
+  return marks.filter(Boolean).map(([tone, text]) => html` <${Badge} tone=${tone}>${text}<//>`);
+}
+
 export function Volumes() {
   const { prefix } = useContext(TokenContext);
   const [search, setSearch] = useState("");
@@ -26,7 +40,7 @@ export function Volumes() {
       ${title}${order === by && (by ? " ↓" : " ↑")}
     </button>`;
   const columns = [
-    [sorter("Name", ""), (row) => html`<${VolumeLink} name=${row.name} />${row.protected && html` <${Badge} tone="info">protected<//>`}`],
+    [sorter("Name", ""), (row) => html`<${VolumeLink} name=${row.name} />${row.protected && html` <${Badge} tone="info">protected<//>`}<${MoveMarks} volume=${row} />`],
     [sorter("Size", "size"), (row) => bytes(row.size_bytes), "number"],
     [sorter("Stored", "stored"), (row) => bytes(row.bytes_stored), "number"],
     ["Snapshots", (row) => (row.snapshots ? count(row.snapshots) : none), "number"],

@@ -161,6 +161,9 @@ struct BackupRestore {
     /// Copy nothing: the volume keeps reading from the store.
     #[serde(default)]
     lazy: bool,
+    /// Refuse a backup that is plain. A restore is encrypted if its backup is.
+    #[serde(default)]
+    encrypt: bool,
 }
 
 /// Make a volume from a backup. It can be used at once. May be repeated until it is opened
@@ -176,7 +179,7 @@ async fn restore_backup(
     let attributes = Attributes {
         pool: optional(new.pool.as_deref())?,
         labels: new_labels(new.labels)?,
-        encrypt: false,
+        encrypt: new.encrypt,
     };
     let (name, size) = (parsed(&new.volume)?, new.size_bytes.map(ByteSize));
     let made = mds.restore_backup(&id, new.store, &name, new.lazy, size, &attributes).await?;

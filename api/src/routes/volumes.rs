@@ -8,10 +8,12 @@ use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+use spline_admin::moves::NewMove;
 use spline_admin::tasks::Task;
-use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, Volume};
+use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, Volume, VolumeSpec};
 use spline_admin::{Error, MdsClient};
-use spline_types::{ByteSize, LimitChanges, OnUnavailable, PoolName, VolumeLimits, VolumeName};
+use spline_types::BlockSize;
+use spline_types::{ByteSize, LimitChanges, PoolName, VolumeLimits, VolumeName};
 use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -23,6 +25,7 @@ pub(super) fn routes() -> OpenApiRouter {
         .routes(routes!(get_volume, create_volume, change_volume, delete_volume))
         .routes(routes!(rename_volume))
         .routes(routes!(flatten_volume))
+        .routes(routes!(move_volume, cancel_move))
         .routes(routes!(list_clones))
 }
 
@@ -85,6 +88,8 @@ struct NewVolume {
     /// Encrypt it, whatever its pool says. The clone of a plain source is then refused.
     #[serde(default)]
     encrypt: bool,
+    /// Not for a clone.
+    limits: Option<NewLimits>,
 }
 
 /// Create a volume or a clone
@@ -108,14 +113,28 @@ async fn create_volume(
         (Some(_), _) if new.block_size.is_some() || policy.is_some() => {
             return Err(invalid("a clone has block_size and on_unavailable of its source"));
         }
+        (Some(_), _) if new.limits.is_some() => {
+            return Err(invalid("a clone gets its limits by PATCH, after it is made"));
+        }
         (Some(source), _) => {
             let clone = mds.create_clone(&parsed(&source)?, &name, size, &attributes).await?;
             (clone.volume, !clone.existed)
         }
         (None, Some(size)) => {
-            let shape =
-                (size, new.block_size.unwrap_or(512), policy.unwrap_or(OnUnavailable::Wait));
-            create_unless_there(&mds, &name, shape, &attributes).await?
+            let bytes = new.block_size.filter(|it| *it != 0).unwrap_or(BlockSize::B512.bytes());
+            let block_size = BlockSize::from_bytes(bytes).ok_or_else(|| {
+                invalid(format!("block size must be 512 or 4096: block_size={bytes}"))
+            })?;
+            let changes = new.limits.map(NewLimits::changes).transpose()?;
+            let limits = changes.map(|it| VolumeLimits::NONE.with(&it)).transpose();
+            let spec = VolumeSpec {
+                size: Some(size),
+                block_size: Some(block_size),
+                on_unavailable: Some(policy.unwrap_or_default()),
+                limits: limits.map_err(invalid)?,
+                attributes,
+            };
+            create_unless_there(&mds, &name, spec).await?
         }
         (None, None) => return Err(invalid("a volume needs size_bytes, or a source")),
     };
@@ -126,27 +145,18 @@ async fn create_volume(
 async fn create_unless_there(
     mds: &MdsClient,
     name: &VolumeName,
-    (size, block_size, policy): (ByteSize, u32, OnUnavailable),
-    attributes: &Attributes,
+    mut spec: VolumeSpec,
 ) -> Result<(Volume, bool), Problem> {
-    let old = match mds.create(name, size, block_size, policy, VolumeLimits::NONE, attributes).await
-    {
+    let old = match mds.create(name, &spec).await {
         Err(Error::AlreadyExists(why)) => mds.find(name).await?.ok_or(Error::AlreadyExists(why))?,
         made => return Ok((made?, true)),
     };
 
-    let pool = attributes.pool.as_ref().map_or(PoolName::DEFAULT, PoolName::as_str);
-    let labels = spline_types::LabelChange::apply(&attributes.labels, old.labels.clone());
-    if (old.size_bytes, old.block_size, old.pool.as_str()) == (size.0, block_size, pool)
-        && old.on_unavailable == policy.to_string()
-        && old.parent.is_empty()
-        && !(attributes.encrypt && old.key.is_empty())
-        && labels.is_ok_and(|labels| labels == old.labels)
-    {
-        return Ok((old, false));
-    }
+    spec.attributes.pool.get_or_insert_with(PoolName::default);
+    let source = (!old.parent.is_empty()).then_some("source");
+    let Some(what) = old.difference(&spec).or(source) else { return Ok((old, false)) };
     Err(Code::Differs.because(format!(
-        "a volume of this name exists, and is not what this would make: name={name} size={} pool={}",
+        "a volume of this name exists, but differs in {what}: name={name} size={} pool={}",
         ByteSize(old.size_bytes),
         old.pool
     )))
@@ -298,6 +308,43 @@ async fn flatten_volume(
         Some(task) => (StatusCode::ACCEPTED, Json(task)).into_response(),
         None => StatusCode::NO_CONTENT.into_response(),
     })
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VolumeMove {
+    /// By default the pool that it has.
+    pool: Option<String>,
+    /// An encrypted volume stays so anyway.
+    #[serde(default)]
+    encrypt: bool,
+    /// The copy's limit; 0: none. By default a move keeps the one that it has.
+    bytes_per_second: Option<u64>,
+}
+
+/// Move a volume to another pool, or encrypt it. It keeps its name, and its guest goes on
+#[utoipa::path(put, path = "/volumes/{volume}/move", request_body = VolumeMove, responses(
+    (status = 202, description = "`moving` shows how it goes on, until the switch", body = Volume),
+    (status = 200, description = "It is as asked for", body = Volume),
+))]
+async fn move_volume(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Json(asked): Json<VolumeMove>,
+) -> Outcome<Volume> {
+    let (pool, encrypt) = (optional(asked.pool.as_deref())?, asked.encrypt);
+    let volume =
+        mds.start_move(&name, &NewMove { pool, encrypt, rate: asked.bytes_per_second }).await?;
+    let status = if volume.moving.is_some() { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok((status, Json(volume)))
+}
+
+/// Cancel the move of a volume, unless it has switched
+#[utoipa::path(delete, path = "/volumes/{volume}/move",
+    responses((status = 200, description = "The volume, which is not being moved", body = Volume)))]
+async fn cancel_move(Extension(mds): Mds, Target(name): Target<VolumeName>) -> Reply<Volume> {
+    mds.cancel_move(&name).await?;
+    Ok(Json(mds.get(&name).await?))
 }
 
 #[derive(Serialize, ToSchema)]

@@ -23,10 +23,12 @@ use clap::Args;
 use directory::DevDir;
 use exports::Exports;
 use servers::Servers;
+use spline_admin::volumes::VolumeSpec;
 use spline_keys::KeyDir;
 use spline_process::config::path;
 use spline_process::signals::Stop;
-use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
+use spline_types::BlockSize;
+use spline_types::{ByteSize, VolumeName};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
@@ -149,7 +151,7 @@ async fn ready_volume(
 
     if mds.keys().await?.is_empty() {
         let key = KEY.parse().map_err(anyhow::Error::msg)?;
-        if let Err(error) = super::key::add(&mds, &KeyDir::new(dir.key_dir()), &key).await {
+        if let Err(error) = super::key::add(&mds, &KeyDir::new(dir.key_dir()), &key, false).await {
             tracing::warn!(error = format!("{error:#}"), "volumes can not be encrypted");
         }
     }
@@ -160,16 +162,9 @@ async fn ready_volume(
         Some(volume) if is_for_check => read_back_check::left_on(&volume, dir.state().checked)?,
         Some(_) => None,
         None => {
-            let volume = mds
-                .create(
-                    &name,
-                    size,
-                    BLOCK_BYTES,
-                    OnUnavailable::Wait,
-                    VolumeLimits::NONE,
-                    &Default::default(),
-                )
-                .await?;
+            let block_size = BlockSize::from_bytes(BLOCK_BYTES);
+            let volume =
+                mds.create(&name, &VolumeSpec { block_size, ..VolumeSpec::of_size(size) }).await?;
             if is_for_check {
                 dir.remember_check(volume.created_unix_ms)?;
             }

@@ -21,6 +21,9 @@ pub(crate) enum KeyCommand {
     Add {
         /// The key's name
         name: KeyName,
+        /// Also a key that anybody can guess
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         dir: KeyDirFlag,
     },
@@ -28,11 +31,14 @@ pub(crate) enum KeyCommand {
     #[command(after_help = "Example:\n  spline key ls")]
     Ls,
     /// Make a key the current one, and wrap the keys of all volumes with it. No data is touched.
-    /// Give the key to every gateway first. Backups keep the key that they have
+    /// Refused until every gateway can load the key. Backups keep the key that they have
     #[command(after_help = "Example:\n  sudo spline key rotate second")]
     Rotate {
         /// The key, which was added before
         name: KeyName,
+        /// Also if gateways lack the key. They can not open encrypted volumes afterwards
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         dir: KeyDirFlag,
     },
@@ -52,9 +58,9 @@ pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> 
     let client = mds_connection::connect(mds, output).await?;
     match command {
         KeyCommand::Ls => output.print(&client.keys().await?, |keys| list(keys)),
-        KeyCommand::Add { name, dir } => {
+        KeyCommand::Add { name, force, dir } => {
             let dir = KeyDir::new(dir.key_dir);
-            let file = add(&client, &dir, &name).await?.then(|| dir.file(&name));
+            let file = add(&client, &dir, &name, force).await?.then(|| dir.file(&name));
             let key = named(&client, &name).await?;
             let json =
                 json!({"name": key.name, "id": key.id, "current": key.current, "file": file});
@@ -67,8 +73,8 @@ pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> 
                 None => format!("the cluster knows the key {name}: id={}", key.id),
             })
         }
-        KeyCommand::Rotate { name, dir } => {
-            rotate(&client, &KeyDir::new(dir.key_dir), &name).await?;
+        KeyCommand::Rotate { name, force, dir } => {
+            rotate(&client, &KeyDir::new(dir.key_dir), &name, force).await?;
             let key = named(&client, &name).await?;
             output.print(&key, |key| {
                 format!("{name} wraps the keys of all {} encrypted volumes", key.volumes)
@@ -84,7 +90,12 @@ pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> 
 }
 
 /// Adds a key to the cluster. Returns whether it was made for that.
-pub(crate) async fn add(client: &MdsClient, dir: &KeyDir, name: &KeyName) -> anyhow::Result<bool> {
+pub(crate) async fn add(
+    client: &MdsClient,
+    dir: &KeyDir,
+    name: &KeyName,
+    force: bool,
+) -> anyhow::Result<bool> {
     let is_known = client.keys().await?.iter().any(|key| key.name == name.to_string());
     let is_new = !is_known && matches!(dir.load(name).await, Err(KeyError::Missing { .. }));
     if is_new {
@@ -92,19 +103,30 @@ pub(crate) async fn add(client: &MdsClient, dir: &KeyDir, name: &KeyName) -> any
         dir.create(name).with_context(failed)?;
     }
 
-    client.add_key(name, dir.load(name).await?.public()).await?;
+    let key = dir.load(name).await?;
+    anyhow::ensure!(
+        is_known || force || !key.is_weak(),
+        "the key is one repeated byte, which anybody can guess; make one with openssl rand -hex \
+         32 under another name, or add --force if backups need this one: key={name}"
+    );
+    client.add_key(name, key.public()).await?;
     Ok(is_new)
 }
 
 /// May be interrupted and repeated: each volume has one of the two keys at any time.
-async fn rotate(client: &MdsClient, dir: &KeyDir, name: &KeyName) -> anyhow::Result<()> {
+async fn rotate(
+    client: &MdsClient,
+    dir: &KeyDir,
+    name: &KeyName,
+    force: bool,
+) -> anyhow::Result<()> {
     let public = named(client, name).await?.public;
     // Nothing is wrapped for a key whose secret may be lost.
     dir.load_as(name, public.id()).await?;
 
     let mut rewrapped = Vec::new();
     loop {
-        let left = client.rotate_key(name, &std::mem::take(&mut rewrapped)).await?;
+        let left = client.rotate_key(name, &std::mem::take(&mut rewrapped), force).await?;
         if left.is_empty() {
             return Ok(());
         }
@@ -125,7 +147,9 @@ async fn named(client: &MdsClient, name: &KeyName) -> anyhow::Result<Key> {
 fn list(keys: &[Key]) -> String {
     let row = |key: &Key| {
         let current = if key.current { "yes" } else { "no" };
-        vec![key.name.clone(), key.id.clone(), current.into(), key.volumes.to_string()]
+        let missing_on =
+            if key.missing_on.is_empty() { "-".into() } else { key.missing_on.join(",") };
+        vec![key.name.clone(), key.id.clone(), current.into(), key.volumes.to_string(), missing_on]
     };
-    table(&["key", "id", "current", "volumes"], &[3], keys.iter().map(row))
+    table(&["key", "id", "current", "volumes", "missing on"], &[3], keys.iter().map(row))
 }

@@ -32,6 +32,10 @@ pub(crate) enum NvmeCommand {
         /// The addresses or networks from which these hosts may connect
         #[arg(long, value_name = "NETWORK", num_args = 1.., requires = "allow")]
         from: Vec<Network>,
+        /// Make a new export although the volume is open. A portal then takes the volume from its
+        /// guest as soon as that gives it back, also for a restart of its gateway
+        #[arg(long)]
+        force: bool,
     },
     /// Let a host discover an export and connect to it
     #[command(after_help = "Example:\n  \
@@ -83,9 +87,13 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
-        NvmeCommand::Export { volume, portal, allow, from } => {
-            let new =
-                NewNvmeExport { portals: texts(&portal), hosts: allow, networks: texts(&from) };
+        NvmeCommand::Export { volume, portal, allow, from, force } => {
+            let new = NewNvmeExport {
+                portals: texts(&portal),
+                hosts: allow,
+                networks: texts(&from),
+                force,
+            };
             let export = client.export_nvme(&volume, new).await?;
             warn_of_gaps(&export, output);
             output.print(&export, connect_commands)

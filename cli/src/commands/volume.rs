@@ -5,6 +5,7 @@
 mod list;
 mod live_move;
 mod losses;
+mod named_move;
 mod remove;
 
 use crate::flags;
@@ -17,11 +18,12 @@ use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
 use spline_admin::volumes::Rollback;
+use spline_admin::volumes::VolumeSpec;
 use spline_admin::volumes::{Filter, Volume};
 use spline_admin::{Error, MdsClient};
 use spline_types::OnUnavailable;
 use spline_types::{
-    ByteSize, LabelChange, LimitChange, LimitChanges, PoolName, VolumeLimits, VolumeName,
+    BlockSize, ByteSize, LabelChange, LimitChange, LimitChanges, PoolName, VolumeLimits, VolumeName,
 };
 
 const NO_SIZE: &str = "name a size, such as 10G";
@@ -56,14 +58,19 @@ pub(crate) async fn run(
             ..
         } => {
             let block_size = match block_size {
-                flags::BlockSizeArg::B512 => 512,
-                flags::BlockSizeArg::B4096 => 4096,
+                flags::BlockSizeArg::B512 => BlockSize::B512,
+                flags::BlockSizeArg::B4096 => BlockSize::B4096,
             };
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
             let size = size.or(size_flag).context(NO_SIZE)?;
-            let volume = client
-                .create(&name, size, block_size, on_unavailable, limits, &attributes.get())
-                .await?;
+            let spec = VolumeSpec {
+                size: Some(size),
+                block_size: Some(block_size),
+                on_unavailable: Some(on_unavailable),
+                limits: Some(limits),
+                attributes: attributes.get(),
+            };
+            let volume = client.create(&name, &spec).await?;
             warn_of_pool(&client, &volume, output).await;
             warn_of_size(&client, &volume, output).await;
             output.print(&volume, changed)
@@ -201,8 +208,18 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("snapshots", volume.snapshots.to_string()),
     ];
 
-    let moves = [("moved to", &volume.moved_to), ("moving from", &volume.moving_from)];
+    let moves = [
+        ("moved to", &volume.moved_to),
+        ("moved from", &volume.moved_from),
+        ("moving to", &volume.moving_to),
+        ("moving from", &volume.moving_from),
+        ("old copy of", &volume.old_copy_of),
+    ];
     rows.extend(moves.into_iter().filter(|it| !it.1.is_empty()).map(|it| (it.0, it.1.clone())));
+    rows.extend(volume.moving.as_ref().map(|it| ("move", named_move::progress(volume, it))));
+    if volume.move_in_doubt {
+        rows.push(("move in doubt", "see spline status".into()));
+    }
     if !volume.parent.is_empty() {
         rows.extend([("parent", volume.parent.clone()), ("layers", volume.layers.to_string())]);
     }
@@ -361,9 +378,10 @@ pub(crate) enum VolumeCommand {
     /// nothing is deleted and the exit status is 2
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
     Rm(remove::RemoveFlags),
-    /// Move a volume while its guest runs: between a local file, an image of Ceph and the cluster,
-    /// to another pool, or into an encrypted volume. Run it on the host that exports the volume.
-    /// The source is kept, and its name leads to the destination. Snapshots do not move
+    /// Move a volume while its guest runs. With one name it goes to another pool or becomes
+    /// encrypted, and keeps its name. With two it moves between a local file, an image of Ceph and
+    /// the cluster: run that on the host that exports the volume. The source is then kept, and its
+    /// name leads to the destination. Snapshots do not move
     #[command(after_help = live_move::EXAMPLES)]
     Move(live_move::MoveFlags),
     /// Commands that copy content.
@@ -386,12 +404,8 @@ impl Setting {
             ("protected", value) => (value.parse().map(Self::Protected))
                 .map_err(|_| "write protected=true or protected=false".into()),
             ("encrypted", "false") => Ok(Self::Plain),
-            ("encrypted", _) => Err("only a new volume can be encrypted; move the data into one \
-                                     with spline volume move --encrypt"
-                .into()),
-            ("pool", _) => Err("a volume stays in its pool; move the data to another with spline \
-                                volume move --pool"
-                .into()),
+            ("encrypted", _) => Err("encrypt it with spline volume move NAME --encrypt".into()),
+            ("pool", _) => Err("change its pool with spline volume move NAME --pool POOL".into()),
             _ => flags::size::limit(text).map(Self::Limit),
         }
     }

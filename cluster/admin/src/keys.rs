@@ -21,6 +21,8 @@ pub struct Key {
     pub current: bool,
     /// The volumes that need it, also deleted ones whose data is still there.
     pub volumes: u64,
+    /// The gateways that can not load it.
+    pub missing_on: Vec<String>,
     /// Its public half.
     #[serde(skip)]
     pub public: PublicKey,
@@ -36,9 +38,9 @@ impl MdsClient {
         let asked = self.look(pb::ListKeysRequest {}, |to, request| async {
             KeysClient::new(to).list(request).await
         });
-        let key = |pb::WrappingKey { name, public_key, current, volumes }| {
+        let key = |pb::WrappingKey { name, public_key, current, volumes, missing_on }| {
             let public: PublicKey = public_key.parse().map_err(unreadable)?;
-            Ok(Key { name, id: public.id().to_string(), current, volumes, public })
+            Ok(Key { name, id: public.id().to_string(), current, volumes, missing_on, public })
         };
         asked.await?.keys.into_iter().map(key).collect()
     }
@@ -52,9 +54,14 @@ impl MdsClient {
     }
 
     /// Makes a key the current one, and stores volume keys that were wrapped for it. Returns some
-    /// that another key wraps still.
-    pub async fn rotate_key(&self, name: &KeyName, new: &[WrappedKey]) -> Result<Vec<WrappedKey>> {
-        let request = pb::RotateKeyRequest { name: name.to_string(), rewrapped: texts(new) };
+    /// that another key wraps still. Without `force`, all gateways must be able to load it.
+    pub async fn rotate_key(
+        &self,
+        name: &KeyName,
+        new: &[WrappedKey],
+        force: bool,
+    ) -> Result<Vec<WrappedKey>> {
+        let request = pb::RotateKeyRequest { name: name.to_string(), rewrapped: texts(new), force };
         let asked =
             self.ensure(request, |to, request| async { KeysClient::new(to).rotate(request).await });
         asked.await?.left.iter().map(|text| text.parse().map_err(unreadable)).collect()

@@ -20,6 +20,7 @@ pub mod keys;
 mod message_macro;
 pub mod metadata_backup;
 pub mod metadata_servers;
+pub mod moves;
 pub mod nvme;
 pub mod pools;
 pub mod salvage;

@@ -42,6 +42,9 @@ pub struct NewNvmeExport {
     pub hosts: Vec<String>,
     /// From where these hosts may connect, such as `192.0.2.0/24`.
     pub networks: Vec<String>,
+    /// Make a new export although the volume is open. A portal then takes the volume from its
+    /// guest as soon as that gives it back, also for a restart of its gateway.
+    pub force: bool,
 }
 
 impl From<pb::NvmeExport> for NvmeExport {
@@ -86,9 +89,9 @@ impl MdsClient {
 
     /// Creates or changes an export, and waits some seconds for a portal to serve it.
     pub async fn export_nvme(&self, volume: &VolumeName, new: NewNvmeExport) -> Result<NvmeExport> {
-        let NewNvmeExport { portals, hosts, networks } = new;
+        let NewNvmeExport { portals, hosts, networks, force } = new;
         let request =
-            pb::ExportNvmeRequest { volume: volume.to_string(), portals, hosts, networks };
+            pb::ExportNvmeRequest { volume: volume.to_string(), portals, hosts, networks, force };
         let asked =
             self.ensure(request, |to, request| async { NvmeClient::new(to).export(request).await });
         asked.await.map(Into::into)

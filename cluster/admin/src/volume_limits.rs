@@ -35,6 +35,16 @@ impl From<VolumeLimits> for Limits {
     }
 }
 
+impl From<Limits> for VolumeLimits {
+    fn from(limits: Limits) -> Self {
+        Self {
+            iops: limits.iops,
+            bandwidth: limits.bandwidth_bytes.map(ByteSize),
+            burst: limits.burst_ms.map_or(Self::NONE.burst, std::time::Duration::from_millis),
+        }
+    }
+}
+
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let usual = VolumeLimits::NONE.burst.as_millis() as u64;

@@ -8,9 +8,11 @@ use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::volumes_client::VolumesClient;
 use spline_rpc::metadata_leader::Failure;
+use spline_types::volume_spec::ExistingVolume;
+pub use spline_types::volume_spec::{Attributes, VolumeSpec};
 use spline_types::{
-    BlockSize, ByteSize, LabelChange, LabelSelector, Labels, LimitChanges, OnUnavailable, PoolName,
-    VolumeLimits, VolumeName,
+    BlockSize, ByteSize, LabelChange, LabelSelector, Labels, LimitChanges, PoolName, VolumeLimits,
+    VolumeName,
 };
 use tonic::Code;
 use utoipa::ToSchema;
@@ -62,6 +64,16 @@ pub struct Volume {
     pub moved_to: String,
     /// The source of a move to it that is not finished. Otherwise empty.
     pub moving_from: String,
+    /// The destination of a move from it that is not finished. Otherwise empty.
+    pub moving_to: String,
+    /// The kept source of a finished move, whose name leads to it. Otherwise empty.
+    pub moved_from: String,
+    /// The name that it had, if it is the old copy of a move that kept the name. Otherwise empty.
+    pub old_copy_of: String,
+    /// Restored metadata can not tell whether its move had switched.
+    pub move_in_doubt: bool,
+    /// Set during a move that keeps its name.
+    pub moving: Option<RunningMove>,
     /// That of its worst copyset: `healthy`, `degraded`, `last_replica`, `unavailable`, or
     /// `unknown`.
     pub health: String,
@@ -69,15 +81,38 @@ pub struct Volume {
     pub loss: String,
 }
 
-/// What a new volume gets, however it is made.
-#[derive(Clone, Debug, Default)]
-pub struct Attributes {
-    /// Its pool. Without one that is `default`, or the pool of a clone's source.
-    pub pool: Option<PoolName>,
-    /// Its labels.
-    pub labels: Vec<LabelChange>,
-    /// It must be encrypted, whatever its pool says. A plain source is refused.
-    pub encrypt: bool,
+/// A move within the cluster that keeps the volume's name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+pub struct RunningMove {
+    /// The volume's id after the switch.
+    pub copy_id: u64,
+    /// Its pool after the switch.
+    pub pool: String,
+    /// It is encrypted after the switch.
+    pub encrypted: bool,
+    /// `waiting`, `copying` or `failed`.
+    pub state: String,
+    /// Why it waits or has failed.
+    pub reason: String,
+    /// How far the copy is, with holes.
+    pub done_bytes: u64,
+    /// 0: no limit.
+    pub bytes_per_second: u64,
+}
+
+impl Volume {
+    /// The first property in which it is not what `spec` asks for.
+    pub fn difference(&self, spec: &VolumeSpec) -> Option<&'static str> {
+        spec.first_difference(&ExistingVolume {
+            size: ByteSize(self.size_bytes),
+            block_bytes: self.block_size,
+            on_unavailable: self.on_unavailable.parse().ok(),
+            limits: self.limits.into(),
+            pool: &self.pool,
+            labels: &self.labels,
+            is_encrypted: !self.key.is_empty(),
+        })
+    }
 }
 
 /// Which volumes a list has. The default is all.
@@ -130,22 +165,26 @@ pub struct Rollback {
 }
 
 impl MdsClient {
-    /// Creates a volume.
-    pub async fn create(
+    /// Creates an empty volume.
+    pub async fn create(&self, name: &VolumeName, spec: &VolumeSpec) -> Result<Volume> {
+        self.create_for_move(name, spec, None).await
+    }
+
+    /// Likewise, as the destination of a move from `source`. It may take a name that leads there.
+    pub async fn create_for_move(
         &self,
         name: &VolumeName,
-        size: ByteSize,
-        block_size: u32,
-        on_unavailable: OnUnavailable,
-        limits: VolumeLimits,
-        attributes: &Attributes,
+        spec: &VolumeSpec,
+        source: Option<&VolumeName>,
     ) -> Result<Volume> {
-        let (pool, labels, encrypt) = self.attributes(attributes).await?;
+        let (pool, labels, encrypt) = self.attributes(&spec.attributes).await?;
+        let limits = spec.limits.unwrap_or(VolumeLimits::NONE);
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
-            size_bytes: size.0,
-            block_size,
-            on_unavailable: on_unavailable.to_string(),
+            size_bytes: spec.size.map_or(0, |size| size.0),
+            block_size: spec.block_size.unwrap_or(BlockSize::B512).bytes(),
+            on_unavailable: spec.on_unavailable.unwrap_or_default().to_string(),
+            move_source: source.map(ToString::to_string).unwrap_or_default(),
             limits: limits.to_string(),
             pool,
             labels,
@@ -369,6 +408,11 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         key: pb.key,
         moved_to: pb.moved_to,
         moving_from: pb.moving_from,
+        moving_to: pb.moving_to,
+        moved_from: pb.moved_from,
+        old_copy_of: pb.old_copy_of,
+        move_in_doubt: pb.move_in_doubt,
+        moving: pb.moving.map(running_move),
         health: if pb.health.is_empty() { "unknown".to_owned() } else { pb.health },
         loss: pb.loss,
         rollback: pb.rollback.map(rollback),
@@ -383,4 +427,10 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
 
 fn rollback(pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback) -> Rollback {
     Rollback { snapshot, copysets, copysets_left }
+}
+
+fn running_move(told: pb::RunningMove) -> RunningMove {
+    let pb::RunningMove { copy_id, pool, encrypted, state, reason, done_bytes, bytes_per_second } =
+        told;
+    RunningMove { copy_id, pool, encrypted, state, reason, done_bytes, bytes_per_second }
 }

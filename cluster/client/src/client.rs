@@ -250,7 +250,26 @@ impl ClusterClient {
         previous: &MoveRecord,
         record: &MoveRecord,
     ) -> Result<(), MetaError> {
-        self.shared.network.mds.record_move(session, previous, record).await
+        self.shared.network.mds.record_move(session, previous, record).await?;
+        self.recovery_reports().of(session).inspect(|known| known.recorded_move(record));
+        Ok(())
+    }
+
+    /// Gives the new copy of a move the name and the place of its source, whose session ends.
+    ///
+    /// # Errors
+    /// As [`Self::record_move`].
+    pub async fn switch_move(
+        &self,
+        source: (VolumeId, Epoch),
+        copy: (VolumeId, Epoch),
+    ) -> Result<(), MetaError> {
+        self.shared.network.mds.switch_move(source, copy).await
+    }
+
+    /// What tells this host's gateway from those of other hosts with the same id.
+    pub fn place(&self) -> Option<String> {
+        self.shared.network.mds.place()
     }
 
     /// Allocates a segment, unless it is allocated already. Returns the copysets of its chunks, in

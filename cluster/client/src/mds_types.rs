@@ -6,8 +6,8 @@ use crate::keyring::UnlockedKey;
 use spline_keys::{KeyError, WrappedKey};
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
-    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, MoveRecord, OnUnavailable, SegmentIndex,
-    Unavailable, VolumeId, VolumeLimits, VolumeName,
+    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, MoveId, MoveRecord, OnUnavailable,
+    SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use std::collections::HashMap;
@@ -103,12 +103,14 @@ pub struct SessionOptions {
     pub force: bool,
     /// The session that this one continues. Refused if another gateway has held the volume since.
     pub resumes: Option<Epoch>,
-    /// The volume that is meant. Refused if the name belongs to another one.
+    /// The identity of the volume that is meant. Refused if the name belongs to another one.
     pub known: Option<VolumeId>,
     /// Refused unless this is the volume's newest session.
     pub newest: Option<Epoch>,
     /// Open the volume although it has moved.
     pub ignores_redirect: bool,
+    /// The move whose source has led the caller to the volume.
+    pub moved_by: Option<MoveId>,
 }
 
 /// A newly opened session.
@@ -116,6 +118,8 @@ pub struct SessionOptions {
 pub struct OpenedSession {
     /// The volume.
     pub volume: VolumeId,
+    /// What exports know it by. Unlike its id, this outlasts a move that keeps the name.
+    pub identity: VolumeId,
     /// Its name.
     pub name: String,
     /// The history of the metadata that knows the session. Each restore begins a newer one.
@@ -201,6 +205,8 @@ pub enum SessionState {
         name: String,
         /// The volume's limits.
         limits: VolumeLimits,
+        /// It is exported over NVMe, so only its portals may begin to write it.
+        has_nvme_export: bool,
     },
     /// A newer session exists, or the volume is gone.
     Lost,

@@ -8,7 +8,7 @@ use crate::eras::Eras;
 use crate::mds_types::{OpenedSession, RenewedSession, SessionState};
 use crate::transport::Transport;
 use crate::volume::{Session, Unsynced};
-use spline_types::{CopysetId, Epoch, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Epoch, MoveRecord, SegmentIndex, VolumeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -55,7 +55,7 @@ impl RecoveryReports {
     /// Notes the result of a renewal in `history`. Returns false if it must be ignored, because its
     /// size and name come from a backup.
     pub(crate) fn renewed(&self, renewed: &RenewedSession, history: u64) -> bool {
-        let (Some(recovery_report), SessionState::Alive { size, name, limits }) =
+        let (Some(recovery_report), SessionState::Alive { size, name, limits, .. }) =
             (self.of((renewed.volume, renewed.epoch)), &renewed.state)
         else {
             return true;
@@ -73,6 +73,10 @@ impl RecoveryReports {
 impl RecoveryReport {
     pub(crate) fn allocated(&self, index: SegmentIndex, copysets: &Arc<[CopysetId]>) {
         lock(&self.opened).segments.insert(index, Arc::clone(copysets));
+    }
+
+    pub(crate) fn recorded_move(&self, record: &MoveRecord) {
+        lock(&self.opened).move_record.clone_from(record);
     }
 
     /// The session, if the metadata of `history` has not been told about it.

@@ -54,7 +54,11 @@ impl ClusterClient {
         Ok(Waiter {
             name: name.clone(),
             gateway: gateway.to_owned(),
-            options: SessionOptions { resumes: Some(epoch), known: Some(known.volume), ..options },
+            options: SessionOptions {
+                resumes: Some(epoch),
+                known: Some(known.identity),
+                ..options
+            },
             number,
             client: self.session(&OpenedSession { epoch: Epoch::new(0), ..known.clone() }),
             known: RwLock::new(OpenedSession { epoch, ..known }),
@@ -122,6 +126,12 @@ impl Waiter {
             .mds
             .wait(&self.name, &self.gateway, self.options, self.number, Some(count))
             .await;
+        // After its lease had run out, a move may have given the identity to a new copy.
+        let asked = asked.and_then(|now| {
+            let message = "the volume was moved while this export waited, start it again".into();
+            let replaced = MetaError::Replaced { address: cluster.config().mds.join(","), message };
+            if now.volume == self.known().volume { Ok(now) } else { Err(replaced) }
+        });
         let now = asked.inspect_err(|error| {
             if error.fault() == Fault::Fenced {
                 tracing::warn!(volume = %self.name, %error, "waiting export has lost its volume");

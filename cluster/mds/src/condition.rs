@@ -46,7 +46,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 60] = [
+    pub(crate) const KINDS: [&'static str; 65] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -107,6 +107,11 @@ impl Warning {
         "refused_directory",
         "two_replicas",
         "clock_jump",
+        "nvme_one_path",
+        "store_differs",
+        "wrapping_key_missing",
+        "move_stopped",
+        "move_in_doubt",
     ];
 
     /// The kinds with which guests wait or get errors, or data is lost or one failure from it.

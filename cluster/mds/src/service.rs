@@ -13,10 +13,12 @@ mod backups;
 mod cluster;
 mod cuts_and_readers;
 mod disks;
+mod gateways;
 mod hosts;
 mod keys;
 pub(crate) mod listener;
 mod members;
+mod moves;
 mod nvme;
 mod pools;
 mod recovery;
@@ -53,6 +55,9 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// Most changes of labels, or selectors, in one request: enough to replace all labels.
 const LABEL_LIST_MAX: usize = 64;
+
+/// The keys under which refusals name the other end of a move.
+const MOVE_ENDS: [&str; 4] = ["moved_to", "source", "destination", "old_copy_of"];
 
 /// Serves all services.
 #[derive(Clone)]
@@ -116,6 +121,8 @@ impl Service {
             .max_decoding_message_size(activity::REPORT_BYTES_MAX);
         let hosts = pb::hosts_server::HostsServer::new(self.clone());
         let volumes = pb::volumes_server::VolumesServer::new(self.clone());
+        let moves = pb::moves_server::MovesServer::new(self.clone());
+        let gateways = pb::gateways_server::GatewaysServer::new(self.clone());
         let trash = pb::trash_server::TrashServer::new(self.clone());
         let pools = pb::pools_server::PoolsServer::new(self.clone());
         let quotas = pb::quotas_server::QuotasServer::new(self.clone());
@@ -142,6 +149,8 @@ impl Service {
             .add_service(layers.around(members))
             .add_service(layers.around(activity))
             .add_service(layers.around(volumes))
+            .add_service(layers.around(moves))
+            .add_service(layers.around(gateways))
             .add_service(layers.around(trash))
             .add_service(layers.around(pools))
             .add_service(layers.around(quotas))
@@ -195,8 +204,24 @@ impl Service {
         } else {
             tracing::debug!(method, %refusal, "request refused");
         }
-        refusal.into()
+        Refusal { message: without_hidden_names(refusal.message), ..refusal }.into()
     }
+}
+
+/// Removes the other end of a move from a message, if the caller's token does not cover it.
+fn without_hidden_names(message: String) -> String {
+    let facts = message.split(' ').filter_map(|word| word.split_once('='));
+    let ends = facts.filter(|(key, name)| MOVE_ENDS.contains(key) && !token::covers(name));
+    let hidden = Vec::from_iter(ends.map(|(_, name)| name));
+    if hidden.is_empty() {
+        return message;
+    }
+
+    let shown = message.split(' ').map(|word| {
+        let name = word.rsplit('=').next().unwrap_or(word).trim_end_matches([':', ';', ',']);
+        if hidden.contains(&name) { word.replace(name, "(other)") } else { word.to_owned() }
+    });
+    Vec::from_iter(shown).join(" ")
 }
 
 /// What a call passes before its service: the check of the cluster, that of the caller, and the

@@ -9,6 +9,7 @@
 //! plain data. `rows` converts the state to and from JSON. The other modules apply commands, each
 //! for its topic.
 
+pub(crate) mod access;
 pub(crate) mod audit;
 pub mod command;
 mod copysets;
@@ -16,6 +17,7 @@ pub(crate) mod hosts;
 pub(crate) mod json_encoding;
 mod keys;
 pub(crate) mod members;
+pub(crate) mod moves;
 pub(crate) mod nvme;
 pub(crate) mod pools;
 mod quotas;
@@ -61,6 +63,7 @@ pub struct MetaState {
     quotas: quotas::Quotas,
     tokens: tokens::Tokens,
     nvme: nvme::NvmeTable,
+    moves: moves::MoveIndex,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
     /// The deletions by copyset.
@@ -105,6 +108,7 @@ impl MetaState {
             Command::Keys(command) => self.change_keys(command),
             Command::Nvme(volume, command) => self.change_nvme(*volume, command),
             Command::Salvage(command) => self.salvage(command),
+            Command::Moves(command) => self.change_moves(command),
             Command::Audit(entry, change) => self.apply_audited(entry, change.as_deref()),
             Command::RaiseLevel { level, force } => self.raise_level(*level, *force),
             Command::Recover { step, now_ms } => self.recover(step, *now_ms),

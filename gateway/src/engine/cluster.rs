@@ -34,7 +34,7 @@ use spline_types::{
 };
 use split::Span;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
@@ -94,8 +94,9 @@ impl Cluster {
         let known = options.known.map(volume_of).transpose()?;
         let OpenOptions { force, resumes, .. } = options;
         let ignores_redirect = options.content == Content::Stale;
+        let moved_by = if let Content::MovedBy(id) = options.content { Some(id) } else { None };
         let session_options =
-            SessionOptions { force, resumes, known, newest: None, ignores_redirect };
+            SessionOptions { force, resumes, known, newest: None, ignores_redirect, moved_by };
         match options.mode {
             OpenMode::Alone => self.open_alone(name, session_options).await,
             OpenMode::Wait => {
@@ -153,11 +154,10 @@ impl Cluster {
             return snapshot::adopt(&self.client, name, inherited.identity).await;
         }
         let session_options = SessionOptions {
-            force: false,
             resumes: Some(inherited.epoch),
             known: Some(volume_of(inherited.identity)?),
             newest: Some(inherited.epoch),
-            ignores_redirect: false,
+            ..SessionOptions::default()
         };
         let opened = self
             .client
@@ -235,7 +235,7 @@ const fn traits_of(opened: &OpenedSession, identity: Identity) -> EngineTraits {
 }
 
 fn identity_of(opened: &OpenedSession) -> Result<Identity, OpenError> {
-    Identity::new(0, opened.volume.get())
+    Identity::new(0, opened.identity.get())
         .ok_or_else(|| OpenError::Internal(format!("volume without an id: volume={}", opened.name)))
 }
 
@@ -291,6 +291,8 @@ struct ClusterSession {
     allocating: Mutex<HashMap<SegmentIndex, Arc<Allocation>>>,
     handover: Handover,
     move_record: watch::Sender<MoveRecord>,
+    /// As of the last renewal.
+    has_nvme_export: AtomicBool,
 }
 
 /// A volume's name as the metadata server last reported it.
@@ -329,6 +331,7 @@ impl ClusterSession {
             allocating: Mutex::default(),
             handover: Handover::default(),
             move_record: watch::Sender::new(opened.move_record.clone()),
+            has_nvme_export: AtomicBool::new(false),
         }
     }
 
@@ -561,6 +564,23 @@ impl Engine for ClusterEngine {
             session.move_record.send_replace(record);
             Ok(())
         })
+    }
+
+    fn switch_to(&self, copy: EngineTraits) -> BoxFuture<'_, Result<(), OpenError>> {
+        Box::pin(async move {
+            let session = &self.session;
+            // Until the switch, the identity of the copy is its id.
+            let copy = (volume_of(copy.identity)?, copy.epoch);
+            // The session ends with the switch, and its links must not take that for a loss.
+            session.handover.prepare_handover().await;
+            let switched = session.cluster.switch_move((session.id, session.epoch()), copy).await;
+            session.handover.commit_handover();
+            switched.map_err(refused)
+        })
+    }
+
+    fn has_nvme_export(&self) -> bool {
+        self.session.has_nvme_export.load(Ordering::Relaxed)
     }
 
     fn prepare_handover(&self) -> BoxFuture<'_, Result<HandoverState, OpenError>> {

@@ -43,7 +43,16 @@ impl Participant {
         name: &VolumeName,
         content: Content,
     ) -> Result<Self, OpenError> {
-        let (socket, options) = (socket()?, OpenOptions { content, ..OpenOptions::default() });
+        Self::join_as(registry, name, OpenOptions { content, ..OpenOptions::default() }).await
+    }
+
+    /// Likewise, with other conditions.
+    pub(super) async fn join_as(
+        registry: &Arc<Registry>,
+        name: &VolumeName,
+        options: OpenOptions,
+    ) -> Result<Self, OpenError> {
+        let socket = socket()?;
         Self::new(registry, registry.join(name, options, caller(&socket)).await?, socket)
     }
 

@@ -2,6 +2,7 @@
 
 use crate::engine::OpenError;
 use crate::session::mirror::CopyError;
+use spline_link::Identity;
 use spline_types::{Fault, VolumeName};
 use std::time::Duration;
 
@@ -10,7 +11,11 @@ use std::time::Duration;
 pub(crate) struct Report {
     pub(crate) source: VolumeName,
     pub(crate) destination: VolumeName,
+    /// Set if the volume keeps its name.
+    pub(crate) order: Option<Order>,
     pub(crate) state: State,
+    /// Why the move of this source before it has stopped; empty if there was none.
+    pub(crate) last_stop: String,
     /// Most bytes that are copied in a second; 0: no limit.
     pub(crate) rate: u64,
     pub(crate) size_bytes: u64,
@@ -18,6 +23,15 @@ pub(crate) struct Report {
     pub(crate) done_bytes: u64,
     /// Without them.
     pub(crate) copied_bytes: u64,
+}
+
+/// What the metadata server knows a move by that it has ordered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Order {
+    /// The id of the new copy.
+    pub(crate) copy: u64,
+    pub(crate) attempt: u32,
+    pub(crate) source: Identity,
 }
 
 #[derive(Clone, Debug)]
@@ -42,14 +56,24 @@ pub(crate) enum Stop {
 }
 
 impl Report {
-    pub(super) const fn new(source: VolumeName, destination: VolumeName, rate: u64) -> Self {
+    pub(crate) const fn new(source: VolumeName, destination: VolumeName, rate: u64) -> Self {
         let state = State::Preparing;
-        Self { source, destination, state, rate, size_bytes: 0, done_bytes: 0, copied_bytes: 0 }
+        Self {
+            source,
+            destination,
+            order: None,
+            state,
+            last_stop: String::new(),
+            rate,
+            size_bytes: 0,
+            done_bytes: 0,
+            copied_bytes: 0,
+        }
     }
 }
 
 impl State {
-    pub(super) const fn has_ended(&self) -> bool {
+    pub(crate) const fn has_ended(&self) -> bool {
         matches!(self, Self::Done { .. } | Self::Stopped(_))
     }
 

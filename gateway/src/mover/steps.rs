@@ -7,16 +7,19 @@
 //! | pause the guests, and flush the destination | | source |
 //! | switch | in the source: where it has gone | destination |
 //! | end the links, which reconnect | in the destination: it is complete | destination |
+//!
+//! If the volume keeps its name, the switch is one command of the metadata server instead. The
+//! links then find the destination under the name and the identity that they know.
 
 use super::copy::{copy, next_data};
 use super::participant::{Participant, hold};
 use super::report::{Report, State, Stop};
-use crate::engine::{Content, OpenError, path_of};
+use crate::engine::{Content, OpenError, OpenOptions, path_of};
 use crate::link::Links;
 use crate::session::admission::Permit;
 use crate::session::mirror::{CopyError, DESTINATION_LIMIT, Mirror, STALL_LIMIT, ZERO, request};
 use crate::session::registry::{HeldSession, ensure_content};
-use crate::session::{MemberKind, Order, Session};
+use crate::session::{Order, Session};
 use bytes::Bytes;
 use spline_types::{BlockOp, ByteRange, DiskTraits, MoveId, MoveRecord, Origin, Redirect};
 use std::os::unix::fs::MetadataExt;
@@ -31,6 +34,7 @@ const RECALL_LIMIT: Duration = Duration::from_secs(30);
 const RECALL_LOOK: Duration = Duration::from_millis(5);
 /// For how long after the switch the source's session leads links on without an open.
 const RETURN_LIMIT: Duration = Duration::from_secs(1);
+const RETURN_LOOK: Duration = Duration::from_millis(1);
 
 /// A move whose volumes are open.
 struct Steps<'a> {
@@ -55,9 +59,13 @@ pub(super) async fn run(
     report: &watch::Sender<Report>,
     cancelled: &CancellationToken,
 ) -> Result<Duration, Stop> {
-    let name = report.borrow().source.clone();
-    links.aliases.ensure_room()?;
-    let mut source = Participant::join(&links.registry, &name, Content::Valid).await?;
+    let Report { source: name, order, .. } = report.borrow().clone();
+    if order.is_none() {
+        links.aliases.ensure_room()?;
+    }
+    let options = OpenOptions { known: order.map(|it| it.source), ..OpenOptions::default() };
+    let joined = Participant::join_as(&links.registry, &name, options).await;
+    let mut source = joined.map_err(|error| not_joined(error, report))?;
     let session = Arc::clone(&source.session);
     report.send_modify(|report| report.size_bytes = session.engine.geometry().size);
 
@@ -86,6 +94,7 @@ pub(super) async fn run(
 
     let (source, destination) = (source.without_orders(), destination.without_orders());
     let outcome = match paused {
+        Ok(pause) if order.is_some() => steps.switch_in_place(pause).await,
         Ok(pause) => steps.switch(pause).await,
         Err(stop) => {
             steps.give_up();
@@ -102,12 +111,13 @@ async fn open_destination(
     report: &watch::Sender<Report>,
 ) -> Result<Participant, Stop> {
     let registry = &links.registry;
-    let Report { destination: name, size_bytes, .. } = report.borrow().clone();
+    let Report { destination: name, size_bytes, order, .. } = report.borrow().clone();
 
-    // Finds out now, and not after the copy, whether the source can store its record.
-    let held = hold(registry, source).await?;
-    source.engine.record_move(source.engine.move_record()).await?;
-    drop(held);
+    if order.is_none() {
+        // Finds out now, and not after the copy, whether the source can store its record.
+        let _held = hold(registry, source).await?;
+        source.engine.record_move(source.engine.move_record()).await?;
+    }
 
     registry.engines().create(&name, size_bytes).await?;
     Participant::join(registry, &name, Content::Incomplete).await.map_err(|error| match error {
@@ -115,8 +125,16 @@ async fn open_destination(
             "the destination is the kept source of an earlier move; delete or rename it, or choose \
              another name: destination={name}"
         )),
-        error => error.into(),
+        error => not_joined(error, report),
     })
+}
+
+/// The metadata server orders a move again when the volume is free.
+fn not_joined(error: OpenError, report: &watch::Sender<Report>) -> Stop {
+    match error {
+        OpenError::Held(why) if report.borrow().order.is_some() => Stop::Interrupted(why),
+        error => error.into(),
+    }
 }
 
 /// Refuses a file that was deleted or replaced. Its engine does not notice that.
@@ -277,21 +295,13 @@ impl<'a> Steps<'a> {
     /// Ends the source's session in any case: if the record's fate is unknown, the next open tells.
     async fn switch(&self, Pause { since, held, requests }: Pause) -> Result<Duration, Stop> {
         let Self { source, destination, .. } = self;
-        let links = source.member_kinds().iter().filter(|it| **it != MemberKind::Mover).count();
+        let links = source.exports();
 
         tracing::info!(source = %source.name, destination = %destination.name, "move switches");
         let redirect = Some(Box::new(self.redirect()));
         let record = MoveRecord { redirect, ..source.engine.move_record() };
         let stored = source.engine.record_move(record).await;
-        source.lifecycle.close();
-        drop(held);
-
-        let ended = Arc::clone(source);
-        tokio::spawn(async move {
-            ended.deserted().await;
-            drop(requests);
-        });
-        stored.map_err(|error| Stop::Interrupted(format!("the switch is in doubt: {error}")))?;
+        self.end_source(held, requests, stored)?;
 
         // After a failure, whatever the source leads here next does the same.
         let held = hold(&self.links.registry, destination).await?;
@@ -302,6 +312,50 @@ impl<'a> Steps<'a> {
         // A nebd that is slower opens the source once more.
         let _ = timeout(RETURN_LIMIT, destination.until_links(|count| count > links)).await;
         Ok(since.elapsed())
+    }
+
+    /// As [`Self::switch`], for a volume that keeps its name.
+    async fn switch_in_place(
+        &self,
+        Pause { since, held, requests }: Pause,
+    ) -> Result<Duration, Stop> {
+        let Self { source, destination, .. } = self;
+        let links = source.exports();
+
+        tracing::info!(source = %source.name, destination = %destination.name, "move switches");
+        let switched = source.engine.switch_to(destination.engine.traits()).await;
+        // The links open the next session of the copy. Its lease lasts until then.
+        destination.engine.release().await;
+        destination.lifecycle.close();
+        self.end_source(held, requests, switched)?;
+
+        let have_returned = || {
+            let mut sessions = self.links.registry.sessions().into_iter();
+            sessions.any(|it| it.name == source.name && !it.is_over() && it.exports() >= links)
+        };
+        let give_up_at = Instant::now() + RETURN_LIMIT;
+        while links > 0 && !have_returned() && Instant::now() < give_up_at {
+            sleep(RETURN_LOOK).await;
+        }
+        Ok(since.elapsed())
+    }
+
+    /// Ends the links of the source. Their requests are withdrawn, and none is executed before.
+    fn end_source(
+        &self,
+        held: HeldSession,
+        requests: Permit,
+        switched: Result<(), OpenError>,
+    ) -> Result<(), Stop> {
+        self.source.lifecycle.close();
+        drop(held);
+
+        let ended = Arc::clone(&self.source);
+        tokio::spawn(async move {
+            ended.deserted().await;
+            drop(requests);
+        });
+        switched.map_err(|error| Stop::Interrupted(format!("the switch is in doubt: {error}")))
     }
 
     /// Leaves the source as it was before the move.

@@ -16,7 +16,6 @@ use crate::engine::{Content, OpenError, OpenOptions, replaced};
 use spline_link::{Accepted, Identity};
 use spline_types::{DiskTraits, Epoch, MoveRecord, Redirect, VolumeName};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, fs, io};
 
@@ -54,11 +53,23 @@ impl Aliases {
         mut options: OpenOptions,
         caller: Caller<'_>,
     ) -> Result<(Membership, Option<NumberedAlias>), OpenError> {
+        let is_new = options.resumes.is_none();
         let resumed = self.resume(name, &mut options)?;
         let first = resumed.as_ref().map_or(name, |alias| &alias.destination.0);
         let (mut membership, left) = follow(registry, first, options, caller).await?;
         let Some((identity, disk)) = resumed.map(|it| (it.source.1, it.disk)).or(left) else {
-            return Ok((membership, None));
+            return match registry.served_as(name) {
+                served if served == *name || !is_new => Ok((membership, None)),
+                served => {
+                    let session = Arc::clone(&membership.session);
+                    drop(membership);
+                    registry.link_left(session, None);
+                    Err(OpenError::Held(format!(
+                        "an export of this host uses the name for a volume that has moved; start \
+                         that export by the new name first: volume={name} moved_to={served}"
+                    )))
+                }
+            };
         };
 
         let session = Arc::clone(&membership.session);
@@ -101,6 +112,7 @@ impl Aliases {
 
         options.resumes = Some(Epoch::new(epoch % EPOCHS_PER_ALIAS));
         (options.known, options.kept) = (Some(alias.destination.1), None);
+        options.content = Content::Served;
         Ok(Some(alias))
     }
 
@@ -146,9 +158,8 @@ fn append(file: &Path, text: &str, more: &str) -> io::Result<usize> {
     if count >= ALIASES_MAX {
         return Err(io::Error::other(format!("at most {ALIASES_MAX} fit until this host boots")));
     }
-    let new = file.with_added_extension("new");
-    fs::write(&new, [text, more].concat())?;
-    fs::rename(new, file).map(|()| count)
+    spline_atomic_file::replace(file, [text, more].concat().as_bytes(), Default::default())?;
+    Ok(count)
 }
 
 /// Joins the session to which a name leads. If the volume of that name has moved, also returns what

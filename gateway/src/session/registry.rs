@@ -277,6 +277,7 @@ impl Registry {
                 open.engine.traits().read_only && !options.read_only && open.links() == 0;
             if !open.is_over() && !too_narrow {
                 ensure_may_join(name, open.engine.as_ref(), &options)?;
+                ensure_no_nvme_export(open, &options, caller.access)?;
                 ensure_content(name, open.engine.as_ref(), options.content).await?;
                 // An export that has only waited so far has no claim against another writer.
                 one_writer(
@@ -543,16 +544,19 @@ pub(crate) async fn ensure_content(
     content.ensure_not_moved(traits.identity, &record)?;
 
     match (content, &mut record.origin) {
-        (Content::Valid, _) => record.ensure_valid(name).map_err(OpenError::NotFound),
+        (Content::Valid, _) | (Content::Served, None) => {
+            record.ensure_valid(name).map_err(OpenError::NotFound)
+        }
         (Content::Incomplete | Content::Stale, _) => Ok(()),
-        (Content::MovedBy(id), Some(origin)) if origin.id == id => {
+        (Content::MovedBy(id), Some(origin)) if origin.id != id => Err(not_the_destination(name)),
+        (Content::MovedBy(_), None) => Err(not_the_destination(name)),
+        (Content::MovedBy(_) | Content::Served, Some(origin)) => {
             let is_known = std::mem::replace(&mut origin.is_complete, true);
             if is_known || traits.read_only || engine.waits() {
                 return Ok(());
             }
             engine.record_move(record).await.map_err(|it| OpenError::Unavailable(it.to_string()))
         }
-        (Content::MovedBy(_), _) => Err(not_the_destination(name)),
     }
 }
 
@@ -623,6 +627,25 @@ fn ensure_may_join(
         ))),
         _ => Ok(()),
     }
+}
+
+/// Refuses a new export that would write beside NVMe hosts, whose requests may wait for their
+/// portal. The metadata server does the same if the volume is not open.
+fn ensure_no_nvme_export(
+    open: &Session,
+    options: &OpenOptions,
+    access: Access,
+) -> Result<(), OpenError> {
+    // A portal knows the identity from its orders.
+    let is_plain = options.known.is_none() && options.resumes.is_none() && !options.force;
+    if is_plain && access.writes && open.engine.has_nvme_export() {
+        return Err(OpenError::Held(format!(
+            "the volume is exported over NVMe; when no host needs it, run spline nvme rm {0} \
+             first: volume={0}",
+            open.name
+        )));
+    }
+    Ok(())
 }
 
 /// Refuses a new link that would write a volume that another process of this host writes already:

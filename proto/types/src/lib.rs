@@ -26,6 +26,7 @@ mod size;
 mod token_bucket;
 mod volume;
 mod volume_limits;
+pub mod volume_spec;
 
 pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
 pub use clone_bitmap::CloneBitmap;

@@ -30,6 +30,9 @@ pub const VOLUME_INFLIGHT_BYTES: u64 = 64 << 20;
 /// Longest volume name, bytes: below NBD's limit of 4096, and far above what people type.
 pub const VOLUME_NAME_BYTES_MAX: usize = 255;
 
+/// Lowest rate to which a move can be limited, bytes per second.
+pub const MOVE_RATE_MIN: u64 = 1024;
+
 const _: () = assert!(CHUNK_BYTES.is_multiple_of(CHUNK_BLOCK_BYTES));
 const _: () = assert!(
     CHUNK_BYTES.is_multiple_of(CHUNK_PART_BYTES)

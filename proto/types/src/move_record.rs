@@ -87,7 +87,7 @@ impl MoveRecord {
             )),
             (None, Some(from)) => Err(format!(
                 "the volume is the destination of a move that is not finished; to finish it, run \
-                 spline volume move {from} {name}"
+                 spline volume move {from} {name}: source={from}"
             )),
             (None, None) => Ok(()),
         }

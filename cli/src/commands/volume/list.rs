@@ -87,8 +87,21 @@ fn row(volume: &Volume) -> Vec<String> {
     ]
 }
 
-/// The health of a volume, and the verdict of a salvage that keeps it read-only.
+/// The health of a volume, the verdict of a salvage that keeps it read-only, and its part in moves.
 pub(super) fn health(volume: &Volume) -> String {
-    let health = volume.health.replace('_', "-");
-    if volume.loss.is_empty() { health } else { format!("{health},loss:{}", volume.loss) }
+    let has_failed = volume.moving.as_ref().is_some_and(|it| it.state == "failed");
+    let named = [
+        ("loss", &volume.loss),
+        ("moved-to", &volume.moved_to),
+        ("moved-from", &volume.moved_from),
+        (if has_failed { "failed-move-to" } else { "moving-to" }, &volume.moving_to),
+        ("unfinished-from", &volume.moving_from),
+        ("old-copy-of", &volume.old_copy_of),
+    ];
+
+    let mut marks = vec![volume.health.replace('_', "-")];
+    let named = named.into_iter().filter(|(_, value)| !value.is_empty());
+    marks.extend(named.map(|(mark, value)| format!("{mark}:{value}")));
+    marks.extend(volume.move_in_doubt.then(|| "move-in-doubt".to_owned()));
+    marks.join(",")
 }

@@ -1,6 +1,8 @@
-//! `spline volume move`. The gateway does the work. The command creates a destination in the
-//! cluster, shows progress, and starts the move again if the gateway is replaced.
+//! `spline volume move`. With two names, the gateway of this host does the work. The command
+//! creates a destination in the cluster, shows progress, and starts the move again if the gateway
+//! is replaced. For one name, see [`super::named_move`].
 
+use super::named_move::NamedMove;
 use crate::flags::attributes::LabelFlags;
 use crate::flags::value::{self, is_of_cluster};
 use crate::flags::{GatewayAddress, size};
@@ -11,13 +13,16 @@ use crate::ui::exit_status::{Refusal, if_found};
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};
-use spline_admin::volumes::{Attributes, Volume};
+use spline_admin::moves::NewMove;
+use spline_admin::volumes::{Attributes, Volume, VolumeSpec};
+use spline_types::BlockSize;
+use spline_types::limits::MOVE_RATE_MIN;
 use spline_types::{LabelChange, PoolName, VolumeName};
 use std::time::{Duration, Instant};
 
 pub(super) const EXAMPLES: &str = "Examples:\n  \
+    spline volume move db --pool fast --encrypt\n  \
     spline volume move rbd:vms/web1 web1 --rate 200M\n  \
-    spline volume move web1 web1-fast --pool fast --encrypt\n  \
     spline volume move web1 file:/var/lib/spline/images/web1.img\n  \
     spline volume move --cancel web1";
 
@@ -29,39 +34,50 @@ const START_LIMIT: Duration = Duration::from_mins(1);
 /// How often the copy may begin.
 const COPIES_MAX: u32 = 10;
 
+/// The flags that do something else than move.
+const ACTIONS: [&str; 3] = ["cancel", "forget", "complete"];
+
 /// What to move, and how.
 #[derive(clap::Args, Debug)]
 pub(crate) struct MoveFlags {
     /// A volume of the cluster, file:/abs/path or rbd:pool/image
     #[arg(value_parser = volume)]
     source: VolumeName,
-    /// Likewise. It is created; if it exists, it must be empty and have the same size
-    #[arg(value_parser = destination, required_unless_present_any = ["cancel", "forget"])]
+    /// Likewise. It is created; if it exists, it must be empty and have the same size. Without it,
+    /// a volume of the cluster keeps its name
+    #[arg(value_parser = destination, required_unless_present_any = ["pool", "encrypt", "cancel", "forget", "complete"])]
     destination: Option<VolumeName>,
     /// The pool of a destination in the cluster (default: that of the source, or the pool named
     /// default)
-    #[arg(long, value_name = "NAME", requires = "destination")]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ACTIONS)]
     pool: Option<PoolName>,
     /// Encrypt a destination in the cluster, as it is anyway if the source is encrypted
-    #[arg(long, requires = "destination")]
+    #[arg(long, conflicts_with_all = ACTIONS)]
     encrypt: bool,
     #[command(flatten)]
     labels: LabelFlags,
     /// Copy at most this much in a second, such as 100M, or none. Repeat the command to change it
     /// (default: none; the copy always gives way to a busy guest)
-    #[arg(long, value_name = "SIZE", value_parser = rate, requires = "destination")]
+    #[arg(long, value_name = "SIZE", value_parser = rate, conflicts_with_all = ACTIONS)]
     rate: Option<u64>,
-    /// Return when the copy has begun. It goes on, as it does after Ctrl-C, but then nobody starts
-    /// it again if the gateway is replaced
-    #[arg(long, requires = "destination")]
+    /// Return when the copy has begun. It goes on, as it does after Ctrl-C. With two names,
+    /// nobody starts it again then if the gateway is replaced
+    #[arg(long, conflicts_with_all = ACTIONS)]
     no_wait: bool,
     /// Stop the move of SOURCE, unless it has switched
-    #[arg(long, conflicts_with_all = ["destination", "forget"])]
+    #[arg(long, conflicts_with_all = ["destination", "forget", "complete"])]
     cancel: bool,
     /// Let the name SOURCE mean the kept source again, which lacks all writes since the switch.
-    /// Asks for confirmation first
-    #[arg(long, conflicts_with = "destination")]
+    /// Or make an unfinished destination usable as it is. Asks for confirmation first
+    #[arg(long, conflicts_with_all = ["destination", "complete"])]
     forget: bool,
+    /// After a restore of the metadata: declare that the move to this volume had ended
+    #[arg(long, conflicts_with = "destination")]
+    complete: bool,
+    /// Copy the bytes as they are, although the source looks like another image format, or the
+    /// name of the destination promises one
+    #[arg(long, value_parser = ["raw"], requires = "destination")]
+    format: Option<String>,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -86,7 +102,7 @@ fn rate(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(0),
         _ => Some(size::total(text)?.0)
-            .filter(|rate| *rate >= 1024)
+            .filter(|rate| *rate >= MOVE_RATE_MIN)
             .ok_or_else(|| "write at least 1K, such as 100M, or none".into()),
     }
 }
@@ -94,11 +110,7 @@ fn rate(text: &str) -> Result<u64, String> {
 pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
     let MoveFlags { source, pool, encrypt, labels, .. } = flags;
     let Some(destination) = &flags.destination else {
-        return if flags.cancel {
-            cancel(flags, output).await
-        } else {
-            forget(flags, output).await
-        };
+        return with_one_name(flags, mds, output).await;
     };
     let usage = |why| WrongUsage(format!("{why}: destination={destination}"));
     ensure!(source != destination, usage("the destination needs a name of its own"));
@@ -137,6 +149,39 @@ pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> an
     })
 }
 
+async fn with_one_name(flags: &MoveFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
+    let name = &flags.source;
+    let usage = |why| WrongUsage(format!("{why}: volume={name}"));
+    ensure!(
+        flags.labels.labels.is_empty(),
+        usage("--label needs a destination; see spline volume label")
+    );
+    if flags.forget {
+        return forget(flags, output).await;
+    }
+    if !is_of_cluster(name.as_str()) {
+        ensure!(flags.cancel, usage("a file or an image moves to a destination, name one"));
+        return cancel(flags, output).await;
+    }
+
+    let client = match mds_connection::connect(mds, output).await {
+        // A move with two names can be cancelled without the metadata servers.
+        Err(_) if flags.cancel => return cancel(flags, output).await,
+        client => client?,
+    };
+    if flags.complete {
+        let volume = client.complete_move(name).await?;
+        return output.print(&volume, |it| format!("the move is complete: {} is valid", it.name));
+    }
+
+    let named = NamedMove { client, name, output };
+    if flags.cancel {
+        return if named.cancel().await? { Ok(()) } else { cancel(flags, output).await };
+    }
+    let new = NewMove { pool: flags.pool.clone(), encrypt: flags.encrypt, rate: flags.rate };
+    named.run(&new, (!flags.no_wait).then_some(flags.progress)).await
+}
+
 async fn cancel(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
     let gateway = GatewayAdmin::connect(&flags.at.admin).await?;
     let ended = gateway.cancel_move(flags.source.as_str()).await?;
@@ -167,7 +212,8 @@ async fn forget(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
         let why =
             format!("can not ask for confirmation without a terminal, add --yes: volume={name}");
         ensure!(confirmation::can_ask(), WrongUsage(why));
-        let question = format!("let {name} mean the content that it had before its move?");
+        let question =
+            format!("let {name} mean its own content, although that may be stale or incomplete?");
         ensure!(confirmation::confirmed(&question)?, "nothing was changed: volume={name}");
     }
 
@@ -227,7 +273,7 @@ impl Follower<'_> {
         if source.name == *self.destination {
             if is_of_cluster(self.destination.as_str()) {
                 let client = mds_connection::connect(self.mds, self.output).await?;
-                self.ensure_as_asked(&client.get(self.destination).await?)?;
+                ensure_as_asked(&client.get(self.destination).await?, &self.asked())?;
             }
             return Ok(VolumeMove {
                 source: self.flags.source.to_string(),
@@ -268,15 +314,17 @@ impl Follower<'_> {
     async fn prepare(&self, source: &LocatedVolume) -> anyhow::Result<()> {
         let Self { destination, output, .. } = *self;
         let name = &source.name;
+        if self.flags.format.is_none() {
+            crate::transfer::ensure_raw_move(name, destination)?;
+        }
+
         let mut old = None;
         if is_of_cluster(name.as_str()) {
             old = Some(mds_connection::connect(self.mds, output).await?.get(name).await?);
         }
 
-        if let Some(Volume { snapshots, .. }) = old {
-            output.warn(&format!(
-                "snapshots and schedules do not move, they stay with {name}: snapshots={snapshots}"
-            ));
+        if let Some(old) = &old {
+            self.warn_of_what_stays(old).await?;
         } else if name.as_str().starts_with("rbd:") {
             output.warn(&format!("snapshots do not move, they stay with {name}"));
         }
@@ -301,56 +349,73 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Refuses flags that a destination which exists does not fulfil.
-    fn ensure_as_asked(&self, found: &Volume) -> anyhow::Result<()> {
-        let Self { flags, destination, .. } = *self;
-        let labels =
-            Vec::from_iter(found.labels.iter().map(|(key, value)| format!("{key}={value}")));
+    /// Says what stays behind in the cluster. Refuses a source that is being moved already.
+    async fn warn_of_what_stays(&self, old: &Volume) -> anyhow::Result<()> {
+        let name = &old.name;
+        ensure!(
+            old.moving.is_none(),
+            Refusal::InUse(format!(
+                "{name} is being moved under its own name; wait for that, or run spline volume \
+                 move --cancel {name}"
+            ))
+        );
 
-        let difference = if flags.pool.as_ref().is_some_and(|asked| asked.to_string() != found.pool)
-        {
-            "pool; choose another name"
-        } else if flags.encrypt && found.key.is_empty() {
-            "encryption; choose another name"
-        } else if flags.labels.labels.iter().any(|asked| !labels.contains(&asked.to_string())) {
-            "labels; set them with spline volume label"
-        } else {
-            return Ok(());
-        };
-        bail!(Refusal::Differs(format!(
-            "the destination exists, but differs in {difference}: destination={destination} pool={}",
-            found.pool
-        )))
+        let client = mds_connection::connect(self.mds, self.output).await?;
+        let mut schedules = 0;
+        for backups in [false, true] {
+            schedules += client.schedules(name.clone(), backups).await?.len();
+        }
+        if old.snapshots > 0 || schedules > 0 {
+            self.output.warn(&format!(
+                "snapshots and schedules do not move, they stay with {name}; set the schedules \
+                 again for {}: snapshots={} schedules={schedules}",
+                self.destination, old.snapshots
+            ));
+        }
+        Ok(())
+    }
+
+    /// What the flags ask of a destination in the cluster.
+    fn asked(&self) -> VolumeSpec {
+        let MoveFlags { pool, labels, encrypt, .. } = self.flags;
+        let attributes =
+            Attributes { pool: pool.clone(), labels: labels.labels.clone(), encrypt: *encrypt };
+        VolumeSpec { attributes, ..VolumeSpec::default() }
     }
 
     /// `old` is what the cluster knows of the source.
     async fn create(&self, source: &LocatedVolume, old: Volume) -> anyhow::Result<()> {
         let Self { flags, destination, .. } = *self;
         let client = mds_connection::connect(self.mds, self.output).await?;
-        let encrypt = flags.encrypt || !old.key.is_empty();
-
+        let mut spec =
+            VolumeSpec { block_size: BlockSize::from_bytes(source.block_size), ..self.asked() };
+        spec.attributes.encrypt |= !old.key.is_empty();
         if let Some(found) = if_found(client.get(destination).await)? {
-            let why = format!(
-                "the destination exists, but differs from the source in block size or encryption; \
-                 choose another name: destination={destination}"
-            );
-            let is_alike = old.key.is_empty() || !found.key.is_empty();
-            ensure!(is_alike && found.block_size == source.block_size, Refusal::Differs(why));
-            return self.ensure_as_asked(&found);
+            return ensure_as_asked(&found, &spec);
         }
 
         let inherited = (old.labels.iter())
             .filter_map(|(key, value)| LabelChange::setting(&format!("{key}={value}")).ok());
-        let attributes = Attributes {
-            pool: flags.pool.clone().or(old.pool.parse().ok()),
-            labels: inherited.chain(flags.labels.labels.clone()).collect(),
-            encrypt,
-        };
-        let LocatedVolume { size, block_size, on_unavailable, limits, .. } = *source;
-        client.create(destination, size, block_size, on_unavailable, limits, &attributes).await?;
+        spec.attributes.labels = inherited.chain(flags.labels.labels.clone()).collect();
+        spec.attributes.pool = flags.pool.clone().or(old.pool.parse().ok());
+        let LocatedVolume { size, on_unavailable, limits, .. } = *source;
+        (spec.size, spec.on_unavailable, spec.limits) =
+            (Some(size), Some(on_unavailable), Some(limits));
+        client.create_for_move(destination, &spec, Some(&source.name)).await?;
         if old.protected {
             client.protect(destination, true).await?;
         }
         Ok(())
     }
+}
+
+/// Refuses a destination that exists, and is not as asked for.
+fn ensure_as_asked(found: &Volume, spec: &VolumeSpec) -> anyhow::Result<()> {
+    let Some(what) = found.difference(spec) else { return Ok(()) };
+    let remedy =
+        if what == "labels" { "set them with spline volume label" } else { "choose another name" };
+    bail!(Refusal::Differs(format!(
+        "the destination exists, but differs in {what}; {remedy}: destination={} pool={}",
+        found.name, found.pool
+    )))
 }

@@ -85,6 +85,14 @@ pub(super) async fn run(
         ),
     };
 
+    if !volume.moved_from.is_empty() {
+        output.warn(&format!(
+            "{0} has moved to {name} and leads there; without {name}, only the stale content of {0} \
+             is left",
+            volume.moved_from
+        ));
+    }
+
     // A failure only costs the warning.
     let is_at_risk = !purge && client.is_trash_short_of_space(&volume.pool).await.unwrap_or(false);
     let risk = is_at_risk.then(|| {

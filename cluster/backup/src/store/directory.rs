@@ -75,7 +75,7 @@ impl Directory {
             let is_mounted = || {
                 fs::metadata(&top).map_err(|error| match error.kind() {
                     ErrorKind::NotFound => Error::Unavailable(format!(
-                        "{} is missing, mount the store's directory on each worker's host, or for \
+                        "{} is missing, mount the store's directory on a worker's host, or for \
                          a new disk run `spline backup store add` again",
                         top.display()
                     )),
@@ -190,7 +190,7 @@ impl Backend for Directory {
             make_folder(&path.join(ROOT)).and_then(|()| sync_directory(&path)).map_err(|error| {
                 match error.kind() {
                     ErrorKind::NotFound | ErrorKind::NotADirectory => Error::Refused(format!(
-                        "no such directory, make or mount it on each worker's host: path={}",
+                        "no such directory, make or mount it on a worker's host: path={}",
                         path.display()
                     )),
                     _ => judge(Access::Write, &path, &error),

@@ -168,7 +168,7 @@ impl Mds {
         gateway: &str,
         options: SessionOptions,
     ) -> pb::OpenSessionRequest {
-        let SessionOptions { force, resumes, known, newest, ignores_redirect } = options;
+        let SessionOptions { force, resumes, known, newest, ignores_redirect, moved_by } = options;
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
             volume: volume.as_str().into(),
@@ -183,6 +183,7 @@ impl Mds {
             revision,
             unlocked: Some(0),
             ignores_redirect,
+            moved_by: moved_by.map(|id| id.0),
         }
     }
 
@@ -244,6 +245,7 @@ impl Mds {
                     size: session.size_bytes,
                     name: session.name,
                     limits: limits(&session.limits),
+                    has_nvme_export: session.nvme_exported,
                 },
             },
         });
@@ -286,6 +288,8 @@ impl Mds {
             run_since: session.run_since.get(),
             segments: session.segments.iter().map(segment).collect(),
             era: session.era.get(),
+            identity: if session.identity == session.volume { 0 } else { session.identity.get() },
+            move_record: session.move_record.to_string(),
             wrapped_key: session.key.map(|key| key.wrapped.to_string()).unwrap_or_default(),
             layers: session.layers.iter().map(layer).collect(),
             gateway: gateway.into(),
@@ -323,6 +327,23 @@ impl Mds {
         };
         let send = |channel, request| async move { sessions(channel).record_move(request).await };
         self.ask("record_move", request, send).await.map(drop).map_err(explained("a move"))
+    }
+
+    pub(crate) async fn switch_move(
+        &self,
+        source: (VolumeId, Epoch),
+        copy: (VolumeId, Epoch),
+    ) -> Result<(), MetaError> {
+        let [source, copy] = [source, copy].map(|(volume, epoch)| Some(session_ref(volume, epoch)));
+        let send = |channel, request| async move {
+            pb::moves_client::MovesClient::new(channel).switch(request).await
+        };
+        self.ask("switch_move", pb::SwitchMoveRequest { source, copy }, send).await.map(drop)
+    }
+
+    /// What tells this host's gateway from those of other hosts with the same id.
+    pub(crate) fn place(&self) -> Option<String> {
+        self.nonce.text()
     }
 
     pub(crate) async fn allocate(
@@ -511,6 +532,7 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
     let segments: Result<HashMap<_, _>, String> = reply.segments.into_iter().map(segment).collect();
     Ok(OpenedSession {
         volume: VolumeId::new(volume.id),
+        identity: VolumeId::new(if reply.identity == 0 { volume.id } else { reply.identity }),
         name: volume.name,
         history: reply.history,
         geometry: Geometry { size: volume.size_bytes, block_size },

@@ -396,6 +396,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let config = crate::ClientConfig { mds: Vec::new(), ..crate::ClientConfig::default() };
     let cluster = ClusterClient::new(config, &mut prometheus_client::registry::Registry::default());
     let volume = cluster.session(&OpenedSession {
+        identity: Default::default(),
         key: None,
         move_record: Default::default(),
         name: "disk".to_owned(),

@@ -33,7 +33,9 @@ impl PoolMetrics {
         registry.register("spline_mds_pool_bytes", "Space of each pool, by kind", bytes);
         registry.register("spline_mds_trash_volumes", "Volumes in the trash", trash);
         registry.register("spline_mds_trash_purged", "Volumes purged, by cause", purged);
-        ["operator", "time", "space"].into_iter().for_each(|cause| metrics.purged(cause, 0));
+        ["operator", "time", "space", "snapshots"]
+            .into_iter()
+            .for_each(|cause| metrics.purged(cause, 0));
         metrics
     }
 

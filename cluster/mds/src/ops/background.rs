@@ -22,6 +22,7 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
         leaderships.clock.read();
         match leaderships.current().await {
             Ok(leadership) => {
+                crate::ops::moves::tidy(&leadership).await;
                 leadership.trash.tidy().await;
                 leadership.snapshots.tidy().await
             }

@@ -2,11 +2,12 @@
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
-//! reports of hosts, portals.
+//! reports of hosts, portals, gateways.
 
 use crate::clock::CheckedClock;
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::ops::soft_state::gateway_registry::GatewayRegistry;
 use crate::ops::soft_state::host_reports::Reports;
 use crate::ops::soft_state::leases::Leases;
 use crate::ops::soft_state::portal_registry::PortalRegistry;
@@ -22,6 +23,9 @@ use tokio::sync::Notify;
 
 /// How often a call that waits for chunkservers checks whether it has waited long enough.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// A leadership counts the rounds of gateways from its start time, shifted by so many bits.
+const ROUND_BITS: u32 = 20;
 
 /// Whether this server's data is the newest. That outlasts a leadership.
 #[derive(Debug, Default)]
@@ -63,6 +67,9 @@ pub(crate) struct Context {
     reports: Mutex<Reports>,
     waiters: Mutex<Waiters>,
     portals: Mutex<PortalRegistry>,
+    gateways: Mutex<GatewayRegistry>,
+    /// Notified when gateways should poll again.
+    pub gateway_news: Notify,
     /// Notified of each report.
     reported: Notify,
     freshness: Arc<Freshness>,
@@ -97,6 +104,8 @@ impl Context {
             worker_registry: Mutex::new(WorkerRegistry::new(now)),
             reports: Mutex::new(Reports::new(now)),
             portals: Mutex::new(PortalRegistry::new(now)),
+            gateways: Mutex::new(GatewayRegistry::new(crate::clock::unix_ms() << ROUND_BITS, now)),
+            gateway_news: Notify::new(),
             freshness,
         }
     }
@@ -216,6 +225,11 @@ impl Context {
     /// Locks what is known of the portals of NVMe/TCP.
     pub(crate) fn portals(&self) -> MutexGuard<'_, PortalRegistry> {
         self.portals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks what is known of gateways.
+    pub(crate) fn gateways(&self) -> MutexGuard<'_, GatewayRegistry> {
+        self.gateways.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases of waiting gateways.

@@ -14,6 +14,7 @@
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
+mod gateway_warnings;
 mod loss_warnings;
 mod nvme_warnings;
 mod phrases;

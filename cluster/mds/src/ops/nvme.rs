@@ -8,9 +8,10 @@ mod portal_selection;
 
 use crate::ops::context::Context;
 use crate::ops::soft_state::portal_registry::PortalRegistry;
-use crate::ops::volume::no_such_volume;
+use crate::ops::volume::{Volumes, no_such_volume};
 use crate::scheduler::portal_choice::{Candidate, Presence};
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::Command;
 use crate::state::command::nvme::NvmeCommand;
 use crate::state::nvme::{PORTAL_EXPORTS_MAX, PORTALS_MAX};
@@ -72,6 +73,31 @@ pub(crate) async fn get(context: &Context, name: &VolumeName) -> Result<ExportIn
         Ok(info(context, volume, state.export_of(volume)?))
     };
     context.meta_log.read(look).await?
+}
+
+/// Refuses a new export of a volume that a guest uses: a portal would take it from that guest as
+/// soon as its gateway restarts. With `force` the portal may do so.
+pub(crate) async fn may_export(
+    context: &Context,
+    volumes: &Volumes,
+    name: &VolumeName,
+    force: bool,
+) -> Result<(), Refusal> {
+    let Some((_, None)) = find(context, name).await? else { return Ok(()) };
+    let info = volumes.get(name).await?;
+
+    let is_held_by_move = context.meta_log.peek(|state| {
+        state.permit(&info.volume, Operation::ExportOverNvme)?;
+        let named = state.move_of(info.volume.id);
+        Ok::<_, Refusal>(
+            named.is_some_and(|it| context.gateways().is_held_by_move(it, Instant::now())),
+        )
+    })?;
+    if force || is_held_by_move {
+        return Ok(());
+    }
+    // Like any export, it may have a volume whose lease has run out.
+    volumes.permit(&info, Operation::ExportOverNvme, true)
 }
 
 /// Creates or changes an export. Without `portals` it keeps those that it has, or gets live ones.

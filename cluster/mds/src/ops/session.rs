@@ -9,17 +9,19 @@ mod takeover;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::gateways;
 use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, no_such_volume};
 use crate::scheduler::segment_allocation::Allocator;
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::{Answer, Command};
 use crate::state::record::{Gateway, Segment, Volume};
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::state::snapshots::LayerLocation;
 use spline_types::{
-    CopysetId, Epoch, MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
+    CopysetId, Epoch, MoveId, MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,11 +59,24 @@ pub(crate) struct OpenedSession {
     pub segments: Vec<(SegmentIndex, Segment)>,
 }
 
+/// Who asks for a session.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Caller {
+    /// An export that knows the volume only by its name.
+    NewExport,
+    /// The same, which the source of this move has led here.
+    FollowsMove(MoveId),
+    /// A portal, a move that keeps the name, or an export with `--force`.
+    Owner,
+    /// An export that resumes its session, or an operator who has a move forgotten.
+    Continues,
+}
+
 /// The result of a renewal for one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
-    /// The session is valid. Contains the current size in bytes, name and limits of the volume.
-    Alive(u64, VolumeName, VolumeLimits),
+    /// The session is valid. Contains what may change while it is open.
+    Alive { size: u64, name: VolumeName, limits: VolumeLimits, has_nvme_export: bool },
     /// A newer session exists, the session was closed, or the volume was deleted.
     Lost,
     /// The metadata was restored, and does not know the volume yet.
@@ -96,7 +111,8 @@ impl Sessions {
         self.begin(name, gateway, known, resumes.is_some(), |state, volume| {
             may_resume(volume, on_record(state, volume, resumes))?;
             follows(volume, on_record(state, volume, newest))?;
-            self.may_open(volume, gateway, force)?;
+            self.may_open(volume, gateway, force)
+                .map_err(|held| self.interrupt_move(state, volume).unwrap_or(held))?;
             if force || resumes.is_some() || volume.was_last_with(gateway) {
                 Ok(())
             } else {
@@ -173,6 +189,46 @@ impl Sessions {
         Err(Refusal::unavailable(format!(
             "other gateways are opening the volume, try again: name={name}"
         )))
+    }
+
+    /// Has a move give up a volume that only it has open. Returns the refusal by which the export
+    /// tries again.
+    fn interrupt_move(&self, state: &MetaState, volume: &Volume) -> Option<Refusal> {
+        let (named, now) = (state.move_of(volume.id)?, Instant::now());
+        self.context.gateways().is_held_by_move(named, now).then(|| {
+            self.context.gateways().interrupt(named.copy.id, now);
+            gateways::wake(&self.context);
+            Refusal::unavailable(format!(
+                "another gateway has the volume open for a move, and gives it back: name={}",
+                volume.name
+            ))
+        })
+    }
+
+    /// Refuses a caller whom the state of the volume does not admit.
+    pub(crate) fn admit(&self, name: &VolumeName, caller: Caller) -> Result<(), Refusal> {
+        self.context.meta_log.peek(|state| {
+            let Some(volume) = state.volume_named(name).filter(|_| !state.is_recovering()) else {
+                return Ok(());
+            };
+            match caller {
+                Caller::Continues => Ok(()),
+                Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
+                    // Its source has led it here, so the move has switched.
+                    let is_in_doubt = state.move_in_doubt(volume).is_some();
+                    if is_in_doubt { Ok(()) } else { state.permit(volume, Operation::Open) }
+                }
+                Caller::Owner => state.permit(volume, Operation::OpenAsOwner),
+                Caller::NewExport | Caller::FollowsMove(_) => state.permit(volume, Operation::Open),
+            }
+        })
+    }
+
+    /// Refuses while a gateway waits for the volume that does not have it open.
+    pub(crate) fn require_no_other_waiter_of(&self, volume: VolumeId) -> Result<(), Refusal> {
+        let row = self.context.meta_log.peek(|state| state.volume(volume).cloned());
+        let held = row.as_ref().and_then(|row| Some((row, &row.session.as_ref()?.gateway)));
+        held.map_or(Ok(()), |(row, gateway)| self.require_no_other_waiter(row, gateway))
     }
 
     /// Refuses while another gateway's lease is valid.
@@ -275,7 +331,12 @@ impl Sessions {
                             .as_ref()
                             .is_some_and(|session| session.gateway.is(gateway)) =>
                 {
-                    Renewal::Alive(volume.size, volume.name.clone(), volume.limits)
+                    Renewal::Alive {
+                        size: volume.size,
+                        name: volume.name.clone(),
+                        limits: volume.limits,
+                        has_nvme_export: state.nvme().get(*id).is_some(),
+                    }
                 }
                 Some(volume) if state.may_claim(volume, *epoch) => Renewal::Unknown,
                 None if state.is_recovering() => Renewal::Unknown,
@@ -287,7 +348,7 @@ impl Sessions {
 
         let now = Instant::now();
         for ((id, epoch), renewed) in sessions.iter().zip(&judged) {
-            if matches!(renewed, Renewal::Alive(..)) {
+            if matches!(renewed, Renewal::Alive { .. }) {
                 self.context.leases().grant(*id, *epoch, now);
             }
         }
@@ -323,11 +384,8 @@ impl Sessions {
         record: MoveRecord,
     ) -> Result<(), Refusal> {
         self.context.may_use_pools("a move").await?;
-        if record.origin == previous.origin
-            && let Some(row) = self.context.meta_log.peek(|state| state.volume(volume).cloned())
-            && let Some(session) = &row.session
-        {
-            self.require_no_other_waiter(&row, &session.gateway)?;
+        if record.origin == previous.origin {
+            self.require_no_other_waiter_of(volume)?;
         }
 
         let command = AttributeCommand::RecordMove { volume, epoch, previous, record };
@@ -394,14 +452,15 @@ pub(crate) fn check_gateway(gateway: &Gateway) -> Result<(), Refusal> {
 }
 
 /// Refuses if the name belongs to another volume than the one that the caller knows, because its
-/// requests are meant for that one. The volume keeps its id, even if it is renamed while the
+/// requests are meant for that one. The volume keeps its identity, even if it is renamed while the
 /// session is being opened.
 fn ensure_same_volume(volume: &Volume, known: Option<VolumeId>) -> Result<(), Refusal> {
     match known {
-        Some(known) if known != volume.id => Err(Refusal::replaced(format!(
+        Some(known) if known != volume.identity() => Err(Refusal::replaced(format!(
             "another volume has this name now, unanswered requests are not carried out: name={} \
              volume_id={} known_id={known}",
-            volume.name, volume.id
+            volume.name,
+            volume.identity()
         ))),
         _ => Ok(()),
     }

@@ -22,8 +22,9 @@ pub(crate) use reader_leases::Reader;
 
 use crate::ops::context::Context;
 use crate::ops::recovery::{self, sessions as restored};
-use crate::ops::volume::{VolumeInfo, Volumes, require_unused};
+use crate::ops::volume::{VolumeInfo, Volumes};
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::Command;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::snapshots::SnapshotCommand;
@@ -138,11 +139,12 @@ impl Snapshots {
                 "the snapshot's volume was deleted, clone the snapshot instead: name={name}"
             ))
         })?;
-        info.volume.require_unprotected("rolled back")?;
-        self.context
-            .meta_log
-            .peek(|state| state.ensure_unexported(info.volume.id, "rolled back"))?;
-        require_unused(&info, force)?;
+        if self.context.meta_log.peek(|state| state.snapshots().rollback(id.volume).map(|it| it.0))
+            == Some(id)
+        {
+            return Ok(info);
+        }
+        self.volumes.permit(&info, Operation::RollBack, force)?;
         self.context.meta_log.peek(|state| require_heard(state, &info.volume, force))?;
         let is_counted = |state: &MetaState| {
             !restored::is_unheard(state, &info.volume)

@@ -5,6 +5,7 @@
 
 mod found_pools;
 pub(crate) mod gateway_location;
+pub(crate) mod gateway_registry;
 pub(crate) mod host_reports;
 pub(crate) mod inventory;
 pub(crate) mod leases;

@@ -5,6 +5,7 @@
 use crate::clock::unix_ms;
 use crate::ops::audit;
 use crate::ops::context::Context;
+use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{VolumeInfo, Volumes, check_name};
 use crate::scheduler::trash_purge::{self, PURGE_PERCENT};
 use crate::state::MetaState;
@@ -89,6 +90,12 @@ impl Trash {
             _ => Err(not_in_trash(id)),
         };
         if let Some(name) = self.context.meta_log.peek(due)? {
+            // The source of a move leads to where its exports are.
+            let leads_to = self.context.meta_log.peek(|state| {
+                let redirect = state.owner(id)?.attributes.move_record.redirect.as_ref()?;
+                Some(redirect.to.clone())
+            });
+            require_unreserved(&self.context, &name, leads_to.as_ref()).await?;
             self.log(TrashCommand::Restore(id, name.clone(), unix_ms())).await?;
             tracing::info!(%name, %id, "volume restored from the trash");
         }

@@ -5,10 +5,13 @@
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::gateways::require_unreserved;
 use crate::ops::health::Scene;
 use crate::ops::health::volume_health::{RecentSurvey, VolumeHealth, VolumeSurvey};
+use crate::ops::move_info::MoveInfo;
 use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::MetaState;
+use crate::state::access::{Operation, State};
 use crate::state::command::Command;
 use crate::state::command::pools::{AttributeCommand, TrashCommand};
 use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
@@ -18,7 +21,9 @@ use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::PendingOrder;
 use crate::state::refusal::Refusal;
 use spline_keys::{VolumeKey, WrappedKey};
+use spline_types::ByteSize;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use spline_types::volume_spec::{self, ExistingVolume, VolumeSpec};
 use spline_types::{
     BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeName,
 };
@@ -99,12 +104,26 @@ impl AskedAttributes {
         Ok(Attributes { encryption, ..self.resolve(state, usual)? })
     }
 
-    /// Whether a volume that an earlier call may have made has the pool and the encryption that are
-    /// asked for.
-    pub(crate) fn fit(&self, state: &MetaState, volume: &Volume) -> bool {
-        let Attributes { pool, encryption, .. } = &volume.attributes;
-        self.pool.as_ref().is_none_or(|name| state.pools().get(*pool).name == *name)
-            && (!self.encrypt || encryption.key().is_some())
+    /// In what a volume that an earlier call may have made differs from this request. Its labels
+    /// may have changed since.
+    pub(crate) fn difference(
+        &self,
+        state: &MetaState,
+        volume: &Volume,
+        size: Option<u64>,
+    ) -> Option<&'static str> {
+        let (pool, encrypt) = (self.pool.clone(), self.encrypt);
+        let attributes = volume_spec::Attributes { pool, encrypt, labels: Vec::new() };
+        let spec = VolumeSpec { size: size.map(ByteSize), attributes, ..VolumeSpec::default() };
+        spec.first_difference(&ExistingVolume {
+            size: ByteSize(volume.size),
+            block_bytes: volume.block_size.bytes(),
+            on_unavailable: Some(volume.on_unavailable),
+            limits: volume.limits,
+            pool: state.pools().get(volume.attributes.pool).name.as_str(),
+            labels: &volume.attributes.labels,
+            is_encrypted: volume.attributes.encryption.key().is_some(),
+        })
     }
 }
 
@@ -133,6 +152,8 @@ pub(crate) struct VolumeInfo {
     pub layers: u32,
     /// The rollback that is under way, with the full name of its snapshot.
     pub rollback: Option<(String, PendingOrder)>,
+    /// The other ends of its moves.
+    pub moves: MoveInfo,
 }
 
 impl VolumeInfo {
@@ -144,6 +165,7 @@ impl VolumeInfo {
             segments: state.segment_count(volume.id),
             lease_left: Duration::ZERO,
             waiter: None,
+            moves: MoveInfo::default(),
             bytes_stored: 0,
             health: VolumeHealth::Unknown,
             snapshots: state.snapshots().listed_of(volume.id).count() as u32,
@@ -173,6 +195,7 @@ impl Volumes {
         &self,
         new: NewVolume,
         provisional: bool,
+        move_source: Option<&VolumeName>,
     ) -> Result<VolumeInfo, Refusal> {
         let NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms } =
             new.clone();
@@ -184,6 +207,7 @@ impl Volumes {
             self.may_limit().await?;
         }
         self.context.meta_log.read(check_count).await??;
+        require_unreserved(&self.context, &name, move_source).await?;
 
         let command = if provisional {
             self.context.meta_log.peek(|state| state.require_snapshots("an import"))?;
@@ -269,6 +293,11 @@ impl Volumes {
         self.context.may_decide().await?;
         let volume = self.get(name).await?.volume;
         check_size(size, volume.block_size)?;
+        // An orchestrator repeats its requests, also during a move.
+        if size == volume.size && volume.attributes.move_record.redirect.is_none() {
+            return self.get(name).await;
+        }
+        self.context.meta_log.peek(|state| state.permit(&volume, Operation::Resize))?;
         self.context.meta_log.propose(Command::ResizeVolume { volume: volume.id, size }).await?;
         tracing::info!(%name, size, "volume resized");
         // An NVMe host pauses while its portals show different sizes.
@@ -297,7 +326,7 @@ impl Volumes {
         let row = self.get(name).await?.volume;
         // The console repeats the limits when it ends the protection.
         if row.limits.with(&changes) != Ok(row.limits) {
-            row.require_unmoved()?;
+            self.context.meta_log.peek(|state| state.permit(&row, Operation::Configure))?;
         }
 
         let volume = row.id;
@@ -320,7 +349,7 @@ impl Volumes {
         let volume = self.get(name).await?.volume;
         let command = command(volume.id);
         if matches!(command, AttributeCommand::Protect(_, true)) {
-            volume.require_unmoved()?;
+            self.context.meta_log.peek(|state| state.permit(&volume, Operation::Configure))?;
         }
 
         self.context.meta_log.propose(Command::Attributes(command)).await?;
@@ -356,8 +385,8 @@ impl Volumes {
         check_name(&new_name)?;
         self.context.may_decide().await?;
         let info = self.get(name).await?;
-        self.context.meta_log.peek(|state| state.ensure_unexported(info.volume.id, "renamed"))?;
-        require_unused(&info, force)?;
+        self.permit(&info, Operation::Rename, force)?;
+        require_unreserved(&self.context, &new_name, None).await?;
         let volume = info.volume;
         self.context
             .meta_log
@@ -388,9 +417,7 @@ impl Volumes {
     ) -> Result<Option<u64>, Refusal> {
         self.context.may_decide().await?;
         let info = self.get(name).await?;
-        info.volume.require_unprotected("deleted")?;
-        self.context.meta_log.peek(|state| state.ensure_unexported(info.volume.id, "deleted"))?;
-        require_unused(&info, force)?;
+        self.permit(&info, Operation::Delete, force)?;
 
         let Volume { id: volume, epoch, lineage, .. } = info.volume;
         let now_ms = self.context.clock.read().latest_ms;
@@ -416,12 +443,30 @@ impl Volumes {
         Ok(expires_ms)
     }
 
+    /// Refuses an operation that a state of the volume forbids, with the remedy. For `force` see
+    /// [`require_unused`].
+    pub(crate) fn permit(
+        &self,
+        info: &VolumeInfo,
+        operation: Operation,
+        force: bool,
+    ) -> Result<(), Refusal> {
+        self.context.meta_log.peek(|state| state.permit(&info.volume, operation))?;
+        if operation.refused_in().contains(&State::Open) {
+            require_unused(info, force)?;
+        }
+        Ok(())
+    }
+
     /// Adds the information that only soft state has.
     pub(super) fn complete(&self, mut rows: Vec<VolumeInfo>) -> Vec<VolumeInfo> {
         let now = Instant::now();
         self.context.meta_log.peek(|state| {
             let survey = self.survey(state);
-            rows.iter_mut().for_each(|row| row.health = survey.health(state, &row.volume));
+            for row in &mut rows {
+                row.health = survey.health(state, &row.volume);
+                row.moves = MoveInfo::of(&self.context, state, &row.volume);
+            }
         });
 
         let topology = self.context.topology();
@@ -503,7 +548,7 @@ pub(crate) fn check_size(size: u64, block_size: BlockSize) -> Result<(), Refusal
 /// Guests may still use a session whose lease has expired, because only the connection between its
 /// gateway and the metadata server may have failed. Only an operator can know that the host is gone
 /// for good, and uses `force` then.
-pub(crate) fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
+fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
     if let Some(gateway) = &info.waiter {
         return Err(Refusal::in_use(format!(
             "volume is in use by the destination of a migration, end its export there first: \

@@ -1,7 +1,7 @@
 //! The service `Keys`, and the key in the answers to those who read a volume.
 
 use super::{Service, name, parsed};
-use crate::ops::keys;
+use crate::ops::{gateways, keys};
 use crate::state::MetaState;
 use crate::state::command::keys::KeyCommand;
 use crate::state::record::Volume;
@@ -11,6 +11,7 @@ use spline_keys::{KeyName, WrappedKey};
 use spline_rpc::{mds as pb, token};
 use spline_types::{VolumeId, VolumeName};
 use std::collections::BTreeMap;
+use std::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Most volume keys in one message, and so in one log entry.
@@ -29,10 +30,18 @@ impl pb::keys_server::Keys for Service {
             for (_, key) in state.encrypted().filter(|_| counts) {
                 *volumes.entry(key.wrapping_id).or_default() += 1;
             }
+            let gateways = leadership.context.gateways();
+            let missing_on = |id| {
+                let all = gateways.live(Instant::now()).filter(|_| counts);
+                all.filter(|it| it.key_error(id).is_some())
+                    .map(|it| it.gateway.id.clone())
+                    .collect()
+            };
             let keys = state.wrapping_keys().iter().enumerate().map(|(at, key)| pb::WrappingKey {
                 name: key.name.to_string(),
                 public_key: key.public.to_string(),
                 current: at == 0,
+                missing_on: missing_on(key.public.id()),
                 volumes: volumes.get(&key.public.id()).copied().unwrap_or(0),
             });
             pb::ListKeysReply { keys: keys.collect() }
@@ -50,6 +59,7 @@ impl pb::keys_server::Keys for Service {
             let key = KnownKey { name: parsed(&asked.name)?, public: parsed(&asked.public_key)? };
             let existed = leadership.context.meta_log.peek(|it| it.wrapping_keys().contains(&key));
             keys::change(&leadership, KeyCommand::Add(key)).await?;
+            gateways::wake(&leadership.context);
             Ok(pb::KeyReply { existed })
         })
         .await
@@ -63,6 +73,11 @@ impl pb::keys_server::Keys for Service {
         let leadership = self.leadership().await?;
         self.serve("keys.rotate", async {
             let name: KeyName = parsed(&asked.name)?;
+            if asked.rewrapped.is_empty() && !asked.force {
+                let key = leadership.context.meta_log.peek(|it| it.key_named(&name).cloned())?;
+                gateways::require_key(&leadership.context, &key).await?;
+            }
+
             let rewrapped = asked.rewrapped.iter().take(BATCH_KEYS).map(|text| parsed(text));
             let command = KeyCommand::Rotate(name.clone(), rewrapped.collect::<Result<_, _>>()?);
             keys::change(&leadership, command).await?;

@@ -47,6 +47,7 @@ impl pb::nvme_server::Nvme for Service {
         self.serve("nvme.export", async {
             let (name, portals) = (name(&asked.volume)?, portals(&asked.portals)?);
             let hosts = allowed_hosts(&asked.hosts, &asked.networks)?;
+            nvme::may_export(&leadership.context, &leadership.volumes, &name, asked.force).await?;
             nvme::export(&leadership.context, &name, portals, hosts).await.map(message)
         })
         .await
@@ -205,7 +206,7 @@ fn message(export: ExportInfo) -> pb::NvmeExport {
 fn order(at: SocketAddr, (volume, export, serve): (Volume, NvmeExport, bool)) -> pb::PortalOrder {
     pb::PortalOrder {
         volume: volume.name.to_string(),
-        volume_id: volume.id.get(),
+        volume_id: volume.identity().get(),
         uuid: export.uuid_bytes().into(),
         size_bytes: volume.size,
         block_size: volume.block_size.bytes(),

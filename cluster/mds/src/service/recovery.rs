@@ -127,7 +127,12 @@ impl pb::recovery_server::Recovery for Service {
     ) -> Result<Response<pb::TestifyReply>, Status> {
         let leadership = self.leadership().await?;
         self.serve("recovery.testify", async {
-            recovery::claim(&leadership.context, vec![claim(request.into_inner())?]).await?;
+            let mut asked = request.into_inner();
+            // Servers of an older build would apply the claim without these.
+            if !leadership.context.meta_log.peek(MetaState::has_named_moves) {
+                (asked.identity, asked.move_record) = Default::default();
+            }
+            recovery::claim(&leadership.context, vec![claim(asked)?]).await?;
             Ok(pb::TestifyReply {})
         })
         .await
@@ -237,6 +242,8 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
 
     let recovery_report = RecoveryReport {
         key: super::optional(&asked.wrapped_key)?,
+        identity: VolumeId::new(asked.identity),
+        move_record: super::parsed(&asked.move_record)?,
         era: Era::new(asked.era),
         layers: asked
             .layers

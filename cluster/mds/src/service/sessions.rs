@@ -4,7 +4,7 @@ use super::salvage;
 use super::volumes::volume;
 use super::{Service, keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
-use crate::ops::session::{OpenedSession, Renewal};
+use crate::ops::session::{Caller, OpenedSession, Renewal};
 use crate::service::cuts_and_readers::segment;
 use crate::state::record::{Gateway, Volume};
 use crate::state::refusal::Refusal;
@@ -12,7 +12,7 @@ use crate::storage::meta_log::Revision;
 use spline_keys::KeyId;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::unreached_in;
-use spline_types::{Epoch, Level, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -107,9 +107,10 @@ impl pb::sessions_server::Sessions for Service {
                     ..Default::default()
                 };
                 match renewed {
-                    Renewal::Alive(size_bytes, name, limits) => {
+                    Renewal::Alive { size: size_bytes, name, limits, has_nvme_export } => {
                         let (name, limits) = (name.as_str().to_owned(), limits.to_string());
-                        Some(pb::RenewedSession { size_bytes, name, limits, ..of })
+                        let nvme_exported = has_nvme_export;
+                        Some(pb::RenewedSession { size_bytes, name, limits, nvme_exported, ..of })
                     }
                     Renewal::Lost => {
                         let taken_over = leadership.context.waiters().was_taken_over(*id, *epoch);
@@ -184,12 +185,21 @@ struct Opener {
     /// The volume key that the caller has; `None` for a build without keys.
     unlocked: Option<KeyId>,
     ignores_redirect: bool,
+    caller: Caller,
 }
 
 impl Opener {
     fn of(leadership: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
         leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
+        let caller = match asked.moved_by {
+            _ if asked.resumed_epoch.is_some() || asked.ignores_redirect => Caller::Continues,
+            Some(id) => Caller::FollowsMove(MoveId(id)),
+            // A plain export learns the identity only from its first session.
+            None if asked.known_id.is_some() || asked.force => Caller::Owner,
+            None => Caller::NewExport,
+        };
         Ok(Self {
+            caller,
             name: name(&asked.volume)?,
             gateway: Gateway {
                 id: asked.gateway,
@@ -212,7 +222,7 @@ impl Opener {
         level: Level,
     ) -> Result<pb::OpenSessionReply, Refusal> {
         let early = leadership.context.meta_log.peek(|state| {
-            let is_meant = |it: &&Volume| self.known.is_none_or(|known| known == it.id);
+            let is_meant = |it: &&Volume| self.known.is_none_or(|known| known == it.identity());
             let volume = state.volume_named(&self.name).filter(is_meant);
             volume.filter(|_| !state.is_recovering()).map_or(Ok(None), |it| self.instead_of(it))
         });
@@ -220,6 +230,7 @@ impl Opener {
             return Ok(reply);
         }
 
+        leadership.sessions.admit(&self.name, self.caller)?;
         let opened = open.await?;
         // The name may have gone to another volume meanwhile.
         let late = self.instead_of(&opened.info.volume)?;
@@ -230,7 +241,7 @@ impl Opener {
     fn instead_of(&self, volume: &Volume) -> Result<Option<pb::OpenSessionReply>, Refusal> {
         let record = &volume.attributes.move_record;
         if record.redirect.is_some() && !self.ignores_redirect {
-            let (moved_id, move_record) = (volume.id.get(), record.to_string());
+            let (moved_id, move_record) = (volume.identity().get(), record.to_string());
             return Ok(Some(pb::OpenSessionReply { moved_id, move_record, ..Default::default() }));
         }
 
@@ -265,6 +276,7 @@ fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::O
         locked: false,
         move_record: opened.info.volume.attributes.move_record.to_string(),
         moved_id: 0,
+        identity: opened.info.volume.attributes.identity.get(),
         banned: salvage::banned(leadership),
     }
 }

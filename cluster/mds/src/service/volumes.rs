@@ -3,6 +3,8 @@
 
 use super::{Service, attributes, label_list, name, optional, optional_name};
 use crate::clock::unix_ms;
+use crate::ops::move_info::RunningMove;
+use crate::ops::soft_state::gateway_registry::MoveStage;
 use crate::ops::volume::VolumeInfo;
 use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::command::pools::AttributeCommand;
@@ -46,7 +48,8 @@ impl pb::volumes_server::Volumes for Service {
             let now_ms = unix_ms();
             let new =
                 NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms };
-            Ok(volume(&leadership.volumes.create(new, asked.provisional).await?))
+            let source = optional(&asked.move_source)?;
+            Ok(volume(&leadership.volumes.create(new, asked.provisional, source.as_ref()).await?))
         })
         .await
     }
@@ -214,6 +217,11 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         protected: volume.attributes.protected,
         moved_to: visible(record.redirect.as_ref().map(|redirect| &redirect.to)),
         moving_from: visible(record.incomplete_from()),
+        moving_to: visible(info.moves.moving_to.as_ref()),
+        moved_from: visible(info.moves.moved_from.as_ref()),
+        old_copy_of: visible(volume.attributes.former_name.as_ref()),
+        move_in_doubt: info.moves.is_in_doubt,
+        moving: info.moves.running.as_ref().map(running_move),
         health: info.health.name().to_owned(),
         loss: volume.unaccepted_loss().map(|it| it.verdict.name().to_owned()).unwrap_or_default(),
         key: match &volume.attributes.encryption {
@@ -226,5 +234,22 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
             copysets: pending_order.copysets,
             copysets_left: pending_order.left.len() as u32,
         }),
+    }
+}
+
+fn running_move(running: &RunningMove) -> pb::RunningMove {
+    let (state, reason) = match &running.stage {
+        MoveStage::Waiting(reason) => ("waiting", reason.clone()),
+        MoveStage::Copying => ("copying", String::new()),
+        MoveStage::Failed(reason) => ("failed", reason.clone()),
+    };
+    pb::RunningMove {
+        copy_id: running.copy.get(),
+        pool: running.pool.to_string(),
+        encrypted: running.is_encrypted,
+        state: state.to_owned(),
+        reason,
+        done_bytes: running.done_bytes,
+        bytes_per_second: running.rate,
     }
 }

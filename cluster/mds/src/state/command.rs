@@ -5,6 +5,7 @@
 //! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
 pub(crate) mod keys;
+pub(crate) mod moves;
 pub(crate) mod nvme;
 pub(crate) mod pools;
 pub(crate) mod recovery;
@@ -28,7 +29,7 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
-    // Salvage, and the progress of chunkservers.
+    // Salvage, the progress of chunkservers, and moves that keep the name.
     (9, Level::SALVAGE),
     // Pools, quotas, labels, protection, the trash, tokens and encryption.
     (8, Level::POOLS),
@@ -93,6 +94,8 @@ pub enum Command {
     Nvme(#[serde(with = "id")] VolumeId, nvme::NvmeCommand),
     /// A step of a salvage, or evidence for one. Not before version 9. Returns `Done`.
     Salvage(salvage::SalvageCommand),
+    /// A step of a move that keeps the name. Not before version 9.
+    Moves(moves::MoveCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -413,6 +416,7 @@ impl Command {
             Self::Keys(_) => "keys",
             Self::Nvme(..) => "nvme",
             Self::Salvage(_) => "salvage",
+            Self::Moves(_) => "moves",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

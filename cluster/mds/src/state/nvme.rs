@@ -1,6 +1,7 @@
 //! The exports over NVMe/TCP: their portals and hosts. Which portal serves is not stored.
 
 use super::MetaState;
+use super::access::Operation;
 use super::command::nvme::NvmeCommand;
 use super::command::{Answer, Outcome};
 use super::record::Volume;
@@ -66,18 +67,6 @@ impl MetaState {
         })
     }
 
-    /// Refuses `what`, such as "deleted", even while no portal has the volume open: its hosts wait
-    /// with their requests.
-    pub(crate) fn ensure_unexported(&self, id: VolumeId, what: &str) -> Result<(), Refusal> {
-        match self.nvme.get(id).and(self.volume(id)) {
-            None => Ok(()),
-            Some(Volume { name, .. }) => Err(Refusal::in_use(format!(
-                "the volume is exported over NVMe, and can not be {what}; run spline nvme rm \
-                 {name} first: name={name}"
-            ))),
-        }
-    }
-
     pub(super) fn change_nvme(&mut self, id: VolumeId, command: &NvmeCommand) -> Outcome {
         self.require_pools("an NVMe export")?;
         let volume = self.existing(id)?;
@@ -115,15 +104,9 @@ impl MetaState {
 
     /// A volume gets the same names each time, so that the settings of its hosts stay valid.
     fn new_export(&self, volume: &Volume) -> Result<NvmeExport, Refusal> {
-        volume.require_valid_content()?;
-        if volume.lineage.provisional {
-            return Err(Refusal::precondition(format!(
-                "the volume is still being filled, wait until that is done: name={}",
-                volume.name
-            )));
-        }
+        self.permit_logged(volume, Operation::ExportOverNvme)?;
 
-        let uuid = uuid_of(self.cluster(), volume.id);
+        let uuid = uuid_of(self.cluster(), volume.identity());
         let nqn = format!("nqn.2014-08.org.nvmexpress:uuid:{uuid}");
         Ok(NvmeExport { uuid, nqn, portals: Vec::new(), hosts: BTreeMap::new() })
     }
@@ -178,7 +161,7 @@ impl MetaState {
     }
 }
 
-/// A UUID of version 8: a checksum that tells clusters apart, then the id of the volume.
+/// A UUID of version 8: a checksum that tells clusters apart, then the identity of the volume.
 fn uuid_of(cluster: &str, id: VolumeId) -> String {
     let name = format!("{cluster}/{id}");
     let sum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, name.as_bytes());

@@ -6,6 +6,7 @@
 pub(crate) mod audit;
 pub(crate) mod keys;
 pub(crate) mod members;
+pub(crate) mod moves;
 pub(crate) mod nvme;
 pub mod pools;
 pub(crate) mod salvage;
@@ -145,6 +146,17 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// What exports and NVMe hosts know it by. A move that keeps the name keeps this too, although
+    /// the new copy has another id.
+    pub fn identity(&self) -> VolumeId {
+        Some(self.attributes.identity).filter(|it| !is_zero(it)).unwrap_or(self.id)
+    }
+
+    /// The name by which its snapshots are found.
+    pub fn snapshots_name(&self) -> &VolumeName {
+        self.attributes.former_name.as_ref().unwrap_or(&self.name)
+    }
+
     /// The epoch since which only the gateway of the newest session had the volume.
     pub fn run_since(&self) -> Epoch {
         self.run.as_ref().map_or(self.epoch, |run| run.since)

@@ -225,7 +225,12 @@ impl MetaState {
             self.believe(&mut volume, told)?;
         }
         self.put_recovered(volume);
-        recovery_report.iter().try_for_each(|told| self.believe_lineage(*id, told, now_ms))
+        let Some(told) = recovery_report else { return Ok(()) };
+        // A gateway of an older build tells nothing of moves.
+        if told.identity != VolumeId::default() || told.move_record.origin.is_some() {
+            self.believe_moves(*id, told)?;
+        }
+        self.believe_lineage(*id, told, now_ms)
     }
 
     /// Whether a volume is newer than the backup, and nothing is known of it yet.

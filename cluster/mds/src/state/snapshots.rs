@@ -140,8 +140,8 @@ impl MetaState {
         self.snapshots.provisional.iter().filter_map(|id| self.volume(*id))
     }
 
-    /// Adds or replaces the row of a volume. Needed for every change of its name, size, pool or
-    /// layer, or whether it is provisional, in the trash or deleted.
+    /// Adds or replaces the row of a volume. Needed for every change of its name, size, pool,
+    /// layer or moves, or whether it is provisional, in the trash or deleted.
     pub(super) fn put_volume(&mut self, volume: Volume) {
         self.take_volume(volume.id);
         self.snapshots.index(&volume, true);
@@ -151,6 +151,7 @@ impl MetaState {
             self.trash.insert(volume.id, volume);
         } else {
             self.count_promise(&volume, true);
+            self.moves.add(&volume);
             self.names.insert(volume.name.clone(), volume.id);
             self.volumes.insert(volume.id, volume);
         }
@@ -163,6 +164,7 @@ impl MetaState {
         let volume = tables.into_iter().find_map(|all| all.remove(&id))?;
         if !volume.lineage.deleted && volume.trashed.is_none() {
             self.count_promise(&volume, false);
+            self.moves.remove(&volume);
             self.names.remove(&volume.name);
         }
         self.snapshots.index(&volume, false);
@@ -285,8 +287,10 @@ impl SnapshotTable {
     }
 
     fn index(&mut self, volume: &Volume, exists: bool) {
-        let Volume { id, name, lineage, trashed, .. } = volume;
-        let keeps_name = lineage.deleted || trashed.is_some_and(|it| it.keeps_snapshots);
+        let Volume { id, lineage, trashed, attributes, .. } = volume;
+        let keeps_name = lineage.deleted
+            || trashed.map_or(attributes.former_name.is_some(), |it| it.keeps_snapshots);
+        let name = volume.snapshots_name();
         mark(&mut self.provisional, *id, exists && lineage.provisional);
         mark(&mut self.retired_names, (name.clone(), *id), exists && keeps_name);
         if let Some(layer) = &lineage.layer {

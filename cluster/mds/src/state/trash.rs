@@ -57,6 +57,7 @@ impl MetaState {
                     // After a forced deletion, its gateway may still write.
                     volume.lineage.taken |= volume.session.take().is_some();
                     volume.trashed = Some(trashed);
+                    volume.attributes.replacement = None;
                 });
             }
             TrashCommand::Restore(id, ref name, now_ms) => {
@@ -96,7 +97,9 @@ impl MetaState {
 
     fn take_out(&mut self, id: VolumeId, name: VolumeName, now_ms: u64) {
         let was_flattening = self.in_trash(id).is_some_and(|(_, it)| it.was_flattening);
-        self.change_volume(id, |volume| (volume.name, volume.trashed) = (name, None));
+        self.change_volume(id, |volume| {
+            (volume.name, volume.trashed, volume.attributes.former_name) = (name, None, None);
+        });
         if was_flattening {
             self.resume_flatten(id, now_ms);
         }

@@ -1,6 +1,7 @@
 //! Applies commands about volumes, sessions and segments.
 
 use super::MetaState;
+use super::access::Operation;
 use super::command::pools::AttributeCommand;
 use super::command::snapshots::NewVolume;
 use super::record::salvage::{Stamp, Stamps};
@@ -11,7 +12,8 @@ use crate::state::command::{Answer, Outcome};
 use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    CopysetId, Epoch, Geometry, LabelChange, LimitChanges, SegmentIndex, VolumeId, VolumeName,
+    CopysetId, Epoch, Geometry, LabelChange, LimitChanges, MoveRecord, SegmentIndex, VolumeId,
+    VolumeName,
 };
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -71,9 +73,7 @@ impl MetaState {
     pub(super) fn resize_volume(&mut self, id: VolumeId, size: u64) -> Outcome {
         self.may_grow(id, size)?;
         let volume = self.existing(id)?;
-        if volume.attributes.move_record.redirect.is_some() {
-            volume.require_valid_content()?;
-        }
+        self.permit_logged(volume, Operation::Resize)?;
         if size < volume.size {
             return Err(Refusal::precondition(format!(
                 "a volume can not shrink: name={} size={} asked={size}",
@@ -90,13 +90,14 @@ impl MetaState {
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
         let volume = self.existing(id)?;
         if volume.name != *name {
-            self.ensure_unexported(id, "renamed")?;
+            self.permit_logged(volume, Operation::Rename)?;
             self.ensure_name_is_free(name)?;
             self.may_rename(id, name)?;
             self.may_promise(name, volume.size, Some(volume))?;
         }
         self.change_volume(id, |volume| {
-            (volume.name, volume.lineage.provisional) = (name.clone(), false)
+            (volume.name, volume.lineage.provisional) = (name.clone(), false);
+            volume.attributes.former_name = None;
         });
         Ok(Answer::Done)
     }
@@ -120,25 +121,45 @@ impl MetaState {
             }
             AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
             AttributeCommand::RecordMove { volume, epoch, previous, record } => {
-                // The record of a finished move may still be completed or forgotten.
-                if record == previous || record.ensure_valid(&self.existing(*volume)?.name).is_err()
-                {
-                    self.ensure_unexported(*volume, "moved")?;
-                }
-
-                let volume = self.volume_mut(*volume)?;
-                volume.require_session(*epoch)?;
-                let stored = &mut volume.attributes.move_record;
-                if stored != previous && stored != record {
-                    return Err(Refusal::precondition(format!(
-                        "the volume's record of moves has changed meanwhile: name={}",
-                        volume.name
-                    )));
-                }
-                *stored = record.clone();
+                self.record_move(*volume, *epoch, previous, record)?
             }
         }
         Ok(Answer::Done)
+    }
+
+    fn record_move(
+        &mut self,
+        id: VolumeId,
+        epoch: Epoch,
+        previous: &MoveRecord,
+        record: &MoveRecord,
+    ) -> Result<(), Refusal> {
+        let volume = self.existing(id)?;
+        // The record of a finished move may still be completed or forgotten.
+        if record.incomplete_from().is_some() {
+            self.permit_logged(volume, Operation::FillByMove)?;
+        } else if record == previous || record.redirect.is_some() {
+            self.permit_logged(volume, Operation::Move)?;
+        }
+
+        volume.require_session(epoch)?;
+        let stored = &volume.attributes.move_record;
+        if stored != previous && stored != record {
+            return Err(Refusal::precondition(format!(
+                "the volume's record of moves has changed meanwhile: name={}",
+                volume.name
+            )));
+        }
+
+        let completes = volume.is_unfinished() && record.incomplete_from().is_none();
+        self.change_volume(id, |volume| {
+            volume.attributes.move_record = record.clone();
+            volume.attributes.replacement.take_if(|_| completes);
+        });
+        if completes && self.has_named_moves() {
+            self.mark_complete(id);
+        }
+        Ok(())
     }
 
     /// The volume, if it still has the epoch on which a decision was based.
@@ -211,7 +232,10 @@ impl MetaState {
         gateway.level.ensure_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
         self.require_no_rollback(id).map_err(Refusal::unavailable)?;
 
-        let floor = Epoch::new(self.counters.epoch_floor);
+        // A new copy continues the epochs of its source at the switch.
+        let replacement = self.existing(id)?.attributes.replacement.as_ref();
+        let source = replacement.and_then(|it| self.volume(it.source)).map(|it| it.epoch);
+        let floor = Epoch::new(self.counters.epoch_floor).max(source.unwrap_or_default());
         let volume = self.volume_mut(id)?;
         if volume.epoch != seen {
             return Err(Refusal::conflict(format!(
@@ -331,45 +355,13 @@ impl MetaState {
 }
 
 impl Volume {
-    fn require_session(&self, epoch: Epoch) -> Result<(), Refusal> {
+    pub(super) fn require_session(&self, epoch: Epoch) -> Result<(), Refusal> {
         if self.epoch == epoch && self.session.is_some() {
             return Ok(());
         }
         Err(Refusal::fenced(format!(
             "the session is not the volume's newest: name={} epoch={epoch} newest={}",
             self.name, self.epoch
-        )))
-    }
-
-    /// Refuses a volume that has moved, or that a move has not filled yet. A backup of it would
-    /// look like one of the guest's disk.
-    pub(super) fn require_valid_content(&self) -> Result<(), Refusal> {
-        self.attributes.move_record.ensure_valid(&self.name).map_err(Refusal::precondition)
-    }
-
-    /// Refuses a setting for the source of a finished move, on which it would have no effect.
-    ///
-    /// # Errors
-    /// `Precondition`, with the new name.
-    pub fn require_unmoved(&self) -> Result<(), Refusal> {
-        match self.attributes.move_record.redirect {
-            Some(_) => self.require_valid_content(),
-            None => Ok(()),
-        }
-    }
-
-    /// Refuses `what`, such as "deleted", if the volume is protected.
-    ///
-    /// # Errors
-    /// `Precondition`, with the remedy.
-    pub fn require_unprotected(&self, what: &str) -> Result<(), Refusal> {
-        if !self.attributes.protected {
-            return Ok(());
-        }
-        Err(Refusal::precondition(format!(
-            "the volume is protected, and can not be {what}; to end that, run spline volume set \
-             {0} protected=false: name={0}",
-            self.name
         )))
     }
 }

@@ -82,6 +82,7 @@ fn report(order: &pb::PortalOrder) -> pb::PortalReport {
 fn export(portals: &[u32]) -> pb::ExportNvmeRequest {
     pb::ExportNvmeRequest {
         volume: "a".into(),
+        force: false,
         portals: portals.iter().copied().map(address).collect(),
         hosts: vec![HOST.into()],
         networks: vec!["127.0.0.1".into()],

@@ -152,7 +152,8 @@ fn apply(held: &[Arc<ClusterSession>], renewal: &Renewal, number: u64) {
         };
         let Some(session) = held.iter().find(asked) else { continue };
         match &renewed.state {
-            SessionState::Alive { size, name, limits } => {
+            SessionState::Alive { size, name, limits, has_nvme_export } => {
+                session.has_nvme_export.store(*has_nvme_export, Ordering::Relaxed);
                 session.resized(*size);
                 session.described(name, *limits, number);
             }

@@ -16,7 +16,7 @@ use crate::engine::{
 };
 use rustix::fs::{
     FileType, FlockOperation, Mode, OFlags, ResolveFlags, fcntl_getfl, fcntl_setfl, flock, fstat,
-    fsync, ftruncate, open, openat2,
+    ftruncate, open, openat2,
 };
 use rustix::io::Errno;
 use spline_file::Disk;
@@ -175,7 +175,8 @@ impl Files {
             let file = self.resolve(path, OFlags::RDWR | OFlags::CREATE)?;
             ftruncate(&file, bytes)?;
             let directory = path.parent().ok_or(Errno::ISDIR)?;
-            fsync(open(directory, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+            let synced = spline_atomic_file::sync_directory(directory);
+            synced.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
         };
         create().map_err(|error| refused(path, error))
     }

@@ -8,9 +8,9 @@ use crate::sectors::{VOLUME_BYTES, Value};
 use crate::volume::Volume;
 use crate::{coverage, faults, trace};
 use spline_admin::Error;
-use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal};
+use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, VolumeSpec};
 use spline_gateway::OpenMode;
-use spline_types::{ByteSize, OnUnavailable, VolumeLimits, VolumeName};
+use spline_types::{ByteSize, VolumeName};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -123,8 +123,11 @@ impl Volumes {
         name: &VolumeName,
         attributes: &Attributes,
     ) -> Result<(), Error> {
-        let (size, policy) = (ByteSize(VOLUME_BYTES), OnUnavailable::Wait);
-        match self.calls.mds.create(name, size, 512, policy, VolumeLimits::NONE, attributes).await {
+        let spec = VolumeSpec {
+            attributes: attributes.clone(),
+            ..VolumeSpec::of_size(ByteSize(VOLUME_BYTES))
+        };
+        match self.calls.mds.create(name, &spec).await {
             Err(Error::AlreadyExists(_)) => Ok(()),
             made => made.map(drop),
         }

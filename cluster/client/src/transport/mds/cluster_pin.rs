@@ -105,8 +105,5 @@ fn read(path: &Path) -> io::Result<Option<ClusterId>> {
 
 /// Writes a file so that a reader finds all of the text or none.
 pub(super) fn write(path: &Path, id: &impl Display) -> io::Result<()> {
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(".new");
-    std::fs::write(&partial, format!("{id}\n"))?;
-    std::fs::rename(&partial, path)
+    spline_atomic_file::replace(path, format!("{id}\n").as_bytes(), Default::default())
 }

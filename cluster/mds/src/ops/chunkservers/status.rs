@@ -248,6 +248,8 @@ impl Cluster {
             scene.now_ms,
         );
         condition.warn_of_exports(scene.state, &self.context.portals(), scene.now);
+        condition.warn_of_keys(&self.context, scene.state, scene.now);
+        condition.warn_of_moves(&self.context, scene.state, scene.now);
         self.context.recovery.amend(scene.state, condition)
     }
 

@@ -46,7 +46,12 @@ pub(crate) fn may_open(
     state
         .volume_named(name)
         .map_or(Ok(()), |volume| state.require_loss_known(state.layers(volume)))?;
-    match known.and_then(|id| state.volume(id)) {
+    let is_elsewhere = |known: &VolumeId| {
+        state.restored().is_some()
+            && state.volume_named(name).is_none_or(|it| it.identity() != *known)
+    };
+    let find = |known| state.volumes().find(|it| it.identity() == known);
+    match known.filter(is_elsewhere).and_then(find) {
         Some(volume) if volume.name != *name && is_unheard(state, volume) => {
             Err(Refusal::unavailable(format!(
                 "the restored metadata has this volume under another name; check its size, then \

@@ -2,6 +2,7 @@
 
 use super::{Origin, Reader, Snapshots};
 use crate::clock::unix_ms;
+use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{
     AskedAttributes, VolumeInfo, check_count, check_name, check_size, no_such_volume,
 };
@@ -44,6 +45,7 @@ impl Snapshots {
     ) -> Result<(VolumeInfo, bool), Refusal> {
         check_name(name)?;
         self.may_change("a clone").await?;
+        require_unreserved(&self.context, name, None).await?;
         let meta_log = &self.context.meta_log;
         let (source, parent) = meta_log.peek(|state| source(state, of))?;
         size.iter().try_for_each(|size| check_size(*size, parent.block_size))?;
@@ -150,16 +152,13 @@ fn existing(
                  name: name={name}"
             )))
         }
-        Some(volume) if size.is_some_and(|size| size != volume.size) => {
-            Err(Refusal::exists(format!(
-                "this clone exists with another size, resize it or choose another name: \
-                 name={name} size={}",
+        Some(volume) => match attributes.difference(state, volume, *size) {
+            None => Ok(Some(volume.id)),
+            Some(what) => Err(Refusal::exists(format!(
+                "this clone exists, but differs in {what}; choose another name: name={name} size={}",
                 volume.size
-            )))
-        }
-        Some(volume) if !attributes.fit(state, volume) => Err(Refusal::exists(format!(
-            "this clone exists in another pool or is plain, choose another name: name={name}"
-        ))),
-        found => Ok(found.map(|volume| volume.id)),
+            ))),
+        },
+        None => Ok(None),
     }
 }

@@ -29,8 +29,10 @@ pub(crate) struct SnapshotInfo {
 impl SnapshotInfo {
     /// Completes a row.
     pub(crate) fn of(state: &MetaState, id: SnapshotId, row: &Snapshot) -> Self {
-        let volume =
-            state.owner(id.volume).map(|volume| volume.name.to_string()).unwrap_or_default();
+        let volume = state
+            .owner(id.volume)
+            .map(|volume| volume.snapshots_name().to_string())
+            .unwrap_or_default();
         Self {
             id,
             volume,

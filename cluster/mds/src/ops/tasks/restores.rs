@@ -4,6 +4,7 @@
 use super::Tasks;
 use super::store_queries::random_id;
 use crate::clock::unix_ms;
+use crate::ops::gateways::require_unreserved;
 use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
 use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size};
 use crate::state::MetaState;
@@ -45,6 +46,7 @@ impl Tasks {
     ) -> Result<Restored, Refusal> {
         check_name(name)?;
         self.may_change("a restore").await?;
+        require_unreserved(&self.context, name, None).await?;
 
         let mut existed = self.is_restored(id, name, size, asked).await?;
         let (mut unpinned, mut archived) = (false, false);
@@ -115,17 +117,14 @@ impl Tasks {
         asked: &AskedAttributes,
     ) -> Result<bool, Refusal> {
         let look = |state: &MetaState| {
-            state.volume_named(name).map(|volume| (volume.clone(), asked.fit(state, volume)))
+            let volume = state.volume_named(name)?;
+            Some((volume.clone(), asked.difference(state, volume, size).is_none()))
         };
-        let Some((volume, is_in_pool)) = self.context.meta_log.read(look).await? else {
+        let Some((volume, is_as_asked)) = self.context.meta_log.read(look).await? else {
             return Ok(false);
         };
         match volume.lineage.source {
-            Some(Source::Backup(source))
-                if source == id && is_in_pool && size.is_none_or(|size| size == volume.size) =>
-            {
-                Ok(true)
-            }
+            Some(Source::Backup(source)) if source == id && is_as_asked => Ok(true),
             _ => Err(Refusal::exists(format!(
                 "a volume of this name exists, with another source, size or pool; choose another \
                  name: name={name}"

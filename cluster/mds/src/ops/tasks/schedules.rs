@@ -8,6 +8,7 @@ use crate::ops::audit;
 use crate::ops::snapshot::Origin;
 use crate::ops::soft_state::store_query::{Question, StoredBackup};
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::tasks::TaskCommand;
 use crate::state::record::tasks::{Address, Backup, RowId, Schedule, Work};
 use crate::state::refusal::Refusal;
@@ -53,7 +54,7 @@ impl Tasks {
         }
         self.may_change("a schedule").await?;
         let row = self.volume(name).await?;
-        row.require_unmoved()?;
+        self.context.meta_log.peek(|state| state.permit(&row, Operation::Configure))?;
         let volume = row.id;
         let store = match store {
             Some(store) => Some(self.writable_store(store).await?.name),

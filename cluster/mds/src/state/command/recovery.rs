@@ -128,6 +128,13 @@ pub struct RecoveryReport {
     /// Its key, if it is encrypted. Not before version 8.
     #[serde(default, with = "optional_text", skip_serializing_if = "Option::is_none")]
     pub key: Option<spline_keys::WrappedKey>,
+    /// Its identity, if a move has made that differ from its id; otherwise 0. This field and the
+    /// next are not set before version 9.
+    #[serde(default, with = "id", skip_serializing_if = "crate::state::record::is_zero")]
+    pub identity: VolumeId,
+    /// What it remembers of moves.
+    #[serde(default, with = "text", skip_serializing_if = "crate::state::record::is_zero")]
+    pub move_record: spline_types::MoveRecord,
 }
 
 fn is_uncut(era: &Era) -> bool {

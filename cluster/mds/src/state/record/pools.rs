@@ -4,7 +4,7 @@
 use super::is_zero;
 use crate::state::json_encoding::{id, optional_text, text};
 use serde::{Deserialize, Serialize};
-use spline_types::{DiskClass, Labels, MoveRecord, PoolId, PoolName};
+use spline_types::{DiskClass, Labels, MoveRecord, PoolId, PoolName, VolumeId, VolumeName};
 use std::ops::Not;
 
 /// A pool: the disks of one class, and the copysets on them.
@@ -89,6 +89,16 @@ pub struct Attributes {
     /// Where its content came from, and where it has gone.
     #[serde(with = "text", skip_serializing_if = "is_zero")]
     pub move_record: MoveRecord,
+    /// See [`super::Volume::identity`]; 0 if that is its id. This field and the following are not
+    /// set before format 9.
+    #[serde(with = "id", skip_serializing_if = "is_zero")]
+    pub identity: VolumeId,
+    /// Set while it is the new copy of a move that keeps the name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replacement: Option<Box<super::moves::Replacement>>,
+    /// Set if it is the old copy of such a move.
+    #[serde(with = "optional_text", skip_serializing_if = "Option::is_none")]
+    pub former_name: Option<VolumeName>,
 }
 
 /// How a volume has come into the trash.

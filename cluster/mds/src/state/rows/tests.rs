@@ -70,5 +70,6 @@ fn each_kind_has_a_sample() {
     assert_complete::<crate::state::command::keys::KeyCommand>(COMMANDS);
     assert_complete::<crate::state::command::nvme::NvmeCommand>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
+    assert_complete::<crate::state::command::moves::MoveCommand>(COMMANDS);
     assert_complete::<crate::state::command::salvage::SalvageCommand>(COMMANDS);
 }

@@ -3,6 +3,7 @@
 
 use super::{SnapshotTable, gone};
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::snapshots::{Cut, Part};
 use crate::state::record::Volume;
 use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
@@ -37,9 +38,10 @@ impl MetaState {
 
     /// What people call a snapshot: `vm1@a`, or `vm1` if it never had a name.
     pub fn title(&self, id: SnapshotId) -> String {
-        let volume = self
-            .owner(id.volume)
-            .map_or_else(|| format!("volume {}", id.volume), |row| row.name.to_string());
+        let volume = self.owner(id.volume).map_or_else(
+            || format!("volume {}", id.volume),
+            |row| row.snapshots_name().to_string(),
+        );
         match self.snapshots.get(id).and_then(|row| row.name.as_ref()) {
             Some(name) => format!("{volume}@{name}"),
             None => volume,
@@ -91,7 +93,7 @@ impl MetaState {
             scheduled: false,
             ..self.snapshots.listed(id)?.clone()
         };
-        self.may_name(id, &self.owner(id.volume).ok_or_else(|| gone(id))?.name, name)?;
+        self.may_name(id, self.owner(id.volume).ok_or_else(|| gone(id))?.snapshots_name(), name)?;
         self.snapshots.put(id, row);
         Ok(())
     }
@@ -99,7 +101,7 @@ impl MetaState {
     /// The volume of a part, unless its epoch has changed or the name was taken.
     fn volume_of(&self, part: &Part) -> Result<&Volume, Refusal> {
         let volume = self.at_epoch(part.id.volume, part.epoch)?;
-        volume.require_valid_content()?;
+        self.permit_logged(volume, Operation::Snapshot)?;
         part.name.iter().try_for_each(|name| self.may_name(part.id, &volume.name, name))?;
         Ok(volume)
     }
@@ -136,7 +138,6 @@ impl MetaState {
     }
 
     fn may_cut(&self, volume: &Volume, era: Era) -> Result<(), Refusal> {
-        self.require_no_rollback(volume.id).map_err(Refusal::in_use)?;
         if volume.lineage.era != era {
             return Err(Refusal::conflict(format!(
                 "the volume was cut meanwhile: name={}",
@@ -146,8 +147,8 @@ impl MetaState {
         let count = self.snapshots.of_volume(volume.id).count();
         if count >= VOLUME_SNAPSHOTS_MAX {
             return Err(Refusal::no_space(format!(
-                "the volume has too many snapshots, delete some, or flatten the clones that keep \
-                 hidden ones: name={} hidden={} limit={VOLUME_SNAPSHOTS_MAX}",
+                "the volume has too many snapshots, delete some; hidden ones are kept by clones, \
+                 also by those in the trash, so flatten or purge these: name={} hidden={} limit={VOLUME_SNAPSHOTS_MAX}",
                 volume.name,
                 count - self.snapshots.listed_of(volume.id).count()
             )));

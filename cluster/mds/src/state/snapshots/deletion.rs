@@ -3,6 +3,7 @@
 //! and is erased with the last of them.
 
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::snapshots::SnapshotDisposal;
 use crate::state::command::{Answer, Outcome};
 use crate::state::record::snapshots::SnapshotId;
@@ -62,8 +63,7 @@ impl MetaState {
         fate: Option<SnapshotDisposal>,
     ) -> Result<(), Refusal> {
         let volume = self.at_epoch(id, epoch)?;
-        volume.require_unprotected("deleted")?;
-        self.ensure_unexported(id, "deleted")?;
+        self.permit_logged(volume, Operation::Delete)?;
 
         if let (None, count @ 1..) = (fate, self.snapshots.listed_of(id).count()) {
             return Err(Refusal::in_use(format!(

@@ -3,6 +3,7 @@
 
 use super::{SnapshotTable, mark, with_any_volume};
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::snapshots::Done;
 use crate::state::record::snapshots::{Order, PendingOrder, SnapshotId};
 use crate::state::refusal::Refusal;
@@ -115,10 +116,7 @@ impl MetaState {
             return Ok(());
         }
         self.require_no_rollback(to.volume).map_err(Refusal::in_use)?;
-        let volume = self.at_epoch(to.volume, epoch)?;
-        volume.require_unprotected("rolled back")?;
-        self.ensure_unexported(to.volume, "rolled back")?;
-        volume.require_valid_content()?;
+        self.permit_logged(self.at_epoch(to.volume, epoch)?, Operation::RollBack)?;
         self.order_rollback(to);
         Ok(())
     }

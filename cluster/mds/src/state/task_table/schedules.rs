@@ -36,6 +36,18 @@ impl Schedule {
 }
 
 impl TaskTable {
+    /// Gives the schedules of one volume to another, in place of its own.
+    pub(in crate::state) fn move_schedules(&mut self, from: VolumeId, to: VolumeId) {
+        let rows = self.schedules.iter().filter(|(_, row)| [from, to].contains(&row.volume));
+        for (id, volume) in Vec::from_iter(rows.map(|(id, row)| (*id, row.volume))) {
+            if volume == from {
+                self.change_schedule(id, |row| (row.volume, row.unpruned) = (to, None));
+            } else {
+                self.remove(id);
+            }
+        }
+    }
+
     /// A volume's schedule for a store, or without one for snapshots.
     pub fn schedule_of(&self, volume: VolumeId, store: Option<&str>) -> Option<(RowId, &Schedule)> {
         let mut all = self.schedules.iter().map(|(id, schedule)| (*id, schedule));

@@ -13,6 +13,7 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
         &mut prometheus_client::registry::Registry::default(),
     );
     let opened = OpenedSession {
+        identity: Default::default(),
         key: None,
         move_record: Default::default(),
         name: "disk".to_owned(),
@@ -45,7 +46,12 @@ fn answer(sessions: &[(u64, SessionState)]) -> Renewal {
 }
 
 fn alive(size: u64, name: &str) -> SessionState {
-    SessionState::Alive { size, name: name.to_owned(), limits: VolumeLimits::NONE }
+    SessionState::Alive {
+        size,
+        name: name.to_owned(),
+        limits: VolumeLimits::NONE,
+        has_nvme_export: false,
+    }
 }
 
 fn is_lost(volume: &ClusterSession) -> bool {
@@ -87,7 +93,15 @@ async fn new_limits_are_heard_of_in_their_order() {
     let volume = session("disk", 3);
     let limited = |iops| {
         let limits = VolumeLimits { iops: Some(iops), ..VolumeLimits::NONE };
-        answer(&[(3, SessionState::Alive { size: SIZE, name: "disk".to_owned(), limits })])
+        answer(&[(
+            3,
+            SessionState::Alive {
+                size: SIZE,
+                name: "disk".to_owned(),
+                limits,
+                has_nvme_export: false,
+            },
+        )])
     };
     let mut limits = volume.limits.subscribe();
     apply(&[Arc::clone(&volume)], &limited(500), 2);

@@ -53,7 +53,7 @@ impl Store {
         if let (None, Some(directory)) = (&before, self.0.parent()) {
             // Undoes the umask. Fails if another user has created the file, and has done this.
             let _ = fchmod(&file, MODE);
-            File::open(directory)?.sync_all()?;
+            spline_atomic_file::sync_directory(directory)?;
         }
         let mut record = before.clone();
         let result = change(&mut record);

@@ -6,11 +6,12 @@ use crate::busy::Busy;
 use crate::capability::{Access, Capability, FileSystem, MIGRATABLE, is_migratable};
 use crate::names::{self, Prefix};
 use crate::status::{internal, missing, of_cluster, required};
+use spline_admin::volumes::{Attributes, VolumeSpec};
 use spline_admin::volumes::{Filter, SnapshotDisposal, Volume};
 use spline_admin::{Error, MdsClient};
 use spline_rpc::csi as pb;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
-use spline_types::{BlockSize, ByteSize, LabelChange, PoolName, VolumeLimits, VolumeName};
+use spline_types::{ByteSize, LabelChange, PoolName, VolumeLimits, VolumeName};
 use tonic::{Code, Status};
 
 /// The size of a volume if the caller names none.
@@ -85,8 +86,14 @@ impl Volumes {
         let limits = VolumeLimits::NONE.with(&parameters.limits);
         let limits = limits.map_err(Status::invalid_argument)?;
 
-        let block_size = block_size.unwrap_or(BlockSize::B512).bytes();
-        let created = self.mds.create(name, size, block_size, *on_unavailable, limits, attributes);
+        let spec = VolumeSpec {
+            size: Some(size),
+            block_size: *block_size,
+            on_unavailable: Some(*on_unavailable),
+            limits: Some(limits),
+            attributes: attributes.clone(),
+        };
+        let created = self.mds.create(name, &spec);
         Ok(Provisioned { row: created.await.map_err(of_cluster)?, created_here: true })
     }
 
@@ -300,15 +307,22 @@ fn ensure_same(
     parameters: &Parameters,
 ) -> Result<Provisioned, Status> {
     let size = row.size_bytes as i64;
-    let is_same = size >= range.required_bytes
-        && (range.limit_bytes == 0 || size <= range.limit_bytes)
-        && row.labels.get(SOURCE_LABEL).map(String::as_str) == source
-        && parameters.attributes.pool.as_ref().is_none_or(|pool| pool.as_str() == row.pool)
-        && !(parameters.attributes.encrypt && row.key.is_empty());
-    if !is_same {
+    let fits =
+        size >= range.required_bytes && (range.limit_bytes == 0 || size <= range.limit_bytes);
+    // An operator may have changed its labels and limits since.
+    let attributes = Attributes { labels: Vec::new(), ..parameters.attributes.clone() };
+    let difference = if !fits {
+        Some("size")
+    } else if row.labels.get(SOURCE_LABEL).map(String::as_str) != source {
+        Some("source")
+    } else {
+        row.difference(&VolumeSpec { attributes, ..VolumeSpec::default() })
+    };
+
+    if let Some(what) = difference {
         return Err(Status::already_exists(format!(
-            "the volume exists with another size, source, pool or encryption, choose another \
-             name: name={} size={size} pool={}",
+            "the volume exists, but differs in {what}; choose another name: name={} size={size} \
+             pool={}",
             row.name, row.pool
         )));
     }

@@ -1,0 +1,150 @@
+//! `spline volume move` with one name. The metadata server has a gateway do the work, so the
+//! command runs on any host, and only shows the progress.
+
+use crate::gateway_admin::VolumeMove;
+use crate::ui::output::Output;
+use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
+use anyhow::{Context, bail};
+use spline_admin::MdsClient;
+use spline_admin::moves::NewMove;
+use spline_admin::volumes::{RunningMove, Volume};
+use spline_types::{ByteSize, VolumeName};
+use std::time::{Duration, Instant};
+
+/// Time between two looks at the move.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// A shorter wait of the move is not told.
+const QUIET_FOR: Duration = Duration::from_secs(3);
+/// For how long the command outlasts metadata servers that do not answer.
+const SILENCE_LIMIT: Duration = Duration::from_mins(1);
+
+/// One run of the command.
+pub(super) struct NamedMove<'a> {
+    pub(super) client: MdsClient,
+    pub(super) name: &'a VolumeName,
+    pub(super) output: Output,
+}
+
+impl NamedMove<'_> {
+    /// Begins the move, and follows it unless `progress` is missing.
+    pub(super) async fn run(
+        &self,
+        new: &NewMove,
+        progress: Option<ProgressFlags>,
+    ) -> anyhow::Result<()> {
+        let Self { client, name, output } = self;
+        let before = client.start_move(name, new).await?;
+        let Some(running) = &before.moving else {
+            let text = format!("{name} is {} already", place(&before.pool, !before.key.is_empty()));
+            return output.print(&report(&before, "done"), |_| text);
+        };
+        let Some(flags) = progress else {
+            let text = format!("{name} is being moved; spline volume info {name} shows how far");
+            return output.print(&report(&before, &running.state), |_| text);
+        };
+
+        let mut progress = Progress::new(format!("moving {name}"), Unit::Bytes, flags, *output);
+        let followed = self.follow(running.copy_id, &mut progress);
+        let after = Interrupt::catch()?.or(followed).await.with_context(|| {
+            format!(
+                "interrupted, but the move goes on; repeat the command to follow it, or run spline \
+                 volume move --cancel {name}"
+            )
+        })??;
+        drop(progress);
+
+        let old_copy = match before.snapshots {
+            0 => "its old copy is deleted, by way of the trash if that is on".to_owned(),
+            count => format!(
+                "its old copy stays in pool {} until its snapshots ({count}) are deleted; they can \
+                 be cloned, but not rolled back to",
+                before.pool
+            ),
+        };
+        let now = place(&after.pool, !after.key.is_empty());
+        output.print(&report(&after, "done"), |_| {
+            format!("{name} is {now} now; {old_copy}\nback up the metadata: older backups lack this move")
+        })
+    }
+
+    /// Returns the volume when its new copy has the name.
+    async fn follow(&self, copy_id: u64, progress: &mut Progress) -> anyhow::Result<Volume> {
+        let name = self.name;
+        let (mut heard, mut copied, mut told) = (Instant::now(), Instant::now(), String::new());
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let volume = match self.client.find(name).await {
+                Ok(found) => found.with_context(|| format!("{name} was deleted or renamed"))?,
+                Err(_) if heard.elapsed() < SILENCE_LIMIT => continue,
+                Err(error) => {
+                    return Err(error).context("the move goes on, but can not be followed");
+                }
+            };
+            heard = Instant::now();
+
+            let Some(running) = volume.moving.as_ref().filter(|it| it.copy_id == copy_id) else {
+                // Ids only grow, also if a further move has followed at once.
+                anyhow::ensure!(volume.id >= copy_id, "{name} has not moved: it was cancelled");
+                return Ok(volume);
+            };
+            match running.state.as_str() {
+                "failed" => bail!(
+                    "{name} has not moved; repeat the command, or delete the unfinished copy with \
+                     spline volume move --cancel {name}: {}",
+                    running.reason
+                ),
+                "copying" => {
+                    copied = Instant::now();
+                    progress.show(running.done_bytes, Some(volume.size_bytes));
+                }
+                _ if copied.elapsed() >= QUIET_FOR && running.reason != told => {
+                    told.clone_from(&running.reason);
+                    progress.clear();
+                    self.output.warn(&format!("the move waits: {told}"));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Ends the volume's move, and says so. Returns false if there is none that keeps its name.
+    pub(super) async fn cancel(&self) -> anyhow::Result<bool> {
+        let volume = self.client.find(self.name).await?;
+        let Some(volume) = volume.filter(|it| it.moving.is_some()) else { return Ok(false) };
+        let name = self.name;
+        anyhow::ensure!(self.client.cancel_move(name).await?, "too late, {name} has moved");
+
+        let text = format!("the move of {name} is cancelled, and its unfinished copy is deleted");
+        self.output.print(&report(&volume, "cancelled"), |_| text).map(|()| true)
+    }
+}
+
+/// How far a move is, in words.
+pub(super) fn progress(volume: &Volume, running: &RunningMove) -> String {
+    let detail = match running.state.as_str() {
+        "copying" => {
+            format!(", {} of {}", ByteSize(running.done_bytes), ByteSize(volume.size_bytes))
+        }
+        _ if running.reason.is_empty() => String::new(),
+        _ => format!(", {}", running.reason),
+    };
+    format!("to be {}: {}{detail}", place(&running.pool, running.encrypted), running.state)
+}
+
+fn place(pool: &str, is_encrypted: bool) -> String {
+    format!("{} in pool {pool}", if is_encrypted { "encrypted" } else { "plain" })
+}
+
+/// The JSON that the form with two names has too.
+fn report(volume: &Volume, state: &str) -> VolumeMove {
+    let running = volume.moving.as_ref();
+    VolumeMove {
+        source: volume.name.clone(),
+        destination: volume.name.clone(),
+        state: state.to_owned(),
+        size_bytes: volume.size_bytes,
+        done_bytes: running.map_or(volume.size_bytes, |it| it.done_bytes),
+        bytes_per_second: running.map_or(0, |it| it.bytes_per_second),
+        ..VolumeMove::default()
+    }
+}

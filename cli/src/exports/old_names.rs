@@ -1,0 +1,46 @@
+//! Finds out whether a running export still serves the volume that its name means. After a move it
+//! serves the destination, also if the source is deleted and another volume gets that name.
+
+use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN};
+use crate::gateway_admin::GatewayAdmin;
+use crate::ui::exit_status::{Refusal, if_found};
+use anyhow::{Context, anyhow, ensure};
+
+/// Refuses if the export of this name serves another volume. A user who can not ask the gateway is
+/// not refused: the metadata servers keep the names of their volumes reserved anyway.
+pub(super) fn ensure_current(volume: &str) -> anyhow::Result<()> {
+    let ask = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(compare(volume))
+    };
+    // The caller may be within another runtime.
+    std::thread::scope(|scope| scope.spawn(ask).join())
+        .map_err(|_| anyhow!("the gateway could not be asked: volume={volume}"))?
+}
+
+async fn compare(volume: &str) -> anyhow::Result<()> {
+    let addresses = match std::env::var(ADMIN_VARIABLE) {
+        Ok(list) => list.split(',').map(str::to_owned).collect(),
+        Err(_) => Vec::from(GATEWAY_ADMIN.map(str::to_owned)),
+    };
+    let Ok(gateway) = GatewayAdmin::connect(&addresses).await else { return Ok(()) };
+    let Ok(status) = gateway.status().await else { return Ok(()) };
+    let has_alias =
+        |it: &&crate::gateway_admin::VolumeSession| it.aliases.iter().any(|it| it == volume);
+    let Some(served) = status.sessions.iter().find(has_alias) else { return Ok(()) };
+
+    let meant = if_found(gateway.locate(volume).await).with_context(|| {
+        format!("the running export of this name serves {}, use that name", served.volume)
+    })?;
+    ensure!(
+        meant.is_none_or(|it| it.name.as_str() == served.volume),
+        Refusal::InUse(format!(
+            "the running export of this name serves a volume that has moved, not the one that has \
+             the name now; start that export by its new name first: volume={volume} moved_to={}",
+            served.volume
+        ))
+    );
+    Ok(())
+}

@@ -1,0 +1,51 @@
+//! The calls on moves within the cluster that keep the volume's name.
+
+use crate::MdsClient;
+use crate::error::Result;
+use crate::volumes::{Volume, volume};
+use spline_rpc::mds as pb;
+use spline_rpc::mds::moves_client::MovesClient;
+use spline_types::{PoolName, VolumeName};
+
+/// Where a volume is to be.
+#[derive(Clone, Debug, Default)]
+pub struct NewMove {
+    /// By default the pool that it has.
+    pub pool: Option<PoolName>,
+    /// An encrypted volume stays so anyway.
+    pub encrypt: bool,
+    /// Most bytes in a second; 0: no limit. Without it, a move keeps the rate that it has.
+    pub rate: Option<u64>,
+}
+
+impl MdsClient {
+    /// Begins a move, changes its rate, or starts it again after a failure. [`Volume::moving`] is
+    /// `None` if the volume is as asked for.
+    pub async fn start_move(&self, name: &VolumeName, new: &NewMove) -> Result<Volume> {
+        let request = pb::StartMoveRequest {
+            name: name.to_string(),
+            pool: new.pool.as_ref().map(ToString::to_string).unwrap_or_default(),
+            encrypt: new.encrypt,
+            bytes_per_second: new.rate,
+        };
+        let asked =
+            self.ensure(request, |to, request| async { MovesClient::new(to).start(request).await });
+        asked.await.map(volume)
+    }
+
+    /// Ends a move, and deletes its unfinished copy. Returns whether there was one.
+    pub async fn cancel_move(&self, name: &VolumeName) -> Result<bool> {
+        let request = pb::GetVolumeRequest { name: name.to_string() };
+        let asked = self
+            .ensure(request, |to, request| async { MovesClient::new(to).cancel(request).await });
+        Ok(asked.await?.existed)
+    }
+
+    /// Declares that the move to a volume had switched before the metadata was restored.
+    pub async fn complete_move(&self, destination: &VolumeName) -> Result<Volume> {
+        let request = pb::GetVolumeRequest { name: destination.to_string() };
+        let asked = self
+            .change(request, |to, request| async { MovesClient::new(to).complete(request).await });
+        asked.await.map(volume)
+    }
+}

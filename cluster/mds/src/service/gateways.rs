@@ -1,0 +1,85 @@
+//! The service `Gateways`: their heartbeats.
+
+use super::cluster::legible;
+use super::{Service, parsed};
+use crate::ops::gateways::{self, MoveOrder, Orders};
+use crate::ops::session::check_gateway;
+use crate::ops::soft_state::gateway_location::GatewayLocation;
+use crate::ops::soft_state::gateway_registry::{Heartbeat, MoveProgress, MoveStage, Rounds};
+use crate::state::record::Gateway;
+use crate::state::refusal::Refusal;
+use spline_keys::KeyId;
+use spline_rpc::caller::Origin;
+use spline_rpc::mds as pb;
+use spline_types::{Level, VolumeId};
+use tonic::{Request, Response, Status};
+
+/// Most keys, and most moves, that are kept of a heartbeat. No gateway has more.
+const LISTED_MAX: usize = 256;
+/// Most aliases: a gateway has no more volumes open.
+const ALIASES_MAX: usize = 4096;
+
+#[tonic::async_trait]
+impl pb::gateways_server::Gateways for Service {
+    async fn poll(
+        &self,
+        request: Request<pb::GatewayPollRequest>,
+    ) -> Result<Response<pb::GatewayPollReply>, Status> {
+        let (origin, asked) = (Origin::of(&request), request.into_inner());
+        let leadership = self.leadership().await?;
+        self.serve("gateways.poll", async {
+            let Orders { rounds, keys, moves } =
+                gateways::poll(&leadership.context, heartbeat(&origin, asked)?).await?;
+            let keys = keys
+                .iter()
+                .map(|it| pb::NamedKey { name: it.name.to_string(), id: it.public.id().0 });
+            Ok(pb::GatewayPollReply {
+                round: rounds.exports,
+                key_round: rounds.keys,
+                keys: keys.collect(),
+                moves: moves.into_iter().map(order).collect(),
+            })
+        })
+        .await
+    }
+}
+
+fn heartbeat(origin: &Origin, told: pb::GatewayPollRequest) -> Result<Heartbeat, Refusal> {
+    let gateway = Gateway { id: told.gateway, place: told.place, level: Level::FIRST };
+    check_gateway(&gateway)?;
+
+    let key = |pb::KeyCheck { id, error }| {
+        (KeyId(id), if error.is_empty() { Ok(()) } else { Err(legible(error)) })
+    };
+    let aliases =
+        told.aliases.iter().take(ALIASES_MAX).map(|(it, to)| Ok((parsed(it)?, parsed(to)?)));
+    Ok(Heartbeat {
+        gateway,
+        location: GatewayLocation::of(origin, &told.link_socket),
+        rounds: Rounds { exports: told.round, keys: told.key_round },
+        keys: told.keys.into_iter().take(LISTED_MAX).map(key).collect(),
+        aliases: aliases.collect::<Result<_, Refusal>>()?,
+        moves: told.moves.into_iter().take(LISTED_MAX).map(progress).collect(),
+    })
+}
+
+fn progress(told: pb::MoveProgress) -> (VolumeId, MoveProgress) {
+    let pb::MoveProgress { copy_id, attempt, state, error, done_bytes, has_exports } = told;
+    let stage = match state.as_str() {
+        "copying" | "switching" | "done" => MoveStage::Copying,
+        "failed" if !error.is_empty() => MoveStage::Failed(legible(error)),
+        _ => MoveStage::Waiting(legible(error)),
+    };
+    (VolumeId::new(copy_id), MoveProgress { attempt, stage, done_bytes, has_exports })
+}
+
+fn order(order: MoveOrder) -> pb::MoveOrder {
+    pb::MoveOrder {
+        copy_id: order.copy.get(),
+        attempt: order.attempt,
+        source: order.source.to_string(),
+        source_identity: order.source_identity.get(),
+        destination: order.destination.to_string(),
+        bytes_per_second: order.rate,
+    }
+}

@@ -1,0 +1,248 @@
+//! Who may open, change or delete a volume: one table of operations and states.
+//!
+//! Operations ask [`MetaState::permit`] before they log a command, and `apply` asks again. Whether
+//! a volume is open depends on leases, which only the leader has; see `Volumes::permit` in `ops`.
+//! Gateways refuse exports of an unfinished destination, and lead those of a moved volume on,
+//! because files and images of Ceph have these states too.
+
+use super::MetaState;
+use super::record::Volume;
+use super::refusal::Refusal;
+
+/// What a caller wants to do with a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// A new export opens it, or waits for it as the destination of a migration.
+    Open,
+    /// A portal, a move that keeps the name, or an export with `--force` opens it.
+    OpenAsOwner,
+    /// It gets an export over NVMe.
+    ExportOverNvme,
+    Resize,
+    Rename,
+    /// It gets limits, protection or a schedule.
+    Configure,
+    /// A snapshot is made, also a hidden one for a clone or a backup.
+    Snapshot,
+    RollBack,
+    /// It is the source of a move with two names.
+    Move,
+    MoveKeepingName,
+    /// A move writes to it, and wipes it first.
+    FillByMove,
+    Delete,
+}
+
+/// A volume may be in several states at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    InTrash,
+    /// See [`MetaState::move_in_doubt`].
+    MoveInDoubt,
+    /// It is the old copy of a move that kept the name.
+    OldCopy,
+    Protected,
+    ExportedOverNvme,
+    /// It has moved, and its name leads to the destination.
+    Moved,
+    /// It is the destination of a move that is not marked complete.
+    Unfinished,
+    /// It is the source of a move that keeps the name.
+    Moving,
+    /// It is the source of another move whose destination is not marked complete.
+    MoveSource,
+    RollingBack,
+    /// `spline volume load` is filling it.
+    Loading,
+    /// A salvage has made it read-only.
+    Lost,
+    /// A gateway has it open, or waits for it.
+    Open,
+}
+
+impl Operation {
+    /// The states that refuse it. The first that holds gives the reason. A volume that is still
+    /// being restored from a backup refuses nothing.
+    #[rustfmt::skip]
+    pub(crate) const fn refused_in(self) -> &'static [State] {
+        use State::*;
+        match self {
+            Self::Open => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme],
+            Self::OpenAsOwner => &[InTrash, MoveInDoubt, OldCopy],
+            Self::ExportOverNvme =>
+                &[InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, Open],
+            Self::Resize => &[InTrash, MoveInDoubt, OldCopy, Moved, Moving],
+            Self::Rename => &[InTrash, MoveInDoubt, ExportedOverNvme, Moving, MoveSource, Open],
+            Self::Configure => &[InTrash, OldCopy, Moved],
+            Self::Snapshot => &[InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, RollingBack],
+            Self::RollBack => &[
+                InTrash, MoveInDoubt, OldCopy, RollingBack, Protected, ExportedOverNvme, Moved,
+                Unfinished, Moving, Open,
+            ],
+            Self::Move => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving],
+            Self::MoveKeepingName => &[
+                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, RollingBack,
+                Loading, Lost,
+            ],
+            Self::FillByMove => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving],
+            Self::Delete => &[InTrash, Protected, ExportedOverNvme, Moving, MoveSource, Open],
+        }
+    }
+
+    /// Those that `apply` refuses below level 6. Servers of an older build apply the same log then.
+    #[rustfmt::skip]
+    const fn refused_by_older_builds_in(self) -> &'static [State] {
+        use State::*;
+        match self {
+            Self::ExportOverNvme => &[Moved, Unfinished, Loading],
+            Self::Resize => &[Moved],
+            Self::Rename | Self::Move | Self::FillByMove => &[ExportedOverNvme],
+            Self::Snapshot => &[Moved, Unfinished, RollingBack],
+            Self::RollBack => &[RollingBack, Protected, ExportedOverNvme, Moved, Unfinished],
+            Self::Delete => &[Protected, ExportedOverNvme],
+            Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName => &[],
+        }
+    }
+
+    /// As it reads after "can not be".
+    const fn done(self) -> &'static str {
+        match self {
+            Self::Open | Self::OpenAsOwner => "opened",
+            Self::ExportOverNvme => "exported over NVMe",
+            Self::Resize => "resized",
+            Self::Rename => "renamed",
+            Self::Configure => "changed",
+            Self::Snapshot => "snapshotted",
+            Self::RollBack => "rolled back",
+            Self::Move | Self::MoveKeepingName | Self::FillByMove => "moved",
+            Self::Delete => "deleted",
+        }
+    }
+}
+
+impl MetaState {
+    /// Refuses an operation that a state of the volume forbids, with the remedy.
+    pub(crate) fn permit(&self, volume: &Volume, operation: Operation) -> Result<(), Refusal> {
+        self.ensure_in_none(operation.refused_in(), volume, operation)
+    }
+
+    /// As [`Self::permit`], for `apply`.
+    pub(super) fn permit_logged(
+        &self,
+        volume: &Volume,
+        operation: Operation,
+    ) -> Result<(), Refusal> {
+        if self.has_named_moves() {
+            return self.permit(volume, operation);
+        }
+        self.ensure_in_none(operation.refused_by_older_builds_in(), volume, operation)
+    }
+
+    fn ensure_in_none(
+        &self,
+        states: &[State],
+        volume: &Volume,
+        operation: Operation,
+    ) -> Result<(), Refusal> {
+        states.iter().find_map(|state| self.refusal(*state, volume, operation)).map_or(Ok(()), Err)
+    }
+
+    /// `None` unless the volume is in this state.
+    fn refusal(&self, state: State, volume: &Volume, operation: Operation) -> Option<Refusal> {
+        let (Volume { id, name, attributes, .. }, done) = (volume, operation.done());
+        match state {
+            State::InTrash => volume.trashed.map(|_| {
+                Refusal::not_found(format!(
+                    "the volume is in the trash, see spline trash restore: name={name}"
+                ))
+            }),
+            State::MoveInDoubt => self.move_in_doubt(volume).map(|destination| {
+                // An export gives up on this kind at once, and shows the remedy.
+                let is_open = matches!(operation, Operation::Open | Operation::OpenAsOwner);
+                let refuse = if is_open { Refusal::invalid } else { Refusal::precondition };
+                refuse(format!("{}: destination={}", doubt(destination), destination.name))
+            }),
+            State::OldCopy => attributes.former_name.as_ref().map(|former| {
+                Refusal::invalid(format!(
+                    "the old copy of a moved volume can not be {done}; clone one of its snapshots, \
+                     or rename it to make it a volume of its own: name={name} old_copy_of={former}"
+                ))
+            }),
+            State::Protected => attributes.protected.then(|| {
+                Refusal::precondition(format!(
+                    "the volume is protected, and can not be {done}; to end that, run spline \
+                     volume set {name} protected=false: name={name}"
+                ))
+            }),
+            State::ExportedOverNvme => self.nvme.get(*id).map(|_| {
+                Refusal::in_use(format!(
+                    "the volume is exported over NVMe, and can not be {done}; when no host needs \
+                     it, run spline nvme rm {name} first: name={name}"
+                ))
+            }),
+            State::Moved => attributes.move_record.redirect.as_ref().and_then(|_| stale(volume)),
+            State::Unfinished => {
+                attributes.move_record.incomplete_from().and_then(|_| stale(volume))
+            }
+            State::Moving => self.move_of(*id).map(|_| {
+                Refusal::in_use(format!(
+                    "the volume is being moved, and can not be {done}; wait for that, or run \
+                     spline volume move --cancel {name}: name={name}"
+                ))
+            }),
+            State::MoveSource => {
+                let destination = self.unfinished_destination(volume)?;
+                destination.attributes.replacement.is_none().then(|| {
+                    Refusal::in_use(match self.move_in_doubt(destination) {
+                        Some(_) => {
+                            format!("{}: destination={}", doubt(destination), destination.name)
+                        }
+                        None => unfinished(volume, destination, done),
+                    })
+                })
+            }
+            State::RollingBack => self.require_no_rollback(*id).err().map(Refusal::in_use),
+            State::Loading => volume.lineage.provisional.then(|| {
+                Refusal::precondition(format!(
+                    "the volume is still being filled, wait until that is done: name={name}"
+                ))
+            }),
+            State::Lost => volume.unaccepted_loss().map(|_| {
+                Refusal::precondition(format!(
+                    "a salvage has made the volume read-only, see spline volume losses {name}: \
+                     name={name}"
+                ))
+            }),
+            State::Open => None,
+        }
+    }
+}
+
+fn stale(volume: &Volume) -> Option<Refusal> {
+    volume.attributes.move_record.ensure_valid(&volume.name).err().map(Refusal::precondition)
+}
+
+fn unfinished(source: &Volume, destination: &Volume, done: &str) -> String {
+    let (from, to) = (&source.name, &destination.name);
+    let other_way = match source.attributes.move_record.redirect {
+        Some(_) => String::new(),
+        None => format!(", or delete {to} if you have given the move up"),
+    };
+    format!(
+        "the volume is the source of a move that is not finished, and can not be {done}; to finish \
+         it, run spline volume move {from} {to}{other_way}: name={from} destination={to}"
+    )
+}
+
+/// What an operator is told of a move that is in doubt.
+pub(crate) fn doubt(destination: &Volume) -> String {
+    let to = &destination.name;
+    format!(
+        "the restored metadata is from during the move to {to}, so either copy may be the valid \
+         one; if that move had ended, run spline volume move --complete {to}; otherwise, or to \
+         compare the two, make both usable with spline volume move --forget {to}"
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,459 @@
+//! Moves as the metadata sees them: which volumes belong together, the steps of a move that keeps
+//! the name, and what a restore of the metadata leaves in doubt (`one_valid_copy`).
+//!
+//! At the switch the two copies exchange their identities, and the new one continues the run of the
+//! old one. So exports resume on it as they do after a restart of their gateway.
+
+use super::MetaState;
+use super::access::Operation;
+use super::command::moves::{MoveCommand, Switch};
+use super::command::pools::TrashCommand;
+use super::command::recovery::RecoveryReport;
+use super::command::snapshots::NewVolume;
+use super::command::{Answer, Outcome};
+use super::record::moves::Replacement;
+use super::record::pools::Attributes;
+use super::record::snapshots::{Lineage, Stage};
+use super::record::{Volume, Writer};
+use super::refusal::Refusal;
+use spline_types::limits::{CHUNK_PART_BYTES, VOLUME_NAME_BYTES_MAX};
+use spline_types::{
+    DiskTraits, Level, MoveId, MoveRecord, Origin, Redirect, VolumeId, VolumeLimits, VolumeName,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+
+/// Most moves that keep the name at a time. Each heartbeat of a gateway looks at all of them.
+const MOVES_MAX: usize = 256;
+
+/// The living volumes that take part in moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct MoveIndex {
+    /// Destinations, finished or not, by the name of their source.
+    destinations: BTreeSet<(VolumeName, VolumeId)>,
+    /// New copies, by their source.
+    copies: BTreeMap<VolumeId, VolumeId>,
+    old_copies: BTreeSet<VolumeId>,
+}
+
+impl MoveIndex {
+    pub(super) fn add(&mut self, volume: &Volume) {
+        let Attributes { move_record, replacement, former_name, .. } = &volume.attributes;
+        self.destinations
+            .extend(move_record.origin.as_ref().map(|it| (it.from.clone(), volume.id)));
+        self.copies.extend(replacement.as_ref().map(|it| (it.source, volume.id)));
+        self.old_copies.extend(former_name.as_ref().map(|_| volume.id));
+    }
+
+    pub(super) fn remove(&mut self, volume: &Volume) {
+        if let Some(origin) = &volume.attributes.move_record.origin {
+            self.destinations.remove(&(origin.from.clone(), volume.id));
+        }
+        if let Some(replacement) = &volume.attributes.replacement {
+            self.copies.remove(&replacement.source);
+        }
+        self.old_copies.remove(&volume.id);
+    }
+}
+
+/// A move that keeps the name.
+#[derive(Clone, Copy)]
+pub(crate) struct NamedMove<'a> {
+    pub source: &'a Volume,
+    pub copy: &'a Volume,
+    pub replacement: &'a Replacement,
+}
+
+impl MetaState {
+    /// The volumes that moves from this name fill, or have filled.
+    pub(crate) fn destinations_of(&self, name: &VolumeName) -> impl Iterator<Item = &Volume> {
+        let all = (name.clone(), VolumeId::new(0))..=(name.clone(), VolumeId::new(u64::MAX));
+        self.moves.destinations.range(all).filter_map(|(_, id)| self.volume(*id))
+    }
+
+    /// The destination of a move from this volume that is not marked complete.
+    pub(crate) fn unfinished_destination(&self, source: &Volume) -> Option<&Volume> {
+        let named = self.move_of(source.id).map(|it| it.copy);
+        named.or_else(|| self.destinations_of(&source.name).find(|it| it.is_unfinished()))
+    }
+
+    /// The source of a finished move that leads to this volume.
+    pub(crate) fn kept_source(&self, destination: &Volume) -> Option<&Volume> {
+        let origin = destination.attributes.move_record.origin.as_ref()?;
+        let source = self.volume_named(&origin.from)?;
+        (source.attributes.move_record.redirect.as_ref()?.id == origin.id).then_some(source)
+    }
+
+    /// The move of a volume that keeps its name.
+    pub(crate) fn move_of(&self, source: VolumeId) -> Option<NamedMove<'_>> {
+        let copy = self.volume(*self.moves.copies.get(&source)?)?;
+        let replacement = copy.attributes.replacement.as_deref()?;
+        Some(NamedMove { source: self.volume(source)?, copy, replacement })
+    }
+
+    /// All moves that keep the name.
+    pub(crate) fn named_moves(&self) -> impl Iterator<Item = NamedMove<'_>> {
+        self.moves.copies.keys().filter_map(|source| self.move_of(*source))
+    }
+
+    /// The old copies that such moves have left.
+    pub(crate) fn old_copies(&self) -> impl Iterator<Item = &Volume> {
+        self.moves.old_copies.iter().filter_map(|id| self.volume(*id))
+    }
+
+    /// The destinations that are in doubt.
+    pub(crate) fn doubted_destinations(&self) -> impl Iterator<Item = &Volume> {
+        let all = self.restored().into_iter().flat_map(|_| &self.moves.destinations);
+        all.filter_map(|(_, id)| self.volume(*id)).filter(|it| self.is_doubted(it))
+    }
+
+    /// The destination of the volume's move, if the metadata was restored from a backup that was
+    /// made during that move, and nobody has told whether the move has switched since. Either end
+    /// may then have the only valid data.
+    pub(crate) fn move_in_doubt<'a>(&'a self, volume: &'a Volume) -> Option<&'a Volume> {
+        if self.is_doubted(volume) {
+            return Some(volume);
+        }
+        let has_moved = volume.attributes.move_record.redirect.is_some();
+        if has_moved || self.was_used_since_restore(volume) {
+            return None;
+        }
+        self.unfinished_destination(volume).filter(|it| self.is_doubted(it))
+    }
+
+    /// It stays so, because only a guest that it has served can open such a destination.
+    fn is_doubted(&self, destination: &Volume) -> bool {
+        let Some(from) = destination.attributes.move_record.incomplete_from() else { return false };
+        // After its switch, the source of a move that keeps the name has another one.
+        let has_not_switched = (destination.attributes.replacement.as_ref())
+            .and_then(|it| self.volume(it.source))
+            .is_some_and(|source| source.name == *from && self.was_used_since_restore(source));
+        self.predates_restore(destination) && !has_not_switched
+    }
+
+    fn was_used_since_restore(&self, volume: &Volume) -> bool {
+        volume.writer == Some(Writer::Heard) || !self.predates_restore(volume)
+    }
+
+    /// Whether all processes know moves that keep the name.
+    pub(crate) fn has_named_moves(&self) -> bool {
+        self.level() >= Level::SALVAGE
+    }
+
+    /// Refuses `what` unless [`Self::has_named_moves`], or while the rows may be out of date.
+    pub(crate) fn require_named_moves(&self, what: &str) -> Result<(), Refusal> {
+        self.require_recovered()?;
+        if self.has_named_moves() {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "{what} needs a newer level of the cluster: when all servers and gateways run this \
+             build, run `spline cluster upgrade`, then try again: level={} needed={}",
+            self.level(),
+            Level::SALVAGE
+        )))
+    }
+
+    pub(super) fn change_moves(&mut self, command: &MoveCommand) -> Outcome {
+        self.require_named_moves("this move")?;
+        match *command {
+            MoveCommand::Begin { source, ref attributes, rate, now_ms } => {
+                self.begin_move(source, attributes, rate, now_ms)?
+            }
+            MoveCommand::Repeat { copy, rate } => {
+                let closed_at = self.move_to(copy)?.source.closed_at();
+                self.change_replacement(copy, |it| {
+                    it.attempt += u32::from(!take(&mut it.error).is_empty());
+                    (it.rate, it.closed_at) = (rate.unwrap_or(it.rate), closed_at);
+                });
+            }
+            MoveCommand::Fail { copy, attempt, ref error } => {
+                if self.move_to(copy)?.replacement.attempt == attempt {
+                    self.change_replacement(copy, |it| it.error.clone_from(error));
+                }
+            }
+            MoveCommand::Cancel(copy) => {
+                self.move_to(copy)?;
+                self.erase_volume(copy);
+            }
+            MoveCommand::Switch(switch) => self.switch(switch)?,
+            MoveCommand::Complete(destination) => self.complete_move(destination)?,
+        }
+        Ok(Answer::Done)
+    }
+
+    /// The move that fills this new copy. Refused while that is in doubt.
+    fn move_to(&self, copy: VolumeId) -> Result<NamedMove<'_>, Refusal> {
+        let copy = self.existing(copy)?;
+        self.permit(copy, Operation::FillByMove)?;
+        let found = copy.attributes.replacement.as_ref().and_then(|it| self.move_of(it.source));
+        found.ok_or_else(|| Refusal::precondition(format!("the move is over: name={}", copy.name)))
+    }
+
+    fn change_replacement(&mut self, copy: VolumeId, change: impl FnOnce(&mut Replacement)) {
+        self.change_volume(copy, |row| {
+            if let Some(replacement) = &mut row.attributes.replacement {
+                change(replacement);
+            }
+        });
+    }
+
+    fn begin_move(
+        &mut self,
+        source: VolumeId,
+        attributes: &Attributes,
+        rate: u64,
+        now_ms: u64,
+    ) -> Result<(), Refusal> {
+        let source = self.existing(source)?;
+        self.permit(source, Operation::MoveKeepingName)?;
+        if self.moves.copies.len() >= MOVES_MAX {
+            return Err(Refusal::no_space(format!(
+                "too many volumes are being moved, wait for some of them: limit={MOVES_MAX}"
+            )));
+        }
+
+        // Each attempt gives the move an id of its own.
+        let origin = Origin { from: source.name.clone(), id: MoveId(0), is_complete: false };
+        let (closed_at, error) = (source.closed_at(), String::new());
+        let replacement = Replacement { source: source.id, rate, attempt: 0, closed_at, error };
+        let copy = NewVolume {
+            name: self.free_name(&source.name, "new", self.counters.last_volume + 1)?,
+            size: source.size,
+            block_size: source.block_size,
+            on_unavailable: source.on_unavailable,
+            limits: VolumeLimits::NONE,
+            attributes: Attributes {
+                move_record: MoveRecord { origin: Some(Box::new(origin)), redirect: None },
+                replacement: Some(Box::new(replacement)),
+                ..attributes.clone()
+            },
+            now_ms,
+        };
+        self.add_volume(&copy, Lineage::default()).map(drop)
+    }
+
+    fn switch(&mut self, switch: Switch) -> Result<(), Refusal> {
+        let copy = self.existing(switch.copy)?;
+        copy.require_session(switch.copy_epoch)?;
+        // The answer to the first call was lost.
+        let Some(replacement) = &copy.attributes.replacement else { return Ok(()) };
+        let source = self.existing(replacement.source)?;
+        source.require_session(switch.source_epoch)?;
+
+        // Otherwise the copy's next session could have an epoch that an export has seen.
+        if copy.epoch <= source.epoch || self.is_being_cut(source.id) {
+            return Err(Refusal::unavailable(format!(
+                "the volume was reopened, or a snapshot of it is being made: name={}",
+                source.name
+            )));
+        }
+
+        let (old, epoch, name) = (source.id, source.epoch, source.name.clone());
+        let run = source.run.clone();
+        self.replace(old, switch.copy, name)?;
+        self.change_volume(switch.copy, |row| row.run = run);
+        self.close_session(old, epoch)?;
+        if self.snapshots.listed_of(old).next().is_none() {
+            let (snapshots, now_ms) = (None, switch.now_ms);
+            match switch.expires_ms {
+                Some(expires_ms) => self.change_trash(&TrashCommand::Add {
+                    volume: old,
+                    epoch,
+                    snapshots,
+                    now_ms,
+                    expires_ms,
+                }),
+                None => self.delete_volume(old, epoch),
+            }?;
+        }
+        Ok(())
+    }
+
+    /// Whether a snapshot of the volume is being made.
+    pub(crate) fn is_being_cut(&self, id: VolumeId) -> bool {
+        self.snapshots.of_volume(id).any(|(_, row)| row.stage == Stage::Cutting)
+    }
+
+    /// Gives the volume `new` the name, the identity and the settings of `old`.
+    fn replace(&mut self, old: VolumeId, new: VolumeId, name: VolumeName) -> Result<(), Refusal> {
+        let old_name = self.free_name(&name, "old", old.get())?;
+        let (source, copy_identity) = (self.existing(old)?.clone(), self.existing(new)?.identity());
+
+        self.change_volume(old, |row| {
+            (row.name, row.limits, row.run) = (old_name, VolumeLimits::NONE, None);
+            row.attributes = Attributes {
+                pool: row.attributes.pool,
+                encryption: take(&mut row.attributes.encryption),
+                identity: copy_identity,
+                former_name: Some(name.clone()),
+                ..Attributes::default()
+            };
+        });
+        self.change_volume(new, |row| {
+            (row.name, row.limits, row.created_ms) = (name, source.limits, source.created_ms);
+            row.attributes = Attributes {
+                pool: row.attributes.pool,
+                encryption: take(&mut row.attributes.encryption),
+                identity: source.identity(),
+                former_name: None,
+                ..source.attributes.clone()
+            };
+        });
+
+        self.task_table.move_schedules(old, new);
+        if let Some(export) = self.nvme.get(old).cloned() {
+            self.remove_export(old);
+            self.put_export(new, export);
+        }
+        Ok(())
+    }
+
+    /// `NAME.TAG-NUMBER`, shortened to fit, and with a higher number if a volume has that name.
+    fn free_name(&self, name: &VolumeName, tag: &str, number: u64) -> Result<VolumeName, Refusal> {
+        let with = |number| {
+            let (name, suffix) = (name.as_str(), format!(".{tag}-{number}"));
+            let kept = name.floor_char_boundary(VOLUME_NAME_BYTES_MAX - suffix.len());
+            format!("{}{suffix}", &name[..kept]).parse().ok()
+        };
+        let mut names = (number..).take(self.volumes.len() + 1).filter_map(with);
+        names.find(|it| !self.names.contains_key(it)).ok_or_else(|| {
+            Refusal::internal(format!("no name is free for a copy of the volume: name={name}"))
+        })
+    }
+
+    fn complete_move(&mut self, id: VolumeId) -> Result<(), Refusal> {
+        let destination = self.existing(id)?;
+        let Some(from) = destination.attributes.move_record.incomplete_from().cloned() else {
+            return Ok(());
+        };
+        if !self.is_doubted(destination) {
+            return Err(Refusal::precondition(format!(
+                "the move has not switched, so the destination lacks data; repeat the command that \
+                 began the move: name={} source={from}",
+                destination.name
+            )));
+        }
+
+        match destination.attributes.replacement.as_ref().map(|it| self.volume(it.source)) {
+            None => self.mark_complete(id),
+            Some(Some(source)) if source.name == from => {
+                let old = source.id;
+                self.replace(old, id, from)?;
+                // The operator may be wrong, so the old copy stays until it is deleted.
+                self.change_volume(old, |row| row.attributes.former_name = None);
+            }
+            Some(_) => {
+                let is_free = !self.names.contains_key(&from);
+                self.change_volume(id, |row| {
+                    row.name = if is_free { from } else { row.name.clone() };
+                    (row.attributes.move_record, row.attributes.replacement) = Default::default();
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the destination of a move with two names as complete. A source that restored metadata
+    /// takes for valid leads there again.
+    pub(super) fn mark_complete(&mut self, id: VolumeId) {
+        self.change_volume(id, |row| {
+            row.attributes.move_record.origin.iter_mut().for_each(|it| it.is_complete = true);
+        });
+
+        let redirected = self.volume(id).and_then(|destination| {
+            let origin = destination.attributes.move_record.origin.as_ref()?;
+            let source = self.volume_named(&origin.from).filter(|it| {
+                it.attributes.move_record.redirect.is_none() && !self.was_used_since_restore(it)
+            })?;
+            Some((source.id, source.redirect_to(destination, origin.id)))
+        });
+        if let Some((source, redirect)) = redirected {
+            self.change_volume(source, |row| {
+                row.attributes.move_record.redirect = Some(Box::new(redirect));
+                row.session = None;
+            });
+        }
+    }
+
+    /// Takes over what a gateway knows of the moves of its volume.
+    pub(super) fn believe_moves(
+        &mut self,
+        id: VolumeId,
+        told: &RecoveryReport,
+    ) -> Result<(), Refusal> {
+        let Some(volume) = self.volume(id) else { return Ok(()) };
+        let was_unfinished = volume.is_unfinished();
+
+        // A new copy has the identity of an older volume.
+        if (VolumeId::new(1)..id).contains(&told.identity) && volume.identity() != told.identity {
+            let is_named = volume.name == told.name;
+            let old = self.volumes.values().find(|it| it.identity() == told.identity);
+            match old {
+                Some(old) if self.was_used_since_restore(old) => return Ok(()),
+                Some(old) => {
+                    let name = if is_named { told.name.clone() } else { old.name.clone() };
+                    self.recover_switch(old.id, id, name, told)?
+                }
+                None => self.change_volume(id, |row| {
+                    (row.attributes.identity, row.attributes.replacement) = (told.identity, None);
+                }),
+            }
+        }
+
+        self.change_volume(id, |row| {
+            if row.attributes.replacement.is_none() {
+                row.attributes.move_record.origin.clone_from(&told.move_record.origin);
+            }
+        });
+        if was_unfinished && self.volume(id).is_some_and(|it| !it.is_unfinished()) {
+            self.mark_complete(id);
+        }
+        Ok(())
+    }
+
+    fn recover_switch(
+        &mut self,
+        old: VolumeId,
+        new: VolumeId,
+        name: VolumeName,
+        told: &RecoveryReport,
+    ) -> Result<(), Refusal> {
+        self.change_volume(old, |row| row.session = None);
+        self.replace(old, new, name)?;
+        self.change_volume(new, |row| row.limits = told.limits);
+        Ok(())
+    }
+}
+
+impl Volume {
+    /// Whether it is the destination of a move that is not marked complete.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.attributes.move_record.incomplete_from().is_some()
+    }
+
+    fn closed_at(&self) -> Option<u64> {
+        self.session.is_none().then_some(self.epoch.get())
+    }
+
+    /// What the gateway has stored at the switch, as far as the rows tell.
+    fn redirect_to(&self, destination: &Self, id: MoveId) -> Redirect {
+        Redirect {
+            to: destination.name.clone(),
+            id,
+            run: self.run_since()..=self.epoch,
+            next_epoch: destination.epoch,
+            disk: DiskTraits {
+                block_size: self.block_size,
+                volatile_cache: false,
+                rotational: false,
+                discard_bytes: CHUNK_PART_BYTES,
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod lab;
+#[cfg(test)]
+mod tests;

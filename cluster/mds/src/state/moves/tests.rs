@@ -1,0 +1,153 @@
+//! The switch of a move that keeps the name, and what restored metadata makes of it.
+
+use super::lab::{Lab, SIZE};
+use super::*;
+use crate::state::command::Command;
+use crate::state::command::nvme::NvmeCommand;
+use crate::state::command::pools::AttributeCommand;
+use crate::state::command::recovery::{Claim, Step};
+use crate::state::command::tasks::TaskCommand;
+use crate::state::refusal::RefusalKind;
+use spline_types::{BlockSize, Era, OnUnavailable};
+
+fn switch(switch: Switch) -> Command {
+    Command::Moves(MoveCommand::Switch(switch))
+}
+
+fn name(text: &str) -> VolumeName {
+    text.parse().expect("a name")
+}
+
+#[test]
+fn one_command_gives_the_new_copy_all_that_the_volume_had() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let id = lab.row("db").id;
+    let labels = vec!["env=prod".parse().expect("a label")];
+    lab.must(Command::Attributes(AttributeCommand::LabelVolume(id, labels)));
+    lab.must(Command::Attributes(AttributeCommand::Protect(id, true)));
+    lab.must(Command::SetLimits { volume: id, changes: "iops=50".parse().expect("a limit") });
+    let rule = "daily keep 2".parse().expect("a rule");
+    lab.must(Command::TaskTable(Box::new(TaskCommand::Schedule(id, None, rule)), 1));
+    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
+    lab.must(Command::Nvme(
+        id,
+        NvmeCommand::Export { portals, replaces: true, hosts: Default::default() },
+    ));
+    let export = lab.0.nvme().get(id).cloned();
+
+    let command = lab.copying();
+    let before = lab.row("db");
+    lab.must(switch(command));
+    lab.must(switch(command));
+
+    let after = lab.row("db");
+    assert_eq!((after.id, after.identity()), (command.copy, id));
+    assert_eq!(
+        (after.limits, &after.attributes.labels),
+        (before.limits, &before.attributes.labels)
+    );
+    assert!(after.attributes.protected && !after.is_unfinished());
+    assert!((after.run_since()..after.epoch).contains(&before.epoch), "exports can resume");
+    assert_eq!(lab.0.nvme().get(after.id).cloned(), export);
+    assert!(lab.0.task_table().schedule_of(after.id, None).is_some());
+
+    let (old, _) = lab.0.in_trash(id).expect("is in the trash");
+    assert_eq!((old.name.as_str(), old.identity()), ("db.old-1", command.copy));
+    assert!(old.attributes.labels.is_empty() && lab.0.nvme().get(id).is_none());
+    assert_eq!(lab.0.named_moves().count() + lab.0.old_copies().count(), 0);
+}
+
+#[test]
+fn snapshots_keep_their_names_with_the_old_copy() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    lab.snapshot(&lab.row("db"), "monday").expect("is made");
+    let command = lab.copying();
+    lab.must(switch(command));
+
+    let (snapshot, _) = lab.0.snapshot_named(&name("db@monday")).expect("is found");
+    assert_eq!((snapshot.volume, &*lab.0.title(snapshot)), (lab.row("db.old-1").id, "db@monday"));
+    let refused = lab.snapshot(&lab.row("db"), "monday").expect_err("the name is taken");
+    assert_eq!(refused.kind, RefusalKind::Exists);
+
+    lab.must(Command::RenameVolume { volume: snapshot.volume, name: name("before") });
+    assert_eq!(lab.0.title(snapshot), "before@monday");
+    assert!(lab.0.snapshot_named(&name("db@monday")).is_err());
+}
+
+#[test]
+fn a_switch_that_comes_late_changes_nothing() {
+    for reopened in ["db", "db.new-2"] {
+        let mut lab = Lab::at(Level::SALVAGE);
+        let command = lab.copying();
+        lab.open(reopened);
+
+        let before = lab.0.clone();
+        assert_eq!(lab.0.apply(&switch(command)).map_err(|it| it.kind), Err(RefusalKind::Fenced));
+        assert_eq!(lab.0, before);
+    }
+}
+
+#[test]
+fn after_a_restore_neither_copy_is_wiped_or_served_until_somebody_knows() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let copy = lab.copying().copy;
+    assert!(lab.0.apply(&Command::Moves(MoveCommand::Complete(copy))).is_err(), "it lacks data");
+    lab.restore();
+
+    for end in ["db", "db.new-2"] {
+        let refused = lab.0.permit(&lab.row(end), Operation::Open).expect_err(end);
+        assert!(refused.message.contains("--complete db.new-2"), "{refused}");
+    }
+    for command in [MoveCommand::Cancel(copy), MoveCommand::Repeat { copy, rate: None }] {
+        assert!(lab.0.apply(&Command::Moves(command)).is_err());
+    }
+
+    lab.must(Command::Moves(MoveCommand::Complete(copy)));
+    assert_eq!(lab.row("db").id, copy);
+    assert_eq!(lab.row("db.old-1").attributes.former_name, None, "nothing deletes it");
+    assert_eq!(lab.0.doubted_destinations().count(), 0);
+}
+
+#[test]
+fn a_gateway_tells_restored_metadata_of_the_switch() {
+    for is_copy_known in [true, false] {
+        let mut lab = Lab::at(Level::SALVAGE);
+        let old = lab.row("db").id;
+        lab.must(Command::Attributes(AttributeCommand::Protect(old, true)));
+        let early = lab.0.clone();
+        let command = lab.copying();
+        if !is_copy_known {
+            lab.0 = early;
+        }
+
+        lab.0.begin_recovery(1);
+        let report = RecoveryReport {
+            name: name("db"),
+            size: SIZE,
+            block_size: BlockSize::B512,
+            on_unavailable: OnUnavailable::Wait,
+            limits: VolumeLimits::NONE,
+            run_since: command.source_epoch,
+            segments: BTreeMap::new(),
+            era: Era::FIRST,
+            layers: Vec::new(),
+            key: None,
+            identity: old,
+            move_record: MoveRecord::default(),
+        };
+        let epoch = command.copy_epoch.next().expect("is small");
+        let claim = Claim {
+            volume: command.copy,
+            epoch,
+            gateway: "g".into(),
+            recovery_report: Some(report),
+        };
+        lab.must(Command::Recover { step: Step::Claims(vec![claim]), now_ms: 1 });
+        lab.end_recovery();
+
+        let db = lab.row("db");
+        assert_eq!((db.id, db.identity(), db.attributes.protected), (command.copy, old, true));
+        assert_eq!(lab.0.permit(&db, Operation::Open), Ok(()));
+        assert!(lab.0.permit(&lab.row("db.old-1"), Operation::Open).is_err(), "it is stale");
+    }
+}
