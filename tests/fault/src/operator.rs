@@ -6,8 +6,9 @@
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use spline_harness::{Cluster, Process, wait_calmly};
+use spline_harness::{Cluster, Process, tool, wait_calmly};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 /// Time limit for all replicas of a disk to move, two at a time, on a busy machine.
@@ -60,6 +61,23 @@ pub fn wait_for_warning(cluster: &Cluster, kind: &str) -> anyhow::Result<Value> 
         let found = list(&status["warnings"]).iter().find(|warning| warning["kind"] == kind);
         ensure!(found.is_some(), "kind={kind} warnings={}", status["warnings"]);
         Ok(found.cloned())
+    })
+}
+
+/// Replaces the metadata of a cluster with one metadata server by a backup, and waits for the end
+/// of the recovery.
+///
+/// # Errors
+/// Why the restore or the recovery has failed.
+pub fn restore_metadata(cluster: &mut Cluster, backup: &Path) -> anyhow::Result<()> {
+    cluster.mds.kill9()?;
+    std::fs::remove_dir_all(cluster.metadata_dir(0))?;
+    tool::run(cluster.mds.command().arg("restore").arg(backup))?;
+    cluster.mds.start()?;
+    // Until then, the metadata server calls no volume missing.
+    wait_calmly("the recovery", RECOVERY_LIMIT, || {
+        let said = cluster.command(&["volume", "info", "no-such-volume"])?.output()?.stderr;
+        Ok(String::from_utf8_lossy(&said).contains("no such volume").then_some(()))
     })
 }
 

@@ -103,14 +103,21 @@ impl Kubernetes {
         node.with_context(|| format!("no such node: name={name}"))
     }
 
-    /// Starts a closed Spline cluster outside of Kubernetes, which nodes and pods can reach.
+    /// Starts a closed Spline cluster outside of Kubernetes, which nodes and pods can reach. It has
+    /// the key `main` and the pool `cold`.
     ///
     /// # Errors
     /// Names the process that did not start.
     pub fn start_spline(&mut self) -> anyhow::Result<()> {
+        let chunkserver_config = "class = \"ssd\"\n";
         // Beside emulated nodes, servers would miss the shorter times.
-        let shape = Shape { copysets: Some(3), default_times: true, ..Shape::default() };
-        self.spline = Some(self.within(|| Cluster::start_as(&shape))?);
+        let shape = Shape {
+            copysets: Some(3),
+            default_times: true,
+            chunkserver_config,
+            ..Shape::default()
+        };
+        self.spline = Some(self.within(|| Cluster::start_as(&shape)?.with_cold_pool())?);
         Ok(())
     }
 

@@ -81,6 +81,8 @@ set_schedule          operator 403 PUT /schedules/hidden {"rule":"off"}
 list_tokens           admin    403 GET /tokens
 add_token             admin    403 POST /tokens {"name":"new","role":"admin"}
 remove_token          admin    403 DELETE /tokens/new
+move_volume           operator 403 PUT /volumes/hidden/move {"encrypt":true}
+cancel_move           operator 403 DELETE /volumes/hidden/move
 rename_volume         operator 403 POST /volumes/a%2Fown/rename {"name":"out4"}
 rename_volume         operator 403 POST /volumes/hidden/rename {"name":"a/renamed"}
 delete_volume         operator 403 DELETE /volumes/hidden-clone

@@ -4,6 +4,8 @@ mod cancelled;
 mod cluster;
 mod hook;
 mod moves;
+mod named_moves;
+mod old_names;
 mod proxmox;
 mod system;
 mod takeover_rules;

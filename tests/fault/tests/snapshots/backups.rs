@@ -125,9 +125,7 @@ fn a_worker_that_sees_another_directory_gets_no_work_for_the_store() -> anyhow::
     let listen = spline_harness::ports::free(2)?;
     let _workers =
         [worker_in(&cluster, &right, listen[0])?, worker_in(&cluster, &wrong, listen[1])?];
-    wait_until("both workers", RECOVERY_LIMIT, || {
-        Ok(run("task ls")?["workers"].get(1).map(drop))
-    })?;
+    wait_until("both workers", RECOVERY_LIMIT, || Ok(run("task ls")?["workers"].get(1).map(drop)))?;
 
     let add_store = || -> anyhow::Result<()> {
         let add = ["backup", "store", "add", "local", "/proc/self/cwd/store"];

@@ -1,6 +1,7 @@
 //! A [`Cluster`] whose volumes are encrypted.
 
-use super::Cluster;
+use super::{Cluster, START_LIMIT, Shape};
+use crate::wait_until;
 use std::fs;
 use std::path::PathBuf;
 
@@ -25,6 +26,41 @@ impl Cluster {
         fs::write(&config, self.key_setting() + &fs::read_to_string(&config)?)?;
         self.gateway.restart()?;
         Ok(self)
+    }
+
+    /// Starts a cluster with a trash, the key `main`, and the pools `default` and `cold`. Each pool
+    /// has one chunkserver.
+    ///
+    /// # Errors
+    /// Names what did not start.
+    pub fn for_moves() -> anyhow::Result<Self> {
+        let shape = Shape {
+            copysets: Some(2),
+            chunkservers: Some(1),
+            lease: "3s",
+            mds_config: "replicas = 1\ntrash_time = \"1d\"\n",
+            chunkserver_config: "class = \"ssd\"\n",
+            ..Shape::default()
+        };
+        Self::start_as(&shape)?.with_cold_pool()?.with_files("")
+    }
+
+    /// Adds the key `main`, and the pool `cold` on a further chunkserver. The others must have the
+    /// class `ssd`.
+    ///
+    /// # Errors
+    /// Why that is refused.
+    pub fn with_cold_pool(self) -> anyhow::Result<Self> {
+        let mut cluster = self.with_key_dir()?.upgraded()?;
+        cluster.spline(&["key", "add", "main"])?;
+        cluster.spline(&["pool", "set", "default", "--class", "ssd"])?;
+        cluster.add_chunkserver_in(4, "class = \"hdd\"\n")?;
+        wait_until("a pool", START_LIMIT, || {
+            cluster
+                .spline(&["pool", "create", "cold", "--class", "hdd", "--replicas", "1"])
+                .map(Some)
+        })?;
+        Ok(cluster)
     }
 
     /// Directory of the wrapping keys.

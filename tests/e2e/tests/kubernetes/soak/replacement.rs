@@ -1,4 +1,5 @@
-//! fio verifies its data in a pod, while the driver's pods on its node are replaced.
+//! fio verifies its data in a pod, while the driver's pods on its node are replaced, and while its
+//! volumes move.
 
 use super::chart::Chart;
 use super::objects::{bind, grow, place, pod_spec, shell, start, wait_until_unstaged};
@@ -36,16 +37,7 @@ fn volumes_outlive_the_pods_of_the_driver() -> anyhow::Result<()> {
     Kubernetes::run(|kubernetes| {
         let chart = Chart::external(kubernetes, (NodeKind::Emulated, 1))?;
         let kubernetes = chart.kubernetes();
-        bind(kubernetes, "ext4", "spline", &json!({}))?;
-        bind(kubernetes, "xfs", "xfs", &json!({}))?;
-        bind(kubernetes, "raw", "spline", &json!({"volumeMode": "Block"}))?;
-
-        let mut spec = pod_spec(&CLAIMS);
-        spec["restartPolicy"] = "Never".into();
-        spec["containers"][0]["command"] = json!(["sh", "-ec", FIO]);
-        place(kubernetes, "fio", NODE, spec)?;
-        kubernetes.wait_for(&["pod", "fio"], "condition=Ready")?;
-        wait_for_writes(kubernetes)?;
+        start_fio(kubernetes)?;
 
         let mut replacements = Vec::new();
         for component in [["data"; REPLACEMENTS], ["node"; REPLACEMENTS]].concat() {
@@ -54,12 +46,7 @@ fn volumes_outlive_the_pods_of_the_driver() -> anyhow::Result<()> {
         devices_outlive_their_supervisors_and_the_release(&chart)?;
         volumes_grow(kubernetes)?;
 
-        shell(kubernetes, "fio", "touch /tmp/stop")?;
-        kubernetes.wait_for(&["pod", "fio"], "condition=Ready=false")?;
-        kubernetes.wait_for(&["pod", "fio"], "jsonpath={.status.phase}=Succeeded")?;
-        print_pauses(&replacements, &kubernetes.kubectl(&["logs", "fio"])?);
-        kubernetes.kubectl(&["delete", "pod", "fio"])?;
-
+        print_pauses(&replacements, &finish_fio(kubernetes)?);
         clones_have_the_data(kubernetes)?;
         wait_until_unstaged(kubernetes, NODE)?;
         let console = kubernetes.node(NODE)?.console()?;
@@ -67,6 +54,81 @@ fn volumes_outlive_the_pods_of_the_driver() -> anyhow::Result<()> {
         chart.delete_claims()?;
         chart.ensure_no_trouble()
     })
+}
+
+#[test]
+fn claims_change_their_pool_and_get_encrypted() -> anyhow::Result<()> {
+    Kubernetes::run(|kubernetes| {
+        let chart = Chart::external(kubernetes, (NodeKind::Emulated, 1))?;
+        let kubernetes = chart.kubernetes();
+        let key =
+            format!("--from-file={}", kubernetes.cluster()?.key_dir().join("main.key").display());
+        kubernetes.kubectl(&[
+            "create",
+            "secret",
+            "generic",
+            "spline-keys",
+            "--namespace=spline",
+            &key,
+        ])?;
+        // The kubelet would bring the new Secret only within a minute.
+        chart.replace("data", NODE)?;
+
+        let volumes = start_fio(kubernetes)?;
+        let start_moves = |pace: &[&str]| {
+            volumes.iter().try_for_each(|volume| {
+                let line = ["volume", "move", volume, "--pool", "cold", "--encrypt"];
+                kubernetes.spline(&[&line, pace].concat()).map(drop)
+            })
+        };
+        start_moves(&["--rate", "1K", "--no-wait"])?;
+        kubernetes.wait_until("the copy", || {
+            let moving = kubernetes.spline(&["volume", "info", &volumes[0]])?["moving"].take();
+            Ok((moving["state"] == "copying").then_some(()))
+        })?;
+        replace(&chart, "data")?;
+        start_moves(&["--rate", "none"])?;
+        wait_for_writes(kubernetes)?;
+        replace(&chart, "data")?;
+
+        for volume in &volumes {
+            let row = kubernetes.spline(&["volume", "info", volume])?;
+            ensure!(row["pool"] == "cold" && row["key"] == "main", "{row}");
+        }
+        volumes_grow(kubernetes)?;
+        finish_fio(kubernetes)?;
+        clones_have_the_data(kubernetes)?;
+        wait_until_unstaged(kubernetes, NODE)?;
+        let console = kubernetes.node(NODE)?.console()?;
+        ensure!(!console.contains("I/O error"), "{console}");
+        chart.delete_claims()?;
+        chart.ensure_no_trouble()
+    })
+}
+
+/// Returns the volumes of its claims.
+fn start_fio(kubernetes: &Kubernetes) -> anyhow::Result<[String; 3]> {
+    let volumes = [
+        bind(kubernetes, "ext4", "spline", &json!({}))?,
+        bind(kubernetes, "xfs", "xfs", &json!({}))?,
+        bind(kubernetes, "raw", "spline", &json!({"volumeMode": "Block"}))?,
+    ];
+
+    let mut spec = pod_spec(&CLAIMS);
+    spec["restartPolicy"] = "Never".into();
+    spec["containers"][0]["command"] = json!(["sh", "-ec", FIO]);
+    place(kubernetes, "fio", NODE, spec)?;
+    kubernetes.wait_for(&["pod", "fio"], "condition=Ready")?;
+    wait_for_writes(kubernetes).map(|()| volumes)
+}
+
+/// Returns what it has printed.
+fn finish_fio(kubernetes: &Kubernetes) -> anyhow::Result<String> {
+    shell(kubernetes, "fio", "touch /tmp/stop")?;
+    kubernetes.wait_for(&["pod", "fio"], "condition=Ready=false")?;
+    kubernetes.wait_for(&["pod", "fio"], "jsonpath={.status.phase}=Succeeded")?;
+    let printed = kubernetes.kubectl(&["logs", "fio"])?;
+    kubernetes.kubectl(&["delete", "pod", "fio"]).map(|_| printed)
 }
 
 fn replace(chart: &Chart<'_>, component: &'static str) -> anyhow::Result<Replacement> {

@@ -32,6 +32,24 @@ fn every_action_works_in_a_browser() -> anyhow::Result<()> {
     cancel(&console)
 }
 
+#[test]
+fn a_volume_is_moved_in_a_browser() -> anyhow::Result<()> {
+    let console = Console::open(Cluster::for_moves()?)?;
+    console.spline("volume create db 1M")?;
+    console.spline("snapshot create db@monday")?;
+
+    console.browser.open(&format!("{}/#/volumes/db", console.api.url()))?;
+    console.begin(HEADER, "Move", &[])?;
+    console.browser.click("//dialog//input[@name='encrypt']")?;
+    console.reads("spline volume move db --pool default --encrypt")?;
+    console.submit()?;
+    console.reads("yes, with the key main")?;
+
+    console.go("Volumes")?;
+    console.reads("old copy of db")?;
+    console.log_has_only(&[])
+}
+
 fn create(console: &Console) -> anyhow::Result<()> {
     console.go("Volumes")?;
     console.reads("No volumes yet")?;

@@ -1,24 +1,83 @@
 //! The disk of a guest under fio with verification moves from a file to Ceph, to the cluster, and
-//! to an encrypted volume of another pool. Processes are killed during and after each copy.
+//! to an encrypted volume of another pool; and within the cluster under its own name. Processes are
+//! killed during and after each copy.
 
 mod soak {
     use crate::guest::scripts::script;
     use anyhow::{Context, ensure};
+    use spline_harness::cluster::START_LIMIT;
     use spline_harness::guest::Machine;
+    use spline_harness::migrating_guest::{Disk, Qemu};
     use spline_harness::vhost::DeviceOptions;
-    use spline_harness::{Ceph, Cluster, Guest, Rig, Shape, Tool, moves};
+    use spline_harness::{Ceph, Cluster, Guest, Host, Rig, Shape, Tool, moves, wait_until};
 
     const BEATS: usize = 5;
 
     fn rig(ceph: &Ceph) -> anyhow::Result<Rig> {
         let shape = Shape { chunkserver_config: "class = \"ssd\"\n", ..Shape::default() };
-        let cluster = Cluster::start_as(&shape)?.with_key_dir()?.upgraded()?;
-        let mut cluster = cluster.with_files(&ceph.section())?;
-        cluster.spline(&["key", "add", "main"])?;
-        cluster.spline(&["pool", "set", "default", "--class", "ssd"])?;
-        cluster.add_chunkserver_in(4, "class = \"hdd\"\n")?;
-        cluster.spline(&["pool", "create", "cold", "--class", "hdd", "--replicas", "1"])?;
+        let cluster = Cluster::start_as(&shape)?.with_cold_pool()?.with_files(&ceph.section())?;
         Ok(Rig::Cluster(Box::new(cluster)))
+    }
+
+    #[test]
+    fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name_and_migrates()
+    -> anyhow::Result<()> {
+        let mut cluster = Cluster::for_moves()?;
+        cluster.create_volume("db", "128M")?;
+        let mut source = Host::of(&cluster, "source", &cluster.key_setting())?;
+        let mut export = source.vhost("db", &[])?;
+        let script = script(&[], include_str!("scripts/faults.sh"));
+        let mut qemu = Qemu::boot(&source.dir, &[Disk::Vhost(export.socket.clone())], &script)?;
+        qemu.guest.wait_for_beats(BEATS)?;
+
+        let start = |cluster: &Cluster, pool, rate| {
+            let line =
+                ["volume", "move", "db", "--encrypt", "--no-wait", "--pool", pool, "--rate", rate];
+            wait_until("the move", START_LIMIT, || cluster.spline(&line).map(Some))
+        };
+        let phases = [
+            ("cold", "1K", "session is open"),
+            ("default", "1K", "copying"),
+            ("cold", "none", "move switches"),
+            ("default", "none", "volume has moved"),
+        ];
+        for (victim, (pool, rate, phase)) in
+            ["gateway", "metadata", "nebd"].iter().flat_map(|it| phases.map(|phase| (*it, phase)))
+        {
+            let before = source.gateway.log()?.matches(phase).count();
+            start(&cluster, pool, rate)?;
+            let begun = std::time::Instant::now();
+            while source.gateway.log()?.matches(phase).count() == before {
+                let moves =
+                    || source.spline(&["gateway", "status"]).map(|it| it["moves"].to_string());
+                if phase == "copying" && moves()?.contains(phase) {
+                    break;
+                }
+                ensure!(begun.elapsed() < START_LIMIT, "{phase}: {}", source.gateway.log_tail());
+            }
+
+            match victim {
+                "gateway" => source.restart()?,
+                "metadata" => cluster.mds.restart()?,
+                _ => export.nebd.restart()?,
+            }
+            qemu.guest.wait_for_beats(BEATS).with_context(|| format!("{victim}: {phase}"))?;
+            wait_until("the switch", START_LIMIT, || {
+                Ok((start(&cluster, pool, "none")?["state"] == "done").then_some(()))
+            })?;
+        }
+        let volume = cluster.spline(&["volume", "info", "db"])?;
+        ensure!(volume["key"] == "main", "{volume}");
+
+        let destination = Host::of(&cluster, "destination", &cluster.key_setting())?;
+        let waiting = destination.vhost("db", &["--migrate"])?;
+        let mut arrived =
+            Qemu::destination(&destination.dir, &[Disk::Vhost(waiting.socket.clone())], &script)?;
+        qemu.send(&mut arrived)?;
+        arrived.guest.wait_for_beats(BEATS)?;
+        arrived.guest.tell("stop")?;
+        arrived.guest.wait_for("verified")?;
+        arrived.guest.finish().map(drop)
     }
 
     #[test]

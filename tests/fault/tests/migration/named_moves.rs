@@ -1,0 +1,198 @@
+//! Moves that keep the name, and the heartbeat by which gateways get them.
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use spline_fault::guest::GuestLoad;
+use spline_fault::history::History;
+use spline_fault::nvme_load::{self, NvmeLoad};
+use spline_fault::operator::{ensure_refused, insist, list, wait_for_warning};
+use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_harness::vhost::DeviceOptions;
+use spline_harness::{Cluster, Export, Host, Rig, moves, wait_until};
+use std::fs;
+
+pub(crate) const ANSWERS: u64 = 200;
+
+pub(crate) fn spline(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
+    insist(cluster, &Vec::from_iter(line.split(' '))).with_context(|| line.to_owned())
+}
+
+pub(crate) fn refused(cluster: &Cluster, line: &str, why: &str) -> anyhow::Result<()> {
+    ensure_refused(cluster, &Vec::from_iter(line.split(' ')), why).with_context(|| line.to_owned())
+}
+
+/// A cluster with the volume `db`.
+pub(crate) fn start() -> anyhow::Result<Cluster> {
+    let cluster = Cluster::for_moves()?;
+    cluster.create_volume("db", &EXPORT_BYTES.to_string())?;
+    Ok(cluster)
+}
+
+pub(crate) fn loaded(export: &Export, history: History) -> anyhow::Result<Workload> {
+    let load = Workload::start(&export.socket, &export.volume, history, 1);
+    load.wait_for_progress(ANSWERS).map(|()| load)
+}
+
+/// Writes to `db`, and closes it.
+pub(crate) fn filled(cluster: &Cluster) -> anyhow::Result<History> {
+    let mut export = cluster.export("db", false)?;
+    let history = loaded(&export, History::new(BLOCKS))?.finish()?;
+    export.nebd.terminate(RECOVERY_LIMIT).map(|_| history)
+}
+
+pub(crate) fn until_copying(cluster: &Cluster) -> anyhow::Result<()> {
+    wait_until("the copy", RECOVERY_LIMIT, || {
+        let moving = cluster.spline(&["volume", "info", "db"])?["moving"].take();
+        ensure!(moving["state"] == "copying", "{moving}");
+        Ok(Some(()))
+    })
+}
+
+fn cluster(rig: &Rig) -> &Cluster {
+    let Rig::Cluster(cluster) = rig else { unreachable!("the test has started one") };
+    cluster
+}
+
+#[test]
+fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Result<()> {
+    let mut rig = Rig::Cluster(Box::new(start()?));
+    for line in [
+        "volume set db protected=true iops=100000",
+        "volume label db env=prod",
+        "snapshot schedule db monthly keep 2",
+    ] {
+        spline(cluster(&rig), line)?;
+    }
+    let mut export = rig.export_to_guest("db", DeviceOptions::default())?;
+    let guest = GuestLoad::start(&export.socket, History::new(BLOCKS), 2);
+    guest.wait_for_progress(ANSWERS)?;
+    let before = spline(cluster(&rig), "volume info db")?;
+
+    // No command waits for it, so the metadata server alone starts it again.
+    moves::run(&rig, "db --pool cold --encrypt --rate 1K --no-wait")?;
+    for fault in ["gateway", "upgrade", "metadata"] {
+        moves::until(&rig, "copying").context(fault)?;
+        match (fault, &mut rig) {
+            ("metadata", Rig::Cluster(cluster)) => cluster.mds.restart()?,
+            ("gateway", rig) => rig.gateway_mut().restart()?,
+            (_, rig) => drop(rig.upgrade(None)?),
+        }
+        guest.wait_for_progress(ANSWERS).context(fault)?;
+    }
+    refused(cluster(&rig), "volume resize db 1G", "is being moved")?;
+    refused(cluster(&rig), "volume move db other", "under its own name")?;
+    refused(cluster(&rig), "volume move db --pool default --encrypt", "--cancel db")?;
+    moves::run(&rig, "db --pool cold --encrypt --rate none")?;
+    guest.wait_for_progress(ANSWERS)?;
+
+    let after = spline(cluster(&rig), "volume info db")?;
+    assert_eq!((&after["pool"], &after["key"]), (&json!("cold"), &json!("main")));
+    for kept in ["labels", "limits", "protected", "created_unix_ms"] {
+        assert_eq!(after[kept], before[kept]);
+    }
+    assert_eq!(
+        spline(cluster(&rig), "snapshot schedule db")?.to_string().matches("monthly").count(),
+        1
+    );
+    assert_eq!(list(&spline(cluster(&rig), "volume ls")?).len(), 1);
+    ensure!(spline(cluster(&rig), "trash ls")?.to_string().contains("db.old-"));
+
+    // A second move, a repeat of it, and a gateway that learns of both only from the metadata.
+    for _ in 0..2 {
+        assert_eq!(moves::run(&rig, "db --pool default")?["state"], "done");
+    }
+    rig.gateway_mut().restart()?;
+    guest.wait_for_progress(ANSWERS)?;
+    let mut history = guest.finish()?;
+
+    let host = Host::of(cluster(&rig), "other", &cluster(&rig).key_setting())?;
+    let migrated = host.nbd("db", &["--migrate"])?;
+    workload::verify(&migrated.socket, "db", &mut history)?;
+    export.nebd.terminate(RECOVERY_LIMIT).map(drop)
+}
+
+#[test]
+fn a_closed_volume_moves_and_gives_way_to_a_guest() -> anyhow::Result<()> {
+    let cluster = start()?;
+    let history = filled(&cluster)?;
+    spline(&cluster, "snapshot create db@monday")?;
+
+    spline(&cluster, "volume move db --pool cold --rate 1K --no-wait")?;
+    until_copying(&cluster)?;
+    assert_eq!(spline(&cluster, "volume move --cancel db")?["state"], "cancelled");
+    assert_eq!(list(&spline(&cluster, "volume ls")?).len(), 1);
+
+    spline(&cluster, "volume move db --pool cold --rate 1K --no-wait")?;
+    until_copying(&cluster)?;
+    let host = Host::of(&cluster, "other", "")?;
+    let export = host.nbd("db", &[])?;
+    let load = loaded(&export, history)?;
+    spline(&cluster, "volume move db --pool cold --rate none")?;
+    load.wait_for_progress(ANSWERS)?;
+    load.finish()?;
+
+    // The snapshot keeps its name, and the old copy goes with it.
+    spline(&cluster, "clone db@monday restored")?;
+    refused(&cluster, "snapshot rollback db@monday --yes", "old copy")?;
+    spline(&cluster, "snapshot rm db@monday")?;
+    wait_until("the old copy to go", RECOVERY_LIMIT, || {
+        Ok(spline(&cluster, "trash ls")?.to_string().find("db.old-"))
+    })
+    .map(drop)
+}
+
+#[test]
+fn an_nvme_host_keeps_its_volume_through_a_move_and_against_other_exports() -> anyhow::Result<()> {
+    let cluster = start()?;
+    let mut portal = cluster.start_portal("portal", &cluster.gateway_socket())?;
+    let mut guest = cluster.export("db", false)?;
+    refused(&cluster, "nvme export db", "end its exports")?;
+    guest.nebd.terminate(RECOVERY_LIMIT)?;
+
+    let paths = nvme_load::export(&cluster, "db", &[portal.address])?;
+    let load = NvmeLoad::start(paths, History::new(BLOCKS), 3);
+    load.wait_for_progress(ANSWERS)?;
+    refused(&cluster, "volume move db other", "exported over NVMe")?;
+    refused(&cluster, "volume info other", "no such volume")?;
+    spline(&cluster, "volume move db --pool cold --encrypt")?;
+    load.wait_for_progress(ANSWERS)?;
+
+    // The host's writes wait for the portal, and must not land on those of another writer.
+    portal.kill_with_nebds()?;
+    let host = Host::of(&cluster, "other", &cluster.key_setting())?;
+    for gateway in [&cluster.gateway_socket(), &host.socket] {
+        let log = Export::refused(cluster.dir(), gateway, "db")?;
+        ensure!(log.contains("exported over NVMe"), "{log}");
+    }
+    portal.start()?;
+    load.wait_for_progress(ANSWERS)?;
+    load.finish().map(drop)
+}
+
+#[test]
+fn a_gateway_that_lacks_a_key_stops_a_rotation_and_is_named() -> anyhow::Result<()> {
+    let cluster = Cluster::for_moves()?;
+    spline(&cluster, "volume create secret 1M --encrypt")?;
+    let keys = cluster.dir().join("other-keys");
+    let copy = |name| fs::copy(cluster.key_dir().join(name), keys.join(name));
+    fs::create_dir(&keys)?;
+    copy("main.key")?;
+    let host = Host::of(&cluster, "other", &format!("key_dir = {keys:?}\n"))?;
+    let _export = host.nbd("secret", &[])?;
+
+    spline(&cluster, "key add second")?;
+    refused(&cluster, "key rotate second", "gateways=other")?;
+    assert_eq!(spline(&cluster, "key ls")?[1]["missing_on"], json!(["other"]));
+
+    spline(&cluster, "key rotate second --force")?;
+    let warning = wait_for_warning(&cluster, "wrapping_key_missing")?.to_string();
+    ensure!(warning.contains("gateway other could not open secret"), "{warning}");
+
+    copy("second.key")?;
+    cluster.spline(&["key", "rotate", "second"])?;
+    let status = cluster.spline(&["cluster", "status"])?;
+    ensure!(!status.to_string().contains("wrapping_key_missing"), "{status}");
+
+    fs::write(cluster.key_dir().join("weak.key"), "1".repeat(64))?;
+    refused(&cluster, "key add weak", "anybody can guess")
+}

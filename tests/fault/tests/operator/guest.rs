@@ -1,0 +1,183 @@
+//! Guests that write and read all the time, and compare with the model.
+
+use crate::model::{BLOCKS, Content, Disk};
+use anyhow::{Context, anyhow, ensure};
+use spline_fault::nvme_load::optimized;
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nvme::{Command, Controller, Path};
+use spline_harness::virtio::{OpenOptions, VirtioDisk};
+use spline_harness::wait_until;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+const BLOCK_BYTES: usize = 4096;
+/// Between two blocks, so that a move has several parts to copy.
+const STRIDE: u64 = 128 << 10;
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// No two writes of a run have the same.
+static NEXT_STAMP: AtomicU64 = AtomicU64::new(1);
+
+/// Where a guest finds its disk.
+#[derive(Clone, Debug)]
+pub(crate) enum Address {
+    Nbd(std::path::PathBuf),
+    Vhost(std::path::PathBuf),
+    Nvme(Path),
+}
+
+enum Device {
+    Nbd(Connection),
+    Vhost(VirtioDisk),
+    Nvme(Path, Option<Controller>),
+}
+
+impl Device {
+    fn open(address: &Address) -> anyhow::Result<Self> {
+        let options =
+            OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: BLOCK_BYTES };
+        Ok(match address {
+            Address::Nbd(socket) => Self::Nbd(Connection::open(socket, "", RECOVERY_LIMIT)?),
+            Address::Vhost(socket) => Self::Vhost(VirtioDisk::open(socket, options)?),
+            Address::Nvme(path) => Self::Nvme(path.clone(), None),
+        })
+    }
+
+    /// Writes a block, or reads it into `data`.
+    fn transfer(&mut self, block: usize, data: &mut [u8], writes: bool) -> anyhow::Result<()> {
+        let (offset, length) = (block as u64 * STRIDE, BLOCK_BYTES as u32);
+        match self {
+            Self::Nbd(nbd) if writes => nbd.succeed(Kind::Write, offset, length, data).map(drop),
+            Self::Nbd(nbd) => {
+                nbd.succeed(Kind::Read, offset, length, &[]).map(|it| data.copy_from_slice(&it))
+            }
+            Self::Vhost(disk) => {
+                let (buffer, mut answers) = (disk.buffer(0, &[BLOCK_BYTES])?, Vec::new());
+                disk.fill(0, data)?;
+                (if writes { VirtioDisk::write } else { VirtioDisk::read })(
+                    disk, 0, offset, &buffer, 0,
+                );
+                disk.reap(0, 1, RECOVERY_LIMIT, &mut answers)?;
+                ensure!(answers.iter().all(|it| it.result == 0), "the request has failed");
+                disk.take(0, data)
+            }
+            // As Linux does, it repeats a command until a portal takes it.
+            Self::Nvme(path, controller) => wait_until("a portal", RECOVERY_LIMIT, || {
+                let mut connected =
+                    controller.take().map_or_else(|| optimized(std::slice::from_ref(path)), Ok)?;
+                connected
+                    .io
+                    .succeed(Command::io(if writes { 1 } else { 2 }, offset, BLOCK_BYTES), data)?;
+                *controller = Some(connected);
+                Ok(Some(()))
+            }),
+        }
+    }
+
+    fn check(&mut self, block: usize, content: &Content) -> anyhow::Result<()> {
+        let mut data = vec![0; BLOCK_BYTES];
+        self.transfer(block, &mut data, false)?;
+        let (found, expected) = (u64::from_le_bytes(data[..8].try_into()?), content[block]);
+        ensure!(
+            data == bytes(expected),
+            "wrong data: block={block} stamp={found} expected={expected}"
+        );
+        Ok(())
+    }
+
+    fn check_all(&mut self, content: &Content) -> anyhow::Result<()> {
+        (0..BLOCKS).try_for_each(|block| self.check(block, content))
+    }
+
+    fn work(&mut self, disk: &Disk) -> anyhow::Result<()> {
+        let (mut content, stamp) = (disk.lock(), NEXT_STAMP.fetch_add(1, SeqCst));
+        let block = rand::random_range(0..BLOCKS);
+        self.transfer(block, &mut bytes(stamp), true)?;
+        content[block] = stamp;
+        self.check(rand::random_range(0..BLOCKS), &content)
+    }
+}
+
+fn bytes(stamp: u64) -> Vec<u8> {
+    stamp.to_le_bytes().repeat(BLOCK_BYTES / size_of::<u64>())
+}
+
+/// Compares all of an export with the model.
+pub(crate) fn verify(address: &Address, content: &Content) -> anyhow::Result<()> {
+    Device::open(address)?.check_all(content)
+}
+
+/// A running guest.
+pub(crate) struct Guest {
+    /// The name by which it was exported.
+    pub(crate) name: String,
+    pub(crate) host: usize,
+    pub(crate) address: Address,
+    pub(crate) disk: Disk,
+    rounds: Arc<AtomicU64>,
+    stops: Arc<AtomicBool>,
+    thread: Option<JoinHandle<anyhow::Result<()>>>,
+}
+
+impl Guest {
+    /// Starts it, and waits until it has read its whole disk and written once.
+    pub(crate) fn start(
+        name: &str,
+        host: usize,
+        address: Address,
+        disk: Disk,
+    ) -> anyhow::Result<Self> {
+        let (rounds, stops) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+        let (at, own, counted, stopped) =
+            (address.clone(), disk.clone(), rounds.clone(), stops.clone());
+        let thread = std::thread::spawn(move || {
+            let mut device = Device::open(&at)?;
+            device.check_all(&own.lock())?;
+            while !stopped.load(SeqCst) {
+                device.work(&own)?;
+                counted.fetch_add(1, SeqCst);
+                std::thread::sleep(PAUSE);
+            }
+            Ok(())
+        });
+
+        let mut guest = Self {
+            name: name.to_owned(),
+            host,
+            address,
+            disk,
+            rounds,
+            stops,
+            thread: Some(thread),
+        };
+        guest.ensure_writes().map(|()| guest)
+    }
+
+    /// Waits for one more write.
+    pub(crate) fn ensure_writes(&mut self) -> anyhow::Result<()> {
+        let before = self.rounds.load(SeqCst);
+        let has_ended = wait_until("the guest to write", RECOVERY_LIMIT, || {
+            let has_ended = self.thread.as_ref().is_none_or(JoinHandle::is_finished);
+            Ok((has_ended || self.rounds.load(SeqCst) > before).then_some(has_ended))
+        });
+        if has_ended.with_context(|| format!("guest of {}", self.name))? {
+            self.stop()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Ends it after its request, and disconnects.
+    pub(crate) fn stop(&mut self) -> anyhow::Result<()> {
+        self.stops.store(true, SeqCst);
+        let ended = self.thread.take().map_or(Ok(Ok(())), JoinHandle::join);
+        ended
+            .map_err(|_| anyhow!("it has panicked"))
+            .flatten()
+            .with_context(|| format!("guest of {}", self.name))
+    }
+}

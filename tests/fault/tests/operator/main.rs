@@ -1,0 +1,49 @@
+//! A checker for operators: random commands from the whole command line, while guests write.
+//!
+//! The operator has few names and reuses them, and follows the advice of each refusal. The model
+//! does not predict refusals. It changes when a command succeeds, and says what each name must
+//! contain. So a guest never sees another volume's bytes or stale ones, nothing is lost that no
+//! command was meant to delete, and every guest goes on writing.
+//!
+//! A new feature adds its commands to `steps`, and their meaning to `model`. `SPLINE_SEED` repeats
+//! the choices of a run, but not its timing. `SPLINE_SOAK_SECONDS` makes it longer.
+
+mod guest;
+mod model;
+mod site;
+mod steps;
+
+use anyhow::Context;
+use spline_harness::rounds::{seed, soak_time};
+use std::time::{Duration, Instant};
+
+fn run(time: Duration) -> anyhow::Result<()> {
+    let seed = seed()?;
+    println!("SPLINE_SEED={seed}");
+    let mut operator = steps::Operator::start(seed)?;
+
+    let begun = Instant::now();
+    let mut checked = || {
+        while begun.elapsed() < time {
+            operator.step()?;
+        }
+        operator.check_all()
+    };
+    checked().with_context(|| format!("SPLINE_SEED={seed}\n{}", operator.story()))?;
+    println!("{}", operator.summary());
+    Ok(())
+}
+
+#[test]
+fn no_sequence_of_commands_loses_or_mixes_data() -> anyhow::Result<()> {
+    run(soak_time(Duration::from_secs(30))?)
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn no_long_sequence_of_commands_loses_or_mixes_data() -> anyhow::Result<()> {
+        run(soak_time(Duration::from_mins(5))?)
+    }
+}

@@ -1,0 +1,137 @@
+//! What each name must contain, after the commands that have succeeded.
+
+use anyhow::{Context, bail, ensure};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub(crate) const BLOCKS: usize = 8;
+
+/// The stamp in each block; 0 if it was never written.
+pub(crate) type Content = [u64; BLOCKS];
+
+/// What a guest takes for its disk, wherever it has moved. A guest locks it for each request.
+#[derive(Clone, Default)]
+pub(crate) struct Disk(Arc<Mutex<Content>>);
+
+impl Disk {
+    fn with(content: Content) -> Self {
+        Self(Arc::new(Mutex::new(content)))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Content> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Volume {
+    pub(crate) disk: Disk,
+    /// Its name leads to the disk for as long as the destination has its own.
+    pub(crate) has_moved: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Model {
+    pub(crate) volumes: BTreeMap<String, Volume>,
+    /// By the id in the trash.
+    pub(crate) trash: BTreeMap<u64, Volume>,
+    /// By their own names, which are never reused.
+    pub(crate) snapshots: BTreeMap<String, Content>,
+    pub(crate) backups: BTreeMap<String, Content>,
+}
+
+/// A command that has succeeded.
+pub(crate) struct Done<'a> {
+    pub(crate) words: &'a [&'a str],
+    pub(crate) answer: &'a Value,
+    /// What the volume that it names first had meanwhile.
+    pub(crate) content: Option<Content>,
+    /// The id of that volume.
+    pub(crate) id: Option<u64>,
+}
+
+impl Model {
+    /// The volume or snapshot of this name, as it is now.
+    fn source(&self, name: &str, done: &Done<'_>) -> anyhow::Result<Content> {
+        match name.split_once('@') {
+            Some((_, snapshot)) => self.snapshots.get(snapshot).copied(),
+            None => done.content,
+        }
+        .with_context(|| format!("{name} should not exist"))
+    }
+
+    pub(crate) fn apply(&mut self, done: &Done<'_>) -> anyhow::Result<()> {
+        match *done.words {
+            ["volume", "create", name, ..] => self.add(name, Volume::default())?,
+            ["volume", "rename", old, new] if old != new => {
+                let volume = self.volumes.remove(old).context("it should not exist")?;
+                self.add(new, volume)?;
+            }
+            ["volume", "rm", name, ..] => {
+                let volume = self.volumes.remove(name);
+                self.trash.extend(done.id.zip(volume).filter(|_| !done.words.contains(&"--purge")));
+            }
+            ["trash", "restore", "--id", id, "--as", name] => {
+                let volume = self.trash.remove(&id.parse()?).context("it should not be there")?;
+                self.add(name, volume)?;
+            }
+            ["volume", "move", from, to, ..] if !from.starts_with('-') && !to.starts_with('-') => {
+                self.moved(from, to, done.answer["state"] == "done")?
+            }
+
+            ["snapshot", "create", name] => {
+                let (volume, snapshot) = name.split_once('@').context("no snapshot")?;
+                self.snapshots.insert(snapshot.to_owned(), self.source(volume, done)?);
+            }
+            ["snapshot", "rm", name, ..] => {
+                self.snapshots.retain(|it, _| !name.ends_with(&format!("@{it}")))
+            }
+            ["snapshot", "rollback", name, ..] => {
+                let (volume, _) = name.split_once('@').context("no snapshot")?;
+                *self.volumes.get(volume).context("no volume")?.disk.lock() =
+                    self.source(name, done)?;
+            }
+            // A repeated clone or restore changes nothing.
+            ["clone", source, name] if !self.volumes.contains_key(name) => self.add(
+                name,
+                Volume { disk: Disk::with(self.source(source, done)?), has_moved: false },
+            )?,
+            ["backup", "restore", id, name, ..] if !self.volumes.contains_key(name) => {
+                let content = *self.backups.get(id).context("no backup")?;
+                self.add(name, Volume { disk: Disk::with(content), has_moved: false })?;
+            }
+            ["backup", "create", name] => {
+                let id = done.answer["backup"]["id"].as_str().or(done.answer["id"].as_str());
+                let id = id.with_context(|| format!("no id: {}", done.answer))?;
+                self.backups.insert(id.to_owned(), self.source(name, done)?);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, name: &str, volume: Volume) -> anyhow::Result<()> {
+        ensure!(self.volumes.insert(name.to_owned(), volume).is_none(), "{name} was replaced");
+        Ok(())
+    }
+
+    fn moved(&mut self, from: &str, to: &str, has_switched: bool) -> anyhow::Result<()> {
+        let disk = self.volumes.get(from).context("the source should not exist")?.disk.clone();
+        let destination = self.volumes.entry(to.to_owned()).or_default();
+        if !destination.disk.is(&disk) && *destination.disk.lock() != Content::default() {
+            bail!("the move has overwritten {to}");
+        }
+
+        if has_switched {
+            let same = self.volumes.values_mut().filter(|it| it.disk.is(&disk));
+            same.for_each(|it| it.has_moved = true);
+            self.volumes.insert(to.to_owned(), Volume { disk, has_moved: false });
+        }
+        Ok(())
+    }
+}

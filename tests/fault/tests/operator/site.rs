@@ -1,0 +1,97 @@
+//! The cluster, its hosts, and the command line on each.
+
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use spline_fault::operator::list;
+use spline_harness::cluster::nvme::Portal;
+use spline_harness::{Cluster, Host, Process, binaries};
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+/// Longest time for a command.
+const LIMIT: &str = "120s";
+/// The exit statuses of a command that was used wrongly, has panicked or was ended.
+const FAULTS: [i32; 3] = [2, 101, 124];
+
+pub(crate) struct Site {
+    pub(crate) hosts: Vec<Host>,
+    /// In front of the first host's gateway.
+    pub(crate) portal: Portal,
+    _worker: Process,
+    pub(crate) cluster: Cluster,
+}
+
+/// What a command has said if it has succeeded, or why it was refused.
+pub(crate) type Said = Result<Value, String>;
+
+impl Site {
+    pub(crate) fn start() -> anyhow::Result<Self> {
+        let cluster = Cluster::for_moves()?;
+        let _worker = cluster.start_worker("")?;
+        cluster.add_store("local")?;
+
+        let mut hosts = Vec::new();
+        for name in ["first", "second"] {
+            let keys = cluster.dir().join(name).join("keys");
+            fs::create_dir_all(&keys)?;
+            hosts.push(Host::of(&cluster, name, &format!("key_dir = {keys:?}\n"))?);
+        }
+        let portal = cluster.start_portal("portal", &hosts[0].socket)?;
+
+        let site = Self { hosts, portal, _worker, cluster };
+        (0..site.hosts.len()).try_for_each(|host| site.copy_key("main", host))?;
+        Ok(site)
+    }
+
+    pub(crate) fn copy_key(&self, name: &str, host: usize) -> anyhow::Result<()> {
+        let file = format!("{name}.key");
+        fs::copy(self.cluster.key_dir().join(&file), self.hosts[host].dir.join("keys").join(file))?;
+        Ok(())
+    }
+
+    pub(crate) fn socket(&self, host: usize, kind: &str, name: &str) -> PathBuf {
+        self.hosts[host].dir.join(format!("{kind}-{name}.sock"))
+    }
+
+    /// Runs `spline` on a host.
+    pub(crate) fn spline(&self, host: usize, words: &[&str]) -> anyhow::Result<Said> {
+        let host = &self.hosts[host];
+        let mut command = Command::new("timeout");
+        command
+            .args(["--foreground", LIMIT])
+            .arg(binaries::find("spline")?)
+            .args(words)
+            .arg("--json");
+        command.env("SPLINE_MDS", self.cluster.mds_address().to_string());
+        command.env("SPLINE_KEY_DIR", self.cluster.key_dir());
+        command
+            .env("SPLINE_GATEWAY", &host.socket)
+            .env("SPLINE_GATEWAY_ADMIN", host.admin.to_string());
+
+        let output = command.env("SPLINE_RUNTIME_DIR", host.dir.join("run")).output()?;
+        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let status = output.status.code().context("it was killed")?;
+        ensure!(!FAULTS.contains(&status), "status={status} {said}");
+        Ok(if status == 0 { Ok(serde_json::from_slice(&output.stdout)?) } else { Err(said) })
+    }
+
+    /// The answer of a command that only looks.
+    pub(crate) fn look(&self, line: &str) -> anyhow::Result<Value> {
+        spline_fault::operator::insist(&self.cluster, &Vec::from_iter(line.split(' ')))
+    }
+}
+
+impl Drop for Site {
+    /// The command line has left its nebds to themselves.
+    fn drop(&mut self) {
+        for (host, kind) in (0..self.hosts.len()).flat_map(|host| [(host, "nbd"), (host, "vhost")])
+        {
+            let Ok(Ok(exports)) = self.spline(host, &[kind, "ls"]) else { continue };
+            let pids =
+                list(&exports).iter().filter_map(|it| Pid::from_raw(it["pid"].as_i64()? as i32));
+            pids.for_each(|pid| _ = kill_process(pid, Signal::KILL));
+        }
+    }
+}

@@ -1,0 +1,498 @@
+//! What the operator does.
+
+use crate::guest::{Address, Guest, verify};
+use crate::model::{Done, Model};
+use crate::site::{Said, Site};
+use anyhow::{Context, bail, ensure};
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::{RngExt, SeedableRng};
+use spline_fault::nvme_load::HOST;
+use spline_fault::operator::{list, restore_metadata, stop};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nvme::Path;
+use spline_harness::wait_until;
+use std::collections::BTreeMap;
+
+/// So few that they are reused all the time.
+const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+/// Fewer than a volume may have, and than a cluster may have keys.
+const KEPT_MAX: usize = 8;
+const STORY_LINES: usize = 60;
+
+type Step = fn(&mut Operator) -> anyhow::Result<()>;
+
+/// Each step with its weight.
+const STEPS: [(u32, Step); 19] = [
+    (8, Operator::create),
+    (12, Operator::start_guest),
+    (6, Operator::stop_guest),
+    (4, Operator::migrate),
+    (4, Operator::snapshot),
+    (3, Operator::use_snapshot),
+    (2, Operator::clone_volume),
+    (3, Operator::rename),
+    (3, Operator::configure),
+    (6, Operator::delete),
+    (3, Operator::use_trash),
+    (6, Operator::move_in_place),
+    (4, Operator::move_to_new_name),
+    (3, Operator::reuse_old_name),
+    (2, Operator::back_up),
+    (2, Operator::restore_backup),
+    (1, Operator::rotate),
+    (5, Operator::kill),
+    (2, Operator::restore_old_metadata),
+];
+
+pub(crate) struct Operator {
+    guests: Vec<Guest>,
+    site: Site,
+    model: Model,
+    random: StdRng,
+    /// Makes the names of snapshots and keys.
+    count: u64,
+    story: Vec<String>,
+    /// How often each kind of command has succeeded.
+    successes: BTreeMap<String, u64>,
+}
+
+impl Operator {
+    pub(crate) fn start(seed: u64) -> anyhow::Result<Self> {
+        let (guests, model, story, successes) = Default::default();
+        let (site, random) = (Site::start()?, StdRng::seed_from_u64(seed));
+        Ok(Self { guests, site, model, random, count: 0, story, successes })
+    }
+
+    pub(crate) fn step(&mut self) -> anyhow::Result<()> {
+        let (_, step) = *STEPS.choose_weighted(&mut self.random, |(weight, _)| *weight)?;
+        self.count += 1;
+        step(self)?;
+        self.guests.iter_mut().try_for_each(Guest::ensure_writes)
+    }
+
+    /// The last commands and their results.
+    pub(crate) fn story(&self) -> String {
+        self.story[self.story.len().saturating_sub(STORY_LINES)..].join("\n")
+    }
+
+    pub(crate) fn summary(&self) -> String {
+        format!("steps={} commands={} succeeded={:?}", self.count, self.story.len(), self.successes)
+    }
+
+    /// Reads every volume and snapshot, and then what is in the trash.
+    pub(crate) fn check_all(&mut self) -> anyhow::Result<()> {
+        while !self.guests.is_empty() {
+            self.stop_guest()?;
+        }
+        for id in Vec::from_iter(self.model.trash.keys().copied()) {
+            self.must(0, &format!("trash restore --id {id} --as trashed-{id}"))?;
+        }
+
+        for (name, volume) in self.model.volumes.clone() {
+            if !volume.has_moved {
+                self.verify(&name, *volume.disk.lock())?;
+            }
+        }
+        for (snapshot, content) in self.model.snapshots.clone() {
+            self.verify(&self.full_name(&snapshot)?, content)?;
+        }
+        Ok(())
+    }
+
+    fn verify(&mut self, name: &str, content: crate::model::Content) -> anyhow::Result<()> {
+        let socket = self.site.socket(0, "nbd", "verified");
+        // The lease of a gateway that was killed may have to run out.
+        let line = format!("nbd export {name} --socket {}", socket.display());
+        wait_until(&line, RECOVERY_LIMIT, || {
+            self.insist(0, &line)?.map(Some).map_err(anyhow::Error::msg)
+        })?;
+        verify(&Address::Nbd(socket), &content).with_context(|| name.to_owned())?;
+        self.must(0, &format!("nbd rm {name}"))
+    }
+
+    /// Runs a command, and tells the model if it has succeeded.
+    fn run(&mut self, host: usize, line: &str) -> anyhow::Result<Said> {
+        let words = Vec::from_iter(line.split(' '));
+        let copied = match words[..] {
+            ["snapshot" | "backup", "create", name] | ["clone", name, _] => name.split('@').next(),
+            _ => None,
+        };
+        let id = match words[..] {
+            ["volume", "rm", name, ..] => self.site.spline(host, &["volume", "info", name])?.ok(),
+            _ => None,
+        };
+
+        // Its guest rests, so that the model knows what is copied.
+        let disk = copied.and_then(|name| self.model.volumes.get(name)).map(|it| it.disk.clone());
+        let content = disk.as_ref().map(|disk| disk.lock());
+        self.story.push(format!("host {host}: spline {line}"));
+        let said = self.site.spline(host, &words)?;
+        let (content, id) = (content.map(|it| *it), id.and_then(|it| it["id"].as_u64()));
+
+        match &said {
+            Ok(answer) => {
+                let kind =
+                    if words.len() == 2 || words[0] == "clone" { &words[..1] } else { &words[..2] };
+                *self.successes.entry(kind.join(" ")).or_default() += 1;
+                self.model.apply(&Done { words: &words, answer, content, id })?;
+            }
+            Err(why) => {
+                self.story.last_mut().iter_mut().for_each(|it| **it += &format!("\n    {why}"))
+            }
+        }
+        Ok(said)
+    }
+
+    /// As [`Self::run`]. After a refusal, follows its advice and tries once more.
+    fn insist(&mut self, host: usize, line: &str) -> anyhow::Result<Said> {
+        let said = self.run(host, line)?;
+        let Some(advice) = said.as_ref().err().and_then(|why| advice(why)) else { return Ok(said) };
+        if let Some(name) = advice.strip_prefix("nvme rm ") {
+            let is_its = |it: &Guest| it.name == name && matches!(it.address, Address::Nvme(_));
+            if let Some(at) = self.guests.iter().position(is_its) {
+                self.guests.swap_remove(at).stop()?;
+            }
+        }
+        let _ = self.run(host, &advice)?;
+        self.run(host, line)
+    }
+
+    fn attempt(&mut self, line: &str) -> anyhow::Result<()> {
+        let host = self.host();
+        self.insist(host, line).map(drop)
+    }
+
+    fn must(&mut self, host: usize, line: &str) -> anyhow::Result<()> {
+        wait_until(line, RECOVERY_LIMIT, || {
+            self.run(host, line)?.map(Some).map_err(anyhow::Error::msg)
+        })
+        .map(drop)
+    }
+
+    fn host(&mut self) -> usize {
+        self.random.random_range(0..self.site.hosts.len())
+    }
+
+    fn pick<'a>(&mut self, all: &[&'a str]) -> &'a str {
+        all.choose(&mut self.random).copied().unwrap_or_default()
+    }
+
+    /// Any name, but mostly one that no volume has.
+    fn new_name(&mut self) -> &'static str {
+        let free = NAMES.into_iter().filter(|it| !self.model.volumes.contains_key(*it));
+        let name = free.choose(&mut self.random).filter(|_| self.random.random_bool(0.8));
+        name.unwrap_or_else(|| self.pick(&NAMES))
+    }
+
+    /// The name of a volume, if there is one.
+    fn name(&mut self) -> String {
+        self.model
+            .volumes
+            .keys()
+            .choose(&mut self.random)
+            .map_or(NAMES[0], String::as_str)
+            .to_owned()
+    }
+
+    /// A snapshot is found by its own name, because renames and moves change that of its volume.
+    fn full_name(&self, snapshot: &str) -> anyhow::Result<String> {
+        let all = self.site.look("snapshot ls")?;
+        let found = list(&all).iter().find(|it| it["name"] == snapshot);
+        let volume = found.and_then(|it| it["volume"].as_str());
+        Ok(format!(
+            "{}@{snapshot}",
+            volume.with_context(|| format!("snapshot {snapshot} is lost"))?
+        ))
+    }
+
+    fn create(&mut self) -> anyhow::Result<()> {
+        let (name, flags) = (self.new_name(), self.pick(&["", "", " --encrypt", " --pool cold"]));
+        self.attempt(&format!("volume create {name} 2M{flags}"))
+    }
+
+    fn start_guest(&mut self) -> anyhow::Result<()> {
+        let (name, host, kind) =
+            (self.name(), self.host(), self.pick(&["nbd", "nbd", "vhost", "nvme"]));
+        self.export(&name, host, kind)
+    }
+
+    /// Exports a name. If that succeeds, a guest must find the right data there, and be alone.
+    fn export(&mut self, name: &str, host: usize, kind: &str) -> anyhow::Result<()> {
+        let socket = self.site.socket(host, kind, name);
+        let portal = self.site.portal.address;
+        let line = match kind {
+            "nvme" => {
+                format!("nvme export {name} --portal {portal} --allow {HOST} --from 127.0.0.0/8")
+            }
+            _ => format!("{kind} export {name} --socket {}", socket.display()),
+        };
+        let Ok(answer) = self.insist(host, &line)? else { return Ok(()) };
+        let address = match (kind, answer["nqn"].as_str()) {
+            ("nbd", _) => Address::Nbd(socket),
+            (_, None) => Address::Vhost(socket),
+            (_, Some(nqn)) => Address::Nvme(Path {
+                portal,
+                subsystem: nqn.into(),
+                host: HOST.into(),
+                digests: false,
+            }),
+        };
+
+        let is_same = |it: &&Guest| format!("{:?}", it.address) == format!("{address:?}");
+        let running = self.guests.iter().find(is_same);
+        let Some(volume) = self.model.volumes.get(name) else {
+            return running.map(drop).with_context(|| format!("{name} should not exist"));
+        };
+        match (running, self.guests.iter().any(|it| it.disk.is(&volume.disk))) {
+            (Some(guest), _) => {
+                ensure!(guest.disk.is(&volume.disk), "{name} has got another guest's disk")
+            }
+            (None, true) => bail!("{name} has got a second writer"),
+            (None, false) => {
+                self.guests.push(Guest::start(name, host, address, volume.disk.clone())?)
+            }
+        }
+        Ok(())
+    }
+
+    fn take_guest(&mut self) -> Option<Guest> {
+        let at = (0..self.guests.len()).choose(&mut self.random)?;
+        Some(self.guests.swap_remove(at))
+    }
+
+    fn stop_guest(&mut self) -> anyhow::Result<()> {
+        self.take_guest().map_or(Ok(()), |guest| self.end(guest))
+    }
+
+    fn end(&mut self, mut guest: Guest) -> anyhow::Result<()> {
+        guest.stop()?;
+        let kind = match guest.address {
+            Address::Nbd(_) => "nbd",
+            Address::Vhost(_) => "vhost",
+            Address::Nvme(_) => "nvme",
+        };
+        self.must(guest.host, &format!("{kind} rm {}", guest.name))
+    }
+
+    fn migrate(&mut self) -> anyhow::Result<()> {
+        let Some(mut guest) = self.take_guest() else { return Ok(()) };
+        let (name, host) = (guest.name.clone(), 1 - guest.host);
+        let socket = self.site.socket(host, "nbd", &name);
+        let line = format!("nbd export {name} --migrate --socket {}", socket.display());
+        if self.run(host, &line)?.is_err() {
+            self.guests.push(guest);
+            return Ok(());
+        }
+
+        ensure!(!matches!(guest.address, Address::Nvme(_)), "{name} has got a second writer");
+        guest.stop()?;
+        self.guests.push(Guest::start(&name, host, Address::Nbd(socket), guest.disk.clone())?);
+        self.end(guest)
+    }
+
+    fn snapshot(&mut self) -> anyhow::Result<()> {
+        if self.model.snapshots.len() >= KEPT_MAX {
+            return self.use_snapshot();
+        }
+        let (name, count) = (self.name(), self.count);
+        self.attempt(&format!("snapshot create {name}@s{count}"))
+    }
+
+    fn use_snapshot(&mut self) -> anyhow::Result<()> {
+        let Some(snapshot) = self.model.snapshots.keys().choose(&mut self.random) else {
+            return Ok(());
+        };
+        let name = self.full_name(snapshot)?;
+        let line = match self.pick(&["clone", "rollback", "rm"]) {
+            "clone" => format!("clone {name} {}", self.new_name()),
+            command => format!("snapshot {command} {name} --yes"),
+        };
+        self.attempt(&line)
+    }
+
+    fn clone_volume(&mut self) -> anyhow::Result<()> {
+        let (source, name) = (self.name(), self.new_name());
+        self.attempt(&format!("clone {source} {name}"))
+    }
+
+    fn rename(&mut self) -> anyhow::Result<()> {
+        let (old, new) = (self.name(), self.new_name());
+        self.attempt(&format!("volume rename {old} {new}"))
+    }
+
+    fn configure(&mut self) -> anyhow::Result<()> {
+        let name = self.name();
+        let line = self.pick(&[
+            "volume set _ protected=true",
+            "volume set _ iops=5000",
+            "volume resize _ +1M",
+            "flatten _",
+        ]);
+        self.attempt(&line.replace('_', &name))
+    }
+
+    fn delete(&mut self) -> anyhow::Result<()> {
+        let (name, purge) = (self.name(), self.pick(&["", "", " --purge"]));
+        self.attempt(&format!("volume rm {name} --yes --snapshots keep{purge}"))
+    }
+
+    fn use_trash(&mut self) -> anyhow::Result<()> {
+        let name = self.new_name();
+        let Some(id) = self.model.trash.keys().copied().choose(&mut self.random) else {
+            return Ok(());
+        };
+        let host = self.host();
+        let said = self.insist(host, &format!("trash restore --id {id} --as {name}"))?;
+        ensure!(!said.is_err_and(|why| why.contains("no such volume")), "the trash has lost {id}");
+        Ok(())
+    }
+
+    /// Some moves go on while other steps are taken.
+    fn move_in_place(&mut self) -> anyhow::Result<()> {
+        let (name, to) = (self.name(), self.pick(&["--pool cold", "--pool default", "--encrypt"]));
+        let pace = self.pick(&["--rate none", "--rate none", "--rate 32K --no-wait"]);
+        self.attempt(&format!("volume move {name} {to} {pace}"))
+    }
+
+    /// The host that has the guest of a name, where a move with two names must run.
+    fn host_of(&mut self, name: &str) -> usize {
+        let disk = self.model.volumes.get(name).map(|it| &it.disk);
+        let guest = self.guests.iter().find(|it| disk.is_some_and(|disk| it.disk.is(disk)));
+        guest.map(|it| it.host).unwrap_or_else(|| self.host())
+    }
+
+    fn move_to_new_name(&mut self) -> anyhow::Result<()> {
+        let name = self.name();
+        self.move_from(&name).map(drop)
+    }
+
+    fn move_from(&mut self, name: &str) -> anyhow::Result<bool> {
+        let (to, host) = (self.new_name(), self.host_of(name));
+        Ok(to != name && self.insist(host, &format!("volume move {name} {to}"))?.is_ok())
+    }
+
+    /// Frees the name by which a guest runs, and uses it for something else.
+    fn reuse_old_name(&mut self) -> anyhow::Result<()> {
+        let plain = self.guests.iter().filter(|it| !matches!(it.address, Address::Nvme(_)));
+        let Some(guest) = plain.choose(&mut self.random) else { return Ok(()) };
+        let (name, host) = (guest.name.clone(), guest.host);
+        let kind = if matches!(guest.address, Address::Nbd(_)) { "nbd" } else { "vhost" };
+
+        self.move_from(&name)?;
+        self.attempt(&format!("volume rm {name} --yes --snapshots keep"))?;
+        self.attempt(&format!("volume create {name} 2M"))?;
+        self.export(&name, host, kind)
+    }
+
+    fn back_up(&mut self) -> anyhow::Result<()> {
+        let name = self.name();
+        self.attempt(&format!("backup create {name}"))
+    }
+
+    fn restore_backup(&mut self) -> anyhow::Result<()> {
+        let (name, lazy) = (self.new_name(), self.pick(&["", " --lazy"]));
+        let Some(id) = self.model.backups.keys().choose(&mut self.random) else { return Ok(()) };
+        self.attempt(&format!("backup restore {id} {name}{lazy}"))
+    }
+
+    /// One host gets the new key only if a refusal asks for that.
+    fn rotate(&mut self) -> anyhow::Result<()> {
+        if list(&self.site.look("key ls")?).len() >= KEPT_MAX {
+            return Ok(());
+        }
+        let (key, late) = (format!("k{}", self.count), self.host());
+        self.must(0, &format!("key add {key}"))?;
+        self.site.copy_key(&key, 1 - late)?;
+
+        if self.run(0, &format!("key rotate {key}"))?.is_err() {
+            self.site.copy_key(&key, late)?;
+            return self.must(0, &format!("key rotate {key}"));
+        }
+        // Its gateway has only just started, and has not reported yet.
+        wait_until("the host to be named", RECOVERY_LIMIT, || {
+            Ok(list(&self.site.look("key ls")?[0]["missing_on"]).first().map(drop))
+        })?;
+        self.site.copy_key(&key, late)
+    }
+
+    fn kill(&mut self) -> anyhow::Result<()> {
+        let host = self.host();
+        let what = self.pick(&["gateway", "stop", "upgrade", "metadata", "chunkserver", "portal"]);
+        self.story.push(format!("host {host}: kill {what}"));
+
+        let Site { hosts, portal, cluster, .. } = &mut self.site;
+        match what {
+            "gateway" => hosts[host].restart(),
+            "stop" => stop(&mut hosts[host].gateway).and_then(|()| hosts[host].restart()),
+            "upgrade" => hosts[host].upgrade(),
+            "metadata" => cluster.mds.restart(),
+            "chunkserver" => cluster.chunkservers[host].restart(),
+            _ => portal.kill_with_nebds().and_then(|()| portal.start()),
+        }
+    }
+
+    /// Restores a backup of the metadata from during a move that has ended since.
+    fn restore_old_metadata(&mut self) -> anyhow::Result<()> {
+        let plain = self.guests.iter().filter(|it| !matches!(it.address, Address::Nvme(_)));
+        let Some(guest) = plain.choose(&mut self.random) else { return Ok(()) };
+        let (disk, host) = (guest.disk.clone(), guest.host);
+        let valid = self.model.volumes.iter().find(|(_, it)| it.disk.is(&disk) && !it.has_moved);
+        let name = valid.map(|(name, _)| name.clone()).context("a guest has lost its volume")?;
+
+        // The model has no history, so nothing else may change between backup and restore.
+        self.settle()?;
+        let pool = if self.site.look(&format!("volume info {name}"))?["pool"] == "cold" {
+            "default"
+        } else {
+            "cold"
+        };
+        let to = Some(self.new_name()).filter(|it| !self.model.volumes.contains_key(*it));
+        let to = to.filter(|_| self.random.random_bool(0.6));
+        let line = format!(
+            "volume move {name} {}--pool {pool}",
+            to.map(|it| format!("{it} ")).unwrap_or_default()
+        );
+        if self.run(host, &format!("{line} --rate 1K --no-wait"))?.is_err() {
+            return Ok(());
+        }
+
+        let backup = self.site.cluster.dir().join(format!("metadata-{}", self.count));
+        self.must(0, &format!("mds backup {}", backup.display()))?;
+        self.must(host, &format!("{line} --rate none"))?;
+        self.guests.iter_mut().try_for_each(Guest::ensure_writes)?;
+        let at = self.guests.iter().position(|it| it.disk.is(&disk));
+        let stopped =
+            at.filter(|_| self.random.random_bool(0.7)).map(|at| self.guests.swap_remove(at));
+        let is_stopped = stopped.map(|guest| self.end(guest)).transpose()?.is_some();
+
+        self.story.push("the metadata is restored".to_owned());
+        restore_metadata(&mut self.site.cluster, &backup)?;
+        if is_stopped {
+            let content = *disk.lock();
+            self.verify(to.unwrap_or(&name), content)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the moves that keep a name, and empties the trash.
+    fn settle(&mut self) -> anyhow::Result<()> {
+        for volume in
+            list(&self.site.look("volume ls")?).iter().filter(|it| it["moving"].is_object())
+        {
+            let _ = self.run(
+                0,
+                &format!("volume move --cancel {}", volume["name"].as_str().context("no name")?),
+            )?;
+        }
+        self.model.trash.clear();
+        self.must(0, "trash purge --all --yes")
+    }
+}
+
+/// The first command that a refusal tells the operator to run.
+fn advice(refusal: &str) -> Option<String> {
+    let (_, rest) = refusal.split_once("run spline ")?;
+    let command = rest.split([':', ';', ',', '"']).next()?;
+    Some(command.trim_end_matches(" first").to_owned())
+}
