@@ -19,9 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, fs, io};
 
-/// nebd is told the alias's number times this, plus the session's epoch, which stays far below.
+/// nebd is told the alias's number times this, plus the session's epoch, if that is small.
 const EPOCHS_PER_ALIAS: u64 = 1_000_000_000_000;
-/// Most aliases between two boots, so that epochs stay exact as numbers of JSON.
+/// Only a restore of the metadata takes epochs beyond this, and beyond [`EPOCHS_PER_ALIAS`] too.
+const SMALL_EPOCHS: u64 = 1_000_000_000;
+/// Any other epoch gets this bit, which no session has, and the number above its own bits.
+const LARGE_ALIAS: u64 = 1 << 62;
+const LARGE_EPOCH_BITS: u32 = 48;
+/// Most aliases between two boots, so that their numbers fit into epochs.
 const ALIASES_MAX: usize = 9000;
 /// Most moves through which a name leads. Each costs an open.
 const REDIRECTS_MAX: usize = 32;
@@ -54,7 +59,7 @@ impl Aliases {
         caller: Caller<'_>,
     ) -> Result<(Membership, Option<NumberedAlias>), OpenError> {
         let is_new = options.resumes.is_none();
-        let resumed = self.resume(name, &mut options)?;
+        let resumed = self.resume(name, &mut options, registry.engines().is_of_cluster(name))?;
         let first = resumed.as_ref().map_or(name, |alias| &alias.destination.0);
         let (mut membership, left) = follow(registry, first, options, caller).await?;
         let Some((identity, disk)) = resumed.map(|it| (it.source.1, it.disk)).or(left) else {
@@ -95,22 +100,33 @@ impl Aliases {
         &self,
         name: &VolumeName,
         options: &mut OpenOptions,
+        is_of_cluster: bool,
     ) -> Result<Option<Alias>, OpenError> {
         let epoch = options.resumes.map_or(0, Epoch::get);
-        let Some(index) = (epoch / EPOCHS_PER_ALIAS).checked_sub(1) else { return Ok(None) };
+        let (number, resumed) = match epoch.checked_sub(LARGE_ALIAS) {
+            Some(rest) => (rest >> LARGE_EPOCH_BITS, rest % (1 << LARGE_EPOCH_BITS)),
+            None if epoch % EPOCHS_PER_ALIAS >= SMALL_EPOCHS => return Ok(None),
+            None => (epoch / EPOCHS_PER_ALIAS, epoch % EPOCHS_PER_ALIAS),
+        };
+        let Some(index) = number.checked_sub(1) else { return Ok(None) };
 
         let line =
             self.with_text(|text, _| Ok(text.lines().nth(index as usize).and_then(parse)))?;
         // nebd is not trusted: the number must be that of its own name.
         let is_its = |it: &Alias| it.source.0 == *name && Some(it.source.1) == options.known;
-        let alias = line.filter(is_its).ok_or_else(|| {
+        let alias = line.filter(is_its);
+        if alias.is_none() && is_of_cluster && epoch < LARGE_ALIAS {
+            // It may be an epoch from after a restore. The metadata server refuses any other.
+            return Ok(None);
+        }
+        let alias = alias.ok_or_else(|| {
             OpenError::Held(format!(
                 "the volume has moved, but this gateway does not know the export's alias, or not \
                  its version; start the export again: volume={name} resumed_epoch={epoch}"
             ))
         })?;
 
-        options.resumes = Some(Epoch::new(epoch % EPOCHS_PER_ALIAS));
+        options.resumes = Some(Epoch::new(resumed));
         (options.known, options.kept) = (Some(alias.destination.1), None);
         options.content = Content::Served;
         Ok(Some(alias))
@@ -232,12 +248,20 @@ impl NumberedAlias {
     pub(crate) fn translate(&self, accepted: &mut Accepted) {
         let Self(number, Alias { source: (_, identity), disk, .. }) = self;
         accepted.identity = *identity;
-        accepted.epoch = Epoch::new(number * EPOCHS_PER_ALIAS + accepted.epoch.get());
+        accepted.epoch = numbered(*number, accepted.epoch);
         accepted.geometry.block_size = disk.block_size;
         accepted.traits.volatile_cache = disk.volatile_cache;
         accepted.traits.rotational = disk.rotational;
         accepted.traits.discard_bytes = disk.discard_bytes;
     }
+}
+
+/// The epoch that nebd is told.
+const fn numbered(number: u64, epoch: Epoch) -> Epoch {
+    Epoch::new(match epoch.get() {
+        small @ 0..SMALL_EPOCHS => number * EPOCHS_PER_ALIAS + small,
+        large => LARGE_ALIAS + (number << LARGE_EPOCH_BITS) + large,
+    })
 }
 
 impl fmt::Display for Alias {
@@ -282,12 +306,28 @@ mod tests {
 
         let name = "a".parse().expect("a name");
         let mut options = resuming(EPOCHS_PER_ALIAS + 7, 1);
-        assert_eq!(aliases.resume(&name, &mut options), Ok(parse(&lines[0])));
+        assert_eq!(aliases.resume(&name, &mut options, false), Ok(parse(&lines[0])));
         assert_eq!((options.resumes, options.known), (Some(Epoch::new(7)), Identity::new(0, 31)));
-        assert_eq!(aliases.resume(&name, &mut resuming(7, 1)), Ok(None));
+        assert_eq!(aliases.resume(&name, &mut resuming(7, 1), false), Ok(None));
         for (number, id) in [(1, 2), (2, 2), (3, 1)] {
-            let refused = aliases.resume(&name, &mut resuming(number * EPOCHS_PER_ALIAS, id));
+            let refused =
+                aliases.resume(&name, &mut resuming(number * EPOCHS_PER_ALIAS, id), false);
             assert!(matches!(refused, Err(OpenError::Held(_))), "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn an_epoch_from_after_a_restore_is_no_alias_and_fits_into_one() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let aliases = Aliases::at(dir.path().join("aliases"));
+        let (name, alias) = ("a".parse().expect("a name"), parse(&format!("1 a 1 b 1f {DISK}")));
+        aliases.number(alias.clone().expect("reads")).expect("stores");
+
+        for restored in [31_432_871_247_873, 32 * EPOCHS_PER_ALIAS + 7] {
+            assert_eq!(aliases.resume(&name, &mut resuming(restored, 1), true), Ok(None));
+            let mut options = resuming(numbered(1, Epoch::new(restored)).get(), 1);
+            assert_eq!(aliases.resume(&name, &mut options, true), Ok(alias.clone()));
+            assert_eq!(options.resumes, Some(Epoch::new(restored)));
         }
     }
 

@@ -195,7 +195,8 @@ impl Sessions {
     /// tries again.
     fn interrupt_move(&self, state: &MetaState, volume: &Volume) -> Option<Refusal> {
         let (named, now) = (state.move_of(volume.id)?, Instant::now());
-        self.context.gateways().is_held_by_move(named, now).then(|| {
+        let is_held = self.context.gateways().is_held_by_move(named, now);
+        is_held.then(|| {
             self.context.gateways().interrupt(named.copy.id, now);
             gateways::wake(&self.context);
             Refusal::unavailable(format!(

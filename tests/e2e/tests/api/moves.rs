@@ -14,7 +14,7 @@ fn a_token_moves_its_own_volume_and_learns_no_other_name() -> anyhow::Result<()>
         api.json(&token, r#"PUT /volumes/a%2Fdb {"size_bytes":1048576,"limits":{"iops":50}}"#)?;
     assert_eq!(made["limits"]["iops"], 50);
     let other =
-        api.call(&token, r#"PUT /volumes/a%2Fdb {"size_bytes":1048576,"limits":{"iops":9}}"#)?;
+        api.call(&token, r#"PUT /volumes/a%2Fdb {"size_bytes":1048576,"limits":{"iops":60}}"#)?;
     assert_eq!(other.status, 409);
 
     let request = r#"PUT /volumes/a%2Fdb/move {"pool":"cold","encrypt":true}"#;

@@ -91,7 +91,7 @@ fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Resul
         assert_eq!(after[kept], before[kept]);
     }
     assert_eq!(
-        spline(cluster(&rig), "snapshot schedule db")?.to_string().matches("monthly").count(),
+        spline(cluster(&rig), "snapshot schedule db")?.to_string().matches("keep 2").count(),
         1
     );
     assert_eq!(list(&spline(cluster(&rig), "volume ls")?).len(), 1);

@@ -115,8 +115,11 @@ fn a_guest_that_runs_ends_the_doubt() -> anyhow::Result<()> {
         cluster.gateway.restart()?;
         workload::verify(&export.socket, "db", &mut history)?;
 
+        // From here on the export has the large epochs of restored metadata.
         export.nebd.restart()?;
         export.wait_until_serving()?;
+        workload::verify(&export.socket, "db", &mut history)?;
+        cluster.gateway.restart()?;
         workload::verify(&export.socket, "db", &mut history)?;
     }
     Ok(())

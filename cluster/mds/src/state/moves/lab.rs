@@ -6,8 +6,8 @@ use crate::state::command::pools::AttributeCommand;
 use crate::state::command::recovery::Step;
 use crate::state::command::snapshots::{Cut, Part, SnapshotCommand};
 use crate::state::command::{Command, Members, Outcome};
-use crate::state::record::Volume;
 use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::{Gateway, Volume};
 use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
 
 pub(in crate::state) const SIZE: u64 = 1 << 20;
@@ -50,7 +50,7 @@ impl Lab {
         self.must(Command::OpenSession {
             volume,
             epoch,
-            gateway: "g".into(),
+            gateway: Gateway { level: Level::newest(), .."g".into() },
             resumes: false,
             now_ms: 1,
         });
