@@ -4,10 +4,12 @@
 //! The file has two lines: the configured addresses, and the listed ones. It is only a hint. It is
 //! ignored after a change of the configuration, which may then mean another cluster.
 
+use super::lock;
 use spline_atomic_file::{Options, replace_durably};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 /// Most listed addresses: twice as many as a group may have.
 const LISTED_MAX: usize = 16;
@@ -21,17 +23,50 @@ pub(super) fn addresses(list: &str) -> Vec<String> {
         .collect()
 }
 
+/// What has yet to reach the file.
+#[derive(Debug, Default)]
+struct Unsaved {
+    /// Only the newest text, so that nothing piles up while the disk stalls.
+    text: Option<String>,
+    /// A thread runs that will write it.
+    has_writer: bool,
+}
+
+/// Writes until nothing is left. Holds no lock while it waits for the disk.
+fn write_unsaved(file: &Path, unsaved: &Mutex<Unsaved>) {
+    let next = || {
+        let mut unsaved = lock(unsaved);
+        unsaved.has_writer = unsaved.text.is_some();
+        unsaved.text.take()
+    };
+    while let Some(text) = next() {
+        if let Err(error) = replace_durably(file, text.as_bytes(), Options::default()) {
+            warn_unsaved(file, &error);
+        }
+    }
+}
+
+fn warn_unsaved(file: &Path, error: &std::io::Error) {
+    tracing::warn!(
+        %error,
+        path = ?file,
+        "can not keep the addresses of the metadata servers, list all of them in mds"
+    );
+}
+
 #[derive(Debug)]
 pub(super) struct AddressBook {
     configured: Vec<String>,
     listed: BTreeSet<String>,
     order: Vec<String>,
     file: Option<PathBuf>,
+    unsaved: Arc<Mutex<Unsaved>>,
 }
 
 impl AddressBook {
     pub(super) fn new(configured: Vec<String>) -> Self {
-        Self { order: configured.clone(), configured, listed: BTreeSet::new(), file: None }
+        let (order, unsaved) = (configured.clone(), Arc::default());
+        Self { order, configured, listed: BTreeSet::new(), file: None, unsaved }
     }
 
     pub(super) fn remember_in(&mut self, file: PathBuf) {
@@ -72,20 +107,25 @@ impl AddressBook {
             }
         }
         self.listed = listed;
-        if let Err(error) = self.save() {
-            tracing::warn!(
-                %error,
-                path = ?self.file,
-                "can not keep the addresses of the metadata servers, list all of them in mds"
-            );
-        }
+        self.save();
     }
 
-    fn save(&self) -> std::io::Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
+    /// Leaves the disk to a thread: all calls wait for the book, also those that renew leases.
+    fn save(&self) {
+        let Some(file) = &self.file else { return };
         let listed: Vec<&str> = self.listed.iter().map(String::as_str).collect();
-        let text = format!("{}\n{}\n", self.configured.join(","), listed.join(","));
-        replace_durably(file, text.as_bytes(), Options::default())
+        let mut unsaved = lock(&self.unsaved);
+        unsaved.text = Some(format!("{}\n{}\n", self.configured.join(","), listed.join(",")));
+        if unsaved.has_writer {
+            return;
+        }
+
+        let (path, shared) = (file.clone(), Arc::clone(&self.unsaved));
+        let thread = std::thread::Builder::new().name("addresses".into());
+        match thread.spawn(move || write_unsaved(&path, &shared)) {
+            Ok(_) => unsaved.has_writer = true,
+            Err(error) => warn_unsaved(file, &error),
+        }
     }
 
     /// Asks this server first from now on.
@@ -125,12 +165,34 @@ mod tests {
             book.remember_in(file.clone());
             book
         };
-        start("mds:1").learn("127.0.0.3:1,127.0.0.2:1", true);
+        let mut book = start("mds:1");
+        book.learn("127.0.0.3:1,127.0.0.2:1", true);
+        while lock(&book.unsaved).has_writer {
+            std::thread::yield_now();
+        }
+
         assert_eq!(
             std::fs::read_to_string(&file).expect("written"),
             "mds:1\n127.0.0.2:1,127.0.0.3:1\n"
         );
         assert_eq!(start("mds:1").in_order(), ["mds:1", "127.0.0.2:1", "127.0.0.3:1"]);
         assert_eq!(start("other:1").in_order(), ["other:1"]);
+    }
+
+    #[test]
+    fn a_stalled_writer_holds_up_no_call_and_then_writes_the_newest_list() {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = dir.path().join("servers");
+        let mut book = AddressBook::new(vec!["mds:1".into()]);
+        book.remember_in(file.clone());
+
+        lock(&book.unsaved).has_writer = true;
+        book.learn("127.0.0.2:1", true);
+        book.learn("127.0.0.3:1", true);
+        assert!(!file.exists(), "the caller does not write");
+
+        write_unsaved(&file, &book.unsaved);
+        assert_eq!(std::fs::read_to_string(&file).expect("written"), "mds:1\n127.0.0.3:1\n");
+        assert!(!lock(&book.unsaved).has_writer);
     }
 }
