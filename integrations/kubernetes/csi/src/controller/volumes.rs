@@ -174,8 +174,10 @@ impl Volumes {
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         let Ok(name) = self.name(required("volume_id", id)?) else { return Ok(()) };
         let _busy = self.busy.enter(id)?;
-        let Some(volume) = self.mds.find(&name).await.map_err(of_cluster)? else { return Ok(()) };
-        let purge = volume.labels.get(TRASH_LABEL).is_some_and(|value| value == "false");
+        // A retry finds no volume, but may have scheduled snapshots left to delete.
+        let volume = self.mds.find(&name).await.map_err(of_cluster)?;
+        let trash = volume.as_ref().and_then(|volume| volume.labels.get(TRASH_LABEL));
+        let purge = trash.is_some_and(|value| value == "false");
 
         let snapshots = match self.mds.snapshots(Some(&name), false).await {
             Err(Error::NotFound(_)) => return Ok(()),

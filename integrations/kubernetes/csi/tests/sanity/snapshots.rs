@@ -103,6 +103,29 @@ async fn sources_outlive_their_volume_and_its_scheduled_snapshots_do_not() -> an
 }
 
 #[tokio::test]
+async fn a_repeated_deletion_removes_the_scheduled_snapshots() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let a = rig.volume("a").await?;
+    let snapshot = rig.snapshot(&a, "one").await?.snapshot_id;
+    let has_scheduled = || -> anyhow::Result<bool> {
+        Ok(rig.cluster.spline(&["snapshot", "ls"])?.to_string().contains("auto-"))
+    };
+    rig.cluster.spline(&["snapshot", "schedule", &a, "every 1s keep 2"])?;
+    wait_until("a scheduled snapshot", Duration::from_secs(60), || {
+        Ok(has_scheduled()?.then_some(()))
+    })?;
+
+    // The first attempt has come this far.
+    rig.cluster.spline(&["volume", "rm", &a, "--yes", "--snapshots", "keep"])?;
+    assert!(has_scheduled()?);
+
+    rig.controller().delete_volume(id(&a)).await?;
+    assert!(!has_scheduled()?);
+    assert_eq!(all(&rig).await?, [snapshot.as_str()]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_group_is_cut_and_deleted_as_one() -> anyhow::Result<()> {
     let rig = Rig::start()?;
     let groups = || GroupControllerClient::new(rig.to_controller.clone());
