@@ -7,7 +7,7 @@ use crate::ops::audit;
 use crate::ops::context::Context;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{VolumeInfo, Volumes, check_name};
-use crate::scheduler::trash_purge::{self, PURGE_PERCENT};
+use crate::scheduler::trash_purge::{self, PURGE_PERCENT, Pass};
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::pools::TrashCommand;
@@ -25,21 +25,31 @@ const BATCH_MAX: usize = 1000;
 const EARLY_MAX: usize = 64;
 /// Looking for full disks holds up heartbeats, so it gets only one part in so many of the time.
 const LOOK_SHARE: u32 = 50;
+/// How long a disk stays full before a volume is purged that may free nothing. The space of earlier
+/// purges takes a moment to show in the reports.
+const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
+
+/// The state of the search for full disks.
+struct Looks {
+    /// When to look again.
+    next: Instant,
+    /// Since when only [`Pass::LastResort`] has found something to purge.
+    stuck_since: Option<Instant>,
+}
 
 /// The operations on the trash.
 #[derive(Clone)]
 pub(crate) struct Trash {
     context: Arc<Context>,
     volumes: Volumes,
-    /// When to look for full disks again.
-    next_look: Arc<Mutex<Instant>>,
+    looks: Arc<Mutex<Looks>>,
 }
 
 impl Trash {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        let next_look = Arc::new(Mutex::new(Instant::now()));
-        Self { volumes: Volumes::new(Arc::clone(&context)), context, next_look }
+        let looks = Arc::new(Mutex::new(Looks { next: Instant::now(), stuck_since: None }));
+        Self { volumes: Volumes::new(Arc::clone(&context)), context, looks }
     }
 
     /// Some volumes with higher ids than `after`, that had this prefix, and perhaps this name; and
@@ -165,14 +175,26 @@ impl Trash {
 
     async fn make_room(&self) -> Result<(), Refusal> {
         let (context, now) = (&self.context, Instant::now());
-        let mut next_look = self.next_look.lock().await;
-        if now < *next_look {
+        let mut looks = self.looks.lock().await;
+        if now < looks.next {
             return Ok(());
         }
 
-        let choose = |state: &_| trash_purge::victims(state, &context.topology(), now);
-        let mut victims = context.meta_log.peek(choose);
-        *next_look = now + now.elapsed() * LOOK_SHARE;
+        let choose = |pass: Pass| {
+            let find = |state: &_| trash_purge::victims(state, &context.topology(), pass, now);
+            context.meta_log.peek(find)
+        };
+        let mut victims = choose(Pass::Unneeded);
+        let since = looks.stuck_since.take().unwrap_or(now);
+        if victims.is_empty() {
+            let needed = choose(Pass::LastResort);
+            if now >= since + LAST_RESORT_AFTER {
+                victims = needed;
+            } else if !needed.is_empty() {
+                looks.stuck_since = Some(since);
+            }
+        }
+        looks.next = now + now.elapsed() * LOOK_SHARE;
         victims.truncate(EARLY_MAX);
 
         for (id, name) in self.names_of(&victims) {
@@ -183,8 +205,8 @@ impl Trash {
             tracing::warn!(
                 %name,
                 %id,
-                "volume purged from the trash before its time: a disk of its pool is full, or more than \
-                 {PURGE_PERCENT} % full"
+                "volume purged from the trash before its time: a disk of its pool is full, or more \
+                 than {PURGE_PERCENT} % full"
             );
         }
         Ok(())

@@ -3,8 +3,9 @@
 //! A disk refuses writes when it is full, whatever room its pool has elsewhere. So the rule is
 //! about disks: while one is full, or more than [`PURGE_PERCENT`] full, the volume with data there
 //! that was deleted first is purged. Data that is on its way out does not count, so no more is
-//! purged than is needed, however long the space takes to come back. A volume stays if a clone or
-//! a kept snapshot would go on holding its data: copysets do not tell what else it has.
+//! purged than is needed, however long the space takes to come back. A volume whose data a clone
+//! or a kept snapshot would go on holding is left to a second pass, for disks that refuse writes:
+//! copysets do not tell what else it has, so its purge may free much or nothing.
 //!
 //! Clones in the trash also keep hidden snapshots, which count towards the limit of their source.
 
@@ -22,8 +23,22 @@ pub(crate) const PURGE_PERCENT: u64 = 90;
 /// purge and the removal of what that has released.
 const SPARE_SNAPSHOTS: usize = 64;
 
+/// What may be purged for space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pass {
+    /// Volumes that nothing outside of the trash needs, for disks that are nearly full.
+    Unneeded,
+    /// All volumes, for disks that refuse writes.
+    LastResort,
+}
+
 /// The volumes to purge now for space, the oldest first, each after its clones.
-pub(crate) fn victims(state: &MetaState, topology: &Topology, now: Instant) -> Vec<VolumeId> {
+pub(crate) fn victims(
+    state: &MetaState,
+    topology: &Topology,
+    pass: Pass,
+    now: Instant,
+) -> Vec<VolumeId> {
     let mut excess = BTreeMap::<ChunkserverId, u64>::new();
     // By the time of deletion, what each volume has on each of those disks.
     let mut candidates = BTreeMap::<(u64, VolumeId), BTreeMap<ChunkserverId, u64>>::new();
@@ -33,7 +48,7 @@ pub(crate) fn victims(state: &MetaState, topology: &Topology, now: Instant) -> V
     let mut contents = BTreeMap::new();
 
     for id in state.chunkservers().map(|it| it.id) {
-        let Some(limit) = exceeded_limit(id, topology, now) else { continue };
+        let Some(limit) = exceeded_limit(id, topology, pass, now) else { continue };
         let held = || state.copysets_of(id).filter(|(_, row)| row.servers().contains(&id));
         if !held().any(|(_, row)| pools.contains(&row.pool)) {
             continue;
@@ -57,7 +72,8 @@ pub(crate) fn victims(state: &MetaState, topology: &Topology, now: Instant) -> V
         if disks.keys().all(|id| excess[id] == 0) {
             continue;
         }
-        for volume in with_clones(state, vec![*oldest]).unwrap_or_default() {
+        let alone = || (pass == Pass::LastResort).then(|| vec![*oldest]);
+        for volume in with_clones(state, vec![*oldest]).or_else(alone).unwrap_or_default() {
             if !chosen.insert(volume) {
                 continue;
             }
@@ -77,8 +93,8 @@ pub(crate) fn nearly_full_pools(
     topology: &Topology,
     now: Instant,
 ) -> Vec<PoolName> {
-    let disks = state.chunkservers().filter(|it| exceeded_limit(it.id, topology, now).is_some());
-    let disks = Vec::from_iter(disks);
+    let is_nearly_full = |id| exceeded_limit(id, topology, Pass::Unneeded, now).is_some();
+    let disks = Vec::from_iter(state.chunkservers().filter(|it| is_nearly_full(it.id)));
 
     let pools = state.pools();
     let hit = pools.iter().filter(|pool| disks.iter().any(|disk| pools.has(pool.id, disk)));
@@ -86,9 +102,12 @@ pub(crate) fn nearly_full_pools(
 }
 
 /// The bytes that a disk may use, if it is up and uses more.
-fn exceeded_limit(id: ChunkserverId, topology: &Topology, now: Instant) -> Option<u64> {
+fn exceeded_limit(id: ChunkserverId, topology: &Topology, pass: Pass, now: Instant) -> Option<u64> {
     let report = topology.last_report(id).filter(|_| topology.is_up(id, now))?;
-    let mut limit = report.capacity / 100 * PURGE_PERCENT;
+    let mut limit = match pass {
+        Pass::Unneeded => report.capacity / 100 * PURGE_PERCENT,
+        Pass::LastResort => u64::MAX,
+    };
     if report.full {
         // Its spare space may be more than the rest.
         limit = limit.min(report.used.saturating_sub(CHUNK_BYTES.into()));

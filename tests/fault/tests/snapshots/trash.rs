@@ -144,6 +144,22 @@ fn a_nearly_full_pool_keeps_a_volume_whose_data_a_clone_needs() -> anyhow::Resul
 }
 
 #[test]
+fn a_full_disk_purges_a_volume_that_was_written_since_it_was_cloned() -> anyhow::Result<()> {
+    let sh = start("capacity = \"64M\"\n")?;
+    sh.0.create_volume("image", "8M")?;
+    write(&sh.0, "image", 0, &vec![1; 8 * MIB])?;
+    sh.script("spline clone image vm")?;
+    write(&sh.0, "image", 0, &vec![2; 8 * MIB])?;
+    sh.script("spline volume rm image --yes")?;
+    sh.0.create_volume("guest", "20M")?;
+    write(&sh.0, "guest", 0, &vec![3; 16 * MIB + 4096])?;
+
+    sh.until("trash ls", |all| list(all).is_empty())?;
+    ensure!(content(&sh.0, "vm")? == vec![1; 8 * MIB], "the clone differs");
+    Ok(())
+}
+
+#[test]
 fn a_deletion_in_a_nearly_full_pool_promises_nothing() -> anyhow::Result<()> {
     let sh = start("capacity = \"64M\"\n")?;
     let delete = || sh.script("spline volume create a 1M; spline volume rm a --yes");
