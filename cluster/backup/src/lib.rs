@@ -42,6 +42,7 @@ pub use read_cache::Cache;
 pub use reader::Reader;
 pub use store::Store;
 pub use store_location::{Keys, Location};
+pub use store_marker::Marker;
 pub use store_probe::ProbeReport;
 pub use sweep::SweepReport;
 pub use upload::{Job, Outcome, Source};

@@ -14,6 +14,27 @@ const ID_DIGITS: usize = 32;
 /// A marker counts as missing after so many reads. Fewer may be the fault of the way.
 const READS_MAX: usize = 4;
 
+/// What lies at the place of a store's marker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Marker {
+    /// A marker with this id.
+    Id(String),
+    /// Nothing.
+    Missing,
+    /// One that is damaged or archived. It may be that of any store.
+    Unreadable,
+}
+
+impl Marker {
+    /// The id, if it could be read.
+    pub fn id(self) -> Option<String> {
+        match self {
+            Self::Id(id) => Some(id),
+            Self::Missing | Self::Unreadable => None,
+        }
+    }
+}
+
 fn key() -> String {
     format!("{ROOT}/store.id")
 }
@@ -22,7 +43,7 @@ fn encode(id: u128) -> Bytes {
     format!("{MAGIC} {VERSION}\n{id:0ID_DIGITS$x}\n").into()
 }
 
-/// The id; `None` if the marker is damaged, because it then proves as little as a missing one.
+/// The id; `None` if the marker is damaged.
 fn decode(bytes: &[u8], store: &str) -> Result<Option<String>> {
     let text = String::from_utf8_lossy(bytes);
     let mut words = text.split_ascii_whitespace();
@@ -42,20 +63,19 @@ fn decode(bytes: &[u8], store: &str) -> Result<Option<String>> {
 }
 
 impl Store {
-    /// The id in the marker, if there is one. A request that fails is not repeated, and the caller
-    /// must limit the time.
+    /// Reads the marker. A request that fails is not repeated, and the caller must limit the time.
     ///
     /// # Errors
     /// [`Error::Refused`] if a newer build has written it.
-    pub async fn marker(&self) -> Result<Option<String>> {
+    pub async fn marker(&self) -> Result<Marker> {
         let found = self.read_marker().await;
         self.metrics.requested("get", found.is_ok());
         found
     }
 
-    /// The same, but writes a marker if there is none. `None` if the store takes no write.
+    /// The id, of a new marker if none can be read. `None` if the store takes no write.
     pub async fn ensure_marker(&self) -> Result<Option<String>> {
-        if let Some(id) = self.repeat("get", || self.read_marker()).await? {
+        if let Marker::Id(id) = self.repeat("get", || self.read_marker()).await? {
             return Ok(Some(id));
         }
 
@@ -68,15 +88,17 @@ impl Store {
     }
 
     /// Believes an id when two reads in a row agree.
-    async fn read_marker(&self) -> Result<Option<String>> {
+    async fn read_marker(&self) -> Result<Marker> {
         let key = key();
-        let mut last = Ok(None);
+        let mut last = Ok(Marker::Missing);
         for _ in 0..READS_MAX {
-            let Some(bytes) = if_readable(self.backend.get(&key).await)?.flatten() else {
-                continue;
+            let found = match if_readable(self.backend.get(&key).await)? {
+                Some(Some(bytes)) => decode(&bytes, &self.name),
+                Some(None) => continue,
+                None => Ok(None),
             };
-            let found = decode(&bytes, &self.name);
-            if matches!(found, Ok(Some(_))) && found == last {
+            let found = found.map(|id| id.map_or(Marker::Unreadable, Marker::Id));
+            if matches!(found, Ok(Marker::Id(_))) && found == last {
                 break;
             }
             last = found;
@@ -110,12 +132,15 @@ mod tests {
         let store = Store::open(&location, None, &Metrics::default())?;
         assert!(store.marker().await.is_err(), "a bare mount point");
         store.probe().await?;
+        assert_eq!(store.marker().await?, Marker::Missing);
+        store.put(&key(), &Bytes::from_static(b"damaged")).await?;
+        assert_eq!(store.marker().await?, Marker::Unreadable);
         assert_eq!(store.clone().read_only().ensure_marker().await?, None);
 
         let id = store.ensure_marker().await?;
         assert!(id.is_some());
         assert_eq!(store.ensure_marker().await?, id);
-        assert_eq!(store.clone().read_only().marker().await?, id);
+        assert_eq!(store.clone().read_only().marker().await?.id(), id);
         assert!(store.is_new().await? && store.families().await?.is_empty());
         Ok(())
     }

@@ -190,7 +190,7 @@ impl Tasks {
 /// Why no worker gets this work, if none sees its store.
 fn why_store_unseen(state: &MetaState, workers: &WorkerRegistry, work: &Work) -> Option<String> {
     state.task_table().stores().find_map(|row| {
-        let why = workers.why_unseen(&row.location, Instant::now())?;
+        let why = workers.why_withheld(&row.location, Instant::now())?;
         let store = work.store().or_else(|| state.store_finder()(work))?;
         (store == row.location.name).then_some(why)
     })

@@ -206,7 +206,7 @@ pub(super) fn store(location: &Location) -> pb::BackupStore {
 
 pub(super) fn location(store: pb::BackupStore) -> Location {
     let pb::BackupStore { name, url, endpoint, region, read_only } = store;
-    Location { name, url, endpoint, region, read_only, marker: String::new() }
+    Location { name, url, endpoint, region, read_only, ..Location::default() }
 }
 
 pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {

@@ -196,8 +196,12 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
 
 fn watched_stores(state: &MetaState) -> Vec<pb::WatchedStore> {
     let rows = state.task_table().stores().map(|row| &row.location);
-    rows.map(|row| pb::WatchedStore { store: Some(store(row)), marker: row.marker.clone() })
-        .collect()
+    let watched = |row: &Location| pb::WatchedStore {
+        store: Some(store(row)),
+        marker: row.marker.clone(),
+        former_markers: row.former_markers.clone(),
+    };
+    rows.map(watched).collect()
 }
 
 fn sighting(told: pb::StoreSighting) -> Sighting {
@@ -208,9 +212,9 @@ fn sighting(told: pb::StoreSighting) -> Sighting {
     } else {
         Seen::Failure(clipped(&told.failure))
     };
-    let watched = told.watched.unwrap_or_default();
-    let store = Location { marker: watched.marker, ..location(watched.store.unwrap_or_default()) };
-    Sighting { store, seen, has_matched: told.has_matched }
+    let pb::WatchedStore { store, marker, former_markers } = told.watched.unwrap_or_default();
+    let store = Location { marker, former_markers, ..location(store.unwrap_or_default()) };
+    Sighting { store, seen, has_matched: told.has_matched, is_new: told.is_new }
 }
 
 fn attempt(told: pb::TaskAttempt) -> (Attempt, Progress) {

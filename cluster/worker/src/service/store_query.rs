@@ -104,7 +104,7 @@ async fn find(
 }
 
 async fn look(store: &Store, answer: &mut pb::StoreAnswer) -> Result<(), Error> {
-    answer.marker = store.marker().await?.unwrap_or_default();
+    answer.marker = store.marker().await?.id().unwrap_or_default();
     answer.is_new = store.is_new().await?;
     Ok(())
 }

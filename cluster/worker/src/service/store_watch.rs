@@ -5,7 +5,7 @@ use super::conversions;
 use crate::Shared;
 use crate::stores::StoreSpec;
 use futures_util::future::join_all;
-use spline_backup::Error;
+use spline_backup::{Error, Marker};
 use spline_rpc::mds as pb;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,9 +53,16 @@ impl Sightings {
     }
 }
 
+/// Whether it shows the id of any of the store's disks.
+fn is_recorded(sighting: &pb::StoreSighting) -> bool {
+    let id = &sighting.marker;
+    let has_id = |it: &pb::WatchedStore| it.marker == *id || it.former_markers.contains(id);
+    !id.is_empty() && sighting.watched.as_ref().is_some_and(has_id)
+}
+
 fn is_unseen(sighting: &pb::StoreSighting) -> bool {
-    let recorded = sighting.watched.as_ref().map_or("", |watched| watched.marker.as_str());
-    let differs = !recorded.is_empty() && sighting.marker != recorded;
+    let needs_id = sighting.watched.as_ref().is_some_and(|watched| !watched.marker.is_empty());
+    let differs = needs_id && !is_recorded(sighting);
     !sighting.pending && (differs || !sighting.failure.is_empty())
 }
 
@@ -106,12 +113,20 @@ fn pending(watched: pb::WatchedStore) -> pb::StoreSighting {
 async fn watch(shared: Arc<Shared>, watched: pb::WatchedStore, first_read: oneshot::Sender<()>) {
     let spec = conversions::store_spec(watched.store.clone());
     let (recorded, is_bucket) = (watched.marker.clone(), spec.endpoint.is_some());
+    let has_several_disks = !is_bucket && !watched.former_markers.is_empty();
     let (mut sighting, mut first_read) = (pending(watched), Some(first_read));
     loop {
         let found = tokio::time::timeout(READ_LIMIT, read(&shared, &spec, &recorded)).await;
         let before = sighting.clone();
         update(&mut sighting, found.ok(), is_bucket);
-        sighting.has_matched |= !recorded.is_empty() && sighting.marker == recorded;
+        sighting.has_matched |= is_recorded(&sighting);
+        if has_several_disks
+            && is_recorded(&sighting)
+            && let Ok(Ok(is_new)) = tokio::time::timeout(READ_LIMIT, is_new(&shared, &spec)).await
+        {
+            sighting.is_new = is_new;
+        }
+
         shared.sightings.note(&spec.name, &sighting);
         drop(first_read.take());
         log_change(&spec.name, &before, &sighting);
@@ -125,11 +140,25 @@ async fn watch(shared: Arc<Shared>, watched: pb::WatchedStore, first_read: onesh
 async fn read(shared: &Shared, spec: &StoreSpec, recorded: &str) -> Result<Option<String>, Error> {
     let store = shared.stores.open(spec)?;
     match store.marker().await? {
-        None if recorded.is_empty() && !spec.read_only => {
+        Marker::Missing if recorded.is_empty() && !spec.read_only => {
             Ok(store.ensure_marker().await.unwrap_or_default())
         }
-        found => Ok(found),
+        found => Ok(presumed_id(found, recorded, spec.endpoint.is_some())),
     }
+}
+
+/// A marker that a bucket has archived or damaged does not show another place, and nobody swaps a
+/// bucket like a disk.
+fn presumed_id(found: Marker, recorded: &str, is_bucket: bool) -> Option<String> {
+    match found {
+        Marker::Unreadable if is_bucket => Some(recorded.to_owned()),
+        found => found.id(),
+    }
+}
+
+async fn is_new(shared: &Shared, spec: &StoreSpec) -> Result<bool, Error> {
+    let store = shared.stores.open(spec)?;
+    store.is_new().await
 }
 
 /// `found` is `None` if the read has hung. That, or a bucket's outage, does not show another place:
@@ -162,7 +191,7 @@ fn log_change(store: &str, before: &pb::StoreSighting, after: &pb::StoreSighting
             store,
             marker = %after.marker,
             error = %after.failure,
-            "this worker does not see a backup store, and gets no work for it"
+            "this worker does not see a backup store"
         ),
         (true, false) => tracing::info!(store, "this worker sees a backup store again"),
         _ => {}
@@ -175,7 +204,9 @@ mod tests {
 
     #[test]
     fn another_directory_or_none_is_unseen_but_an_outage_changes_nothing() {
-        let mut sighting = pending(pb::WatchedStore { store: None, marker: "a".into() });
+        let former_markers = vec!["former".to_owned()];
+        let watched = pb::WatchedStore { store: None, marker: "a".into(), former_markers };
+        let mut sighting = pending(watched);
         assert!(!is_unseen(&sighting));
         let marker = |id: &str| Some(Ok(Some(id.to_owned())));
         let away = || Some(Err(Error::Unavailable("away".into())));
@@ -185,9 +216,16 @@ mod tests {
         };
 
         assert!(is_unseen_after(None, false), "it has never answered");
-        assert!(!is_unseen_after(marker("a"), false));
+        assert!(!is_unseen_after(marker("a"), false) && !is_unseen_after(marker("former"), false));
         assert!(!is_unseen_after(None, false) && !is_unseen_after(away(), true));
         assert!(is_unseen_after(away(), false));
         assert!(is_unseen_after(marker("b"), false) && is_unseen_after(Some(Ok(None)), false));
+    }
+
+    #[test]
+    fn an_unreadable_marker_does_not_block_a_bucket() {
+        assert_eq!(presumed_id(Marker::Unreadable, "a", true).as_deref(), Some("a"));
+        assert_eq!(presumed_id(Marker::Unreadable, "a", false), None);
+        assert_eq!(presumed_id(Marker::Missing, "a", true), None);
     }
 }

@@ -148,11 +148,36 @@ fn a_worker_that_sees_another_directory_gets_no_work_for_the_store() -> anyhow::
         model.ensure_in(&cluster, &format!("lazy{count}"))?;
     }
     ensure!(objects(&wrong.join("store"), "")?.is_empty());
+    let warnings = run("cluster status")?["warnings"].to_string();
+    ensure!(!warnings.contains("store_differs"), "a store on one host is in order: {warnings}");
+
+    let other_marker = "spline-store 1\n000000000000000000000000000000ab\n";
+    std::fs::write(wrong.join("store/spline1/store.id"), other_marker)?;
     wait_until("the status to name the worker", RECOVERY_LIMIT, || {
         let warnings = run("cluster status")?["warnings"].to_string();
         let is_named = warnings.contains(&listen[1].to_string());
         Ok((is_named && warnings.contains("store_differs")).then_some(()))
     })
+}
+
+#[test]
+fn a_disk_that_was_added_before_needs_no_command() -> anyhow::Result<()> {
+    let mut fixture = BackupFixture::start("")?;
+    let model = Model::create(&fixture.cluster, "vm", MIB, &[(0, 4096)])?;
+    let id = fixture.back_up("vm")?;
+    let [first, second] = ["first", "second"].map(|disk| fixture.store.with_extension(disk));
+    std::fs::rename(&fixture.store, &first)?;
+    fixture.cluster.add_store("local")?;
+
+    // A running worker would go by its last read for a moment.
+    fixture.worker.kill9()?;
+    std::fs::rename(&fixture.store, &second)?;
+    std::fs::rename(&first, &fixture.store)?;
+    fixture.worker = fixture.cluster.start_worker("")?;
+    wait_until("the backup of the first disk", RECOVERY_LIMIT, || {
+        Ok(fixture.run("backup ls")?.get(0).map(drop))
+    })?;
+    fixture.restores_to(&id, &model)
 }
 
 #[test]

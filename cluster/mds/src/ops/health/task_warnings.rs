@@ -208,11 +208,17 @@ fn differences(store: &Location, worker_registry: &WorkerRegistry, now: Instant)
     }
 
     let (name, mut lines) = (&store.name, Vec::new());
-    let without = worker_registry.not_seeing(store, now);
+    let without = worker_registry.differing(store, now);
     if let Some((first, problem)) = without.first_key_value() {
+        let remedy = if store.is_bucket() {
+            "check their keys and their way to the bucket"
+        } else {
+            "mount the store there, or move another directory out of its place, but do not delete \
+             it: it may hold backups"
+        };
         lines.push(format!(
-            "some workers ({}) do not see backup store {name}, and get no work for it; share the \
-             store with them, or stop them if they are not needed: worker {first}: {problem}",
+            "some workers ({}) do not see backup store {name}, and get no work for it; {remedy}: \
+             worker {first}: {problem}",
             named(&Vec::from_iter(without.keys().copied()))
         ));
     }

@@ -69,10 +69,29 @@ pub(crate) enum Seen {
     Failure(String),
 }
 
+/// Orders the disks of a store that workers see at the same time. The least one is the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    /// It is empty. Such a disk may have been added by mistake, and must not hide backups.
+    pub is_new: bool,
+    /// How many of the recorded ids are newer than its own.
+    pub age: usize,
+}
+
 impl Seen {
-    /// Whether this is the store. Without a recorded id, any place that can be read may be.
+    /// `None` if this is no disk of the store. Without a recorded id, any place that can be read
+    /// may be the store.
+    pub(crate) fn rank(&self, store: &Location, is_new: bool) -> Option<Rank> {
+        let Self::Marker(id) = self else { return None };
+        if store.marker.is_empty() {
+            return Some(Rank::default());
+        }
+        store.markers().position(|it| it == id).map(|age| Rank { is_new, age })
+    }
+
+    /// Whether this is any disk of the store.
     pub(crate) fn fits(&self, store: &Location) -> bool {
-        matches!(self, Self::Marker(id) if store.marker.is_empty() || *id == store.marker)
+        self.rank(store, false).is_some()
     }
 
     /// Why this is not the store, if that is known.
@@ -81,7 +100,7 @@ impl Seen {
             Self::Pending => None,
             Self::Failure(why) => Some(why.as_str()),
             Self::Marker(_) if self.fits(store) => None,
-            Self::Marker(id) if id.is_empty() => Some("the store's marker is not there"),
+            Self::Marker(id) if id.is_empty() => Some("the store's marker is missing"),
             Self::Marker(_) => Some("the marker of another store or disk is there"),
         }
     }
@@ -94,8 +113,10 @@ pub(crate) struct Sighting {
     pub store: Location,
     /// What it has found last.
     pub seen: Seen,
-    /// It has found the recorded id, now or earlier.
+    /// It has found a recorded id, now or earlier.
     pub has_matched: bool,
+    /// The place is empty. Reported only if the store has had several disks.
+    pub is_new: bool,
 }
 
 /// A backup as its store describes it. The fields are those of `VolumeBackup` in `tasks.proto`.

@@ -148,9 +148,10 @@ impl WorkerRegistry {
     /// Whether reads of restored volumes wait for this store. Those that a worker refuses because
     /// it does not see the store go to one that does.
     pub(crate) fn waits_for(&self, store: &Location, now: Instant) -> bool {
-        let is_served = self.living_members(now).any(|member| member.may_use(store));
+        let may_use = |member: &Member| self.may_use(member.worker.id, store, now);
+        let is_served = self.living_members(now).any(may_use);
         self.living_members(now).any(|member| {
-            member.stalls.stores.contains(&store.name) && (member.may_use(store) || !is_served)
+            member.stalls.stores.contains(&store.name) && (may_use(member) || !is_served)
         })
     }
 
@@ -259,13 +260,15 @@ impl WorkerRegistry {
         }
 
         let member = self.members.get(&worker);
+        let is_addressed = |asked: &PendingQuestion| match asked.addressee {
+            Addressee::Any => member.is_none() || self.may_use(worker, &asked.store, now),
+            Addressee::Worker(addressee) => addressee == worker,
+            Addressee::Older => member.is_none_or(|member| member.sightings.is_none()),
+        };
+        let addressed = Vec::from_iter(self.questions.values().map(is_addressed));
+
         let mut given = Vec::new();
-        for (id, asked) in &mut self.questions {
-            let is_addressed = match asked.addressee {
-                Addressee::Any => member.is_none_or(|member| member.may_use(&asked.store)),
-                Addressee::Worker(addressee) => addressee == worker,
-                Addressee::Older => member.is_none_or(|member| member.sightings.is_none()),
-            };
+        for ((id, asked), is_addressed) in self.questions.iter_mut().zip(addressed) {
             let held = held.entry(asked.store.name.clone()).or_default();
             if is_addressed
                 && *held < QUESTIONS_PER_WORKER

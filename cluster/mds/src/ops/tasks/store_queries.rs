@@ -120,7 +120,7 @@ impl Tasks {
     ) -> Option<String> {
         let (workers, now) = (self.context.worker_registry(), Instant::now());
         match addressee {
-            Addressee::Any if waited >= UNSEEN_LIMIT => workers.why_unseen(store, now),
+            Addressee::Any if waited >= UNSEEN_LIMIT => workers.why_withheld(store, now),
             Addressee::Worker(id) if !workers.is_calling(id, now) => Some(format!(
                 "a worker has fallen silent, see `spline task ls` and try again: store={}",
                 store.name

@@ -3,7 +3,7 @@
 
 use super::Tasks;
 use super::store_queries::no_worker;
-use crate::ops::soft_state::store_query::{Addressee, Question, Reply, Seen};
+use crate::ops::soft_state::store_query::{Addressee, Question, Rank, Reply, Seen};
 use crate::ops::soft_state::worker_registry::QUESTION_SILENCE;
 use crate::state::MetaState;
 use crate::state::record::tasks::Location;
@@ -25,10 +25,20 @@ struct Finding {
     address: SocketAddr,
     seen: Seen,
     has_backups: bool,
-    /// Its last regular read has shown the recorded id.
-    last_matched: bool,
-    /// Any of them has.
+    /// The disk of the store that its last regular read has shown.
+    last_rank: Option<Rank>,
+    /// Any of those reads has shown a recorded id.
     has_matched: bool,
+}
+
+impl Finding {
+    /// A worker that does not answer now is taken at its last word.
+    fn rank(&self, store: &Location) -> Option<Rank> {
+        match self.seen {
+            Seen::Failure(_) => self.last_rank,
+            _ => self.seen.rank(store, !self.has_backups),
+        }
+    }
 }
 
 impl Tasks {
@@ -123,26 +133,28 @@ impl Tasks {
                 Ok(reply) => Seen::Marker(reply.marker),
                 Err(refusal) => Seen::Failure(refusal.message),
             },
-            last_matched: last.as_ref().is_some_and(|last| last.seen.fits(store)),
+            last_rank: last.as_ref().and_then(|last| last.seen.rank(store, last.is_new)),
             has_matched: last.is_some_and(|last| last.has_matched),
         }
     }
 }
 
-/// The workers that still see the recorded id. One that does not answer now is taken at its last
-/// word.
+/// The workers that see the disk which counts as the store now.
 fn holders<'a>(findings: &'a [Finding], store: &Location) -> Vec<&'a Finding> {
     if store.marker.is_empty() {
         return Vec::new();
     }
 
-    let sure = Vec::from_iter(findings.iter().filter(|it| it.seen.fits(store)));
-    let is_likely = |it: &&Finding| it.last_matched && matches!(it.seen, Seen::Failure(_));
-    if sure.is_empty() { findings.iter().filter(is_likely).collect() } else { sure }
+    let best = findings.iter().filter_map(|it| it.rank(store)).min().map(|rank| rank.age);
+    let (sure, likely): (Vec<_>, Vec<_>) = findings
+        .iter()
+        .filter(|it| it.rank(store).is_some_and(|rank| Some(rank.age) == best))
+        .partition(|it| it.seen.fits(store));
+    if sure.is_empty() { likely } else { sure }
 }
 
-/// Who may test a store, the best first. If nobody sees the recorded id, a disk was swapped: most
-/// likely where it was seen before.
+/// Who may test a store, the best first. If nobody sees a recorded id, a disk was swapped or is not
+/// mounted. That is where it was seen before: another host's directory must not take its place.
 fn testers(findings: &[Finding], store: &Location, has_older: bool) -> Vec<Addressee> {
     let addressee = |finding: &Finding| Addressee::Worker(finding.worker);
     let holders = holders(findings, store);
@@ -150,9 +162,12 @@ fn testers(findings: &[Finding], store: &Location, has_older: bool) -> Vec<Addre
         return holders.into_iter().map(addressee).collect();
     }
 
-    let mut all = Vec::from_iter(findings);
-    all.sort_by_key(|it| (!it.has_matched, !it.has_backups, matches!(it.seen, Seen::Failure(_))));
-    all.into_iter().map(addressee).chain(has_older.then_some(Addressee::Older)).collect()
+    let was_seen = findings.iter().any(|it| it.has_matched);
+    let mut all = Vec::from_iter(findings.iter().filter(|it| it.has_matched || !was_seen));
+    all.sort_by_key(|it| (!it.has_backups, matches!(it.seen, Seen::Failure(_))));
+
+    let older = (has_older && !was_seen).then_some(Addressee::Older);
+    all.into_iter().map(addressee).chain(older).collect()
 }
 
 /// Refuses to choose for a store without a recorded id whose backups lie in several directories.
@@ -189,7 +204,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             seen: Seen::Marker(marker.into()),
             has_backups,
-            last_matched: false,
+            last_rank: None,
             has_matched: false,
         }
     }
@@ -205,11 +220,21 @@ mod tests {
         assert_eq!(testers(&findings, &store(""), false), [2, 1, 3].map(Addressee::Worker));
 
         findings[2].seen = Seen::Failure("hangs".into());
-        (findings[2].last_matched, findings[2].has_matched) = (true, true);
+        (findings[2].last_rank, findings[2].has_matched) = (Some(Rank::default()), true);
         assert_eq!(testers(&findings, &store("a"), true), [Addressee::Worker(3)]);
 
-        findings[2].last_matched = false;
-        assert_eq!(testers(&findings, &store("a"), false), [3, 2, 1].map(Addressee::Worker));
+        findings[2].last_rank = None;
+        assert_eq!(testers(&findings, &store("a"), true), [Addressee::Worker(3)]);
+    }
+
+    #[test]
+    fn a_former_disk_with_backups_comes_before_a_newer_empty_one() {
+        let store = Location { former_markers: vec!["a".into()], ..store("b") };
+        let mut findings = [finding(1, "a", true), finding(2, "b", false)];
+        assert_eq!(testers(&findings, &store, false), [Addressee::Worker(1)]);
+
+        findings[1].has_backups = true;
+        assert_eq!(testers(&findings, &store, false), [Addressee::Worker(2)]);
     }
 
     #[test]

@@ -108,11 +108,13 @@ impl Tasks {
             ));
         }
         if is_new && before.is_some() {
-            warnings.push(
-                "the store is empty; that is right for a new disk, but if you expect backups in \
-                 it, check what is mounted"
-                    .to_owned(),
-            );
+            let advice = if store.is_bucket() {
+                "if you expect backups in it, check the bucket's lifecycle rules"
+            } else {
+                "that is right for a new disk, but if you expect backups in it, check what is \
+                 mounted"
+            };
+            warnings.push(format!("the store is empty; {advice}"));
         }
         let read_only = store.read_only || !unwritable.is_empty();
         if !read_only && before.is_some_and(|before| before.read_only) {
@@ -123,11 +125,13 @@ impl Tasks {
             );
         }
 
-        if before.is_some_and(|before| !before.marker.is_empty() && before.marker != marker) {
+        let is_other_disk =
+            |row: &Location| !row.marker.is_empty() && row.markers().all(|id| *id != marker);
+        if !store.is_bucket() && before.is_some_and(is_other_disk) {
             warnings.push(
-                "no running worker sees the store's former disk, so this one takes its place; if \
-                 you have swapped no disk, mount the former one or start its worker, stop the \
-                 other workers, and add the store again"
+                "no running worker sees a known disk of the store, so this one is added; if you \
+                 have swapped no disk, mount the former one or start its worker before the next \
+                 backup, and it counts again"
                     .to_owned(),
             );
         }

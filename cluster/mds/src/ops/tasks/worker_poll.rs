@@ -107,8 +107,9 @@ impl Tasks {
         let _turn = self.choosing.lock().await;
         let next = |state: &MetaState| {
             let mut barred = Vec::from_iter(barred_store(state, report));
+            let now = Instant::now();
             for row in state.task_table().stores() {
-                if !self.context.worker_registry().may_use(report.worker.id, &row.location) {
+                if !self.context.worker_registry().may_use(report.worker.id, &row.location, now) {
                     barred.push(row.location.name.as_str());
                 }
             }

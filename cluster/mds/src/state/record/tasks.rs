@@ -35,9 +35,12 @@ pub struct Location {
     /// Nothing is written to it, not even pins. Not before format 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_only: bool,
-    /// The id that workers must find in its marker; empty if none is recorded. Not before format 9.
+    /// The id in its marker at its last test; empty if none is recorded. Not before format 9.
     #[serde(default, skip_serializing_if = "is_default")]
     pub marker: String,
+    /// The ids of its earlier disks, the newest first. Not before format 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former_markers: Vec<String>,
 }
 
 /// A backup store.

@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 
 /// The search for a backup asks all stores at once.
 const STORES_MAX: usize = 32;
+/// Most earlier disks of a store whose ids are kept: enough for one on each day of a month.
+pub(super) const FORMER_MARKERS_MAX: usize = 32;
 /// The layer of a pin whose volume is not made yet.
 pub(super) const NO_LAYER: VolumeId = VolumeId::new(0);
 
@@ -22,6 +24,16 @@ impl Location {
     pub fn is_same_store(&self, other: &Self) -> bool {
         (&self.name, &self.url, &self.endpoint, &self.region)
             == (&other.name, &other.url, &other.endpoint, &other.region)
+    }
+
+    /// Whether it is in S3, and not a directory.
+    pub fn is_bucket(&self) -> bool {
+        self.url.starts_with("s3://")
+    }
+
+    /// The recorded ids, the newest first.
+    pub fn markers(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.marker).chain(&self.former_markers).filter(|id| !id.is_empty())
     }
 
     /// Refuses if nothing may be written to it.
@@ -102,6 +114,9 @@ impl TaskTable {
         for (id, store) in self.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
         {
             store.location.read_only = *read_only;
+            let former = store.location.markers().filter(|it| *it != marker);
+            let former = Vec::from_iter(former.take(FORMER_MARKERS_MAX).cloned());
+            store.location.former_markers = former;
             store.location.marker.clone_from(marker);
             self.changed.insert(Key::TaskTable(*id));
         }
@@ -139,6 +154,7 @@ impl MetaState {
     pub fn storable(&self, mut location: Location) -> Location {
         if self.format_level() < Level::SALVAGE {
             location.marker.clear();
+            location.former_markers.clear();
         }
         location
     }

@@ -445,6 +445,27 @@ fn the_marker_of_a_store_is_recorded_from_format_9_on() {
 }
 
 #[test]
+fn a_store_keeps_the_ids_of_its_last_disks() {
+    let mut lab = Lab::new();
+    lab.apply(Command::RaiseLevel { level: Level::SALVAGE, force: false }).unwrap();
+    let mut add = |marker: &str| {
+        lab.log(AddStore(Location { marker: marker.into(), ..store("s", false) }));
+        lab.state.task_table.store("s").unwrap().former_markers.clone()
+    };
+
+    assert!(add("a").is_empty());
+    assert_eq!(add("b"), ["a"]);
+    assert_eq!(add("c"), ["b", "a"]);
+    assert_eq!(add("a"), ["c", "b"]);
+
+    let most = super::stores::FORMER_MARKERS_MAX;
+    for disk in 0..most {
+        add(&disk.to_string());
+    }
+    assert_eq!(add("last").len(), most);
+}
+
+#[test]
 fn archived_objects_are_warned_of_until_a_sweep_finds_none() {
     let mut lab = Lab::new();
     for (archived_objects, warnings) in [(3, "backup_damaged"), (0, "")] {

@@ -1,7 +1,7 @@
 //! Which workers see which backup stores, by the markers that they report.
 
 use super::{Member, WorkerRegistry};
-use crate::ops::soft_state::store_query::{Seen, Sighting};
+use crate::ops::soft_state::store_query::{Rank, Seen, Sighting};
 use crate::state::record::tasks::Location;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,14 +12,25 @@ impl Member {
         self.sightings.as_ref()?.iter().find(|sighting| sighting.store.is_same_store(store))
     }
 
-    /// A worker of an older build proves nothing, and works as it always has.
-    pub(super) fn may_use(&self, store: &Location) -> bool {
-        self.sightings.is_none() || self.sighting(store).is_some_and(|it| it.seen.fits(store))
+    /// A report from before the last `store add` is about to be replaced.
+    fn seen(&self, store: &Location) -> Option<&Seen> {
+        self.sighting(store).filter(|it| it.store.marker == store.marker).map(|it| &it.seen)
     }
 
-    fn problem(&self, store: &Location) -> Option<&str> {
-        // A report from before the last `store add` is about to be replaced.
-        self.sighting(store).filter(|it| it.store.marker == store.marker)?.seen.problem(store)
+    fn rank(&self, store: &Location) -> Option<Rank> {
+        self.sighting(store).and_then(|it| it.seen.rank(store, it.is_new))
+    }
+
+    fn has_matched(&self, store: &Location) -> bool {
+        self.sighting(store).is_some_and(|it| it.has_matched)
+    }
+
+    fn sees_any_marker(&self, store: &Location) -> bool {
+        matches!(self.seen(store), Some(Seen::Marker(id)) if !id.is_empty())
+    }
+
+    fn has_yet_to_report(&self, store: &Location) -> bool {
+        self.sightings.is_some() && self.seen(store).is_none_or(|seen| *seen == Seen::Pending)
     }
 }
 
@@ -30,8 +41,43 @@ impl WorkerRegistry {
     }
 
     /// Whether a worker gets tasks and questions for a store.
-    pub(in crate::ops) fn may_use(&self, worker: u64, store: &Location) -> bool {
-        self.members.get(&worker).is_some_and(|member| member.may_use(store))
+    pub(in crate::ops) fn may_use(&self, worker: u64, store: &Location, now: Instant) -> bool {
+        let Some(member) = self.members.get(&worker) else { return false };
+        // A worker of an older build proves nothing, and works as it always has.
+        if member.sightings.is_none() {
+            return true;
+        }
+
+        let Some(rank) = member.rank(store) else { return self.fails_everywhere(store, now) };
+        // No other disk can come before this one.
+        if rank == Rank::default() || store.former_markers.is_empty() {
+            return true;
+        }
+
+        self.is_settled(now)
+            && !self.living_members(now).any(|other| other.has_yet_to_report(store))
+            && !self.is_outranked(rank, store, now)
+    }
+
+    /// Whether no living worker can read at the place of a store. Its work is handed out then, so
+    /// that it fails or is retried, and does not wait without limit.
+    fn fails_everywhere(&self, store: &Location, now: Instant) -> bool {
+        let fails = |member: &Member| matches!(member.seen(store), Some(Seen::Failure(_)));
+        self.is_settled(now) && self.living_members(now).all(fails)
+    }
+
+    /// Whether a worker sees another disk of the store, which comes before this one.
+    fn is_outranked(&self, rank: Rank, store: &Location, now: Instant) -> bool {
+        let best = self.living_members(now).filter_map(|member| member.rank(store)).min();
+        best.is_some_and(|best| best.age != rank.age)
+    }
+
+    fn problem<'a>(&self, member: &'a Member, store: &Location, now: Instant) -> Option<&'a str> {
+        let seen = member.seen(store)?;
+        if member.rank(store).is_some_and(|rank| self.is_outranked(rank, store, now)) {
+            return Some("an earlier or empty disk of the store is there");
+        }
+        seen.problem(store)
     }
 
     pub(in crate::ops) fn reads_markers(&self, worker: u64) -> bool {
@@ -43,30 +89,44 @@ impl WorkerRegistry {
         self.members.get(&worker)?.sighting(store)
     }
 
-    /// The living workers that do not see a store, each with the reason.
-    pub(in crate::ops) fn not_seeing(
+    /// The living workers that have lost a store or see another one at its place, each with the
+    /// reason. Those that never had it are in order: a store may be on one host.
+    pub(in crate::ops) fn differing(
         &self,
         store: &Location,
         now: Instant,
     ) -> BTreeMap<SocketAddr, &str> {
         self.living_members(now)
-            .filter_map(|member| Some((member.worker.address, member.problem(store)?)))
+            .filter(|member| member.has_matched(store) || member.sees_any_marker(store))
+            .filter_map(|member| Some((member.worker.address, self.problem(member, store, now)?)))
             .collect()
     }
 
-    /// Why all work for a store waits, if workers live and none of them sees it.
+    /// What is wrong, if workers live and none of them sees a store.
     pub(in crate::ops) fn why_unseen(&self, store: &Location, now: Instant) -> Option<String> {
-        let is_seen = self.living_members(now).any(|member| member.problem(store).is_none());
+        let is_seen = self.living_members(now).any(|it| self.problem(it, store, now).is_none());
         if is_seen || !self.is_settled(now) {
             return None;
         }
 
-        let (worker, problem) = self.not_seeing(store, now).pop_first()?;
+        let member = self.living_members(now).min_by_key(|it| !it.has_matched(store))?;
+        let remedy = if store.is_bucket() {
+            "check the bucket and the workers' keys; if its marker is missing"
+        } else {
+            "start a worker that has it, or mount it; if the disk is new or its marker is missing"
+        };
         Some(format!(
-            "no worker sees backup store {}: start a worker that has it, or mount it; only after \
-             a swap of disks run `spline backup store add` again: worker {worker}: {problem}",
-            store.name
+            "no worker sees backup store {}: {remedy}, run `spline backup store add` again: \
+             worker {}: {}",
+            store.name,
+            member.worker.address,
+            self.problem(member, store, now)?
         ))
+    }
+
+    /// The same, if the work for the store waits because of it.
+    pub(in crate::ops) fn why_withheld(&self, store: &Location, now: Instant) -> Option<String> {
+        self.why_unseen(store, now).filter(|_| !self.fails_everywhere(store, now))
     }
 
     /// One worker for each of the different markers that are found at the place of a store.
@@ -103,10 +163,16 @@ mod tests {
         let mut registry = WorkerRegistry::new(now);
         for (id, seen) in (0..).zip(seen.iter().cloned()) {
             registry.hear(&worker(id), &[], now).expect("heard");
-            let sighting = Sighting { store: store.clone(), seen, has_matched: false };
+            let sighting =
+                Sighting { store: store.clone(), seen, has_matched: false, is_new: false };
             registry.hear_sightings(id, Some(vec![sighting]));
         }
         registry
+    }
+
+    fn report_of(registry: &mut WorkerRegistry, worker: u64) -> &mut Sighting {
+        let member = registry.members.get_mut(&worker).expect("a member");
+        &mut member.sightings.as_mut().expect("it reads markers")[0]
     }
 
     #[test]
@@ -132,7 +198,58 @@ mod tests {
     fn without_a_recorded_id_workers_go_on_and_are_compared() {
         let (store, now) = (store(""), Instant::now());
         let registry = registry(&store, &["a", "a", "b"].map(|id| Seen::Marker(id.into())), now);
-        assert!((0..3).all(|id| registry.may_use(id, &store)));
+        assert!((0..3).all(|id| registry.may_use(id, &store, now)));
         assert_eq!(registry.one_for_each_marker(&store, now).len(), 2);
+    }
+
+    #[test]
+    fn a_former_disk_counts_unless_a_newer_one_with_backups_is_seen() {
+        let store = Location { former_markers: vec!["a".into()], ..store("b") };
+        let start = Instant::now();
+        let now = start + QUESTION_SILENCE;
+        let mut registry = registry(&store, &["a", "b"].map(|id| Seen::Marker(id.into())), start);
+        let users = |registry: &WorkerRegistry| [0, 1].map(|id| registry.may_use(id, &store, now));
+        assert_eq!(users(&registry), [false, true]);
+
+        report_of(&mut registry, 1).is_new = true;
+        assert_eq!(users(&registry), [true, false]);
+        report_of(&mut registry, 1).seen = Seen::Pending;
+        assert_eq!(users(&registry), [false, false]);
+
+        registry.leave(1);
+        assert_eq!(users(&registry), [true, false]);
+        assert!(!registry.may_use(0, &store, start), "other workers may yet call");
+    }
+
+    #[test]
+    fn work_is_handed_out_if_no_worker_can_read_the_store() {
+        let store = Location { url: "s3://bucket".into(), ..store("a") };
+        let start = Instant::now();
+        let now = start + QUESTION_SILENCE;
+        let seen = ["wrong keys", "no keys"].map(|why| Seen::Failure(why.into()));
+        let mut registry = registry(&store, &seen, start);
+        assert!(registry.may_use(0, &store, now) && !registry.may_use(0, &store, start));
+        assert_eq!(registry.why_withheld(&store, now), None);
+        assert!(registry.why_unseen(&store, now).is_some_and(|why| !why.contains("mount")));
+
+        report_of(&mut registry, 1).seen = Seen::Marker(String::new());
+        assert!(!registry.may_use(0, &store, now));
+        let why = registry.why_withheld(&store, now).expect("a reason");
+        assert!(why.contains("if its marker is missing, run `spline backup store add`"), "{why}");
+    }
+
+    #[test]
+    fn a_worker_that_never_had_the_store_differs_only_with_another_marker() {
+        let (store, now) = (store("a"), Instant::now());
+        let seen = [Seen::Marker("a".into()), Seen::Failure("missing".into())];
+        let mut registry = registry(&store, &seen, now);
+        assert!(registry.differing(&store, now).is_empty());
+
+        report_of(&mut registry, 1).has_matched = true;
+        assert_eq!(registry.differing(&store, now).len(), 1);
+
+        let report = report_of(&mut registry, 1);
+        (report.has_matched, report.seen) = (false, Seen::Marker("b".into()));
+        assert_eq!(registry.differing(&store, now).len(), 1);
     }
 }
