@@ -47,7 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How many ids, epochs and numbers are skipped after a restore, because they may have been
 /// assigned since the backup was made. A cluster needs years for so many.
-const RESTORE_GAP: u64 = 1 << 20;
+pub(crate) const RESTORE_GAP: u64 = 1 << 20;
 
 /// Most volumes that a refusal names.
 const VOLUMES_NAMED_MAX: usize = 8;

@@ -10,7 +10,7 @@ use spline_admin::backups::BackupStore;
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum StoreCommand {
     /// Add a store, after a worker has tested it. For S3, the worker.toml of every worker needs
-    /// [keys.NAME] first. Run it again after a swap of disks, or a change of rights
+    /// [keys.NAME] first. Run it again for a new disk, or after a change of rights
     #[command(after_help = "Examples:\n  \
                       spline backup store add offsite s3://backups/spline --endpoint \
                       https://s3.example.com\n  \

@@ -171,7 +171,9 @@ async fn with_one_name(flags: &MoveFlags, mds: &[String], output: Output) -> any
     };
     if flags.complete {
         let volume = client.complete_move(name).await?;
-        return output.print(&volume, |it| format!("the move is complete: {} is valid", it.name));
+        return output.print(&volume, |it| {
+            format!("{} is the valid copy now; check its settings and schedules", it.name)
+        });
     }
 
     let named = NamedMove { client, name, output };

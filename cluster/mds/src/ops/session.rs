@@ -68,8 +68,10 @@ pub(crate) enum Caller {
     FollowsMove(MoveId),
     /// A portal, a move that keeps the name, or an export with `--force`.
     Owner,
-    /// An export that resumes its session, or an operator who has a move forgotten.
-    Continues,
+    /// An export that resumes this session.
+    Resumes(Epoch),
+    /// An operator who has a move forgotten.
+    Forgets,
 }
 
 /// The result of a renewal for one session.
@@ -182,7 +184,8 @@ impl Sessions {
                     return self.opened(volume.id, epoch, given_back).await;
                 }
                 Ok(answer) => return Err(unexpected(&answer)),
-                Err(refusal) if refusal.kind == RefusalKind::Conflict => {}
+                // Also the switch of a move may have come first.
+                Err(Refusal { kind: RefusalKind::Conflict | RefusalKind::NotFound, .. }) => {}
                 Err(refusal) => return Err(refusal),
             }
         }
@@ -213,7 +216,8 @@ impl Sessions {
                 return Ok(());
             };
             match caller {
-                Caller::Continues => Ok(()),
+                Caller::Forgets => Ok(()),
+                Caller::Resumes(epoch) => restored::may_resume(state, volume, epoch),
                 Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
                     // Its source has led it here, so the move has switched.
                     let is_in_doubt = state.move_in_doubt(volume).is_some();

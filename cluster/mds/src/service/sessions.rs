@@ -191,12 +191,13 @@ struct Opener {
 impl Opener {
     fn of(leadership: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
         leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
-        let caller = match asked.moved_by {
-            _ if asked.resumed_epoch.is_some() || asked.ignores_redirect => Caller::Continues,
-            Some(id) => Caller::FollowsMove(MoveId(id)),
+        let caller = match (asked.resumed_epoch, asked.moved_by) {
+            _ if asked.ignores_redirect => Caller::Forgets,
+            (Some(epoch), _) => Caller::Resumes(Epoch::new(epoch)),
+            (None, Some(id)) => Caller::FollowsMove(MoveId(id)),
             // A plain export learns the identity only from its first session.
-            None if asked.known_id.is_some() || asked.force => Caller::Owner,
-            None => Caller::NewExport,
+            (None, None) if asked.known_id.is_some() || asked.force => Caller::Owner,
+            (None, None) => Caller::NewExport,
         };
         Ok(Self {
             caller,

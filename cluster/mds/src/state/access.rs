@@ -138,6 +138,26 @@ impl MetaState {
         self.ensure_in_none(operation.refused_by_older_builds_in(), volume, operation)
     }
 
+    /// What an operator is told of a move that is in doubt.
+    pub(crate) fn doubt(&self, destination: &Volume) -> String {
+        let to = &destination.name;
+        let remedy = if self.has_named_moves() {
+            format!(
+                "if that move had ended, run spline volume move --complete {to}; otherwise, or to \
+                 compare the two, make both usable with spline volume move --forget {to}"
+            )
+        } else {
+            format!(
+                "make both usable with spline volume move --forget {to} on a host of this build, \
+                 and use only the name {to} if that move had ended"
+            )
+        };
+        format!(
+            "the restored metadata is from during the move to {to}, so either copy may be the \
+             valid one; {remedy}"
+        )
+    }
+
     fn ensure_in_none(
         &self,
         states: &[State],
@@ -160,7 +180,7 @@ impl MetaState {
                 // An export gives up on this kind at once, and shows the remedy.
                 let is_open = matches!(operation, Operation::Open | Operation::OpenAsOwner);
                 let refuse = if is_open { Refusal::invalid } else { Refusal::precondition };
-                refuse(format!("{}: destination={}", doubt(destination), destination.name))
+                refuse(format!("{}: destination={}", self.doubt(destination), destination.name))
             }),
             State::OldCopy => attributes.former_name.as_ref().map(|former| {
                 Refusal::invalid(format!(
@@ -195,7 +215,7 @@ impl MetaState {
                 destination.attributes.replacement.is_none().then(|| {
                     Refusal::in_use(match self.move_in_doubt(destination) {
                         Some(_) => {
-                            format!("{}: destination={}", doubt(destination), destination.name)
+                            format!("{}: destination={}", self.doubt(destination), destination.name)
                         }
                         None => unfinished(volume, destination, done),
                     })
@@ -231,16 +251,6 @@ fn unfinished(source: &Volume, destination: &Volume, done: &str) -> String {
     format!(
         "the volume is the source of a move that is not finished, and can not be {done}; to finish \
          it, run spline volume move {from} {to}{other_way}: name={from} destination={to}"
-    )
-}
-
-/// What an operator is told of a move that is in doubt.
-pub(crate) fn doubt(destination: &Volume) -> String {
-    let to = &destination.name;
-    format!(
-        "the restored metadata is from during the move to {to}, so either copy may be the valid \
-         one; if that move had ended, run spline volume move --complete {to}; otherwise, or to \
-         compare the two, make both usable with spline volume move --forget {to}"
     )
 }
 

@@ -26,6 +26,10 @@ use std::mem::take;
 /// Most moves that keep the name at a time. Each heartbeat of a gateway looks at all of them.
 const MOVES_MAX: usize = 256;
 
+/// The epochs of a new copy begin so far above those of its source. No volume has so many sessions
+/// in a row that reach no copyset, so restored metadata can tell a guest of a copy that it lacks.
+pub(crate) const COPY_EPOCH_GAP: u64 = 64;
+
 /// The living volumes that take part in moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MoveIndex {
@@ -121,14 +125,14 @@ impl MetaState {
         self.unfinished_destination(volume).filter(|it| self.is_doubted(it))
     }
 
-    /// It stays so, because only a guest that it has served can open such a destination.
-    fn is_doubted(&self, destination: &Volume) -> bool {
+    pub(super) fn is_doubted(&self, destination: &Volume) -> bool {
         let Some(from) = destination.attributes.move_record.incomplete_from() else { return false };
         // After its switch, the source of a move that keeps the name has another one.
         let has_not_switched = (destination.attributes.replacement.as_ref())
             .and_then(|it| self.volume(it.source))
             .is_some_and(|source| source.name == *from && self.was_used_since_restore(source));
-        self.predates_restore(destination) && !has_not_switched
+        (destination.attributes.move_in_doubt || self.predates_restore(destination))
+            && !has_not_switched
     }
 
     fn was_used_since_restore(&self, volume: &Volume) -> bool {
@@ -216,7 +220,14 @@ impl MetaState {
         // Each attempt gives the move an id of its own.
         let origin = Origin { from: source.name.clone(), id: MoveId(0), is_complete: false };
         let (closed_at, error) = (source.closed_at(), String::new());
-        let replacement = Replacement { source: source.id, rate, attempt: 0, closed_at, error };
+        let replacement = Replacement {
+            source: source.id,
+            identity: source.identity(),
+            rate,
+            attempt: 0,
+            closed_at,
+            error,
+        };
         let copy = NewVolume {
             name: self.free_name(&source.name, "new", self.counters.last_volume + 1)?,
             size: source.size,
@@ -254,6 +265,9 @@ impl MetaState {
         self.replace(old, switch.copy, name)?;
         self.change_volume(switch.copy, |row| row.run = run);
         self.close_session(old, epoch)?;
+        // An open that was judged before the switch must not get the old copy.
+        let epoch = switch.copy_epoch;
+        self.change_volume(old, |row| row.epoch = epoch);
         if self.snapshots.listed_of(old).next().is_none() {
             let (snapshots, now_ms) = (None, switch.now_ms);
             match switch.expires_ms {
@@ -343,11 +357,16 @@ impl MetaState {
                 // The operator may be wrong, so the old copy stays until it is deleted.
                 self.change_volume(old, |row| row.attributes.former_name = None);
             }
-            Some(_) => {
+            // Its source is purged, or is in use as a volume of its own, with the same identity.
+            Some(source) => {
+                let is_purged = source.is_none();
                 let is_free = !self.names.contains_key(&from);
                 self.change_volume(id, |row| {
                     row.name = if is_free { from } else { row.name.clone() };
-                    (row.attributes.move_record, row.attributes.replacement) = Default::default();
+                    let replacement = row.attributes.replacement.take();
+                    row.attributes.identity =
+                        replacement.filter(|_| is_purged).map(|it| it.identity).unwrap_or_default();
+                    (row.attributes.move_record, row.attributes.move_in_doubt) = Default::default();
                 });
             }
         }
@@ -359,6 +378,7 @@ impl MetaState {
     pub(super) fn mark_complete(&mut self, id: VolumeId) {
         self.change_volume(id, |row| {
             row.attributes.move_record.origin.iter_mut().for_each(|it| it.is_complete = true);
+            row.attributes.move_in_doubt = false;
         });
 
         let redirected = self.volume(id).and_then(|destination| {

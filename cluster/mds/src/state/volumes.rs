@@ -4,6 +4,7 @@ use super::MetaState;
 use super::access::Operation;
 use super::command::pools::AttributeCommand;
 use super::command::snapshots::NewVolume;
+use super::moves::COPY_EPOCH_GAP;
 use super::record::salvage::{Stamp, Stamps};
 use super::record::snapshots::Lineage;
 use super::record::{Deletion, Gateway, Run, Segment, Session, Volume};
@@ -233,9 +234,11 @@ impl MetaState {
         self.require_no_rollback(id).map_err(Refusal::unavailable)?;
 
         // A new copy continues the epochs of its source at the switch.
-        let replacement = self.existing(id)?.attributes.replacement.as_ref();
-        let source = replacement.and_then(|it| self.volume(it.source)).map(|it| it.epoch);
-        let floor = Epoch::new(self.counters.epoch_floor).max(source.unwrap_or_default());
+        let row = self.existing(id)?;
+        let source = row.attributes.replacement.as_ref().and_then(|it| self.volume(it.source));
+        let floor = source.map_or(0, |it| it.epoch.get().saturating_add(COPY_EPOCH_GAP));
+        let floor = Epoch::new(floor.max(self.counters.epoch_floor));
+        let is_doubted = self.has_named_moves() && self.is_doubted(row);
         let volume = self.volume_mut(id)?;
         if volume.epoch != seen {
             return Err(Refusal::conflict(format!(
@@ -257,6 +260,7 @@ impl MetaState {
             volume.stamps.closed = Stamp::NEVER;
         }
         volume.epoch = epoch;
+        volume.attributes.move_in_doubt = is_doubted;
         volume.lineage.taken = false;
         volume.session = Some(Session { gateway: gateway.clone(), since_ms: now_ms });
         let goes_on = |run: &Run| resumes || run.gateway.is(gateway);

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use spline_fault::history::History;
 use spline_fault::operator::{restore_metadata, wait_for_warning};
 use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT};
-use spline_harness::{Cluster, Export, Tool, binaries, tool};
+use spline_harness::{Cluster, Export, Tool, binaries, tool, wait_until};
 use std::fs;
 
 #[test]
@@ -121,6 +121,34 @@ fn a_guest_that_runs_ends_the_doubt() -> anyhow::Result<()> {
         workload::verify(&export.socket, "db", &mut history)?;
         cluster.gateway.restart()?;
         workload::verify(&export.socket, "db", &mut history)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_guest_whose_gateway_could_not_report_waits_and_gets_no_stale_data() -> anyhow::Result<()> {
+    for is_during_copy in [true, false] {
+        let mut cluster = start()?;
+        let (history, backup) = (filled(&cluster)?, cluster.dir().join("backup"));
+        let export = cluster.export("db", false)?;
+        if is_during_copy {
+            spline(&cluster, "volume move db --pool cold --rate 1K --no-wait")?;
+            until_copying(&cluster)?;
+        }
+        spline(&cluster, &format!("mds backup {}", backup.display()))?;
+        spline(&cluster, "volume move db --pool cold --rate none")?;
+        let mut history = loaded(&export, history)?.finish()?;
+
+        cluster.gateway.kill9()?;
+        restore_metadata(&mut cluster, &backup)?;
+        cluster.gateway.start()?;
+        let words = if is_during_copy { "--complete db.new-2" } else { "this is its stale copy" };
+        wait_until(words, RECOVERY_LIMIT, || Ok(export.nebd.log()?.find(words)))?;
+
+        if is_during_copy {
+            spline(&cluster, "volume move --complete db.new-2")?;
+            workload::verify(&export.socket, "db", &mut history)?;
+        }
     }
     Ok(())
 }

@@ -6,7 +6,6 @@ use crate::ops::context::Context;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::{Heartbeat, MoveStage};
 use crate::state::MetaState;
-use crate::state::access::doubt;
 use crate::state::record::Volume;
 use std::time::{Duration, Instant};
 
@@ -58,7 +57,11 @@ impl Condition {
             return;
         }
         for destination in state.doubted_destinations().take(LINES_MAX) {
-            self.warn_about("move_in_doubt", destination.name.to_string(), doubt(destination));
+            self.warn_about(
+                "move_in_doubt",
+                destination.name.to_string(),
+                state.doubt(destination),
+            );
         }
 
         let certain = state.named_moves().filter(|it| state.move_in_doubt(it.copy).is_none());

@@ -5,10 +5,11 @@
 //! Called by [`crate::ops::session`]. Has no side effects.
 
 use crate::ops::soft_state::recovery_progress::Recovery;
-use crate::state::MetaState;
 use crate::state::command::recovery::Claim;
+use crate::state::moves::COPY_EPOCH_GAP;
 use crate::state::record::{Gateway, Volume, Writer};
 use crate::state::refusal::Refusal;
+use crate::state::{MetaState, RESTORE_GAP};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{Epoch, SegmentIndex, VolumeId, VolumeName};
 
@@ -61,6 +62,32 @@ pub(crate) fn may_open(
         }
         _ => Ok(()),
     }
+}
+
+/// Lets a guest wait whose session is one of a newer copy. A move that keeps the name keeps the
+/// identity too, so the guest would go on with stale data.
+pub(crate) fn may_resume(
+    state: &MetaState,
+    volume: &Volume,
+    resumed: Epoch,
+) -> Result<(), Refusal> {
+    let lead = resumed.get().saturating_sub(volume.epoch.get());
+    if lead == 0 || !state.predates_restore(volume) {
+        return Ok(());
+    }
+    if let Some(copy) = state.move_of(volume.id).and(state.move_in_doubt(volume)) {
+        return Err(Refusal::unavailable(state.doubt(copy)));
+    }
+    // A larger lead comes from another restore.
+    if state.has_named_moves() && (COPY_EPOCH_GAP..RESTORE_GAP).contains(&lead) {
+        return Err(Refusal::unavailable(format!(
+            "the volume has moved after the backup of the metadata, and this is its stale copy; \
+             give its name to the new copy, which spline volume ls shows as found-ID, and start \
+             the export again: name={}",
+            volume.name
+        )));
+    }
+    Ok(())
 }
 
 /// Lets an allocation wait until it is certain that the segment has no data anywhere, and that the

@@ -189,8 +189,9 @@ impl GatewayRegistry {
         let has_keys = |it: &&Heartbeat| [source, copy].iter().all(|volume| it.can_unlock(volume));
         let is_free = replacement.closed_at == Some(source.epoch.get());
         if let Some(last) = source.run.as_ref().map(|run| &run.gateway) {
-            let may_return =
-                self.is_starting(now) || self.recent(now).any(|it| it.gateway.is(last));
+            // A command that writes a volume itself has no place, and no guest.
+            let is_unheard = last.place.is_some() && now < self.started + RETURN_LIMIT;
+            let may_return = is_unheard || self.recent(now).any(|it| it.gateway.is(last));
             match self.of(last, now) {
                 Some(gateway) if has_keys(&gateway) => return Ok(gateway),
                 Some(_) if is_free => {}

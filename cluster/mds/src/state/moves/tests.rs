@@ -88,6 +88,20 @@ fn a_switch_that_comes_late_changes_nothing() {
 }
 
 #[test]
+fn an_open_that_the_switch_overtakes_does_not_get_the_old_copy() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    lab.snapshot(&lab.row("db"), "keeps-the-old-copy").expect("is made");
+    let command = lab.copying();
+    let Volume { id: volume, epoch, session, .. } = lab.row("db");
+    lab.must(switch(command));
+
+    let gateway = session.expect("is open").gateway;
+    let late =
+        lab.0.apply(&Command::OpenSession { volume, epoch, gateway, resumes: true, now_ms: 1 });
+    assert_eq!(late.map_err(|it| it.kind), Err(RefusalKind::Conflict));
+}
+
+#[test]
 fn after_a_restore_neither_copy_is_wiped_or_served_until_somebody_knows() {
     let mut lab = Lab::at(Level::SALVAGE);
     let copy = lab.copying().copy;
@@ -98,6 +112,8 @@ fn after_a_restore_neither_copy_is_wiped_or_served_until_somebody_knows() {
         let refused = lab.0.permit(&lab.row(end), Operation::Open).expect_err(end);
         assert!(refused.message.contains("--complete db.new-2"), "{refused}");
     }
+    // As by a gateway that is killed before it has forgotten the move.
+    lab.open("db.new-2");
     for command in [MoveCommand::Cancel(copy), MoveCommand::Repeat { copy, rate: None }] {
         assert!(lab.0.apply(&Command::Moves(command)).is_err());
     }

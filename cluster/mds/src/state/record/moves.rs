@@ -11,6 +11,9 @@ pub struct Replacement {
     /// The volume.
     #[serde(with = "id")]
     pub source: VolumeId,
+    /// Its identity, for a restore of the metadata after it was purged.
+    #[serde(with = "id")]
+    pub identity: VolumeId,
     /// Most bytes that are copied in a second; 0: no limit.
     pub rate: u64,
     /// How often an operator has started it again after a failure.

@@ -99,6 +99,9 @@ pub struct Attributes {
     /// Set if it is the old copy of such a move.
     #[serde(with = "optional_text", skip_serializing_if = "Option::is_none")]
     pub former_name: Option<VolumeName>,
+    /// It was opened while its move was in doubt, which its epoch does not show any more.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub move_in_doubt: bool,
 }
 
 /// How a volume has come into the trash.
