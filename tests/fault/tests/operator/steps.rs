@@ -23,13 +23,14 @@ const STORY_LINES: usize = 60;
 type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 19] = [
+const STEPS: [(u32, Step); 20] = [
     (8, Operator::create),
     (12, Operator::start_guest),
     (6, Operator::stop_guest),
     (4, Operator::migrate),
     (4, Operator::snapshot),
     (3, Operator::use_snapshot),
+    (2, Operator::roll_back),
     (2, Operator::clone_volume),
     (3, Operator::rename),
     (3, Operator::configure),
@@ -309,6 +310,22 @@ impl Operator {
             command => format!("snapshot {command} {name} --yes"),
         };
         self.attempt(&line)
+    }
+
+    /// Stops a guest for it, because the rollback of an open volume is refused.
+    fn roll_back(&mut self) -> anyhow::Result<()> {
+        let Some(mut guest) = self.take_guest() else { return Ok(()) };
+        let (name, host) = (guest.name.clone(), guest.host);
+        let snapshot = format!("{name}@s{}", self.count);
+        let is_taken = self.run(host, &format!("snapshot create {snapshot}"))?.is_ok();
+        guest.ensure_writes()?;
+        self.end(guest)?;
+
+        if is_taken {
+            self.attempt(&format!("snapshot rollback {snapshot} --yes"))?;
+            self.attempt(&format!("snapshot rm {snapshot} --yes"))?;
+        }
+        self.export(&name, host, "nbd")
     }
 
     fn clone_volume(&mut self) -> anyhow::Result<()> {

@@ -199,7 +199,10 @@ fn a_found_snapshot_of_a_deleted_volume_can_be_declared_plain() -> Result<()> {
     let snapshot = format!("{found}@{}", listed[0]["name"].as_str().context("a snapshot")?);
     cluster.spline(&["volume", "set", &found, "encrypted=false"])?;
     cluster.spline(&["clone", &snapshot, "c"])?;
-    model.ensure_in(&cluster, "c")
+
+    // The size of a volume that was found is rounded up.
+    let export = cluster.export("c", true)?;
+    model.check(&mut volume_io::connect(&export)?, 0, MIB)
 }
 
 #[test]

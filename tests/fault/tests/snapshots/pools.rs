@@ -87,7 +87,7 @@ fn volumes(sh: &Shell) -> anyhow::Result<Value> {
     ))?;
 
     assert_eq!(sh.names("volume ls --pool cold")?, "archive child moved restored");
-    sh.refuses("clone vm moved --pool default", 3, "another pool")?;
+    sh.refuses("clone vm moved --pool default", 3, "differs in pool")?;
     sh.refuses("pool create other --class hdd --replicas 1", 3, "pool=cold")?;
     sh.refuses("pool set cold --replicas 3", 1, "zones=2")?;
     sh.refuses("cluster drain zone=z4", 1, "pool cold: too few zones")?;
