@@ -68,8 +68,8 @@ pub(crate) enum Caller {
     FollowsMove(MoveId),
     /// A portal, a move that keeps the name, or an export with `--force`.
     Owner,
-    /// An export that resumes this session.
-    Resumes(Epoch),
+    /// An export that resumes this session of the volume with this identity.
+    Resumes { epoch: Epoch, known: Option<VolumeId> },
     /// An operator who has a move forgotten.
     Forgets,
 }
@@ -212,12 +212,16 @@ impl Sessions {
     /// Refuses a caller whom the state of the volume does not admit.
     pub(crate) fn admit(&self, name: &VolumeName, caller: Caller) -> Result<(), Refusal> {
         self.context.meta_log.peek(|state| {
-            let Some(volume) = state.volume_named(name).filter(|_| !state.is_recovering()) else {
-                return Ok(());
+            let renamed = match caller {
+                Caller::Resumes { known, .. } => restored::under_other_name(state, name, known),
+                _ => None,
             };
+            let volume = renamed.or_else(|| state.volume_named(name));
+            let Some(volume) = volume.filter(|_| !state.is_recovering()) else { return Ok(()) };
+
             match caller {
                 Caller::Forgets => Ok(()),
-                Caller::Resumes(epoch) => restored::may_resume(state, volume, epoch),
+                Caller::Resumes { epoch, .. } => restored::may_resume(state, volume, epoch),
                 Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
                     // Its source has led it here, so the move has switched.
                     let is_in_doubt = state.move_in_doubt(volume).is_some();

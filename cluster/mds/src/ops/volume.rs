@@ -96,24 +96,23 @@ impl AskedAttributes {
     ) -> Result<Attributes, Refusal> {
         if self.encrypt && key.is_none() {
             return Err(Refusal::precondition(
-                "the source is plain, and its clones and restores are too; copy the data into a \
-                 new volume to encrypt it",
+                "the source is plain, and its clones and restores are too; make a plain one, and \
+                 encrypt that with spline volume move --encrypt",
             ));
         }
         let encryption = key.map(|key| state.adopt_key(key)).transpose()?.into();
         Ok(Attributes { encryption, ..self.resolve(state, usual)? })
     }
 
-    /// In what a volume that an earlier call may have made differs from this request. Its labels
-    /// may have changed since.
+    /// In what a volume that an earlier call may have made differs from this request.
     pub(crate) fn difference(
         &self,
         state: &MetaState,
         volume: &Volume,
         size: Option<u64>,
     ) -> Option<&'static str> {
-        let (pool, encrypt) = (self.pool.clone(), self.encrypt);
-        let attributes = volume_spec::Attributes { pool, encrypt, labels: Vec::new() };
+        let Self { pool, labels, encrypt } = self.clone();
+        let attributes = volume_spec::Attributes { pool, labels, encrypt };
         let spec = VolumeSpec { size: size.map(ByteSize), attributes, ..VolumeSpec::default() };
         spec.first_difference(&ExistingVolume {
             size: ByteSize(volume.size),
@@ -144,7 +143,7 @@ pub(crate) struct VolumeInfo {
     pub bytes_stored: u64,
     /// That of its worst copyset.
     pub health: VolumeHealth,
-    /// Its listed snapshots.
+    /// Its listed snapshots, with those from before a move.
     pub snapshots: u32,
     /// What it reads through to.
     pub parent: Option<String>,
@@ -168,7 +167,7 @@ impl VolumeInfo {
             moves: MoveInfo::default(),
             bytes_stored: 0,
             health: VolumeHealth::Unknown,
-            snapshots: state.snapshots().listed_of(volume.id).count() as u32,
+            snapshots: state.snapshot_count(volume) as u32,
             parent: state.parent(volume),
             layers: state.layers(volume).count() as u32,
             rollback: state
@@ -348,7 +347,15 @@ impl Volumes {
         self.context.may_use_pools(what).await?;
         let volume = self.get(name).await?.volume;
         let command = command(volume.id);
-        if matches!(command, AttributeCommand::Protect(_, true)) {
+        let is_change = match &command {
+            AttributeCommand::LabelVolume(_, changes) => {
+                let labels = &volume.attributes.labels;
+                LabelChange::apply(changes, labels.clone()).is_ok_and(|all| all != *labels)
+            }
+            // Whoever wants to delete it must be able to end its protection.
+            other => matches!(other, AttributeCommand::Protect(_, true)),
+        };
+        if is_change {
             self.context.meta_log.peek(|state| state.permit(&volume, Operation::Configure))?;
         }
 

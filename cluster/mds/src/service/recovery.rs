@@ -130,6 +130,10 @@ impl pb::recovery_server::Recovery for Service {
             let mut asked = request.into_inner();
             // Servers of an older build would apply the claim without these.
             if !leadership.context.meta_log.peek(MetaState::has_named_moves) {
+                if asked.identity != 0 {
+                    // Only a higher level has such moves, and the chunkservers will tell that.
+                    return Err(Refusal::unavailable("the cluster's level is not known yet"));
+                }
                 (asked.identity, asked.move_record) = Default::default();
             }
             recovery::claim(&leadership.context, vec![claim(asked)?]).await?;

@@ -191,9 +191,10 @@ struct Opener {
 impl Opener {
     fn of(leadership: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
         leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
+        let known = asked.known_id.map(VolumeId::new);
         let caller = match (asked.resumed_epoch, asked.moved_by) {
             _ if asked.ignores_redirect => Caller::Forgets,
-            (Some(epoch), _) => Caller::Resumes(Epoch::new(epoch)),
+            (Some(epoch), _) => Caller::Resumes { epoch: Epoch::new(epoch), known },
             (None, Some(id)) => Caller::FollowsMove(MoveId(id)),
             // A plain export learns the identity only from its first session.
             (None, None) if asked.known_id.is_some() || asked.force => Caller::Owner,
@@ -208,7 +209,7 @@ impl Opener {
                 level: Level::new(asked.newest_level),
             },
             resumes: asked.resumed_epoch.map(Epoch::new),
-            known: asked.known_id.map(VolumeId::new),
+            known,
             unlocked: asked.unlocked.map(KeyId),
             ignores_redirect: asked.ignores_redirect,
         })

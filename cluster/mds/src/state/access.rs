@@ -20,7 +20,7 @@ pub(crate) enum Operation {
     ExportOverNvme,
     Resize,
     Rename,
-    /// It gets limits, protection or a schedule.
+    /// It gets limits, labels, protection or a schedule.
     Configure,
     /// A snapshot is made, also a hidden one for a clone or a backup.
     Snapshot,
@@ -85,7 +85,8 @@ impl Operation {
                 Loading, Lost,
             ],
             Self::FillByMove => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving],
-            Self::Delete => &[InTrash, Protected, ExportedOverNvme, Moving, MoveSource, Open],
+            Self::Delete =>
+                &[InTrash, MoveInDoubt, Protected, ExportedOverNvme, Moving, MoveSource, Open],
         }
     }
 

@@ -101,7 +101,7 @@ impl MetaState {
             Encryption::Key(key) => self.adopt_key(key).map(drop),
             _ if pool.encrypts => Err(Refusal::precondition(format!(
                 "the pool takes only encrypted volumes, and the source is plain; choose another \
-                 pool, or copy the data into a new volume: pool={}",
+                 pool, and then move the volume with spline volume move --pool: pool={}",
                 pool.name
             ))),
             _ => Ok(()),

@@ -105,6 +105,34 @@ impl MetaState {
         self.moves.old_copies.iter().filter_map(|id| self.volume(*id))
     }
 
+    /// Those that have snapshots of this volume, and so are renamed and deleted with it. For a
+    /// volume in the trash, those that went there with it.
+    pub(super) fn old_copies_of(&self, volume: &Volume) -> Vec<VolumeId> {
+        let is_its = |it: &&Volume| {
+            it.attributes.former_name.as_ref() == Some(&volume.name)
+                && it.trashed.map(|it| it.deleted_ms) == volume.trashed.map(|it| it.deleted_ms)
+                && self.snapshots.listed_of(it.id).next().is_some()
+        };
+        match volume.trashed {
+            None => {
+                let named = self.owners_named(&volume.name).into_iter();
+                named.filter_map(|id| self.volume(id)).filter(is_its).map(|it| it.id).collect()
+            }
+            Some(_) => self.trash.values().filter(is_its).map(|it| it.id).collect(),
+        }
+    }
+
+    /// How many snapshots are listed as those of this volume.
+    pub(crate) fn snapshot_count(&self, volume: &Volume) -> usize {
+        // A list of the trash must not search the trash for each entry.
+        let old_copies = if volume.trashed.is_none() { self.old_copies_of(volume) } else { vec![] };
+        old_copies
+            .into_iter()
+            .chain([volume.id])
+            .flat_map(|id| self.snapshots.listed_of(id))
+            .count()
+    }
+
     /// The destinations that are in doubt.
     pub(crate) fn doubted_destinations(&self) -> impl Iterator<Item = &Volume> {
         let all = self.restored().into_iter().flat_map(|_| &self.moves.destinations);
@@ -324,7 +352,12 @@ impl MetaState {
     }
 
     /// `NAME.TAG-NUMBER`, shortened to fit, and with a higher number if a volume has that name.
-    fn free_name(&self, name: &VolumeName, tag: &str, number: u64) -> Result<VolumeName, Refusal> {
+    pub(super) fn free_name(
+        &self,
+        name: &VolumeName,
+        tag: &str,
+        number: u64,
+    ) -> Result<VolumeName, Refusal> {
         let with = |number| {
             let (name, suffix) = (name.as_str(), format!(".{tag}-{number}"));
             let kept = name.floor_char_boundary(VOLUME_NAME_BYTES_MAX - suffix.len());

@@ -345,6 +345,9 @@ pub struct Restored {
     /// The last copyset id that the backup knew; 0 below the level of pools.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub last_copyset: u32,
+    /// The epoch floor of the backup, which an earlier restore has set; 0 below format 9.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch_floor: u64,
     /// Copysets for which no inventory waits any more.
     #[serde(with = "ids")]
     pub given_up: BTreeSet<CopysetId>,

@@ -35,8 +35,13 @@ impl MetaState {
         let known = (self.counters.last_volume, last_copyset.map_or(0, |id| id.get()));
         let (last_volume, last_copyset) =
             unfinished.map_or(known, |restored| (restored.last_volume, restored.last_copyset));
-        self.counters.restored =
-            Some(Restored { recovering: true, last_volume, last_copyset, ..Restored::default() });
+        self.counters.restored = Some(Restored {
+            recovering: true,
+            last_volume,
+            last_copyset,
+            epoch_floor: if self.has_named_moves() { self.counters.epoch_floor } else { 0 },
+            ..Restored::default()
+        });
         self.counters.founded_at = self.counters.founded_at.max(Level::MANAGED);
 
         for volume in self.volumes.values_mut() {

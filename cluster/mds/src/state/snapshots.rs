@@ -87,6 +87,9 @@ impl MetaState {
             SnapshotCommand::Clone(clone) => return self.create_clone(clone).map(Answer::Volume),
             SnapshotCommand::DeleteVolume(volume, epoch, fate) => {
                 self.may_delete(*volume, *epoch, Some(*fate))?;
+                for id in self.old_copies_of(self.existing(*volume)?) {
+                    self.dispose(id, *fate);
+                }
                 self.dispose(*volume, *fate);
             }
             SnapshotCommand::CreateProvisional(new) => {

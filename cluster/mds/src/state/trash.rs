@@ -47,25 +47,22 @@ impl MetaState {
         match *command {
             TrashCommand::Add { volume, epoch, snapshots, now_ms, expires_ms } => {
                 self.may_delete(volume, epoch, snapshots)?;
-                let trashed = Trashed {
-                    deleted_ms: now_ms,
-                    expires_ms,
-                    keeps_snapshots: snapshots == Some(SnapshotDisposal::Keep),
-                    was_flattening: self.task_table.flatten_of(volume).is_some(),
-                };
-                self.change_volume(volume, |volume| {
-                    // After a forced deletion, its gateway may still write.
-                    volume.lineage.taken |= volume.session.take().is_some();
-                    volume.trashed = Some(trashed);
-                    volume.attributes.replacement = None;
-                });
+                for id in self.old_copies_of(self.existing(volume)?).into_iter().chain([volume]) {
+                    let trashed = Trashed {
+                        deleted_ms: now_ms,
+                        expires_ms,
+                        keeps_snapshots: snapshots == Some(SnapshotDisposal::Keep),
+                        was_flattening: self.task_table.flatten_of(id).is_some(),
+                    };
+                    self.change_volume(id, |volume| {
+                        // After a forced deletion, its gateway may still write.
+                        volume.lineage.taken |= volume.session.take().is_some();
+                        volume.trashed = Some(trashed);
+                        volume.attributes.replacement = None;
+                    });
+                }
             }
-            TrashCommand::Restore(id, ref name, now_ms) => {
-                let (volume, _) = self.in_trash(id).ok_or_else(|| not_in_trash(id))?;
-                self.may_take_name(id, name)?;
-                self.may_promise(name, volume.size, None)?;
-                self.take_out(id, name.clone(), now_ms);
-            }
+            TrashCommand::Restore(id, ref name, now_ms) => self.bring_back(id, name, now_ms)?,
             TrashCommand::Purge(ref ids) => ids.iter().for_each(|id| self.purge(*id)),
             TrashCommand::Expire(ref ids, now_ms) => {
                 for id in ids {
@@ -83,6 +80,26 @@ impl MetaState {
             }
         }
         Ok(Answer::Done)
+    }
+
+    fn bring_back(&mut self, id: VolumeId, name: &VolumeName, now_ms: u64) -> Result<(), Refusal> {
+        let (volume, _) = self.in_trash(id).ok_or_else(|| not_in_trash(id))?;
+        self.may_take_name(id, name)?;
+
+        let (mut old_copies, mut size) = (Vec::new(), volume.size);
+        for old in self.old_copies_of(volume) {
+            self.may_rename(old, name)?;
+            old_copies.push((old, self.free_name(name, "old", old.get())?));
+            size += self.in_trash(old).map_or(0, |(it, _)| it.size);
+        }
+        self.may_promise(name, size, None)?;
+
+        self.take_out(id, name.clone(), now_ms);
+        for (old, old_name) in old_copies {
+            self.take_out(old, old_name, now_ms);
+            self.change_volume(old, |row| row.attributes.former_name = Some(name.clone()));
+        }
+        Ok(())
     }
 
     fn may_take_name(&self, id: VolumeId, name: &VolumeName) -> Result<(), Refusal> {

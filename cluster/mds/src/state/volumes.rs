@@ -90,11 +90,16 @@ impl MetaState {
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
         let volume = self.existing(id)?;
+        let old_copies = self.old_copies_of(volume);
         if volume.name != *name {
             self.permit_logged(volume, Operation::Rename)?;
             self.ensure_name_is_free(name)?;
-            self.may_rename(id, name)?;
+            old_copies.iter().chain([&id]).try_for_each(|id| self.may_rename(*id, name))?;
             self.may_promise(name, volume.size, Some(volume))?;
+        }
+
+        for old in old_copies {
+            self.change_volume(old, |row| row.attributes.former_name = Some(name.clone()));
         }
         self.change_volume(id, |volume| {
             (volume.name, volume.lineage.provisional) = (name.clone(), false);
@@ -236,9 +241,13 @@ impl MetaState {
         // A new copy continues the epochs of its source at the switch.
         let row = self.existing(id)?;
         let source = row.attributes.replacement.as_ref().and_then(|it| self.volume(it.source));
-        let floor = source.map_or(0, |it| it.epoch.get().saturating_add(COPY_EPOCH_GAP));
-        let floor = Epoch::new(floor.max(self.counters.epoch_floor));
+        let floor = self.counters.epoch_floor;
+        let after = |source: &Volume| source.epoch.get().max(floor).saturating_add(COPY_EPOCH_GAP);
+        let floor = Epoch::new(source.map_or(floor, after));
         let is_doubted = self.has_named_moves() && self.is_doubted(row);
+        // A guest of the same gateway may wait that has run on a copy which the backup lacks.
+        let may_be_stale = self.has_named_moves() && self.predates_restore(row);
+
         let volume = self.volume_mut(id)?;
         if volume.epoch != seen {
             return Err(Refusal::conflict(format!(
@@ -263,7 +272,7 @@ impl MetaState {
         volume.attributes.move_in_doubt = is_doubted;
         volume.lineage.taken = false;
         volume.session = Some(Session { gateway: gateway.clone(), since_ms: now_ms });
-        let goes_on = |run: &Run| resumes || run.gateway.is(gateway);
+        let goes_on = |run: &Run| resumes || (run.gateway.is(gateway) && !may_be_stale);
         let since = volume.run.take().filter(goes_on).map_or(epoch, |run| run.since);
         volume.run = Some(Run { gateway: gateway.clone(), since });
         Ok(Answer::Epoch(epoch))

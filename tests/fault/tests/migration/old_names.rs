@@ -148,6 +148,11 @@ fn a_guest_whose_gateway_could_not_report_waits_and_gets_no_stale_data() -> anyh
         if is_during_copy {
             spline(&cluster, "volume move --complete db.new-2")?;
             workload::verify(&export.socket, "db", &mut history)?;
+        } else {
+            spline(&cluster, "volume rename --force db stale")?;
+            wait_until("the same advice", RECOVERY_LIMIT, || {
+                Ok(export.nebd.log()?.find("start the export again: name=stale"))
+            })?;
         }
     }
     Ok(())

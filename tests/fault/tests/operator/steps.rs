@@ -413,7 +413,7 @@ impl Operator {
         self.attempt(&format!("backup restore {id} {name}{lazy}"))
     }
 
-    /// One host gets the new key only if a refusal asks for that.
+    /// One host gets the new key only if a refusal or the status asks for that.
     fn rotate(&mut self) -> anyhow::Result<()> {
         if list(&self.site.look("key ls")?).len() >= KEPT_MAX {
             return Ok(());
@@ -423,13 +423,26 @@ impl Operator {
         self.site.copy_key(&key, 1 - late)?;
 
         if self.run(0, &format!("key rotate {key}"))?.is_err() {
-            self.site.copy_key(&key, late)?;
-            return self.must(0, &format!("key rotate {key}"));
+            if self.random.random_bool(0.5) {
+                self.site.copy_key(&key, late)?;
+                return self.must(0, &format!("key rotate {key}"));
+            }
+            self.must(0, &format!("key rotate {key} --force"))?;
         }
-        // Its gateway has only just started, and has not reported yet.
+        // Its gateway may have only just started.
         wait_until("the host to be named", RECOVERY_LIMIT, || {
             Ok(list(&self.site.look("key ls")?[0]["missing_on"]).first().map(drop))
         })?;
+
+        // Unless the status warns, all guests can go on after a restart. A move may encrypt one.
+        let is_moving =
+            list(&self.site.look("volume ls")?).iter().any(|it| it["moving"].is_object());
+        let status = self.site.spline(0, &["cluster", "status"])?;
+        if !is_moving && status.is_ok_and(|it| !it.to_string().contains("wrapping_key_missing")) {
+            self.story.push(format!("host {late}: kill gateway, under a clean status"));
+            self.site.hosts[late].restart()?;
+            self.guests.iter_mut().try_for_each(Guest::ensure_writes)?;
+        }
         self.site.copy_key(&key, late)
     }
 

@@ -47,21 +47,27 @@ pub(crate) fn may_open(
     state
         .volume_named(name)
         .map_or(Ok(()), |volume| state.require_loss_known(state.layers(volume)))?;
-    let is_elsewhere = |known: &VolumeId| {
-        state.restored().is_some()
-            && state.volume_named(name).is_none_or(|it| it.identity() != *known)
-    };
-    let find = |known| state.volumes().find(|it| it.identity() == known);
-    match known.filter(is_elsewhere).and_then(find) {
-        Some(volume) if volume.name != *name && is_unheard(state, volume) => {
-            Err(Refusal::unavailable(format!(
-                "the restored metadata has this volume under another name; check its size, then \
+    match under_other_name(state, name, known) {
+        Some(volume) if is_unheard(state, volume) => Err(Refusal::unavailable(format!(
+            "the restored metadata has this volume under another name; check its size, then \
                  run spline volume rename --force {} {name}",
-                volume.name
-            )))
-        }
+            volume.name
+        ))),
         _ => Ok(()),
     }
+}
+
+/// The volume with this identity, if restored metadata does not have it under this name.
+pub(crate) fn under_other_name<'a>(
+    state: &'a MetaState,
+    name: &VolumeName,
+    known: Option<VolumeId>,
+) -> Option<&'a Volume> {
+    let known = known.filter(|known| {
+        state.restored().is_some()
+            && state.volume_named(name).is_none_or(|it| it.identity() != *known)
+    })?;
+    state.volumes().find(|it| it.identity() == known)
 }
 
 /// Lets a guest wait whose session is one of a newer copy. A move that keeps the name keeps the
@@ -71,14 +77,16 @@ pub(crate) fn may_resume(
     volume: &Volume,
     resumed: Epoch,
 ) -> Result<(), Refusal> {
-    let lead = resumed.get().saturating_sub(volume.epoch.get());
-    if lead == 0 || !state.predates_restore(volume) {
+    if resumed <= volume.epoch || !state.predates_restore(volume) {
         return Ok(());
     }
     if let Some(copy) = state.move_of(volume.id).and(state.move_in_doubt(volume)) {
         return Err(Refusal::unavailable(state.doubt(copy)));
     }
-    // A larger lead comes from another restore.
+
+    // Where the volume's next session would have begun. A larger lead comes from another restore.
+    let next = volume.epoch.get().max(state.restored().map_or(0, |it| it.epoch_floor));
+    let lead = resumed.get().saturating_sub(next);
     if state.has_named_moves() && (COPY_EPOCH_GAP..RESTORE_GAP).contains(&lead) {
         return Err(Refusal::unavailable(format!(
             "the volume has moved after the backup of the metadata, and this is its stale copy; \

@@ -18,6 +18,7 @@ const EXPECTED: &str = "
     Open             +    +           6              +      6      +         +        6        +    +               +          6
     InTrash          -    -           -              -      -      -         -        -        -    -               -          -
     MoveInDoubt      -    -           6              6      6      +         6        6        6    -               6          6
+    CopyInDoubt      -    -           -              6      6      +         -        -        6    -               6          6
     OldCopy          -    -           -              -      +      -         -        -        -    -               -          +
     Protected        +    +           +              +      +      +         +        -        +    +               +          -
     ExportedOverNvme -    +           +              +      -      +         +        -        -    +               -          -
@@ -102,6 +103,10 @@ fn enter(lab: &mut Lab, state: &str) -> Volume {
         "ExportedOverNvme" => lab.must(nvme_export(&db)),
         "Moved" => drop(lab.record(&db, REDIRECT).expect("is stored")),
         "Unfinished" => drop(lab.record(&db, "1 from=a id=8 complete=false").expect("is stored")),
+        "CopyInDoubt" => {
+            lab.record(&db, "1 from=a id=8 complete=false").expect("is stored");
+            lab.restore();
+        }
         "Moving" => drop(lab.begin(&db).expect("begins")),
         "RollingBack" => {
             let session = db.session.clone();

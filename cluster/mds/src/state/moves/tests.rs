@@ -6,6 +6,7 @@ use crate::state::command::Command;
 use crate::state::command::nvme::NvmeCommand;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::recovery::{Claim, Step};
+use crate::state::command::snapshots::{SnapshotCommand, SnapshotDisposal};
 use crate::state::command::tasks::TaskCommand;
 use crate::state::refusal::RefusalKind;
 use spline_types::{BlockSize, Era, OnUnavailable};
@@ -72,6 +73,52 @@ fn snapshots_keep_their_names_with_the_old_copy() {
     lab.must(Command::RenameVolume { volume: snapshot.volume, name: name("before") });
     assert_eq!(lab.0.title(snapshot), "before@monday");
     assert!(lab.0.snapshot_named(&name("db@monday")).is_err());
+}
+
+#[test]
+fn snapshots_from_before_a_move_share_the_fate_of_the_volume() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    lab.snapshot(&lab.row("db"), "monday").expect("is made");
+    let command = lab.copying();
+    lab.must(switch(command));
+    let Volume { id: volume, epoch, .. } = lab.row("db");
+    let has = |lab: &Lab, snapshot| lab.0.snapshot_named(&name(snapshot)).is_ok();
+
+    lab.must(Command::RenameVolume { volume, name: name("crm") });
+    assert!(has(&lab, "crm@monday") && !has(&lab, "db@monday"));
+    assert!(lab.0.apply(&Command::DeleteVolume { volume, epoch }).is_err(), "they need a fate");
+
+    let snapshots = Some(SnapshotDisposal::Delete);
+    let add = TrashCommand::Add { volume, epoch, snapshots, now_ms: 5, expires_ms: 6 };
+    lab.must(Command::Trash(add));
+    assert!(!has(&lab, "crm@monday") && lab.0.volume_count() == 0);
+    lab.must(Command::Trash(TrashCommand::Restore(volume, name("erp"), 7)));
+    assert!(has(&lab, "erp@monday") && lab.0.trash_count() == 0);
+
+    for (fate, stays) in [(SnapshotDisposal::Keep, true), (SnapshotDisposal::Delete, false)] {
+        let mut lab = Lab(lab.0.clone());
+        lab.must(Command::Snapshots(SnapshotCommand::DeleteVolume(volume, epoch, fate)));
+        assert_eq!((has(&lab, "erp@monday"), lab.0.volume_count()), (stays, 0));
+    }
+}
+
+#[test]
+fn a_guest_of_the_new_copy_is_told_apart_also_after_an_earlier_restore() {
+    use crate::ops::recovery::sessions::may_resume;
+
+    let mut lab = Lab::at(Level::SALVAGE);
+    lab.open("db");
+    lab.restore();
+    let mut backup = Lab(lab.0.clone());
+    let reopened = Lab(lab.0.clone()).open("db").epoch;
+    lab.begin(&lab.row("db")).expect("begins");
+    let copy = lab.0.named_moves().next().expect("moves").copy.name.to_string();
+    let moved = lab.open(&copy).epoch;
+
+    backup.restore();
+    assert!(may_resume(&backup.0, &backup.row("db"), reopened).is_ok());
+    assert!(may_resume(&backup.0, &backup.row("db"), moved).is_err());
+    assert!(backup.open("db").run_since() > moved, "a look at the stale copy lets no guest in");
 }
 
 #[test]

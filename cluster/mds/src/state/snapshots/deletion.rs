@@ -65,7 +65,7 @@ impl MetaState {
         let volume = self.at_epoch(id, epoch)?;
         self.permit_logged(volume, Operation::Delete)?;
 
-        if let (None, count @ 1..) = (fate, self.snapshots.listed_of(id).count()) {
+        if let (None, count @ 1..) = (fate, self.snapshot_count(volume)) {
             return Err(Refusal::in_use(format!(
                 "the volume has snapshots, say what becomes of them with --snapshots delete or \
                  --snapshots keep: name={} snapshots={count}",
