@@ -80,6 +80,8 @@ mod file;
 pub(crate) mod range_locks;
 mod rbd;
 
+pub use file::move_record_of;
+
 /// Properties of an open engine, which do not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EngineTraits {

@@ -1,7 +1,7 @@
 //! The gateway: the process of each host that owns volume sessions and splits requests over the
 //! cluster. It may be replaced at any time.
 //!
-//! Used by `spline-gateway` and by `spline dev`.
+//! Used by `spline-gateway`, `spline dev` and `spline volume load`.
 //!
 //! Knows: links to nebd, sessions, engines, limits of each volume.
 //! Must never know: NBD, vhost-user, what is connected to nebd; raft, how chunkservers store data.
@@ -26,6 +26,6 @@ mod upgrade;
 pub use config::{Config, FileIo};
 // The cluster engine without links, for the simulation.
 pub use engine::cluster::Cluster;
-pub use engine::{Content, Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
+pub use engine::{Content, Engine, EngineAnswer, OpenError, OpenMode, OpenOptions, move_record_of};
 pub use gateway::Gateway;
 pub use upgrade::{Launch, Predecessor};

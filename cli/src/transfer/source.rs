@@ -11,13 +11,14 @@ use crate::flags::BlockSizeArg;
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Progress, Unit};
+use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, anyhow, bail, ensure};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 use spline_types::{ByteSize, SnapshotName};
 use std::fs::File;
 use std::io::{self, BufReader, Chain, Cursor, ErrorKind, IsTerminal, Read, Seek, SeekFrom};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ impl Source {
     pub(super) fn open(args: &Load, output: Output) -> anyhow::Result<Self> {
         let unreadable = || format!("can not read: path={}", args.file.display());
         let (mut input, length) = open(&args.file).with_context(unreadable)?;
+        ensure_valid(input.get_ref().1, &args.file)?;
+
         let is_diff = input.get_ref().0.get_ref().starts_with(rbd_diff::MAGIC);
         let format = args.format.unwrap_or(if is_diff { Format::RbdDiff } else { Format::Raw });
         let refusal = args.format.is_none().then(|| refusal(args, length.is_some()));
@@ -180,6 +183,31 @@ fn open(path: &Path) -> anyhow::Result<(Input, Option<u64>)> {
     (&file).take(rbd_diff::MAGIC.len() as u64).read_to_end(&mut head)?;
     ensure!(!head.is_empty(), "it is empty, check the command that has made it");
     Ok((Cursor::new(head).chain(file), length))
+}
+
+/// Refuses a file that a move has left stale, or has not filled yet.
+fn ensure_valid(file: &File, given: &Path) -> anyhow::Result<()> {
+    // The remedy needs an absolute path, also for standard input.
+    let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let path = path.unwrap_or_else(|_| given.to_owned());
+    let name = quoted(&format!("file:{}", path.display()));
+    let record = spline_gateway::move_record_of(file)
+        .map_err(|why| anyhow!("{why} path={}", path.display()))?;
+
+    if let Some(redirect) = &record.redirect {
+        bail!(
+            "the file has moved and its content is stale, use the destination; to load it without \
+             the writes since then, first run spline volume move --forget {name}: moved_to={}",
+            redirect.to
+        );
+    }
+    if let Some(from) = record.incomplete_from() {
+        bail!(
+            "the file is the destination of a move that is not finished; repeat that move, or, to \
+             load the file as it is, first run spline volume move --forget {name}: source={from}"
+        );
+    }
+    Ok(())
 }
 
 /// The first bytes of the input, which stay a part of it.

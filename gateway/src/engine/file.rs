@@ -23,6 +23,7 @@ use crate::engine::buffer::BufferPool;
 use crate::engine::range_locks::RangeLocks;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+pub use move_record::move_record_of;
 pub(crate) use open::Files;
 use rustix::fs::{FlockOperation, flock, fstat};
 use rustix::io::Errno;

@@ -7,6 +7,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use spline_types::MoveRecord;
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
@@ -36,6 +37,17 @@ pub(super) fn read(file: &OwnedFd, path: &Path) -> Result<MoveRecord, OpenError>
         fsync(file).or_else(|it| if it == Errno::ROFS { Ok(()) } else { Err(failed(it)) })?;
     }
     Ok(record)
+}
+
+/// The record of a file, for a program that only reads the file. An attribute that can not be read
+/// counts as none: no gateway could have moved such a file.
+///
+/// # Errors
+/// If the record is not understood.
+pub fn move_record_of(file: &File) -> Result<MoveRecord, String> {
+    let mut bytes = [0; BYTES_MAX];
+    let count = fgetxattr(file, ATTRIBUTE, &mut bytes[..]).unwrap_or(0);
+    String::from_utf8_lossy(&bytes[..count]).parse()
 }
 
 fn is_listed(file: &OwnedFd) -> Result<bool, Errno> {

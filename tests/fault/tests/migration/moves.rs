@@ -191,6 +191,7 @@ fn a_guest_moves_into_the_cluster_gets_encrypted_and_leaves() -> anyhow::Result<
     assert_eq!(cluster.spline(&["volume", "info", "plain"])?["moved_to"], "secret");
     ensure_refused(cluster, &["snapshot", "create", "plain@a"], "has moved")?;
     ensure_refused(cluster, &["volume", "resize", "plain", "1G"], "has moved")?;
+    ensure_refused(cluster, &["volume", "load", path(&first), "stale"], "moved_to=plain")?;
 
     // Another host follows the name too. It has no key, so it must serve nothing.
     let (_other, socket) = cluster.second_gateway()?;
