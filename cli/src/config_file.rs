@@ -1,5 +1,6 @@
 //! Writes configs and units for services, which may read them at any time.
 
+use serde::de::DeserializeOwned;
 use spline_atomic_file::{Mode, Options, replace_durably};
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
@@ -31,6 +32,12 @@ fn replace_with(path: &Path, new: &Path, text: &str) -> std::io::Result<()> {
 /// A line of a config. JSON writes texts, numbers and lists as TOML does.
 pub(crate) fn setting(key: &str, value: impl Into<serde_json::Value>) -> String {
     format!("{key} = {}\n", value.into())
+}
+
+/// The value of a line that [`setting`] has written.
+pub(crate) fn value<T: DeserializeOwned>(text: &str, key: &str) -> Option<T> {
+    let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "))?;
+    serde_json::from_str(value).ok()
 }
 
 /// Deletes a file if it exists, and its directory unless that has more.

@@ -9,7 +9,7 @@ pub(crate) mod nebd;
 mod old_names;
 pub(crate) mod qemu_version;
 pub(crate) mod systemctl;
-mod systemd_unit;
+pub(crate) mod systemd_unit;
 pub(crate) mod takeover;
 pub(crate) mod vhost_disk;
 

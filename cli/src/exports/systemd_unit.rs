@@ -1,8 +1,8 @@
 //! An export as a service of systemd: `spline-export@NAME.service` reads
 //! `/run/spline-export/NAME.toml`, which is written here.
 //!
-//! Called by `guest_export`. Invariant: a service that may run has its config. Must not know when
-//! an export may be replaced.
+//! Called by `guest_export` and `doctor`. Invariant: a service that may run has its config. Must
+//! not know when an export may be replaced.
 
 use super::SERVE_LIMIT;
 use crate::config_file::{self, setting};
@@ -26,6 +26,13 @@ const MIGRATE: &str = "migrate = true\n";
 /// Whether the services may write to this runtime directory.
 pub(super) fn is_for(runtime_dir: &Path) -> bool {
     runtime_dir == Path::new(flags::RUNTIME_DIR)
+}
+
+/// The volume of a service that `export start --at-boot` has enabled.
+pub(crate) fn volume_at_boot(unit: &str) -> Option<String> {
+    let instance = unit.strip_prefix("spline-export@")?.strip_suffix(".service")?.to_owned();
+    let text = fs::read_to_string(Unit { instance }.boot_config()).ok()?;
+    config_file::value(&text, "volume")
 }
 
 /// The service of one export.

@@ -1,17 +1,25 @@
-//! The checks of this host's services, their limits, and its clock.
+//! The checks of this host's services and exports, their limits, and its clock.
 
 use super::findings::{Finding, Findings};
+use crate::exports::systemctl::UNIT_DIR;
+use crate::exports::systemd_unit::volume_at_boot;
 use crate::setup::program;
 use crate::setup::{disks, services};
+use crate::ui::shell_quoting::quoted;
 use anyhow::Context;
 use std::fs;
 
 /// A chunkserver wants 3,072 with its default settings, and a gateway some for each guest.
 const OPEN_FILES_MIN: u64 = 4096;
+/// How the names of services begin that run a nebd, and may start at boot.
+const EXPORT_UNITS: [&str; 2] = ["spline-export@", "spline-nebd@"];
 
 pub(super) async fn check(findings: &mut Findings) {
     if let Err(error) = check_services(findings).await {
         findings.add("services", Err(error));
+    }
+    for unit in enabled_exports() {
+        findings.add("exports", export(&unit).await);
     }
     findings.add("limits", Ok(io_uring()));
     findings.add("clock", Ok(synchronisation()));
@@ -46,6 +54,40 @@ async fn check_services(findings: &mut Findings) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// An export that has never served has no status file, so only systemd knows of it.
+fn enabled_exports() -> Vec<String> {
+    let links = fs::read_dir(format!("{UNIT_DIR}/{}.wants", services::TARGET));
+    let links = links.into_iter().flatten().flatten();
+    let mut units = Vec::from_iter(links.filter_map(|link| link.file_name().into_string().ok()));
+    units.retain(|unit| EXPORT_UNITS.iter().any(|start| unit.starts_with(*start)));
+    units.sort();
+    units
+}
+
+async fn export(unit: &str) -> anyhow::Result<Finding> {
+    // Without --force, which would take the disk from a guest.
+    let end = match volume_at_boot(unit) {
+        Some(volume) => format!("spline export stop {}", quoted(&volume)),
+        None => format!("systemctl disable --now {unit}"),
+    };
+
+    // Such a service is active only once clients can connect.
+    Ok(match program::property(unit, "ActiveState").await?.as_str() {
+        "active" => Finding::ok(format!("{unit} has started, and starts at boot")),
+        "inactive" => Finding::warning(
+            format!("{unit} is stopped, but starts at boot"),
+            format!("if no guest needs it any more: {end}"),
+        ),
+        _ => Finding::problem(
+            format!("{unit} starts at boot, but does not serve"),
+            format!(
+                "see journalctl --unit {unit}; if its volume was deleted, and no guest needs it: \
+                 {end}"
+            ),
+        ),
+    })
 }
 
 /// Asks the process: a container may grant less than the unit asks for.

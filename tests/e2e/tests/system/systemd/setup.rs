@@ -149,6 +149,7 @@ fn the_readme_makes_a_cluster_that_refuses_mistakes_and_survives_reboots() -> an
     mistakes::afterwards(&hosts)?;
     take_disks_back(&hosts)?;
     reboot_all_under_load(&mut hosts)?;
+    mistakes::export_without_volume(&hosts.all[0])?;
     hosts.finish();
     Ok(())
 }

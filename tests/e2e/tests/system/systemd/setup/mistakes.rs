@@ -1,7 +1,9 @@
 //! Dry runs, repetitions and mistakes change nothing, and `doctor` names what is wrong.
 
+use super::super::host::LIMIT;
 use super::hosts::{self, Host, Hosts};
 use anyhow::ensure;
+use spline_harness::wait_until;
 
 pub(super) fn before_init(host: &Host) -> anyhow::Result<()> {
     let plan = host.unchanged(|| host.sh("spline init host2 --dry-run"))?;
@@ -74,6 +76,24 @@ pub(super) fn afterwards(hosts: &Hosts) -> anyhow::Result<()> {
         host.refuses(line, words)?;
     }
     doctor(first, second)
+}
+
+/// The service is started as a boot would do it.
+pub(super) fn export_without_volume(host: &Host) -> anyhow::Result<()> {
+    const UNIT: &str = "spline-export@gone.nbd.service";
+    host.sh("spline volume create gone 1G && spline export start gone --at-boot")?;
+    host.sh(&format!("systemctl stop {UNIT} && spline volume rm gone --yes"))?;
+    host.sh(&format!("systemctl start --no-block {UNIT}"))?;
+
+    let said = wait_until("doctor to name the export", LIMIT, || {
+        let said = host.sh("spline doctor || true")?;
+        Ok(said.contains("starts at boot, but does not serve").then_some(said))
+    })?;
+    ensure!(said.contains("spline export stop gone"), "{said}");
+
+    let said = host.sh("spline export stop gone && { spline doctor || true; }")?;
+    ensure!(!said.contains(UNIT), "{said}");
+    Ok(())
 }
 
 fn doctor(first: &Host, second: &Host) -> anyhow::Result<()> {
