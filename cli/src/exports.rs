@@ -7,6 +7,7 @@ pub(crate) mod guest_export;
 pub(crate) mod nbd_client;
 pub(crate) mod nebd;
 mod old_names;
+mod process_settings;
 pub(crate) mod qemu_version;
 pub(crate) mod systemctl;
 pub(crate) mod systemd_unit;
@@ -21,6 +22,7 @@ use nbd_client::{NbdAddress, NbdClient};
 use nebd::files;
 use nebd::status::{self, ExportStatus, Kind};
 use nebd::{Exposure, LOOK_EVERY, Listen, NebdSpec};
+use process_settings::ProcessSettings;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, flock};
 use serde::Serialize;
 use spline_process::signals::Stop;
@@ -255,7 +257,9 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
         (None, _) => args.read_only,
     };
     let metrics = match (args.metrics, found.metrics) {
-        (Some(asked), Some(address)) => asked == address || asked.port() == 0,
+        (Some(asked), Some(address)) => {
+            asked == address || (asked.port() == 0 && asked.ip() == address.ip())
+        }
         (asked, _) => asked.is_none(),
     };
     let device = match &args.listen {
@@ -278,7 +282,8 @@ fn same(found: ExportStatus, args: &NebdSpec) -> anyhow::Result<ExportStatus> {
         (args.migrate && !may_migrate, "and does not wait for a migration"),
         (args.force, "and --force is only for a new export"),
     ];
-    if let Some((_, how)) = differs.into_iter().find(|(differs, _)| *differs) {
+    let how = differs.into_iter().find(|(differs, _)| *differs).map(|(_, how)| how.to_owned());
+    if let Some(how) = how.or_else(|| ProcessSettings::of(&found)?.difference(args)) {
         bail!(
             "volume is exported already, {how}; stop that export first with spline {} {}: \
              volume={volume} at={} pid={}",

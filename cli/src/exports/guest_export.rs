@@ -4,6 +4,7 @@
 //! replaced. They would reconnect, and a guest that has lost its volume would write to it again.
 //! Must not know: libvirt, the names of units.
 
+use super::process_settings::ProcessSettings;
 use super::systemd_unit::{self, Unit};
 use super::{SERVE_LIMIT, client_count, status_of};
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
@@ -81,7 +82,9 @@ pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExpo
     if let Some(found) = status_of(kind, volume, runtime_dir)? {
         match decide(&found, client_count::count(&found) > 0, spec.migrate, guest) {
             Decision::Keep => {
-                let export = super::same(found, spec)
+                // These commands have no --shared, so they take such an export as it is.
+                let shared = ProcessSettings::of(&found).is_some_and(|it| it.shared);
+                let export = super::same(found, &NebdSpec { shared, ..spec.clone() })
                     .map_err(|error| Refusal::Differs(format!("{error:#}")))?;
                 return Ok(running(export, false));
             }

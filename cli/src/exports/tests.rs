@@ -92,6 +92,8 @@ fn what_is_exported_already_is_answered_unless_it_differs() {
         .expect("it waits");
     refused(&nbd, &NebdSpec { force: true, ..wanted.clone() });
     refused(&nbd, &NebdSpec { metrics: metrics(8), ..wanted.clone() });
+    refused(&nbd, &NebdSpec { metrics: Some(([127, 0, 0, 2], 0).into()), ..wanted.clone() });
+    same(nbd.clone(), &NebdSpec { shared: true, ..wanted.clone() }).expect("it does not tell");
     refused(
         &changed(&nbd, |it| Status { metrics: None, ..it }),
         &NebdSpec { metrics: metrics(0), ..wanted.clone() },

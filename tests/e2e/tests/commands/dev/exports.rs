@@ -84,6 +84,15 @@ fn what_is_exported_is_answered_again() -> anyhow::Result<()> {
     ensure!(other["uri"] != first["uri"] && other["log"] != first["log"], "{other}");
     let said = refused(dev.command()?.args(["nbd", "export", "vm/web", "--read-only"]))?;
     ensure!(said.contains("exported already") && said.contains("spline nbd rm"), "{said}");
+    let socket = dir.path().join("other.sock").to_string_lossy().into_owned();
+    for (flag, words) in [
+        ("--shared", "without --shared"),
+        ("--user=nobody", "without --user nobody"),
+        (format!("--gateway={socket}").as_str(), "through the gateway at"),
+    ] {
+        let said = refused(dev.command()?.args(["nbd", "export", "vm/web", flag]))?;
+        ensure!(said.contains(words), "{said}");
+    }
     for volume in ["vm/web", "vm", "twice"] {
         dev.spline(&["nbd", "rm", volume])?;
         dev.spline(&["volume", "rm", volume, "--yes"]).context("not given back yet")?;
@@ -99,9 +108,11 @@ fn a_device_has_metrics_too_and_comes_back_as_it_was() -> anyhow::Result<()> {
     let socket = dir.path().join("guest.sock").to_string_lossy().into_owned();
     let export =
         ["vhost", "export", "root", "--metrics-listen", "127.0.0.1:0", "--socket", &socket];
-    let export = [&export[..], &["--serial", "boot", "--queues", "6"]].concat();
+    let export = [&export[..], &["--serial", "boot", "--queues", "6", "--threads", "2"]].concat();
     let first = dev.spline(&export)?;
     ensure!(dev.spline(&export)?["pid"] == first["pid"], "another export");
+    let said = refused(dev.command()?.args(["vhost", "export", "root", "--threads", "1"]))?;
+    ensure!(said.contains("without --threads 1"), "{said}");
     let listed = dev.spline(&["vhost", "ls"])?;
     let page = listed[0]["metrics"].as_str().with_context(|| listed.to_string())?.parse()?;
     ensure!(metrics::page(page)?.contains("volume=\"root\""), "no metrics of the volume");
