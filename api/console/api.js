@@ -63,10 +63,13 @@ async function send(method, route, body, query) {
 
 export const change = async (method, route, body, query) => (await send(method, route, body, query)).answer;
 
+const NAME_EXISTS = "This name exists already, perhaps from an earlier attempt. Look at it, or choose another name.";
+
 // The API takes a repeated creation for a success. A person would take the old object for new.
-export async function make(route, body) {
-  const { isNew } = await send("PUT", route, body);
-  if (!isNew) throw new Error("This name exists already, perhaps from an earlier attempt. Look at it, or choose another name.");
+// The status tells which it was, or the answer's `existed`.
+export async function make(method, route, body, complaint = () => NAME_EXISTS) {
+  const { answer, isNew } = await send(method, route, body);
+  if (!isNew && answer.existed !== false) throw new Error(complaint(answer));
 }
 
 // Why the figures on the page do not change any more, if they do not.

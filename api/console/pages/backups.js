@@ -1,6 +1,6 @@
 // Backups and their stores.
 
-import { change, path, usePages, usePoll } from "../api.js";
+import { change, make, path, usePages, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, command, flag, time } from "../format.js";
 import { Badge, Card, Empty, Page, Table, html, none, volumeHash } from "../widgets.js";
@@ -17,7 +17,7 @@ const restore = async ({ id, store, volume, created_unix_ms }) => ({
   fields: [{ name: "name", label: "Name of the new volume", value: `${volume}-restored` }, await poolField()],
   command: ({ name, pool }) => command("backup restore", id, name, "--store", store, flag("--pool", pool)),
   async run({ name, pool }) {
-    await change("POST", path`/backups/${id}/restore`, { volume: name, store, pool: pool || null });
+    await make("POST", path`/backups/${id}/restore`, { volume: name, store, pool: pool || null });
     return { go: volumeHash(name) };
   },
 });
@@ -39,7 +39,9 @@ const addStore = () => ({
     { name: "endpoint", label: "S3 server", placeholder: "https://s3.example.com", optional: true },
   ],
   command: ({ name, url, endpoint }) => command("backup store add", name || "NAME", url || "URL", flag("--endpoint", endpoint)),
-  run: ({ name, url, endpoint }) => change("PUT", path`/stores/${name}`, { url, endpoint }),
+  run: ({ name, url, endpoint }) =>
+    make("PUT", path`/stores/${name}`, { url, endpoint }, ({ warnings }) =>
+      ["This store exists already, and was tested again", ...warnings].join("; ")),
 });
 
 function state(backup) {

@@ -42,11 +42,8 @@ const keep = (what, name) => ({
 });
 
 // As `host add --start`: a new host gets a metadata server and a worker until three hosts have one.
-async function rolesFor(name) {
-  const { hosts } = (await get("/hosts")).answer;
+function rolesFor(name, hosts) {
   const isNamed = (host) => host.name === name.toLowerCase();
-  if (hosts.some((host) => isNamed(host) && host.state === "joined")) return [];
-
   const counts = (host) => host.state === "joined" || (host.token_expires_unix_ms > Date.now() && !isNamed(host));
   const servers = hosts.filter((host) => host.roles.includes("mds") && counts(host));
   return servers.length < METADATA_HOSTS ? ["gateway", "chunkserver", "mds", "worker"] : [];
@@ -58,9 +55,12 @@ const invite = () => ({
   fields: [{ name: "name", label: "Name" }],
   command: ({ name }) => command("host add", name || "NAME", "--start"),
   async run({ name }) {
-    const { servers, token } = await change("POST", path`/hosts/${name}/invite`, { roles: await rolesFor(name) });
+    const { hosts } = (await get("/hosts")).answer;
+    const hasJoined = hosts.some((host) => host.name === name.toLowerCase() && host.state === "joined");
+    const { servers, token } = await change("POST", path`/hosts/${name}/invite`, { roles: hasJoined ? [] : rolesFor(name, hosts) });
     const line = `sudo ${command("join", servers.join(","), token, "--start")}`;
-    return { show: html`<p>Run this on ${name}, within an hour. It works once.</p><${Code} text=${line} />` };
+    const notice = hasJoined && html`<p class="notice warn">${name} has joined already. For another host, choose another name.</p>`;
+    return { show: html`${notice}<p>Run this on ${name}, within an hour. It works once.</p><${Code} text=${line} />` };
   },
 });
 

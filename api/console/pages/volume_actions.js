@@ -29,7 +29,7 @@ export const create = async (prefix) => ({
       encrypt ? ["--encrypt"] : []),
   async run({ name, size, pool, labels, encrypt }) {
     const body = { size_bytes: parseSize(size), pool: pool || null, labels: parseLabels(labels), encrypt };
-    await make(path`/volumes/${name}`, body);
+    await make("PUT", path`/volumes/${name}`, body);
     return { go: volumeHash(name) };
   },
 });
@@ -116,7 +116,7 @@ export const snapshot = (volume) => ({
   text: "It copies no data, and the guest goes on writing.",
   fields: [{ name: "name", label: "Name", value: new Date().toISOString().slice(0, 19) }],
   command: ({ name }) => command("snapshot create", `${volume.name}@${name}`),
-  run: ({ name }) => make(path`/snapshots/${`${volume.name}@${name}`}`, {}),
+  run: ({ name }) => make("PUT", path`/snapshots/${`${volume.name}@${name}`}`, {}),
 });
 
 export const clone = async (source, volume) => ({
@@ -125,7 +125,7 @@ export const clone = async (source, volume) => ({
   fields: [{ name: "name", label: "Name of the clone", value: `${volume.name}-clone` }, await poolField(volume.pool)],
   command: ({ name, pool }) => command("clone", source, name, flag("--pool", pool)),
   run: ({ name, pool }) =>
-    make(path`/volumes/${name}`, { source, pool: pool || null }).then(() => ({ go: volumeHash(name) })),
+    make("PUT", path`/volumes/${name}`, { source, pool: pool || null }).then(() => ({ go: volumeHash(name) })),
 });
 
 export const flatten = (volume) => ({
@@ -156,7 +156,10 @@ export const backUp = async (source) => ({
   text: "A worker sends what has changed since the last backup.",
   fields: [await storeField()],
   command: ({ store }) => command("backup create", source, flag("--to", store)),
-  run: ({ store }) => change("POST", "/backups", { source, store: store || null }).then(() => ({ go: "#/tasks" })),
+  async run({ store }) {
+    await make("POST", "/backups", { source, store: store || null }, ({ id }) => `This backup exists already, or is being made: ${id}`);
+    return { go: "#/tasks" };
+  },
 });
 
 const words = (rule) => (rule ? rule.split(/\s+/) : "RULE");

@@ -80,15 +80,25 @@ fn change(console: &Console) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Repeats a creation, whose dialog must say so.
+fn exists_already(
+    console: &Console,
+    within: &str,
+    button: &str,
+    fields: &[&str],
+) -> anyhow::Result<()> {
+    console.begin(within, button, fields)?;
+    console.submit()?;
+    console.reads("exists already")?;
+    console.browser.click("//dialog//button[.='Close']")?;
+    console.browser.see_no("//dialog")
+}
+
 fn snapshots(console: &Console) -> anyhow::Result<()> {
     let [monday, tuesday] = ["monday", "tuesday"].map(|it| format!("//li[contains(., '@{it}')]"));
     console.act(HEADER, "Snapshot", &["name=monday"], "snapshot create vm/web@monday")?;
     console.act(HEADER, "Snapshot", &["name=tuesday"], "snapshot create vm/web@tuesday")?;
-    console.begin(HEADER, "Snapshot", &["name=monday"])?;
-    console.submit()?;
-    console.reads("This name exists already")?;
-    console.browser.click("//dialog//button[.='Close']")?;
-    console.browser.see_no("//dialog")?;
+    exists_already(console, HEADER, "Snapshot", &["name=monday"])?;
     console.act(&monday, "Clone", &["name=vm/test"], "clone vm/web@monday vm/test")?;
     console.browser.click("//dd/a[.='vm/web']")?;
     console.browser.see(&format!("{monday}//li//a[.='vm/test']"))?;
@@ -113,6 +123,7 @@ fn backups(console: &Console) -> anyhow::Result<()> {
     console.go("Backups")?;
     let fields = ["name=local", &format!("url={}", store.display())];
     console.act(HEADER, "Add store", &fields, "backup store add local /")?;
+    exists_already(console, HEADER, "Add store", &fields)?;
 
     console.browser.open(&format!("{}/#/volumes/vm%2Fweb", console.api.url()))?;
     console.act("", "Schedule backups", &["rule=monthly keep 2"], "backup schedule vm/web")?;
@@ -124,6 +135,7 @@ fn backups(console: &Console) -> anyhow::Result<()> {
     console.act(&row("vm/web"), "Restore", &["name=restored"], "backup restore")?;
     console.browser.see("//h1[.='restored']")?;
     console.go("Backups")?;
+    exists_already(console, &row("vm/web"), "Restore", &["name=restored"])?;
     console.act(&row("vm/web"), "Delete", &["confirm=vm/web"], "backup rm")
 }
 
