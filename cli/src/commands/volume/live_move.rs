@@ -221,7 +221,21 @@ async fn forget(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
 
     let moved_to = GatewayAdmin::connect(&flags.at.admin).await?.forget_move(name).await?;
     let json = serde_json::json!({ "source": name, "destination": moved_to });
-    output.print(&json, |_| format!("{name} leads to its own content"))
+    output.print(&json, |_| forgotten(name, &moved_to))
+}
+
+fn forgotten(name: &str, moved_to: &str) -> String {
+    match moved_to {
+        // The gateway answers alike for an unfinished destination and for a volume without a move.
+        "" => format!(
+            "{name} had not moved; nothing was changed, unless it was the destination of an \
+             unfinished move, which can now be used as it is"
+        ),
+        _ => format!(
+            "{name} no longer leads to {moved_to}, but to its own content, which lacks all writes \
+             since the switch"
+        ),
+    }
 }
 
 /// Takes one move to its end.
@@ -420,4 +434,15 @@ fn ensure_as_asked(found: &Volume, spec: &VolumeSpec) -> anyhow::Result<()> {
         "the destination exists, but differs in {what}; {remedy}: destination={} pool={}",
         found.name, found.pool
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_move_that_was_there_is_called_forgotten() {
+        assert!(forgotten("a", "b").starts_with("a no longer leads to b"));
+        assert!(forgotten("a", "").starts_with("a had not moved; nothing was changed"));
+    }
 }
