@@ -266,6 +266,11 @@ impl File {
     /// keeps its size, because guests can not be told; the missing part reads as zeros. If the file
     /// has been deleted or replaced, only the log can tell. Blocks.
     fn look_at_size(&self) {
+        // Guests use the destination, so nothing that happens to this file harms them.
+        if self.move_record.borrow().redirect.is_some() {
+            return;
+        }
+
         if !self.is_device && fstat(&self.disk.buffered).is_ok_and(|file| file.st_nlink == 0) {
             let content =
                 format!("/proc/{}/fd/{}", std::process::id(), self.disk.buffered.as_raw_fd());

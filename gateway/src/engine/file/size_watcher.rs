@@ -99,6 +99,12 @@ mod tests {
         let content = lines[0].split("content=\"").nth(1).and_then(|rest| rest.split('"').next());
         let content = std::fs::metadata(content.expect("is named")).expect("is there");
         assert_eq!(content.len(), SIZE);
+
+        // Nobody writes a file that has moved.
+        let moved = "1 to=b id=8 since=3 epoch=5 next=1 block_size=512 volatile_cache=true \
+                     rotational=false discard_bytes=0";
+        engine.file.move_record.send_replace(moved.parse().expect("a record"));
+        assert_eq!(told(), Vec::<String>::new());
     }
 
     #[tokio::test]
