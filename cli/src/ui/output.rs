@@ -34,7 +34,7 @@ impl Output {
         if self.json {
             eprintln!("{}", serde_json::json!({ "warning": warning }))
         } else {
-            eprintln!("spline: {warning}")
+            eprintln!("warning: {warning}")
         }
     }
 

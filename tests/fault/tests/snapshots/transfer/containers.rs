@@ -56,7 +56,7 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
     sh.script("echo '<!DOCTYPE html><title>404</title>' > page.img")?;
     sh.refuses("volume load page.img page", 1, "web page")?;
     let said = sh.script("spline nbd export \"file:$PWD/c4.raw\" 2>&1 || true")?;
-    ensure!(said.contains("looks like a qcow2 image"), "{said}");
+    ensure!(said.contains("warning: this file looks like a qcow2 image"), "{said}");
     Ok(())
 }
 
