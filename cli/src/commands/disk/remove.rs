@@ -23,7 +23,7 @@ use std::os::unix::fs::FileTypeExt;
 /// The disk to remove.
 #[derive(clap::Args, Debug)]
 pub(crate) struct RemoveFlags {
-    /// The disk's name, device or directory, as `disk ls` shows them
+    /// The disk's name, device or directory, or the id of its chunkserver, as `disk ls` shows them
     disk: String,
     /// The disk is broken: do not drain it, and rebuild its replicas from the other disks
     #[arg(long)]
@@ -40,7 +40,7 @@ pub(crate) struct RemoveFlags {
 
 pub(super) async fn run(args: RemoveFlags, global: &Global, output: Output) -> anyhow::Result<()> {
     let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
-    let disk = find(&args.disk).await?;
+    let disk = find(&args.disk, global, output).await?;
     let client = mds_connection::connect_as(global, output).await?;
     let servers = registered(&client, &disk, global).await?;
     let ids = Vec::from_iter(servers.iter().map(|server| server.id));
@@ -82,7 +82,7 @@ pub(super) async fn run(args: RemoveFlags, global: &Global, output: Output) -> a
     steps.finish(json!({ "removed": disk.name, "chunkservers": ids }), &text)
 }
 
-async fn find(given: &str) -> anyhow::Result<LocalDisk> {
+async fn find(given: &str, global: &Global, output: Output) -> anyhow::Result<LocalDisk> {
     let mut all = disks::all()?;
     if let Some(at) = all.iter().position(|disk| disk.name == given) {
         return Ok(all.swap_remove(at));
@@ -102,9 +102,44 @@ async fn find(given: &str) -> anyhow::Result<LocalDisk> {
         Some(Source::Directory { path: own, .. }) => path == **own,
         None => disk.chunkservers.values().any(|config| config.data_dir == path),
     };
-    all.into_iter().find(is_meant).with_context(|| {
+    let at = match (all.iter().position(is_meant), given.parse::<u32>()) {
+        (None, Ok(id)) => {
+            let client = mds_connection::connect_as(global, output).await?;
+            position_of(id, &all, &client).await?
+        }
+        (at, _) => at,
+    };
+
+    let at = at.with_context(|| {
         format!("this host has no such disk, see spline disk ls: given={given:?} disks={names}")
-    })
+    })?;
+    Ok(all.swap_remove(at))
+}
+
+/// Finds the disk of a chunkserver. Refuses one with further chunkservers, which were not named.
+async fn position_of(
+    id: u32,
+    all: &[LocalDisk],
+    client: &MdsClient,
+) -> anyhow::Result<Option<usize>> {
+    let known = client.status().await?.chunkservers;
+    let has_id = |address: String| {
+        // A disk that was given up may have had the address before.
+        known.iter().rfind(|server| server.address == address).is_some_and(|it| it.id == id)
+    };
+    let has_it = |disk: &LocalDisk| {
+        disk.chunkservers.values().any(|config| disks::address_of(config).is_ok_and(has_id))
+    };
+    let Some(at) = all.iter().position(has_it) else { return Ok(None) };
+
+    let LocalDisk { name, chunkservers, .. } = &all[at];
+    ensure!(
+        chunkservers.len() == 1,
+        "chunkserver {id} shares its disk with others; to remove them all, run spline disk rm \
+         {name}: chunkservers={}",
+        chunkservers.len()
+    );
+    Ok(Some(at))
 }
 
 /// The disk's chunkservers in the cluster. They are matched by address, so this fails if a config's

@@ -62,6 +62,11 @@ pub(super) fn afterwards(hosts: &Hosts) -> anyhow::Result<()> {
         ensure!(said.contains("\"steps\": []"), "{line}: {said}");
     }
 
+    let id = second.json("disk ls")?[0]["chunkservers"][0]["status"]["id"].to_string();
+    let by_id = format!("spline disk rm {id} --lost");
+    second.refuses(&by_id, "is not lost")?;
+    first.refuses(&by_id, "no such disk")?;
+
     let foreign = format!("spline join 192.0.2.11:6700 spl1-{0}-{0} --start", "a".repeat(32));
     for (host, line, words) in [
         (second, "spline init", "belongs to a cluster already"),
