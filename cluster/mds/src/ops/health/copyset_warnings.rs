@@ -14,7 +14,7 @@ use crate::scheduler::round::is_mass_silence;
 use crate::state::MetaState;
 use crate::state::record::Chunkserver;
 use crate::state::record::is_majority;
-use spline_types::{ByteSize, ChunkserverId, Level};
+use spline_types::{ByteSize, ChunkserverId, Level, PoolId};
 use std::collections::BTreeSet;
 
 /// Warns about copysets in which writes wait or are refused.
@@ -130,18 +130,30 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds, short: usize) -> Str
     let is_planned = !down.is_empty() && down.iter().all(|id| !scene.maintained_for(*id).is_zero());
     let is_unknown = is_planned || scene.topology.is_starting(scene.now);
     let start = if down.is_empty() { "" } else { "start what is down, or " };
+    let pools = if is_unknown { Vec::new() } else { pools_without_place(scene, survey) };
+    let disks = disks_for(scene.state, &pools);
 
-    match if is_unknown { 0 } else { count_without_place(scene, survey) } {
+    match pools.len() {
         0 => rebuild_outlook(scene, survey, speeds),
         all if all >= short && !survey.is_rebuilding => {
-            format!("{start}add a disk in another zone: no chunkserver could take their place")
+            format!("{start}add {disks} in another zone: no chunkserver could take their place")
         }
         some => format!(
-            "{some} have no chunkserver for a further replica, so {start}add a disk in another \
+            "{some} have no chunkserver for a further replica, so {start}add {disks} in another \
              zone; the others: {}",
             rebuild_outlook(scene, survey, speeds)
         ),
     }
+}
+
+/// The disks that these pools need. One of another class would join another pool.
+fn disks_for(state: &MetaState, pools: &[PoolId]) -> String {
+    let classes = BTreeSet::from_iter(pools.iter().map(|id| state.pools().get(*id).class.as_ref()));
+    let disks = classes.into_iter().map(|class| match class {
+        Some(class) => format!("a disk of class {class}"),
+        None => "a disk".to_owned(),
+    });
+    Vec::from_iter(disks).join(" and ")
 }
 
 fn rebuild_outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
@@ -180,9 +192,9 @@ fn has_mass_silence(scene: &Scene, down: &BTreeSet<ChunkserverId>) -> bool {
     is_mass_silence(&Vec::from_iter(silent.filter_map(|id| hosts.get(id).copied())), all)
 }
 
-/// The copysets that lack a replica, and have no place for one: in their pool, and in a zone that
-/// the other members leave free.
-fn count_without_place(scene: &Scene, survey: &Survey) -> usize {
+/// The pool of each copyset that lacks a replica, and has no place for one: in that pool, and in a
+/// zone that the other members leave free.
+fn pools_without_place(scene: &Scene, survey: &Survey) -> Vec<PoolId> {
     let Scene { state, topology, now, .. } = *scene;
     let has_room = |server: &&Chunkserver| {
         !(server.gone || server.draining || topology.is_full(server.id))
@@ -190,7 +202,7 @@ fn count_without_place(scene: &Scene, survey: &Survey) -> usize {
     };
     let usable = Vec::from_iter(state.chunkservers().filter(has_room));
 
-    survey.count(|health| {
+    let without_place = survey.copysets.iter().filter(|health| {
         let is_absent = |id| health.troubles.iter().any(|it| it.0 == id && it.1.is_absence());
         let staying = health.members.iter().filter(|id| !is_absent(**id));
         let staying = Vec::from_iter(staying.filter_map(|id| state.chunkserver(*id)));
@@ -200,7 +212,8 @@ fn count_without_place(scene: &Scene, survey: &Survey) -> usize {
                 && staying.iter().all(|member| member.zone != server.zone)
         };
         health.state == "degraded" && staying.len() < health.wanted && !usable.iter().any(fits)
-    })
+    });
+    without_place.map(|health| health.pool).collect()
 }
 
 /// Warns about replicas that are not where they should be.

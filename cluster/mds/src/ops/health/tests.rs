@@ -3,6 +3,7 @@ use crate::condition::Warning;
 use crate::scheduler::topology::{
     GatewayReport, HealthReport, Heartbeat, ReplicaReport, Unsound, VolumeWait,
 };
+use crate::state::command::pools::PoolCommand;
 use crate::state::command::replicas::Decision;
 use crate::state::command::{Command, Members};
 use spline_types::{CopysetId, Level, ReplicaId, VolumeId};
@@ -173,6 +174,13 @@ fn no_rebuild_is_promised_that_has_no_place() {
     let much_later = later + Duration::from_hours(1);
     lab.hear_all(&[1, 2, 4], much_later);
     lab.says(much_later, "no chunkserver could take their place");
+
+    lab.state.apply(&Command::FoundAt { level: Level::newest() }).expect("applied");
+    let pool = lab.state.pools().iter().next().expect("the default").clone();
+    let class = Some("ssd".parse().expect("a class"));
+    let set = PoolCommand::Set { pool: pool.id, name: pool.name, class, replicas: None };
+    lab.state.apply(&Command::Pools(set)).expect("applied");
+    lab.says(much_later, "add a disk of class ssd in another zone");
 }
 
 #[test]
