@@ -88,9 +88,11 @@ fn silence(scene: &Scene, server: &Chunkserver) -> String {
         .last_report(*id)
         .map(|report| report.unit.as_str())
         .filter(|unit| !unit.is_empty());
+    // The zone is often named after the host.
+    let location = if host == zone.as_str() { host.to_owned() } else { format!("{host}, {zone}") };
+
     format!(
-        "chunkserver {id} ({host}, {zone}) is down, silent for {}: start it; there: journalctl -u \
-         {}",
+        "chunkserver {id} ({location}) is down, silent for {}: start it; there: journalctl -u {}",
         span(scene.silent_for(*id)),
         unit.unwrap_or("'spline-chunkserver@*'")
     )

@@ -160,6 +160,9 @@ fn two_of_three_are_lost_and_writes_wait_whatever_the_leader_says() {
     assert!(lab.text(later).contains("wait in 2 of 2 copysets"), "{}", lab.text(later));
     lab.says(later, "2 of 2 copysets have one living replica: bring");
     lab.says(later, "see the plan of: spline cluster salvage 2 3");
+
+    lab.state.set_owner(3, "c");
+    lab.says(later, "chunkserver 3 (c) is down");
 }
 
 #[test]
