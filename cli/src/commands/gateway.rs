@@ -4,7 +4,7 @@
 
 use crate::flags::GatewayAddress;
 use crate::gateway_admin::{GatewayAdmin, GatewayStatus, UpgradeReport, VolumeSession};
-use crate::ui::output::{Output, ago, table, unix_ms};
+use crate::ui::output::{Output, ago, counted, table, unix_ms};
 use anyhow::Context;
 use clap::Subcommand;
 use spline_process::config::path;
@@ -43,9 +43,9 @@ fn describe_upgrade(upgraded: &UpgradeReport) -> String {
 fn human(status: &GatewayStatus, now_ms: u64) -> String {
     let GatewayStatus { id, version, pid, since_unix_ms, sessions, busy, .. } = status;
     let since = ago(now_ms.saturating_sub(*since_unix_ms));
-    let count = sessions.len();
+    let volumes = counted(sessions.len() as u64, "volume");
     let mut text =
-        format!("gateway {id}: version {version}, pid {pid}, started {since}, {count} volumes\n");
+        format!("gateway {id}: version {version}, pid {pid}, started {since}, {volumes}\n");
     if !busy.is_empty() {
         text += &format!("being opened or closed: {}\n", busy.join(", "));
     }
@@ -178,7 +178,7 @@ mod tests {
 
         let text = human(&status, 122_000);
         assert!(
-            text.starts_with("gateway g: version 0.1.0, pid 12, started 2 min ago, 1 volumes\n"),
+            text.starts_with("gateway g: version 0.1.0, pid 12, started 2 min ago, 1 volume\n"),
             "{text}"
         );
         assert!(

@@ -5,7 +5,7 @@
 use crate::flags::KeyDirFlag;
 use crate::mds_connection;
 use crate::ui::exit_status::Refusal;
-use crate::ui::output::{Output, table};
+use crate::ui::output::{Output, counted, table};
 use anyhow::Context;
 use serde_json::json;
 use spline_admin::MdsClient;
@@ -77,7 +77,10 @@ pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> 
             rotate(&client, &KeyDir::new(dir.key_dir), &name, force).await?;
             let key = named(&client, &name).await?;
             output.print(&key, |key| {
-                format!("{name} wraps the keys of all {} encrypted volumes", key.volumes)
+                format!(
+                    "{name} wraps all volume keys: {}",
+                    counted(key.volumes, "encrypted volume")
+                )
             })
         }
         KeyCommand::Rm { name } => {

@@ -13,7 +13,7 @@ use crate::flags::BlockSizeArg;
 use crate::flags::attributes::{AttributeFlags, SelectorFlags};
 use crate::flags::size::NewSize;
 use crate::mds_connection;
-use crate::ui::output::{Output, WrongUsage, ago, labels, pairs, unix_ms};
+use crate::ui::output::{Output, WrongUsage, ago, counted, labels, pairs, unix_ms};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
@@ -188,14 +188,12 @@ async fn set(
 }
 
 fn info(volume: &Volume, now_ms: u64) -> String {
+    let segments = counted(volume.segments_allocated.into(), "segment");
     let mut rows = vec![
         ("name", volume.name.clone()),
         ("id", volume.id.to_string()),
         ("size", format!("{} ({} bytes)", ByteSize(volume.size_bytes), volume.size_bytes)),
-        (
-            "stored",
-            format!("{} in {} segments", ByteSize(volume.bytes_stored), volume.segments_allocated),
-        ),
+        ("stored", format!("{} in {segments}", ByteSize(volume.bytes_stored))),
         ("pool", volume.pool.clone()),
         ("health", list::health(volume)),
         ("block size", volume.block_size.to_string()),

@@ -118,6 +118,11 @@ pub(crate) fn ago(ms: u64) -> String {
     }
 }
 
+/// `1 volume`, or `2 volumes`.
+pub(crate) fn counted(count: u64, thing: &str) -> String {
+    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Items separated by commas, or a dash.
 pub(crate) fn list(items: &[impl ToString]) -> String {
     let all: Vec<_> = items.iter().map(ToString::to_string).collect();

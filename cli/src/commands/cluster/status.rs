@@ -110,8 +110,9 @@ fn effect_on_guests(status: &ClusterStatus) -> &'static str {
 
 fn human(status: &ClusterStatus, all_copysets: bool) -> String {
     let healthy = grouped(count_healthy(status));
+    let plural = if status.volumes == 1 { "" } else { "s" };
     let mut text = format!(
-        "cluster {}: {} volumes, {healthy} of {} copysets healthy, version {}{}{}\n",
+        "cluster {}: {} volume{plural}, {healthy} of {} copysets healthy, version {}{}{}\n",
         status.cluster_id,
         grouped(status.volumes as usize),
         grouped(status.copysets.len()),
@@ -314,7 +315,7 @@ mod tests {
     #[test]
     fn the_first_line_says_what_guests_feel_and_the_next_ones_why() {
         let mut status = status();
-        let first = "cluster c: 1 volumes, 1 of 2 copysets healthy, version 0.1.0";
+        let first = "cluster c: 1 volume, 1 of 2 copysets healthy, version 0.1.0";
         for (writes, end, is_served) in [
             ("go_on", "; guests' writes go on", true),
             ("wait", "; guests' writes wait", false),

@@ -5,7 +5,7 @@
 
 use super::terminal::Size;
 use super::{DiskOrder, Top, VolumeOrder};
-use crate::ui::output::table;
+use crate::ui::output::{counted, table};
 use spline_admin::activity::{Activity, Disk, Volume};
 use std::time::Duration;
 
@@ -139,10 +139,6 @@ fn keys(args: Top) -> String {
         key("s sync", args.sort_disks == DiskOrder::Sync),
         key("u used", args.sort_disks == DiskOrder::Used),
     )
-}
-
-fn counted(count: u64, thing: &str) -> String {
-    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
 fn megabytes(bytes: u64) -> String {
