@@ -436,7 +436,11 @@ impl MetaState {
         told: &RecoveryReport,
     ) -> Result<(), Refusal> {
         let Some(volume) = self.volume(id) else { return Ok(()) };
-        let was_unfinished = volume.is_unfinished();
+        // A new copy gets the origin of its source, whose name may mean another volume by now.
+        let Attributes { move_record, replacement, .. } = &volume.attributes;
+        let told_origin = told.move_record.origin.as_ref().filter(|it| it.is_complete);
+        let has_finished = replacement.is_none()
+            && told_origin.is_some_and(|it| Some(&it.from) == move_record.incomplete_from());
 
         // A new copy has the identity of an older volume.
         if (VolumeId::new(1)..id).contains(&told.identity) && volume.identity() != told.identity {
@@ -457,9 +461,10 @@ impl MetaState {
         self.change_volume(id, |row| {
             if row.attributes.replacement.is_none() {
                 row.attributes.move_record.origin.clone_from(&told.move_record.origin);
+                row.attributes.move_in_doubt &= row.is_unfinished();
             }
         });
-        if was_unfinished && self.volume(id).is_some_and(|it| !it.is_unfinished()) {
+        if has_finished {
             self.mark_complete(id);
         }
         Ok(())

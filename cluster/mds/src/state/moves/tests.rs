@@ -177,6 +177,10 @@ fn a_gateway_tells_restored_metadata_of_the_switch() {
         let mut lab = Lab::at(Level::SALVAGE);
         let old = lab.row("db").id;
         lab.must(Command::Attributes(AttributeCommand::Protect(old, true)));
+        // It came from a name that another volume has now.
+        let (db, origin) = (lab.open("db"), "1 from=a id=8 complete=true");
+        lab.record(&db, origin).expect("is stored");
+        lab.create("a");
         let early = lab.0.clone();
         let command = lab.copying();
         if !is_copy_known {
@@ -196,7 +200,7 @@ fn a_gateway_tells_restored_metadata_of_the_switch() {
             layers: Vec::new(),
             key: None,
             identity: old,
-            move_record: MoveRecord::default(),
+            move_record: origin.parse().expect("a record"),
         };
         let epoch = command.copy_epoch.next().expect("is small");
         let claim = Claim {
@@ -212,5 +216,6 @@ fn a_gateway_tells_restored_metadata_of_the_switch() {
         assert_eq!((db.id, db.identity(), db.attributes.protected), (command.copy, old, true));
         assert_eq!(lab.0.permit(&db, Operation::Open), Ok(()));
         assert!(lab.0.permit(&lab.row("db.old-1"), Operation::Open).is_err(), "it is stale");
+        assert_eq!(lab.row("a").attributes.move_record.redirect, None);
     }
 }
