@@ -170,6 +170,8 @@ pub(crate) async fn require_unreserved(
     name: &VolumeName,
     move_source: Option<&VolumeName>,
 ) -> Result<(), Refusal> {
+    until_moved_volumes_are_reported(context).await;
+
     // The gateways that have a volume open which had this name. Older builds do not report.
     let holders = context.meta_log.peek(|state| {
         let moved = state.destinations_of(name).filter(|it| !it.is_unfinished());
@@ -210,6 +212,22 @@ pub(crate) async fn require_unreserved(
              name={name} {facts}"
         )))
     })
+}
+
+/// A new leader knows no aliases yet, and the rows do not tell a name from two moves ago.
+async fn until_moved_volumes_are_reported(context: &Context) {
+    if !context.gateways().is_starting(Instant::now()) {
+        return;
+    }
+    let holders = context.meta_log.peek(|state| {
+        let sessions = state.destinations().filter_map(|it| it.session.as_ref());
+        let holders = sessions.map(|it| it.gateway.clone());
+        Vec::from_iter(holders.filter(|it| it.level >= Level::SALVAGE))
+    });
+    until(context, |all, now| {
+        !all.is_starting(now) || holders.iter().all(|it| all.of(it, now).is_some())
+    })
+    .await;
 }
 
 /// Waits for a condition, at most for [`REPORT_LIMIT`].

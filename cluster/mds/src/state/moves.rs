@@ -69,6 +69,11 @@ pub(crate) struct NamedMove<'a> {
 }
 
 impl MetaState {
+    /// The volumes that moves fill, or have filled.
+    pub(crate) fn destinations(&self) -> impl Iterator<Item = &Volume> {
+        self.moves.destinations.iter().filter_map(|(_, id)| self.volume(*id))
+    }
+
     /// The volumes that moves from this name fill, or have filled.
     pub(crate) fn destinations_of(&self, name: &VolumeName) -> impl Iterator<Item = &Volume> {
         let all = (name.clone(), VolumeId::new(0))..=(name.clone(), VolumeId::new(u64::MAX));
@@ -135,8 +140,8 @@ impl MetaState {
 
     /// The destinations that are in doubt.
     pub(crate) fn doubted_destinations(&self) -> impl Iterator<Item = &Volume> {
-        let all = self.restored().into_iter().flat_map(|_| &self.moves.destinations);
-        all.filter_map(|(_, id)| self.volume(*id)).filter(|it| self.is_doubted(it))
+        let all = self.restored().into_iter().flat_map(|_| self.destinations());
+        all.filter(|it| self.is_doubted(it))
     }
 
     /// The destination of the volume's move, if the metadata was restored from a backup that was

@@ -11,7 +11,7 @@ use std::fs;
 
 #[test]
 fn a_name_stays_reserved_while_an_export_uses_it() -> anyhow::Result<()> {
-    let cluster = start()?;
+    let mut cluster = start()?;
     let mut export = cluster.export("db", false)?;
     let load = loaded(&export, History::new(BLOCKS))?;
     spline(&cluster, "volume create other 1M")?;
@@ -31,6 +31,11 @@ fn a_name_stays_reserved_while_an_export_uses_it() -> anyhow::Result<()> {
     spline(&cluster, "volume rm b --yes")?;
     spline(&cluster, "volume move db c")?;
     spline(&cluster, "volume rm db --yes")?;
+
+    // No row tells of the name any more, and a new leader has not heard the gateway yet.
+    spline(&cluster, "volume move c d")?;
+    cluster.mds.restart()?;
+    refused(&cluster, "volume create db 1M", "an export may still use this name")?;
     load.finish()?;
     export.nebd.terminate(RECOVERY_LIMIT)?;
     cluster.create_volume("db", "1M")
