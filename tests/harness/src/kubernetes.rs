@@ -103,18 +103,29 @@ impl Kubernetes {
         node.with_context(|| format!("no such node: name={name}"))
     }
 
-    /// Starts a closed Spline cluster outside of Kubernetes, which nodes and pods can reach. It has
-    /// the key `main` and the pool `cold`.
+    /// Starts a closed Spline cluster outside of Kubernetes, which nodes and pods can reach.
     ///
     /// # Errors
     /// Names the process that did not start.
     pub fn start_spline(&mut self) -> anyhow::Result<()> {
-        let chunkserver_config = "class = \"ssd\"\n";
         // Beside emulated nodes, servers would miss the shorter times.
+        let shape = Shape { copysets: Some(3), default_times: true, ..Shape::default() };
+        self.spline = Some(self.within(|| Cluster::start_as(&shape))?);
+        Ok(())
+    }
+
+    /// As [`Self::start_spline`], with the key `main` and the pool `cold`. All its servers have one
+    /// address, so its pools have one replica.
+    ///
+    /// # Errors
+    /// Names the process that did not start.
+    pub fn start_spline_with_pools(&mut self) -> anyhow::Result<()> {
         let shape = Shape {
             copysets: Some(3),
+            chunkservers: Some(1),
             default_times: true,
-            chunkserver_config,
+            mds_config: "replicas = 1\n",
+            chunkserver_config: "class = \"ssd\"\n",
             ..Shape::default()
         };
         self.spline = Some(self.within(|| Cluster::start_as(&shape)?.with_cold_pool())?);

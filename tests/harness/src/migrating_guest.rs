@@ -41,7 +41,7 @@ impl Disk {
         match self {
             Self::Vhost(socket) => [
                 "-chardev".into(),
-                format!("socket,id={id},path={}", socket.display()),
+                format!("socket,id={id},path={},reconnect=1", socket.display()),
                 "-device".into(),
                 format!("vhost-user-blk-pci,chardev={id},num-queues=2"),
             ],

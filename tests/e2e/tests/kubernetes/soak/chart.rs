@@ -31,10 +31,19 @@ impl<'a> Chart<'a> {
     /// the controller and the signer. The `others` get all later pods.
     pub(crate) fn external(
         kubernetes: &'a mut Kubernetes,
+        nodes: (NodeKind, usize),
+    ) -> anyhow::Result<Self> {
+        Self::external_by(kubernetes, nodes, Kubernetes::start_spline)
+    }
+
+    /// As [`Self::external`], with a cluster that `start` makes.
+    pub(crate) fn external_by(
+        kubernetes: &'a mut Kubernetes,
         (kind, others): (NodeKind, usize),
+        start: fn(&mut Kubernetes) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         kubernetes.add_nodes(NodeKind::Host, 1)?;
-        kubernetes.start_spline()?;
+        start(kubernetes)?;
         kubernetes.add_nodes(kind, others)?;
         let mut chart = Self::new(kubernetes)?;
 

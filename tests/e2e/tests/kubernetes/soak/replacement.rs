@@ -59,7 +59,8 @@ fn volumes_outlive_the_pods_of_the_driver() -> anyhow::Result<()> {
 #[test]
 fn claims_change_their_pool_and_get_encrypted() -> anyhow::Result<()> {
     Kubernetes::run(|kubernetes| {
-        let chart = Chart::external(kubernetes, (NodeKind::Emulated, 1))?;
+        let start = Kubernetes::start_spline_with_pools;
+        let chart = Chart::external_by(kubernetes, (NodeKind::Emulated, 1), start)?;
         let kubernetes = chart.kubernetes();
         let key =
             format!("--from-file={}", kubernetes.cluster()?.key_dir().join("main.key").display());

@@ -26,7 +26,9 @@ mod soak {
         cluster.create_volume("db", "128M")?;
         let mut source = Host::of(&cluster, "source", &cluster.key_setting())?;
         let mut export = source.vhost("db", &[])?;
-        let script = script(&[], include_str!("scripts/faults.sh"));
+        // A guest that migrates has one CPU, and its own disk first.
+        let text = include_str!("scripts/faults.sh").replace("vda", "vdb");
+        let script = script(&[], &text.replace("/mnt 4 2", "/mnt 4 1"));
         let mut qemu = Qemu::boot(&source.dir, &[Disk::Vhost(export.socket.clone())], &script)?;
         qemu.guest.wait_for_beats(BEATS)?;
 
@@ -44,6 +46,10 @@ mod soak {
         for (victim, (pool, rate, phase)) in
             ["gateway", "metadata", "nebd"].iter().flat_map(|it| phases.map(|phase| (*it, phase)))
         {
+            // A gateway logs only the first few lines of each kind.
+            source.restart()?;
+            qemu.guest.wait_for_beats(BEATS)?;
+
             let before = source.gateway.log()?.matches(phase).count();
             start(&cluster, pool, rate)?;
             let begun = std::time::Instant::now();
@@ -74,6 +80,7 @@ mod soak {
         let mut arrived =
             Qemu::destination(&destination.dir, &[Disk::Vhost(waiting.socket.clone())], &script)?;
         qemu.send(&mut arrived)?;
+        arrived.resume()?;
         arrived.guest.wait_for_beats(BEATS)?;
         arrived.guest.tell("stop")?;
         arrived.guest.wait_for("verified")?;
