@@ -95,7 +95,7 @@ fn a_cluster_with_three_metadata_servers_survives_its_faults() {
 /// This seed has found no bug.
 #[test]
 fn a_salvage_tells_intact_volumes_from_those_that_have_lost_writes() {
-    reach(1718, &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
+    reach(1748, &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
 }
 
 /// Nor has this one.
