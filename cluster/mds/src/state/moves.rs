@@ -117,6 +117,8 @@ impl MetaState {
             it.attributes.former_name.as_ref() == Some(&volume.name)
                 && it.trashed.map(|it| it.deleted_ms) == volume.trashed.map(|it| it.deleted_ms)
                 && self.snapshots.listed_of(it.id).next().is_some()
+                // Restored metadata may lack a rename of either.
+                && !self.predates_restore(it)
         };
         match volume.trashed {
             None => {
@@ -464,6 +466,7 @@ impl MetaState {
         }
 
         self.change_volume(id, |row| {
+            row.attributes.former_name.take_if(|former| *former != told.name);
             if row.attributes.replacement.is_none() {
                 row.attributes.move_record.origin.clone_from(&told.move_record.origin);
                 row.attributes.move_in_doubt &= row.is_unfinished();

@@ -86,16 +86,14 @@ impl MetaState {
         let (volume, _) = self.in_trash(id).ok_or_else(|| not_in_trash(id))?;
         self.may_take_name(id, name)?;
 
-        let (mut old_copies, mut size) = (Vec::new(), volume.size);
-        for old in self.old_copies_of(volume) {
-            self.may_rename(old, name)?;
-            old_copies.push((old, self.free_name(name, "old", old.get())?));
-            size += self.in_trash(old).map_or(0, |(it, _)| it.size);
-        }
-        self.may_promise(name, size, None)?;
+        let old_copies = self.old_copies_of(volume);
+        old_copies.iter().try_for_each(|old| self.may_rename(*old, name))?;
+        let sizes = old_copies.iter().filter_map(|old| self.in_trash(*old)).map(|(it, _)| it.size);
+        self.may_promise(name, volume.size + sizes.sum::<u64>(), None)?;
 
         self.take_out(id, name.clone(), now_ms);
-        for (old, old_name) in old_copies {
+        for old in old_copies {
+            let old_name = self.free_name(name, "old", old.get())?;
             self.take_out(old, old_name, now_ms);
             self.change_volume(old, |row| row.attributes.former_name = Some(name.clone()));
         }

@@ -126,7 +126,7 @@ impl Tasks {
         match volume.lineage.source {
             Some(Source::Backup(source)) if source == id && is_as_asked => Ok(true),
             _ => Err(Refusal::exists(format!(
-                "a volume of this name exists, with another source, size or pool; choose another \
+                "a volume of this name exists, with another source, size, pool or labels; choose another \
                  name: name={name}"
             ))),
         }

@@ -100,6 +100,11 @@ fn snapshots_from_before_a_move_share_the_fate_of_the_volume() {
         lab.must(Command::Snapshots(SnapshotCommand::DeleteVolume(volume, epoch, fate)));
         assert_eq!((has(&lab, "erp@monday"), lab.0.volume_count()), (stays, 0));
     }
+
+    lab.restore();
+    let fate = SnapshotDisposal::Delete;
+    lab.must(Command::Snapshots(SnapshotCommand::DeleteVolume(volume, epoch, fate)));
+    assert!(has(&lab, "erp@monday"), "it may have become a volume of its own since the backup");
 }
 
 #[test]
