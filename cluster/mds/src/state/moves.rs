@@ -379,7 +379,10 @@ impl MetaState {
     fn complete_move(&mut self, id: VolumeId) -> Result<(), Refusal> {
         let destination = self.existing(id)?;
         let Some(from) = destination.attributes.move_record.incomplete_from().cloned() else {
-            return Ok(());
+            // A repeated call succeeds. A source may be stale, and must not be called valid.
+            self.permit(destination, Operation::OpenAsOwner)?;
+            let record = &destination.attributes.move_record;
+            return record.ensure_valid(&destination.name).map_err(Refusal::precondition);
         };
         if !self.is_doubted(destination) {
             return Err(Refusal::precondition(format!(

@@ -164,6 +164,10 @@ fn after_a_restore_neither_copy_is_wiped_or_served_until_somebody_knows() {
         let refused = lab.0.permit(&lab.row(end), Operation::Open).expect_err(end);
         assert!(refused.message.contains("--complete db.new-2"), "{refused}");
     }
+    let of_source = Command::Moves(MoveCommand::Complete(lab.row("db").id));
+    let refused = lab.0.apply(&of_source).expect_err("only the destination can be complete");
+    assert!(refused.message.contains("--complete db.new-2"), "{refused}");
+
     // As by a gateway that is killed before it has forgotten the move.
     lab.open("db.new-2");
     for command in [MoveCommand::Cancel(copy), MoveCommand::Repeat { copy, rate: None }] {
