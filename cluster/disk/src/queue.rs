@@ -53,6 +53,8 @@ type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + S
 pub struct DiskQueue {
     urgent: Lane,
     others: Lane,
+    /// Has one more owner for each urgent write under way.
+    urgent_writes: Arc<Arc<()>>,
     syncs: Arc<Semaphore>,
     runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
@@ -73,6 +75,7 @@ impl DiskQueue {
         let queue = Self {
             urgent,
             others,
+            urgent_writes: Arc::default(),
             syncs: Arc::new(Semaphore::new(SYNCS)),
             runtime,
             metrics: Arc::default(),
@@ -161,7 +164,13 @@ impl DiskQueue {
     /// # Errors
     /// Those of the disk.
     pub async fn write_urgent(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
+        let _counted = Arc::clone(&*self.urgent_writes);
         self.write_all(&self.urgent, file, at, data, true).await
+    }
+
+    /// Whether a [`DiskQueue::write_urgent`] is under way.
+    pub fn is_writing_urgently(&self) -> bool {
+        Arc::strong_count(&*self.urgent_writes) > 1
     }
 
     /// Makes all writes to a file durable that have ended.

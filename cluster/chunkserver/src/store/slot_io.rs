@@ -115,14 +115,23 @@ struct Memory {
     changed_bytes: usize,
     blocks: BlockCache,
     barriers: Vec<Barrier>,
+    /// The blocks that begin the next round.
+    round_blocks: usize,
+    /// Whether the round under way has barriers.
+    is_round_awaited: bool,
 }
 
 impl Memory {
     fn is_due(&self) -> bool {
-        self.buffer.gathered() >= ROUND_BLOCKS
+        self.buffer.gathered() >= self.round_blocks
             || !self.barriers.is_empty()
             || self.unlogged() >= ROUND_CHECKSUMS
             || self.has_surplus()
+    }
+
+    /// Whether somebody waits for the flusher, or soon may.
+    fn is_pressed(&self) -> bool {
+        self.is_round_awaited || !self.barriers.is_empty() || self.buffer.len() >= BUFFER_BLOCKS / 2
     }
 
     fn has_room(&self) -> bool {
@@ -175,6 +184,8 @@ impl SlotIo {
             unlogged: log.is_some().then(Vec::new),
             blocks: BlockCache::default(),
             barriers: Vec::new(),
+            round_blocks: ROUND_BLOCKS.end,
+            is_round_awaited: false,
         };
         let io = Arc::new(Self {
             slabs,

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use spline_disk::AlignedBuffer;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -26,14 +27,17 @@ use tokio::time::Instant;
 
 /// A round begins when so many blocks have gathered, so that most syncs of the log meet no other
 /// write,
-pub(super) const ROUND_BLOCKS: usize = 512;
+pub(super) const ROUND_BLOCKS: Range<usize> = 256..768;
 /// or so many checksums of large writes,
 pub(super) const ROUND_CHECKSUMS: usize = 16_384;
-/// or when a block has waited this long.
-const ROUND_WAIT: Duration = Duration::from_millis(100);
+/// or when a block has waited this long. Blocks and time are drawn for each round: all replicas get
+/// the same writes, and would otherwise slow the whole quorum at once.
+const ROUND_WAIT: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(150);
 /// Requests that one system call submits. The next ones follow when all have ended. The rest of the
 /// queue is left to reads.
 const BATCH: usize = 48;
+/// The same while the log has a write under way, unless somebody waits for the flusher.
+const BATCH_BESIDE_LOG: usize = 16;
 /// A round appends to the checksum log from so many checksums on, although nobody waits for them.
 /// That keeps the steps of a fold small.
 const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
@@ -120,6 +124,7 @@ impl Flusher {
         let (Round { pages_first, runs }, barriers) = {
             let mut memory = io.memory();
             io.measure(&memory);
+            memory.is_round_awaited = !memory.barriers.is_empty();
             (memory.buffer.begin_round(), std::mem::take(&mut memory.barriers))
         };
         io.holds.released().await;
@@ -193,6 +198,7 @@ impl Flusher {
 }
 
 async fn until_due(io: &SlotIo) {
+    io.memory().round_blocks = rand::random_range(ROUND_BLOCKS);
     while io.memory().is_idle() {
         io.work.notified().await;
     }
@@ -202,7 +208,7 @@ async fn until_due(io: &SlotIo) {
             io.work.notified().await;
         }
     };
-    let _ = tokio::time::timeout(ROUND_WAIT, gathering).await;
+    let _ = tokio::time::timeout(rand::random_range(ROUND_WAIT), gathering).await;
 }
 
 /// Does `work` for all items, several at a time.
@@ -226,7 +232,12 @@ fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError
 
     let items = Vec::from_iter(items);
     Box::pin(async move {
-        for batch in items.chunks(BATCH) {
+        let mut rest = &items[..];
+        while !rest.is_empty() {
+            let gives_way = io.queue.is_writing_urgently() && !io.memory().is_pressed();
+            let size = if gives_way { BATCH_BESIDE_LOG } else { BATCH };
+            let batch;
+            (batch, rest) = rest.split_at(size.min(rest.len()));
             try_join_all(batch.iter().copied().map(until_done)).await?;
         }
         Ok(())
