@@ -430,6 +430,7 @@ fn raft_config(
         election_max: Duration::from_millis(config.election_max_ms),
         checkpoint_log_bytes: config.checkpoint_log()?,
         snapshot_bytes_per_second: config.snapshot_rate()?,
+        is_batching: true,
         wal: WalConfig {
             queue: Some(queue.clone()),
             ..WalConfig::on_disk_of(store::slabs::disk_bytes(&dir)?, config.log_segment()?)

@@ -112,6 +112,15 @@ enum Refusal {
     Final(ProposeError),
 }
 
+/// How openraft's leader hears from a majority.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Renewal {
+    /// By the heartbeats that the followers have accepted, if the lease holds.
+    ByLease,
+    /// By new messages.
+    ByRound,
+}
+
 impl From<ProposeError> for Refusal {
     fn from(error: ProposeError) -> Self {
         Refusal::Final(error)
@@ -163,7 +172,9 @@ impl Group {
         }
         let renewals = self.member.renewals.load(Ordering::Acquire);
         let mut refused = self.propose_once(command.clone()).await;
-        if matches!(refused, Err(Refusal::Idle)) && self.renew(renewals).await.is_ok() {
+        if matches!(refused, Err(Refusal::Idle))
+            && self.renew(renewals, Renewal::ByLease).await.is_ok()
+        {
             refused = self.propose_once(command).await;
         }
         let outcome = refused.map_err(|refusal| match refusal {
@@ -230,7 +241,7 @@ impl Group {
     /// Makes openraft's leader hear from a majority. openraft knows nothing of our heartbeats, and
     /// its leader refuses proposals if it has not heard from a majority for a while. All callers
     /// that wait share one round. No round is made if there was one since `seen` was read.
-    async fn renew(&self, seen: u64) -> Result<(), ()> {
+    async fn renew(&self, seen: u64, how: Renewal) -> Result<(), ()> {
         let member = &self.member;
         let begun = Moment::now();
         let mut failed = member.round.lock().await;
@@ -241,6 +252,11 @@ impl Group {
         if failed.is_some_and(|at| at >= begun) {
             return Err(());
         }
+
+        let by_lease =
+            how == Renewal::ByLease && member.is_batching() && reads::held_lease(member).is_some();
+        let _local =
+            by_lease.then(|| member.acks.answer_locally(begun.before(member.timing.read_lease())));
         let outcome = member.replica.read_round(member.timing.election_min).await;
         match outcome {
             Ok(()) => {
@@ -253,7 +269,8 @@ impl Group {
 
     /// Calls [`Group::renew`] before a change of members.
     async fn renew_for_change(&self) -> Result<(), RaftError> {
-        let renewed = self.renew(self.member.renewals.load(Ordering::Acquire)).await;
+        let renewed =
+            self.renew(self.member.renewals.load(Ordering::Acquire), Renewal::ByRound).await;
 
         // A removed leader leads for a moment longer, but openraft lets it change no members.
         let (status, own) = (self.status(), self.member.node);

@@ -96,10 +96,13 @@ pub struct RaftConfig {
     pub level: ClusterLevel,
     /// Most bytes per second that this host sends as snapshots; 0 means no limit.
     pub snapshot_bytes_per_second: u64,
+    /// Saves messages and turns of openraft's core. Followers then apply, and the leader learns
+    /// what the slower ones have, up to a heartbeat later.
+    pub is_batching: bool,
 }
 
 impl RaftConfig {
-    /// Returns the defaults of a chunkserver for `host`, with the log in `dir`.
+    /// Returns the defaults for `host`, with the log in `dir`.
     pub fn new(dir: PathBuf, host: HostId) -> RaftConfig {
         RaftConfig {
             dir,
@@ -113,6 +116,7 @@ impl RaftConfig {
             wal: WalConfig::default(),
             level: ClusterLevel::default(),
             snapshot_bytes_per_second: 256 << 20,
+            is_batching: false,
         }
     }
 }
@@ -132,6 +136,7 @@ pub(crate) struct HostState {
     pub(crate) id: HostId,
     pub(crate) timing: Timing,
     pub(crate) checkpoint_log_bytes: u64,
+    pub(crate) is_batching: bool,
     pub(crate) wal: Wal,
     level: ClusterLevel,
     pub(crate) peers: Arc<Peers>,
@@ -234,6 +239,7 @@ impl HostState {
             promise: promise.clone(),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
+            is_batching: self.is_batching,
         };
         let raft = Raft::new(node.0, self.openraft.clone(), network, log.clone(), adapter).await;
         let raft = raft.map_err(|fatal| {
@@ -362,6 +368,7 @@ impl RaftHost {
             id: config.host,
             timing,
             checkpoint_log_bytes: config.checkpoint_log_bytes,
+            is_batching: config.is_batching,
             request_quota: RequestQuota::new(share, wal.clone()),
             wal,
             level: config.level,

@@ -5,8 +5,11 @@
 //! [`Promise`] to the leader is kept. A leader that still hears from a majority withholds its own
 //! vote too.
 
+use crate::held_commit::HeldCommit;
+use crate::openraft_types::{AppendRequest, LogId, Vote};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -62,6 +65,10 @@ pub(crate) struct Member {
     pub(crate) receivers: Arc<Receivers>,
     pub(crate) started: Moment,
     pub(crate) promise: Arc<Promise>,
+    /// `None` if the host does not batch.
+    held_commit: Option<Mutex<HeldCommit>>,
+    /// Whether the core has not answered the commit of a heartbeat yet.
+    is_committing: AtomicBool,
     /// Requests of peers that were accepted and are not answered yet.
     pub(crate) unanswered: AtomicU32,
     /// Whether other voters were added in this run. The rule for a single voter, which needs no
@@ -110,6 +117,8 @@ impl Member {
             receivers,
             started: Moment::now(),
             promise,
+            held_commit: host.is_batching.then(Mutex::default),
+            is_committing: AtomicBool::new(false),
             unanswered: AtomicU32::new(0),
             has_grown: AtomicBool::new(false),
             round: tokio::sync::Mutex::new(None),
@@ -137,16 +146,53 @@ impl Member {
     /// Answers a heartbeat: whether this replica follows `leader` and has everything that is
     /// committed. `committed` is the index after the last committed entry. An answer of true is a
     /// promise.
-    pub(crate) fn hears(&self, leader: LeaderId, lease: Lease, committed: u64) -> bool {
-        if self.stopped.load(Ordering::Acquire) {
+    pub(crate) fn hears(self: &Arc<Self>, leader: LeaderId, lease: Lease, committed: u64) -> bool {
+        if !self.is_running() {
             return false;
         }
-        let is_level = {
-            let raft = self.raft.borrow_watched();
-            let known = raft.local_committed.as_ref().map_or(0, |id| id.index + 1);
-            raft.running_state.is_ok() && known >= committed
-        };
-        is_level && self.promise.heartbeat(leader, lease, || self.log.vote())
+
+        let in_core = self.raft.borrow_watched().local_committed;
+        let last = self.log.last();
+        let held = last.and_then(|last| self.held_commit()?.at_heartbeat(leader, committed, last));
+        let known = in_core.max(held).map_or(0, |id| id.index + 1);
+        if known < committed || !self.promise.heartbeat(leader, lease, || self.log.vote()) {
+            return false;
+        }
+
+        if held > in_core {
+            self.commit(leader, last, held);
+        }
+        true
+    }
+
+    /// Gives the core the empty append that `leader` has not sent.
+    fn commit(
+        self: &Arc<Self>,
+        leader: LeaderId,
+        prev_log_id: Option<LogId>,
+        leader_commit: Option<LogId>,
+    ) {
+        if self.is_committing.swap(true, Ordering::AcqRel) {
+            return;
+        }
+
+        let vote = Vote { leader_id: leader, committed: true };
+        let append = AppendRequest { vote, prev_log_id, leader_commit, entries: Vec::new() };
+        let member = Arc::clone(self);
+        tokio::spawn(async move {
+            // After a refusal, the next heartbeat or the next leader commits.
+            let _ = member.replica.append(append).await;
+            member.is_committing.store(false, Ordering::Release);
+        });
+    }
+
+    /// What this replica holds back as a follower; `None` if its host does not batch.
+    pub(crate) fn held_commit(&self) -> Option<MutexGuard<'_, HeldCommit>> {
+        Some(self.held_commit.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn is_batching(&self) -> bool {
+        self.held_commit.is_some()
     }
 
     /// Whether leadership of `term` is being transferred. Its lease must then not be used any more.

@@ -10,7 +10,7 @@
 //! answer. `openraft_instance` describes where openraft is entered and where it calls back.
 //!
 //! `host` owns them all. `ticker` is their clock, `follower_lease` what followers have promised
-//! their leader; both read `clock`. `leader_transfer` gives up leaderships if the host's
+//! their leader; both read `clock`. `held_commit` lets followers apply in batches. `leader_transfer` gives up leaderships if the host's
 //! `host_health` is bad. `checkpoints` keeps logs short. `snapshot` copies whole states.
 //! `sole_member` lets a group go on without its quorum.
 //! `blob_store` is where the log leaves large data to the user. `codec` has the encodings,
@@ -24,6 +24,7 @@ mod entry_bundle;
 mod error;
 mod follower_lease;
 mod group;
+mod held_commit;
 mod host;
 mod host_health;
 mod hosted_replica;

@@ -19,12 +19,13 @@ pub(crate) mod request_quota;
 mod round_trip;
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::error::{NetworkError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::EmptyNode;
@@ -64,6 +65,7 @@ pub(crate) struct Factory {
     pub(crate) promise: Arc<Promise>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) throttle: Arc<snapshot::Throttle>,
+    pub(crate) is_batching: bool,
 }
 
 /// One group's client of one peer.
@@ -75,6 +77,9 @@ pub(crate) struct Client {
     peer: Arc<Peer>,
     peers: Arc<Peers>,
     throttle: Arc<snapshot::Throttle>,
+    is_batching: bool,
+    /// Whether openraft sends only heartbeats here. Other empty appends probe the peer's log.
+    is_for_heartbeats: bool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
@@ -89,7 +94,13 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             peer: self.peers.peer(NodeId(target).host()),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
+            is_batching: self.is_batching,
+            is_for_heartbeats: false,
         }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &EmptyNode) -> Client {
+        Client { is_for_heartbeats: true, ..self.new_client(target, node).await }
     }
 }
 
@@ -141,15 +152,24 @@ impl NetStreamAppend<TypeConfig> for Client {
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
+            let mut input = input.peekable();
+            if self.is_for_heartbeats
+                && let Some(heartbeat) = Pin::new(&mut input).peek().await
+                && self.acks.answers_for(self.to.node, heartbeat.vote.leader_id)
+            {
+                return Ok(stream::iter([Ok(Ok(heartbeat.prev_log_id))]).boxed());
+            }
+
             // openraft pauses between attempts only once it has requests to send, and here there
             // are none yet. Without this wait it would try again at once for as long as the peer is
             // away.
             let link = self.peer.link_within(AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = self.peers.metrics.clone();
-            let answers = append_stream::run(self.to, self.acks.clone(), link, metrics, input);
+            let acks = self.acks.clone();
+            let answers = append_stream::run(self.to, acks, link, metrics, self.is_batching, input);
             // openraft purges nothing that a running stream still needs, however slow its peer is.
             let receivers = self.receivers.clone();
-            let answers = futures_util::StreamExt::map(answers, move |answer| match answer {
+            let answers = answers.map(move |answer| match answer {
                 Ok(Ok(Some(has))) if receivers.is_outrun(has.index) => {
                     Err(unreachable("peer lags too far behind, it needs a snapshot"))
                 }
@@ -268,6 +288,7 @@ mod tests {
             promise,
             peers,
             throttle,
+            is_batching: false,
         };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         let begun = Instant::now();
@@ -296,6 +317,7 @@ mod tests {
             promise,
             peers,
             throttle,
+            is_batching: false,
         };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         acks.begin_leader_transfer(5);
@@ -329,6 +351,7 @@ mod tests {
             promise,
             peers,
             throttle,
+            is_batching: false,
         };
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
 

@@ -41,7 +41,7 @@ impl ReadLease {
 
 /// The leadership under which this replica may read now without asking its followers, from cached
 /// state.
-fn held_lease(member: &Member) -> Option<LeaderId> {
+pub(super) fn held_lease(member: &Member) -> Option<LeaderId> {
     let raft = member.raft.borrow_watched();
     let leader = raft.vote.leader_id;
     // This replica has applied the first entry of its own term, so its state contains everything

@@ -24,6 +24,18 @@ pub(crate) struct Acks {
     /// The newest term in which this replica, as leader, has begun to transfer its leadership.
     /// Terms begin at 1.
     transfer_term: AtomicU64,
+    /// While this is set, openraft's heartbeats are answered here, for the peers that were heard
+    /// since.
+    answers_since: Mutex<Option<Moment>>,
+}
+
+/// Ends [`Acks::answer_locally`] when it is dropped.
+pub(crate) struct LocalAnswers<'a>(&'a Acks);
+
+impl Drop for LocalAnswers<'_> {
+    fn drop(&mut self) {
+        *self.0.answers_since() = None;
+    }
 }
 
 /// A peer accepted a message of `leader` that was sent at `sent` or later.
@@ -65,6 +77,23 @@ impl Acks {
     /// Whether `peer` accepted a message of `leader` that was sent after `since`.
     pub(crate) fn is_fresh(&self, peer: NodeId, leader: LeaderId, since: Moment) -> bool {
         self.heard().get(&peer).is_some_and(|heard| heard.leader == leader && heard.sent > since)
+    }
+
+    /// Has openraft's heartbeats answered without a message, for the peers that were heard `since`.
+    /// Such an answer is not noted here, so it extends no lease and proves no read.
+    pub(crate) fn answer_locally(&self, since: Moment) -> LocalAnswers<'_> {
+        *self.answers_since() = Some(since);
+        LocalAnswers(self)
+    }
+
+    /// Whether openraft's heartbeat of `leader` to `peer` need not be sent.
+    pub(crate) fn answers_for(&self, peer: NodeId, leader: LeaderId) -> bool {
+        let since = *self.answers_since();
+        since.is_some_and(|since| self.is_fresh(peer, leader, since))
+    }
+
+    fn answers_since(&self) -> MutexGuard<'_, Option<Moment>> {
+        self.answers_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Time since `peer` last accepted a message of `leader`.

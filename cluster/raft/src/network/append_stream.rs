@@ -6,9 +6,13 @@
 //! A message that only carries a new commit position is held back briefly, because the next entries
 //! can carry it at no cost. Followers then apply a little later, which delays no caller.
 //!
+//! A stream that batches drops such a message, because the next heartbeat commits too. It also
+//! keeps answers that come after their entry was committed, and gives openraft only the last.
+//!
 //! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
 //! it gets a whole window of messages.
 
+use crate::held_commit::last_urgent;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +41,13 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// How long a message without entries waits for the next entries.
 const COMMIT_HOLD: Duration = Duration::from_millis(50);
 
+/// A late answer is kept for so long,
+const LATE_HOLD: Duration = Duration::from_millis(250);
+/// or until so many have followed it.
+const LATE_ANSWERS: usize = 8;
+/// From this size on none is kept: the entries stay in memory until openraft has all answers.
+const LATE_BYTES: usize = 64 << 10;
+
 /// Pause of a stream after the peer has refused a message: its log accepts nothing now, or the
 /// group has not started there yet.
 const REFUSED_PAUSE: Duration = Duration::from_millis(300);
@@ -59,7 +70,34 @@ struct InFlightAppend {
     previous: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
+    /// Whether its answer may be kept, if it is late.
+    may_be_late: bool,
     reply: Option<Reply>,
+}
+
+/// Answers for entries that were committed without them.
+struct LateAnswers {
+    last: Option<LogId>,
+    count: usize,
+    due: Instant,
+}
+
+/// The positions of the leader's log that a stream has seen.
+#[derive(Default)]
+struct Positions {
+    committed: Option<LogId>,
+    /// The end of the last message that was sent, and its commit position.
+    sent: Option<LogId>,
+    sent_commit: Option<LogId>,
+    /// See [`last_urgent`].
+    urgent: Option<LogId>,
+}
+
+impl Positions {
+    /// Whether the peer's heartbeats can commit in place of this message without entries.
+    fn is_dispensable(&self, request: &AppendRequest) -> bool {
+        self.sent.is_some() && self.sent == request.prev_log_id && self.urgent <= self.sent_commit
+    }
 }
 
 struct Session<S> {
@@ -69,6 +107,9 @@ struct Session<S> {
     metrics: Arc<Metrics>,
     input: S,
     input_ended: bool,
+    is_batching: bool,
+    positions: Positions,
+    late: Option<LateAnswers>,
     /// A message without entries, and when it is sent if no entries come before.
     held: Option<(AppendRequest, Instant)>,
     replies: mpsc::UnboundedReceiver<(u64, Option<Frame>)>,
@@ -95,6 +136,7 @@ pub(crate) fn run<S>(
     acks: Arc<Acks>,
     link: Arc<Link>,
     metrics: Arc<Metrics>,
+    is_batching: bool,
     input: S,
 ) -> impl Stream<Item = Answer>
 where
@@ -109,6 +151,9 @@ where
         metrics,
         input,
         input_ended: false,
+        is_batching,
+        positions: Positions::default(),
+        late: None,
         held: None,
         replies,
         reply_to,
@@ -132,12 +177,22 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                 let first = self.sent.pop_front()?;
                 self.bytes -= first.bytes;
                 self.is_open = true;
+                if matches!(reply, Reply::Appended) && self.keep_if_late(&first) {
+                    continue;
+                }
+                self.late = None;
                 if matches!(reply, Reply::Refused(_)) {
                     // openraft soon tries again and sends a message each time.
                     tokio::time::sleep(REFUSED_PAUSE).await;
                 }
                 return Some(answer(first, reply));
             }
+
+            let is_ending = self.input_ended;
+            if let Some(late) = self.late.take_if(|late| is_ending || late.due <= Instant::now()) {
+                return Some(Ok(Ok(late.last)));
+            }
+
             let is_due =
                 self.input_ended || self.held.as_ref().is_some_and(|(_, at)| *at <= Instant::now());
             if is_due && let Some((held, _)) = self.held.take() {
@@ -152,7 +207,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             let fits =
                 self.is_open && self.sent.len() < WINDOW_MESSAGES && self.bytes < WINDOW_BYTES;
             let room = fits || self.sent.is_empty();
-            let hold = self.held.as_ref().map(|(_, at)| *at);
+            let late = self.late.as_ref().map(|late| late.due);
+            let hold = self.held.iter().map(|(_, at)| *at).chain(late).min();
             tokio::select! {
                 biased;
                 reply = self.replies.recv(), if !self.sent.is_empty() => {
@@ -178,9 +234,28 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         }
     }
 
+    /// Keeps the good answer to `sent`, if openraft can do without it. Returns whether it is kept.
+    fn keep_if_late(&mut self, sent: &InFlightAppend) -> bool {
+        let count = self.late.as_ref().map_or(0, |late| late.count) + 1;
+        if !sent.may_be_late || sent.last > self.positions.committed || count > LATE_ANSWERS {
+            return false;
+        }
+
+        let due = self.late.as_ref().map_or(sent.sent_at + LATE_HOLD, |late| late.due);
+        self.late = Some(LateAnswers { last: sent.last, count, due });
+        true
+    }
+
     async fn accept(&mut self, request: Option<AppendRequest>) -> Result<(), String> {
+        let committed = request.as_ref().and_then(|request| request.leader_commit);
+        self.positions.committed = self.positions.committed.max(committed);
+
         match request {
             None => self.input_ended = true,
+            Some(request)
+                if request.entries.is_empty()
+                    && self.is_batching
+                    && self.positions.is_dispensable(&request) => {}
             Some(request) if request.entries.is_empty() => {
                 // A newer commit position replaces the held one, but keeps its deadline.
                 let at =
@@ -215,6 +290,16 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         let previous = append.prev_log_id;
         let last = append.entries.last().map(|entry| entry.log_id).or(previous);
         let bytes = append.entries.iter().map(command_bytes).sum();
+
+        let positions = &mut self.positions;
+        (positions.sent, positions.sent_commit) = (last, append.leader_commit);
+        positions.urgent = positions.urgent.max(last_urgent(&append));
+        // Not those of a peer that catches up, or during a change of members.
+        let may_be_late = self.is_batching
+            && bytes < LATE_BYTES
+            && last > append.leader_commit
+            && positions.urgent <= append.leader_commit;
+
         self.metrics.appends_sent.inc();
         self.metrics.entries_sent.inc_by(append.entries.len() as u64);
         let request =
@@ -229,6 +314,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             previous,
             last,
             bytes,
+            may_be_late,
             reply: None,
         });
         Ok(())

@@ -64,9 +64,13 @@ fn poll_once<F: Future<Output = ()>>(work: Pin<&mut F>) -> bool {
 
 async fn execute(member: &Arc<Member>, request: Request) -> Reply {
     match request {
-        Request::Append(append, lease) => {
+        Request::Append(mut append, lease) => {
             member.metrics.appends_received.inc();
             member.free_entries();
+            if let Some(mut held) = member.held_commit() {
+                append.leader_commit = held.receive(&append);
+            }
+
             let leader = append.vote.leader_id;
             let begun = member.promise.append_begins(lease);
             let answer = member.replica.append(append).await;

@@ -37,6 +37,10 @@ struct Peer {
 
 impl Peer {
     async fn start() -> Peer {
+        Self::start_with(false).await
+    }
+
+    async fn start_with(is_batching: bool) -> Peer {
         let (near, far) = duplex(1 << 16);
         let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
         let (near, far) = tokio::join!(
@@ -51,8 +55,14 @@ impl Peer {
         let input = Box::pin(stream::unfold(input, |mut input| async {
             Some((input.recv().await?, input))
         }));
-        let answers =
-            run(To { group: GroupId(7), node: NodeId(2) }, Arc::default(), link, metrics, input);
+        let answers = run(
+            To { group: GroupId(7), node: NodeId(2) },
+            Arc::default(),
+            link,
+            metrics,
+            is_batching,
+            input,
+        );
         Peer { requests, sender, receiver, answers: Box::pin(answers), begun: Instant::now() }
     }
 
@@ -151,4 +161,50 @@ async fn a_peer_that_takes_nothing_ends_the_stream() {
     assert!(matches!(answer, Some(Err(RpcError::Unreachable(_)))), "{answer:?}");
     let waited = before.elapsed();
     assert!(waited >= ANSWER_LIMIT - TICK && waited <= 2 * ANSWER_LIMIT, "{waited:?}");
+}
+
+/// As [`append`], with commands.
+fn commands(commit: u64, entries: std::ops::Range<u64>) -> AppendRequest {
+    let mut request = append(commit, entries);
+    request.entries.iter_mut().for_each(|it| it.payload = EntryPayload::Normal(Default::default()));
+    request
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_batches_sends_a_commit_position_only_if_it_is_urgent() {
+    let mut peer = Peer::start_with(true).await;
+    peer.give(append(3, 4..5));
+    let (number, ..) = peer.next().await;
+    assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(_)))));
+    peer.give(append(4, 5..5));
+    let (number, ..) = peer.next().await;
+    assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(_)))));
+
+    peer.give(commands(4, 5..6));
+    let (number, ..) = peer.next().await;
+    let before = Instant::now();
+    assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(_)))));
+    assert!(before.elapsed() <= TICK, "the commit needs this answer");
+    peer.give(append(5, 6..6));
+    assert!(peer.is_silent(4 * COMMIT_HOLD).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_answers_come_as_one() {
+    let mut peer = Peer::start_with(true).await;
+    for index in 4..7 {
+        peer.give(commands(index - 1, index..index + 1));
+        let (number, ..) = peer.next().await;
+        peer.give(append(index, index + 1..index + 1));
+        if index == 4 {
+            // The window is not open, so the stream has not seen the commit.
+            assert!(peer.reply(number, Reply::Appended).await.is_some());
+            continue;
+        }
+        assert!(peer.is_silent(TICK).await);
+        assert!(tokio::time::timeout(TICK, peer.reply(number, Reply::Appended)).await.is_err());
+    }
+
+    assert!(matches!(peer.answers.next().await, Some(Ok(Ok(Some(id)))) if id.index == 6));
+    assert!(peer.begun.elapsed() <= LATE_HOLD + TICK);
 }
