@@ -11,6 +11,7 @@ use crate::export::Export;
 use crate::process::Process;
 use crate::proxy::{self, Hold};
 use crate::tool::Tool;
+use crate::vhost::{DeviceOptions, VhostExport};
 use crate::{binaries, metrics, ports, tool, wait_until};
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -26,6 +27,8 @@ use tempfile::TempDir;
 pub const CHUNKSERVERS: usize = 3;
 /// Number of copysets: enough that every chunkserver leads some, and few enough for two processors.
 const COPYSETS: u32 = 6;
+/// Settings with which a chunkserver starts fast, and leaves the disk to other tests.
+const SMALL_CHUNKSERVER: &str = "spare_chunks = 2\nlog_segment = \"32M\"\nscrub_rate = \"0\"\n";
 /// Time limit for a process to become ready. The machine may be busy with other tests.
 pub const START_LIMIT: Duration = Duration::from_secs(60);
 
@@ -47,6 +50,8 @@ pub struct Cluster {
     hold: Arc<Hold>,
     wire: Arc<Hold>,
     build: Option<PathBuf>,
+    command: Option<PathBuf>,
+    chunkserver_settings: &'static str,
     first_data_dir: Option<PathBuf>,
     dir: TempDir,
 }
@@ -81,6 +86,9 @@ pub struct Shape {
     pub astray: bool,
     /// Chunkservers report, and count as down or as stalled, after the default times.
     pub default_times: bool,
+    /// The servers keep the product's defaults, as a benchmark needs, for all that this shape does
+    /// not name. That includes the times and the number of copysets.
+    pub default_settings: bool,
     /// Number of metadata servers; `None`: one. The others join when everything else runs.
     pub metadata_servers: Option<usize>,
     /// Metadata servers are reached through proxies, see [`Cluster::cut_off`].
@@ -90,6 +98,8 @@ pub struct Shape {
     /// Directory with the binaries of another build, with which the first servers, the gateway and
     /// all nebds start.
     pub build: Option<PathBuf>,
+    /// The program `spline` of [`Cluster::command`]; `None`: that of this build.
+    pub command: Option<PathBuf>,
     /// Settings that this other build refuses. The configs lack them for the first start only.
     pub unknown_to_build: &'static [&'static str],
 }
@@ -121,6 +131,7 @@ impl Cluster {
 
         let (mut chunkservers, mut chunkserver_addresses) = (Vec::new(), Vec::new());
         let hold = Arc::new(Hold::default());
+        let chunkserver_settings = if shape.default_settings { "" } else { SMALL_CHUNKSERVER };
         let count = shape.chunkservers.unwrap_or(CHUNKSERVERS);
         ensure!(count <= CHUNKSERVERS, "add further chunkservers later: chunkservers={count}");
         let metrics_addresses = addresses[CHUNKSERVERS + 1..=CHUNKSERVERS + count].to_vec();
@@ -134,6 +145,7 @@ impl Cluster {
                 .unwrap_or_else(|| root.join(&name));
             let mut text =
                 chunkserver_config(data_dir, number, *listen, metrics_addresses[at], mds_address)?;
+            text += chunkserver_settings;
             text += shape.chunkserver_config;
             let mut address = *listen;
             if shape.proxied {
@@ -174,6 +186,8 @@ impl Cluster {
             hold,
             wire,
             build: shape.build.clone(),
+            command: shape.command.clone(),
+            chunkserver_settings,
             first_data_dir: shape.first_data_dir.clone(),
             dir,
         };
@@ -270,6 +284,7 @@ impl Cluster {
         let data_dir = data_dir.unwrap_or_else(|| self.data_dir(at));
         let text =
             chunkserver_config(data_dir, zone, addresses[0], addresses[1], self.mds_address())?
+                + self.chunkserver_settings
                 + more;
         let process =
             configured(self.dir(), &format!("chunkserver{}", at + 1), "spline-chunkserver", &text)?;
@@ -412,7 +427,8 @@ impl Cluster {
     /// # Errors
     /// If there is no such program.
     pub fn command(&self, arguments: &[&str]) -> anyhow::Result<Command> {
-        let mut command = Command::new(binaries::find("spline")?);
+        let program = self.command.clone().map_or_else(|| binaries::find("spline"), Ok)?;
+        let mut command = Command::new(program);
         command.args(arguments).args(["--json", "--mds", &self.mds_servers.addresses().join(",")]);
         command.env("SPLINE_GATEWAY_ADMIN", self.gateway_admin.to_string());
         command.env("SPLINE_KEY_DIR", self.key_dir());
@@ -522,7 +538,20 @@ impl Cluster {
     /// # Errors
     /// Why it does not serve.
     pub fn export(&self, volume: &str, read_only: bool) -> anyhow::Result<Export> {
-        let mut export = Export::new(self.dir(), "", &self.gateway_socket(), volume, read_only)?;
+        let build = self.build.as_deref();
+        Export::start_from(build, self.dir(), &self.gateway_socket(), volume, read_only)
+    }
+
+    /// Like [`Cluster::export`], for a guest.
+    ///
+    /// # Errors
+    /// Why it does not serve.
+    pub fn export_to_guest(
+        &self,
+        volume: &str,
+        shown: DeviceOptions,
+    ) -> anyhow::Result<VhostExport> {
+        let mut export = VhostExport::new(self.dir(), &self.gateway_socket(), volume, shown, None)?;
         self.build.iter().for_each(|build| export.nebd.install(build));
         export.nebd.start()?;
         export.wait_until_serving()?;
@@ -625,9 +654,6 @@ fn chunkserver_config(
          listen = \"{listen}\"\n\
          zone = \"z{zone}\"\n\
          mds = [\"{mds}\"]\n\
-         spare_chunks = 2\n\
-         log_segment = \"32M\"\n\
-         scrub_rate = \"0\"\n\
          metrics_listen = \"{metrics}\"\n",
         made(data_dir)?
     ))

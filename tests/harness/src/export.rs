@@ -30,7 +30,25 @@ impl Export {
         volume: &str,
         read_only: bool,
     ) -> anyhow::Result<Self> {
+        Self::start_from(None, dir, gateway, volume, read_only)
+    }
+
+    /// Like [`Export::start`], with the nebd in the directory `build`, if there is one.
+    ///
+    /// # Errors
+    /// Why it does not serve.
+    pub fn start_from(
+        build: Option<&Path>,
+        dir: &Path,
+        gateway: &Path,
+        volume: &str,
+        read_only: bool,
+    ) -> anyhow::Result<Self> {
         let mut export = Self::new(dir, "", gateway, volume, read_only)?;
+        if let Some(build) = build {
+            export.nebd.install(build);
+        }
+
         export.nebd.start()?;
         export.wait_until_serving()?;
         Ok(export)

@@ -67,6 +67,22 @@ impl Namespace {
         self.address
     }
 
+    /// Bytes that it has sent to other hosts and received from them so far. What its switch only
+    /// passes on does not count.
+    ///
+    /// # Errors
+    /// If the kernel's list can not be parsed (proc_pid_net(5), /proc/net/dev).
+    pub fn transferred_bytes(&self) -> anyhow::Result<u64> {
+        const RECEIVED: usize = 0;
+        const SENT: usize = 8;
+
+        let list = self.within(|| Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?))?;
+        let line = list.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
+        let field = |at: usize| line?.split_whitespace().nth(at)?.parse::<u64>().ok();
+        let bytes = field(RECEIVED).zip(field(SENT)).map(|(received, sent)| received + sent);
+        bytes.with_context(|| format!("unexpected list of interfaces: {list}"))
+    }
+
     /// Drops the packets from other hosts that match a `rule` of nftables, until
     /// [`Namespace::pass_packets`] for this `table`.
     ///

@@ -61,14 +61,16 @@ pub(super) struct MdsServers {
 
 impl MdsServers {
     pub(super) fn new(shape: &Shape) -> Self {
-        let copysets = shape.copysets.unwrap_or(COPYSETS);
-        let mut settings = format!("copysets = {copysets}\n");
-        if !shape.default_times {
+        let copysets = shape.copysets.or((!shape.default_settings).then_some(COPYSETS));
+        let mut settings = copysets.map_or_else(String::new, |it| format!("copysets = {it}\n"));
+
+        let default_times = shape.default_times || shape.default_settings;
+        if !default_times {
             settings += "heartbeat = \"200ms\"\ndown_after = \"2s\"\n";
         }
         // Other tests may keep a server from the processors for longer than the default, and the
         // cluster would then move its leaders. Older builds refuse the setting.
-        if !shape.default_times && shape.build.is_none() && !shape.mds_config.contains(STALL) {
+        if !default_times && shape.build.is_none() && !shape.mds_config.contains(STALL) {
             settings += &format!("{STALL} = \"5s\"\n");
         }
         if !shape.lease.is_empty() {
