@@ -1,10 +1,11 @@
-//! Runs fio once with an NBD URI, an image of Ceph or the arguments for another peer, and reads the
-//! figures from its JSON.
+//! Runs fio once with an NBD URI, an image of Ceph or a job for each of several volumes, and reads
+//! the figures from its JSON.
 //!
 //! Called by `main`. Must not know which server it measures. fio's nbd engine answers `--fdatasync`
 //! with an error and a figure that looks real, so runs with a non-zero `error` field are refused.
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use spline_harness::Export;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
@@ -106,31 +107,53 @@ pub fn fill_image(
     job_of(&mut image_command(config, image, workload, span_bytes)).map(drop)
 }
 
-/// Runs `workload` on whatever fio reaches with these arguments.
-///
-/// # Errors
-/// As [`run`].
-pub fn run_on_peer(
-    arguments: &[String],
-    workload: &Workload,
-    span_bytes: u64,
-    seconds: u32,
-) -> anyhow::Result<Measurement> {
-    figures_of(
-        common(workload, span_bytes)
-            .args(arguments)
-            .arg("--time_based")
-            .arg(format!("--runtime={seconds}")),
-        workload,
-    )
+/// The arguments with which fio reaches one volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Job(pub(crate) Vec<String>);
+
+impl Job {
+    /// The job for an NBD export.
+    pub(crate) fn of(export: &Export) -> Self {
+        Self(vec!["--ioengine=nbd".into(), format!("--uri={}", export.uri())])
+    }
 }
 
-/// Writes the first `span_bytes` there once.
+/// When a run ends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Length {
+    /// After this time.
+    Seconds(u32),
+    /// After as many bytes as the span has.
+    Once,
+    /// After so many requests, with a pause after each.
+    Paused { requests: u32, pause: Duration },
+}
+
+/// Runs `workload` in all jobs at once, as threads of one process. The figures are of all together.
 ///
 /// # Errors
 /// As [`run`].
-pub fn fill_peer(arguments: &[String], workload: &Workload, span_bytes: u64) -> anyhow::Result<()> {
-    job_of(common(workload, span_bytes).args(arguments)).map(drop)
+pub(crate) fn run_jobs(
+    jobs: &[Job],
+    workload: &Workload,
+    span_bytes: u64,
+    length: Length,
+) -> anyhow::Result<Measurement> {
+    ensure!(!jobs.is_empty(), "no volume is exported");
+    let end: Vec<String> = match length {
+        Length::Seconds(seconds) => vec!["--time_based".into(), format!("--runtime={seconds}")],
+        Length::Once => Vec::new(),
+        Length::Paused { requests, pause } => {
+            vec![format!("--number_ios={requests}"), format!("--thinktime={}us", pause.as_micros())]
+        }
+    };
+
+    let mut command = fio();
+    for job in jobs {
+        add_job(&mut command, workload, span_bytes);
+        command.args(["--thread", "--group_reporting"]).args(&end).args(&job.0);
+    }
+    figures_of(&mut command, workload)
 }
 
 /// Like [`run`], but returns the requests of each second.
@@ -244,16 +267,27 @@ fn command(uri: &str, workload: &Workload, span_bytes: u64) -> Command {
 }
 
 fn common(workload: &Workload, span_bytes: u64) -> Command {
-    let mut command = Command::new("fio");
+    let mut command = fio();
+    add_job(&mut command, workload, span_bytes);
     command
-        .args(["--name=bench", "--output-format=json", "--randrepeat=0"])
+}
+
+fn fio() -> Command {
+    let mut command = Command::new("fio");
+    command.arg("--output-format=json");
+    command
+}
+
+/// Begins a job. Further arguments belong to it.
+fn add_job(command: &mut Command, workload: &Workload, span_bytes: u64) {
+    command
+        .args(["--name=bench", "--randrepeat=0"])
         .args(["--norandommap", "--random_generator=tausworthe64", "--refill_buffers"])
         .arg(format!("--rw={}", workload.rw))
         .arg(format!("--rwmixread={MIXED_READS}"))
         .arg(format!("--bs={}", workload.block_bytes))
         .arg(format!("--iodepth={}", workload.depth))
         .arg(format!("--size={span_bytes}"));
-    command
 }
 
 fn figures_of(command: &mut Command, workload: &Workload) -> anyhow::Result<Measurement> {

@@ -4,19 +4,22 @@
 //! Called by `main` for vhost-user-blk exports of Spline and others. A request that is too long for
 //! one piece of the device is sent in several. Must not know which server it measures.
 
-use crate::fio::{MIXED_READS, Measurement, Workload};
+use crate::fio::{Length, MIXED_READS, Measurement, Workload};
 use crate::load::figures;
-use anyhow::ensure;
+use anyhow::{Context, anyhow, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_harness::virtio::{Answer, IoBuffer, OpenOptions, VirtioDisk};
 use std::path::Path;
+use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 /// Descriptors of the queue: enough for 32 requests of 1 MiB in pieces of 256 KiB.
 const QUEUE_SIZE: u16 = 256;
 /// Time limit for an answer.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// Seed of the first device's offsets and data.
+const SEED: u64 = 0x5eed;
 
 /// One virtqueue, and memory for requests.
 pub fn options(memory: usize) -> OpenOptions {
@@ -33,35 +36,45 @@ pub fn run(
     span_bytes: u64,
     seconds: u32,
 ) -> anyhow::Result<Measurement> {
-    let (block, depth) = (workload.block_bytes as usize, workload.depth as usize);
-    let disk = VirtioDisk::open(socket, options(block * depth))?;
-    let blocks = span_bytes.min(disk.properties().size) / block as u64;
-    ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={block}");
+    run_many(&[socket], workload, span_bytes, Length::Seconds(seconds))
+}
 
-    let mut random = StdRng::seed_from_u64(0x5eed);
-    let mut data = vec![0; block];
-    random.fill(&mut data[..]);
-    let slots = (0..depth)
-        .map(|slot| disk.buffer(slot * block, &[block]))
-        .collect::<anyhow::Result<Vec<_>>>()?;
-    (0..depth).try_for_each(|slot| disk.fill(slot * block, &data))?;
-
-    let load = Load {
-        disk,
-        slots,
-        reads: if workload.rw == "randrw" {
-            MIXED_READS
-        } else {
-            100 * u32::from(workload.rw.contains("read"))
-        },
-        is_random: workload.rw.starts_with("rand"),
-        block: block as u64,
-        blocks,
-        random,
-        sent: 0,
-        begun: vec![Instant::now(); depth],
+/// Like [`run`], on several devices at once, with a thread for each. The figures are of all
+/// together.
+pub(crate) fn run_many(
+    sockets: &[&Path],
+    workload: &Workload,
+    span_bytes: u64,
+    length: Length,
+) -> anyhow::Result<Measurement> {
+    let (time, is_once) = match length {
+        Length::Seconds(seconds) => (Duration::from_secs(seconds.into()), false),
+        Length::Once => (Duration::MAX, true),
+        Length::Paused { .. } => bail!("the driver of a guest makes no pauses"),
     };
-    load.run(Duration::from_secs(u64::from(seconds)))
+
+    let connected = Barrier::new(sockets.len());
+    let guest = |number: usize| -> anyhow::Result<Timings> {
+        let load = Load::open(sockets[number], workload, span_bytes, SEED + number as u64);
+        // Also after an error, for which the others would wait forever.
+        connected.wait();
+
+        let load = load?;
+        let requests = if is_once { load.blocks } else { u64::MAX };
+        load.run(time, requests)
+    };
+    let all = std::thread::scope(|scope| {
+        let guest = &guest;
+        let threads = Vec::from_iter((0..sockets.len()).map(|at| scope.spawn(move || guest(at))));
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| anyhow!("a guest's thread has panicked"))?)
+            .collect::<anyhow::Result<Vec<Timings>>>()
+    })?;
+
+    let begun = all.iter().map(|timings| timings.begun).min().context("no device")?;
+    let ended = all.iter().map(|timings| timings.ended).max().context("no device")?;
+    Ok(figures(all.into_iter().flat_map(|timings| timings.latencies_us).collect(), ended - begun))
 }
 
 /// Writes the first `bytes` of the device, as a guest does.
@@ -111,6 +124,13 @@ pub fn idle(socket: &Path) -> anyhow::Result<VirtioDisk> {
     Ok(disk)
 }
 
+/// What one guest has measured.
+struct Timings {
+    begun: Instant,
+    ended: Instant,
+    latencies_us: Vec<f64>,
+}
+
 struct Load {
     disk: VirtioDisk,
     slots: Vec<IoBuffer>,
@@ -126,7 +146,44 @@ struct Load {
 }
 
 impl Load {
-    fn run(mut self, length: Duration) -> anyhow::Result<Measurement> {
+    fn open(
+        socket: &Path,
+        workload: &Workload,
+        span_bytes: u64,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
+        let (block, depth) = (workload.block_bytes as usize, workload.depth as usize);
+        let disk = VirtioDisk::open(socket, options(block * depth))?;
+        let blocks = span_bytes.min(disk.properties().size) / block as u64;
+        ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={block}");
+
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut data = vec![0; block];
+        random.fill(&mut data[..]);
+        let slots = (0..depth)
+            .map(|slot| disk.buffer(slot * block, &[block]))
+            .collect::<anyhow::Result<Vec<_>>>()?;
+        (0..depth).try_for_each(|slot| disk.fill(slot * block, &data))?;
+
+        Ok(Self {
+            disk,
+            slots,
+            reads: if workload.rw == "randrw" {
+                MIXED_READS
+            } else {
+                100 * u32::from(workload.rw.contains("read"))
+            },
+            is_random: workload.rw.starts_with("rand"),
+            block: block as u64,
+            blocks,
+            random,
+            sent: 0,
+            begun: vec![Instant::now(); depth],
+        })
+    }
+
+    /// Sends requests for `length`, but at most so many.
+    fn run(mut self, length: Duration, requests: u64) -> anyhow::Result<Timings> {
         let mut latencies = Vec::new();
         let mut answers = Vec::new();
         let started = Instant::now();
@@ -145,14 +202,14 @@ impl Load {
                     answer.result
                 );
                 latencies.push((now - self.begun[answer.tag]).as_secs_f64() * 1e6);
-                if now - started < length {
+                if now - started < length && self.sent < requests {
                     self.send(answer.tag);
                 } else {
                     in_flight -= 1;
                 }
             }
         }
-        Ok(figures(latencies, started.elapsed()))
+        Ok(Timings { begun: started, ended: Instant::now(), latencies_us: latencies })
     }
 
     /// The device is notified when the next answers are read.

@@ -14,8 +14,10 @@
 //! `src/main.rs` uses all of them. [`metadata`] measures three metadata servers, [`drain`] the move
 //! of a disk, [`snapshots`] cuts and backups, [`migration`] the pause of a guest that moves,
 //! [`moves`] a volume that moves, [`encryption`] what that costs, [`grey`] one sick server,
-//! [`salvage`] the pause of guests after a salvage.
+//! [`salvage`] the pause of guests after a salvage. [`hosts`] measures a cluster in three network
+//! namespaces. There and in [`replicated`], several [`builds`] of Spline can take turns.
 
+pub mod builds;
 pub mod ceph;
 pub mod cpu;
 pub mod disk_baseline;

@@ -3,6 +3,7 @@
 
 use anyhow::Context;
 use clap::Parser;
+use spline_bench::builds::Build;
 use spline_bench::fio::{self, Measurement, WORKLOADS, Workload};
 use spline_bench::idle_server::{self, IdleServer};
 use spline_bench::page;
@@ -59,27 +60,44 @@ struct Args {
     /// Seconds of one run.
     #[arg(long, default_value_t = 5)]
     seconds: u32,
-    /// Size of the used part of each volume. It is filled with data before the first round
+    /// Size of the used part of each volume. It is filled with data before the first round.
+    /// The workloads with many volumes and the part clones have sizes of their own
     #[arg(long, default_value_t = 1 << 30)]
     span: u64,
-    /// Measure only this part: file, cluster, vhost (a guest's disk on a file), ceph
-    /// (images of Ceph RBD), replicated (our cluster beside Ceph and each --peer), sustained
-    /// (minutes of random writes), failover (pauses when a leader is killed), grey (one sick disk,
-    /// link or host, beside Ceph; needs root), upgrade (pauses of guests when the gateway is
-    /// replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader of the
-    /// metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts, layers
-    /// (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups, migration,
-    /// moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a second)
+    /// Measure only this part: file, cluster, vhost (a guest's disk on a file), ceph (images of
+    /// Ceph RBD), replicated (our cluster beside Ceph and each --peer, with 1, 16 and 64 volumes),
+    /// hosts (three network namespaces with TLS; needs root), clones (50 read their parent),
+    /// sustained (minutes of random writes), failover (pauses when a leader is killed), grey (one
+    /// sick disk, link or host, beside Ceph; needs root), upgrade (pauses of guests when the
+    /// gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader
+    /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
+    /// layers (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups,
+    /// migration, moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a
+    /// second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
-    /// idle, only this engine: file or cluster. For grey, only such faults
+    /// idle, only this engine: file or cluster. For grey, only such faults. For replicated and
+    /// hosts, several texts may be separated by |, such as "16 volumes|paused"
     #[arg(long, default_value = "")]
     workload: String,
     /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1
-    /// --filename=/dev/sdx'. Its first --span bytes are overwritten. May be given several times
+    /// --filename=/dev/sdx'. For many volumes, the arguments need {volume}, which stands for the
+    /// numbers 1 to 64. The first --span bytes of volume 1 are overwritten, and up to 96 MiB of
+    /// each. May be given several times
     #[arg(long = "peer", value_name = "NAME=FIO_ARGUMENTS")]
     peers: Vec<replicated::FioPeer>,
+    /// Leave Ceph out of the part replicated
+    #[arg(long)]
+    no_ceph: bool,
+    /// Another build for the parts replicated, hosts and clones: a name, and the directory with its
+    /// programs. It gets a cluster of its own. May be given several times
+    #[arg(long = "build", value_name = "NAME=DIR[,copysets=N]")]
+    builds: Vec<Build>,
+    /// Number of copysets of this build's cluster in the parts replicated, hosts, clones, layers
+    /// and sustained, in place of the default
+    #[arg(long)]
+    copysets: Option<u32>,
     /// Seconds of the part sustained
     #[arg(long, default_value_t = 300)]
     sustained_seconds: u32,
@@ -192,12 +210,18 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
     let Args { rounds, seconds, span, ref workload, .. } = *args;
     let run = replicated::Run { rounds: rounds as usize, seconds, span };
     let watched = Duration::from_secs(seconds.into());
+    let own = Build::own(args.copysets);
+    let builds = Vec::from_iter(args.builds.iter().chain([&own]).cloned());
 
     match part {
-        "replicated" => replicated::section(workload, &args.peers, &run),
+        "replicated" => {
+            let lineup =
+                replicated::Lineup { peers: &args.peers, has_ceph: !args.no_ceph, builds: &builds };
+            replicated::section(workload, &lineup, &run)
+        }
         "sustained" => {
             let seconds = args.sustained_seconds;
-            replicated::sustained::section(&replicated::Run { rounds: 1, seconds, span })
+            replicated::sustained::section(&own, &replicated::Run { rounds: 1, seconds, span })
         }
         "cluster" => cluster(args),
         "tls" => encryption::tls(workload, &run),
@@ -220,7 +244,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "drain" => drain::table(workload, span, rounds, watched),
         "migration" => migration::section(args.upgrades),
         "cuts" => snapshots::cuts(args.upgrades),
-        "layers" => replicated::layers::section(&run),
+        "layers" => replicated::layers::section(&own, &run),
         "backups" => snapshots::backups(),
         "idle" => idle::table(args.exports, workload),
         "idle-cluster" => metadata::idle(watched * rounds),

@@ -1,7 +1,7 @@
 //! Opens a volume and allocates its segments as a gateway does, with the client by which gateways
 //! find the leader.
 //!
-//! Called by [`crate::metadata`] and [`crate::large_cluster`].
+//! Called by [`crate::metadata`], [`crate::large_cluster`] and [`crate::replicated`].
 
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::wait_until;
@@ -9,6 +9,7 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_types::Level;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -23,6 +24,7 @@ pub(crate) struct Opener {
     leader: Leader,
     open: pb::OpenSessionRequest,
     next: pb::AllocateSegmentRequest,
+    copysets: BTreeSet<u32>,
 }
 
 impl Opener {
@@ -39,7 +41,19 @@ impl Opener {
             leader: Leader::new(addresses, CALL_LIMIT),
             open,
             next: Default::default(),
+            copysets: BTreeSet::new(),
         })
+    }
+
+    /// Claims to know this level, which may be that of a newer build.
+    pub(crate) fn at_level(mut self, level: u32) -> Self {
+        self.open.newest_level = level;
+        self
+    }
+
+    /// The copysets of the segments that it has allocated.
+    pub(crate) fn copysets(&self) -> &BTreeSet<u32> {
+        &self.copysets
     }
 
     /// Opens a new session, as soon as a server leads.
@@ -61,8 +75,20 @@ impl Opener {
         let asked = self.leader.ask(CALL, self.next, |to, request| async {
             SessionsClient::new(to).allocate_segment(request).await
         });
-        self.runtime.block_on(asked)?;
+        let segment = self.runtime.block_on(asked)?.message;
+        self.copysets.extend(segment.copysets);
         self.next.index += 1;
+        Ok(())
+    }
+
+    /// Ends the session, so that a gateway need not wait for its lease.
+    pub(crate) fn close(self) -> anyhow::Result<()> {
+        let close =
+            pb::CloseSessionRequest { volume_id: self.next.volume_id, epoch: self.next.epoch };
+        let asked = self
+            .leader
+            .ask(CALL, close, |to, request| async { SessionsClient::new(to).close(request).await });
+        self.runtime.block_on(asked)?;
         Ok(())
     }
 }

@@ -1,49 +1,131 @@
 //! Compares our cluster with Ceph and with other peers: three replicas on the same disk, in
-//! alternating rounds, with fio as the client.
+//! alternating rounds, with one volume and with many.
 //!
 //! Called by `main`. No read comes from a cache: chunkservers use direct IO, and Ceph's OSDs are
 //! told to keep no data. CPU time is that of the whole machine, because clients, servers and the
 //! kernel share the work differently in each system.
+//!
+//! `system` starts what is compared, with `peer` and `volumes`. `speed`, `counts` and `paused` each
+//! measure one table. [`clones`], [`layers`] and [`sustained`] are parts of their own.
 
+mod counts;
 pub mod layers;
+mod paused;
+mod peer;
+mod speed;
 pub mod sustained;
+mod system;
+mod volumes;
 
-use crate::fio::{self, Measurement, Workload};
-use crate::report::{self, Series};
-use crate::{diskstats, guest, kernel_counters};
-use anyhow::Context;
-use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Ceph, Cluster, Export, VhostExport};
+use crate::builds::Build;
+use crate::fio::{self, Job, Length, Workload};
+use paused::Pause;
+pub use peer::FioPeer;
+use spline_harness::Export;
+use spline_types::limits::CHUNK_BYTES;
 use std::fmt::Write;
-use std::str::FromStr;
+use system::{Side, System};
+use volumes::Volumes;
 
 /// Replicas, chunkservers and OSDs.
 const REPLICAS: usize = 3;
 /// A new log fills its files with zeros until it has about this size, and then reuses them. That is
 /// no cost of a write.
 const GROWN_LOG_BYTES: u64 = 1280 << 20;
-/// Length of a run in which system calls are counted.
-const COUNTING_SECONDS: u32 = 2;
 
 /// Fills a volume.
-const FILL: Workload = Workload { name: "fill", rw: "write", block_bytes: 4 << 20, depth: 4 };
+const FILL: Workload = Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 16 };
+/// Writes that are small enough to go through the log.
+const LOGGED_FILL: Workload = Workload { block_bytes: 32 << 10, depth: 32, ..FILL };
 /// Many small writes.
 pub const SMALL_WRITES: Workload =
     Workload { name: "4K randwrite, depth 32", rw: "randwrite", block_bytes: 4096, depth: 32 };
 /// Many small reads.
 pub const SMALL_READS: Workload =
     Workload { name: "4K randread, depth 32", rw: "randread", ..SMALL_WRITES };
-/// The workloads.
+/// One small write at a time.
+const LONE_WRITES: Workload = Workload { name: "4K randwrite, depth 1", depth: 1, ..SMALL_WRITES };
+/// One small read at a time.
+pub(crate) const LONE_READS: Workload =
+    Workload { name: "4K randread, depth 1", depth: 1, ..SMALL_READS };
+/// Large reads.
+pub(crate) const LARGE_READS: Workload =
+    Workload { name: "1M read, depth 8", rw: "read", block_bytes: 1 << 20, depth: 8 };
+/// The workloads of one volume.
 pub const WORKLOADS: [Workload; 8] = [
     Workload { name: "1M write, depth 8", rw: "write", block_bytes: 1 << 20, depth: 8 },
-    Workload { name: "1M read, depth 8", rw: "read", block_bytes: 1 << 20, depth: 8 },
+    LARGE_READS,
     Workload { name: "64K randwrite, depth 16", rw: "randwrite", block_bytes: 64 << 10, depth: 16 },
     SMALL_WRITES,
-    Workload { name: "4K randwrite, depth 1", depth: 1, ..SMALL_WRITES },
+    LONE_WRITES,
     SMALL_READS,
-    Workload { name: "4K randread, depth 1", depth: 1, ..SMALL_READS },
+    LONE_READS,
     Workload { name: "4K randrw 70/30, depth 32", rw: "randrw", ..SMALL_WRITES },
 ];
+
+/// What each of many guests writes.
+const GUEST_WRITES: Workload = Workload { name: "4K randwrite, depth 2", depth: 2, ..SMALL_WRITES };
+/// What each of many guests reads.
+const GUEST_READS: Workload = Workload { name: "4K randread, depth 2", depth: 2, ..SMALL_READS };
+
+/// A number of volumes that are used at once. Each layout gets new clusters.
+struct Layout {
+    volumes: usize,
+    /// Chunks of each volume; `None`: as [`Run::span`] says. A multiple of three loads the three
+    /// copysets of a segment equally.
+    chunks: Option<u64>,
+    workloads: &'static [Workload],
+}
+
+const LAYOUTS: [Layout; 3] = [
+    Layout { volumes: 1, chunks: None, workloads: &WORKLOADS },
+    Layout { volumes: 16, chunks: Some(6), workloads: &[GUEST_WRITES, GUEST_READS] },
+    Layout { volumes: 64, chunks: Some(3), workloads: &[GUEST_WRITES] },
+];
+
+impl Layout {
+    fn name(&self) -> String {
+        format!("{} volume{}", self.volumes, if self.volumes == 1 { "" } else { "s" })
+    }
+
+    fn name_of(&self, workload: &Workload) -> String {
+        format!("{}, {}", self.name(), workload.name)
+    }
+}
+
+/// The rows of a layout that are to be measured.
+struct Selection<'a> {
+    layout: &'a Layout,
+    workloads: Vec<&'a Workload>,
+    pauses: Vec<Pause>,
+}
+
+impl<'a> Selection<'a> {
+    /// `None` if `wanted` names no row.
+    fn of(layout: &'a Layout, wanted: &str) -> Option<Self> {
+        let mut workloads = Vec::from_iter(layout.workloads);
+        workloads.retain(|workload| is_wanted(&layout.name_of(workload), wanted));
+        let pauses = if layout.volumes == 1 { Pause::chosen(wanted) } else { Vec::new() };
+
+        let is_empty = workloads.is_empty() && pauses.is_empty();
+        (!is_empty).then_some(Self { layout, workloads, pauses })
+    }
+
+    fn has_writes(&self) -> bool {
+        !self.pauses.is_empty() || self.workloads.iter().any(|it| !it.rw.ends_with("read"))
+    }
+}
+
+/// The systems to compare.
+#[derive(Clone, Copy, Debug)]
+pub struct Lineup<'a> {
+    /// Systems that run already.
+    pub peers: &'a [FioPeer],
+    /// Whether Ceph is started, for the workloads of one volume.
+    pub has_ceph: bool,
+    /// Builds of Spline. The last one is compared with all other systems.
+    pub builds: &'a [Build],
+}
 
 /// The extent of the measurement.
 #[derive(Clone, Copy, Debug)]
@@ -56,255 +138,116 @@ pub struct Run {
     pub span: u64,
 }
 
-/// A system that runs already, and the arguments with which fio reaches one of its volumes.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FioPeer {
-    name: String,
-    arguments: Vec<String>,
+/// Whether `name` contains one of the texts in `wanted`, which are separated by `|`.
+pub(crate) fn is_wanted(name: &str, wanted: &str) -> bool {
+    wanted.split('|').any(|text| name.contains(text))
 }
 
-impl FromStr for FioPeer {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.split_once('=').filter(|(name, rest)| {
-            !name.is_empty() && !name.starts_with('-') && rest.starts_with('-')
-        });
-        let (name, arguments) = parts.ok_or(
-            "write a name and fio's arguments, such as 'Disk=--ioengine=libaio --direct=1 \
-             --filename=/dev/sdx'",
-        )?;
-        Ok(Self {
-            name: name.into(),
-            arguments: arguments.split_whitespace().map(String::from).collect(),
-        })
-    }
-}
-
-/// A system under test.
-enum Side {
-    Peer(FioPeer),
-    Ceph {
-        cluster: Ceph,
-        config: String,
-    },
-    Ours {
-        cluster: Box<Cluster>,
-        export: Export,
-    },
-    /// Another volume of ours, as a guest's disk. fio has no driver for that.
-    Guest(VhostExport),
-}
-
-impl Side {
-    fn name(&self) -> &str {
-        match self {
-            Self::Peer(peer) => &peer.name,
-            Self::Ceph { .. } => "Ceph",
-            Self::Ours { .. } => "Spline",
-            Self::Guest(_) => "Spline, a guest's disk",
-        }
-    }
-
-    /// Its server processes, as far as they are known.
-    fn pids(&self) -> Vec<u32> {
-        match self {
-            Self::Peer(_) | Self::Guest(_) => Vec::new(),
-            Self::Ceph { cluster, .. } => cluster.pids(),
-            Self::Ours { cluster, export } => {
-                let processes = cluster.chunkservers.iter().chain([
-                    &cluster.mds,
-                    &cluster.gateway,
-                    &export.nebd,
-                ]);
-                processes.filter_map(|process| process.id()).collect()
-            }
-        }
-    }
-
-    fn fill(&self, span: u64) -> anyhow::Result<()> {
-        match self {
-            Self::Peer(peer) => fio::fill_peer(&peer.arguments, &FILL, span),
-            Self::Ceph { config, .. } => fio::fill_image(config, "bench", &FILL, span),
-            Self::Ours { export, .. } => {
-                grow_logs(export, span)?;
-                fio::fill(&export.uri(), &FILL, span)
-            }
-            Self::Guest(_) => Ok(()),
-        }
-    }
-
-    fn run(&self, workload: &Workload, run: &Run) -> anyhow::Result<Measurement> {
-        match self {
-            Self::Peer(peer) => fio::run_on_peer(&peer.arguments, workload, run.span, run.seconds),
-            Self::Ceph { config, .. } => {
-                fio::run_on_image(config, "bench", workload, run.span, run.seconds)
-            }
-            Self::Ours { export, .. } => fio::run(&export.uri(), workload, run.span, run.seconds),
-            Self::Guest(export) => guest::run(&export.socket, workload, run.span, run.seconds),
-        }
-        .with_context(|| format!("{} on {}", workload.name, self.name()))
-    }
+/// Writes the first `span` bytes of each job's volume.
+pub(crate) fn fill(jobs: &[Job], span: u64) -> anyhow::Result<()> {
+    write_once(jobs, &FILL, span)
 }
 
 /// Writes to the first `span` bytes of an export until the logs have their lasting size.
 pub(crate) fn grow_logs(export: &Export, span: u64) -> anyhow::Result<()> {
-    let logged = Workload { name: "fill", rw: "write", block_bytes: 32 << 10, depth: 32 };
-    (0..GROWN_LOG_BYTES)
+    grow_logs_of(&[Job::of(export)], span)
+}
+
+fn grow_logs_of(jobs: &[Job], span: u64) -> anyhow::Result<()> {
+    let share = GROWN_LOG_BYTES / jobs.len() as u64;
+    (0..share)
         .step_by(span as usize)
-        .try_for_each(|done| fio::fill(&export.uri(), &logged, span.min(GROWN_LOG_BYTES - done)))
+        .try_for_each(|done| write_once(jobs, &LOGGED_FILL, span.min(share - done)))
 }
 
-/// Starts our cluster, with an empty volume named `bench`.
-fn start_ours(run: &Run) -> anyhow::Result<(Box<Cluster>, Export)> {
-    let cluster = Cluster::start()?.upgraded()?;
-    cluster.create_volume("bench", &run.span.to_string())?;
-    let export = cluster.export("bench", false)?;
-    Ok((Box::new(cluster), export))
+/// The jobs share the workload's depth, so that many of them do not overload the disk.
+fn write_once(jobs: &[Job], workload: &Workload, span: u64) -> anyhow::Result<()> {
+    let depth = workload.depth.div_ceil(jobs.len() as u32);
+    fio::run_jobs(jobs, &Workload { depth, ..workload.clone() }, span, Length::Once).map(drop)
 }
 
-/// Exports a second, filled volume as a guest's disk.
-fn start_guest(cluster: &Cluster, run: &Run) -> anyhow::Result<VhostExport> {
-    cluster.create_volume("guest", &run.span.to_string())?;
-    let export = cluster.export("guest", false)?;
-    fio::fill(&export.uri(), &FILL, run.span)?;
-    // A volume has one writer at a time.
-    drop(export);
-
-    let shown = DeviceOptions { read_only: false, queues: 1 };
-    VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "guest", shown)
-}
-
-/// Starts Ceph and our cluster. Each has a filled volume named `bench`.
-fn start(run: &Run) -> anyhow::Result<Vec<Side>> {
-    let ceph = Ceph::start(REPLICAS)?;
-    ceph.ceph(&["config", "set", "osd", "bluestore_default_buffered_read", "false"])?;
-    let size = format!("{}B", run.span);
-    ceph.rbd(&[
-        "create",
-        "--image-feature",
-        "layering,exclusive-lock",
-        "--size",
-        &size,
-        "rbd/bench",
-    ])
-    .run()?;
-
-    let (cluster, export) = start_ours(run)?;
-    let sides = vec![
-        Side::Ceph { config: ceph.config().display().to_string(), cluster: ceph },
-        Side::Ours { cluster, export },
-    ];
-    sides.iter().try_for_each(|side| side.fill(run.span))?;
-    Ok(sides)
-}
-
-/// Measures the workloads whose name contains `wanted`. Returns a section of the report.
+/// Measures the workloads that `wanted` names. Returns a section of the report.
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
-pub fn section(wanted: &str, peers: &[FioPeer], run: &Run) -> anyhow::Result<String> {
-    let mut sides: Vec<_> = peers.iter().cloned().map(Side::Peer).collect();
-    sides.iter().try_for_each(|side| side.fill(run.span))?;
-    sides.extend(start(run)?);
-    let others = sides.len() - 1;
-    if let Some(Side::Ours { cluster, .. }) = sides.last() {
-        sides.push(Side::Guest(start_guest(cluster, run)?));
+pub fn section(wanted: &str, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<String> {
+    let layouts = LAYOUTS;
+    let selections = Vec::from_iter(layouts.iter().filter_map(|it| Selection::of(it, wanted)));
+    // A peer with too few volumes is refused now, and not after minutes.
+    for selection in &selections {
+        lineup.peers.iter().try_for_each(|peer| peer.jobs(selection.layout.volumes).map(drop))?;
     }
 
-    let ratios: String =
-        sides[..others].iter().map(|side| format!(" / {} |", side.name())).collect();
-    let mut speed = format!(
-        "| workload | system | IOPS |{ratios} p50 µs | p99.9 µs | CPU µs |\n|---|---|{}\n",
-        "---:|".repeat(4 + others)
-    );
-    let mut counts = "| workload | system | system calls | context switches | of the servers: \
-                      calls | switches | bytes written |\n\
-                      |---|---|---:|---:|---:|---:|---:|\n"
+    let mut text = "\n\
+                    ## Our cluster beside its peers\n\n\
+                    Three replicas on one disk, uncached. The client is fio, and for a guest's \
+                    disk the driver of the `blkio` crate, each with a thread for each volume. CPU \
+                    is the time of the whole machine for one request.\n\n\
+                    Counts are for one request, in runs of their own: events of the whole machine \
+                    and of the servers alone, Raft's log entries and its appends to both \
+                    followers, and the bytes that reach the disk for each of the client's, per \
+                    replica.\n"
         .to_owned();
-    for workload in WORKLOADS.iter().filter(|workload| workload.name.contains(wanted)) {
-        eprintln!("measuring {}", workload.name);
-        speed += &speed_rows(&sides, others, workload, run)?;
-        for side in &sides[..=others] {
-            counts += &count_row(side, workload, &Run { seconds: COUNTING_SECONDS, ..*run })?;
-        }
-    }
-
-    Ok(format!(
-        "\n\
-         ## Our cluster beside its peers\n\n\
-         Three replicas on one disk, uncached. The client is fio, and for a guest's disk the \
-         driver of the `blkio` crate. CPU is the time of the whole machine for one request.\n\n\
-         {speed}\n\
-         For one request, in runs of their own: events of the whole machine and of the servers \
-         alone, and the bytes that reach the disk for each of the client's, per replica.\n\n\
-         {counts}"
-    ))
-}
-
-/// Runs all rounds of a workload. Each side is compared with the first `others`, round by round.
-fn speed_rows(
-    sides: &[Side],
-    others: usize,
-    workload: &Workload,
-    run: &Run,
-) -> anyhow::Result<String> {
-    let mut all = vec![Series::default(); sides.len()];
-    for round in 0..run.rounds {
-        // Each round starts with another one.
-        for at in (0..sides.len()).map(|step| (round + step) % sides.len()) {
-            let before = kernel_counters::machine_seconds()?;
-            let figures = sides[at].run(workload, run)?;
-            all[at].push(figures, kernel_counters::machine_seconds()? - before);
-        }
-    }
-
-    let mut text = String::new();
-    for (side, series) in sides.iter().zip(&all) {
-        let ratio = |other: &Series| {
-            format!(" {:.2} |", report::each(&series.iops, &other.iops, |a, b| a / b))
-        };
-        let ratios: String = all[..others].iter().map(ratio).collect();
-        let [iops, p50, p999, cpu] =
-            [&series.iops, &series.p50_us, &series.p999_us, &series.cpu_us]
-                .map(|all| report::median(all));
-        writeln!(
-            text,
-            "| {} | {} | {iops:.0} |{ratios} {p50:.0} | {p999:.0} | {cpu:.0} |",
-            workload.name,
-            side.name()
-        )?;
+    for selection in &selections {
+        let span = selection.layout.chunks.map_or(run.span, |it| it * u64::from(CHUNK_BYTES));
+        text += &tables(selection, lineup, &Run { span, ..*run })?;
     }
     Ok(text)
 }
 
-fn count_row(side: &Side, workload: &Workload, run: &Run) -> anyhow::Result<String> {
-    let (pids, before) = (side.pids(), diskstats::to_disks()?);
-    let of_servers = || {
-        if pids.is_empty() {
-            Ok((side.run(workload, run)?, None))
-        } else {
-            kernel_counters::during(&pids, || side.run(workload, run))
-                .map(|(figures, events)| (figures, Some(events)))
-        }
-    };
-    let ((Measurement { requests, .. }, servers), machine) =
-        kernel_counters::during(&[], of_servers)?;
-    let amplification = (diskstats::to_disks()? - before)
-        / (requests * f64::from(workload.block_bytes) * REPLICAS as f64);
+/// Starts the systems that a selection needs, and fills their volumes.
+fn start(selection: &Selection<'_>, lineup: &Lineup<'_>, span: u64) -> anyhow::Result<Vec<System>> {
+    let count = selection.layout.volumes;
+    eprintln!("preparing {}", selection.layout.name());
 
-    let cells = |events: kernel_counters::Events| {
-        format!("{:.1} | {:.1}", events.calls / requests, events.switches / requests)
-    };
-    let written =
-        if workload.rw.ends_with("write") { format!("{amplification:.2}") } else { String::new() };
-    Ok(format!(
-        "| {} | {} | {} | {} | {written} |\n",
-        workload.name,
-        side.name(),
-        cells(machine),
-        servers.map_or("|".into(), cells)
-    ))
+    let mut systems = Vec::new();
+    for peer in lineup.peers {
+        systems.push(System::Peer { name: peer.name.clone(), jobs: peer.jobs(count)? });
+    }
+    if lineup.has_ceph && count == 1 && !selection.workloads.is_empty() {
+        systems.push(System::start_ceph(span)?);
+    }
+    for build in lineup.builds {
+        systems.push(System::Ours(Box::new(Volumes::create(build, count, span)?)));
+    }
+
+    for system in &systems {
+        if selection.has_writes() {
+            system.grow_logs(span)?;
+        }
+        system.fill(span)?;
+    }
+    Ok(systems)
+}
+
+/// The tables of one layout.
+fn tables(selection: &Selection<'_>, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<String> {
+    let layout = selection.layout;
+    let mut systems = start(selection, lineup, run.span)?;
+
+    let mut text = format!("\n### {} of {} MiB\n\n", layout.name(), run.span >> 20);
+    for system in &systems {
+        if let System::Ours(volumes) = system {
+            let (used, all) = (volumes.copysets.len(), volumes.cluster.status()?.leaders.len());
+            writeln!(text, "{}: the load meets {used} of {all} copysets.", volumes.build)?;
+        }
+    }
+
+    let (mut speeds, mut costs) = (speed::head(&Side::all(&systems)), counts::head());
+    for workload in &selection.workloads {
+        let name = layout.name_of(workload);
+        eprintln!("measuring {name}");
+        speeds += &speed::rows(&mut systems, &name, workload, run)?;
+        costs += &counts::rows(&mut systems, &name, workload, run.span)?;
+    }
+    if !selection.workloads.is_empty() {
+        write!(text, "\n{speeds}\n{costs}")?;
+    }
+
+    if !selection.pauses.is_empty() {
+        write!(text, "\n{}", paused::table(&mut systems, &selection.pauses, run)?)?;
+    }
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -312,14 +255,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_is_a_name_and_arguments() {
-        let peer = FioPeer {
-            name: "A b".into(),
-            arguments: vec!["--ioengine=null".into(), "--thread".into()],
+    fn only_layouts_with_a_wanted_row_are_set_up() {
+        let volumes = |wanted: &str| {
+            let chosen = LAYOUTS.into_iter().filter(|it| Selection::of(it, wanted).is_some());
+            Vec::from_iter(chosen.map(|layout| layout.volumes))
         };
-        assert_eq!("A b=--ioengine=null  --thread".parse(), Ok(peer));
-        for wrong in ["A", "A=", "=--thread", "--ioengine=null"] {
-            assert!(wrong.parse::<FioPeer>().is_err(), "{wrong}");
-        }
+
+        assert_eq!(volumes(""), [1, 16, 64]);
+        assert_eq!(volumes("16 volumes"), [16]);
+        assert_eq!(volumes("paused|64 volumes"), [1, 64]);
     }
 }

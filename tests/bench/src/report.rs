@@ -93,6 +93,35 @@ pub fn each(ours: &[f64], theirs: &[f64], what: fn(f64, f64) -> f64) -> f64 {
     median(&rounds.collect::<Vec<_>>())
 }
 
+/// The side of each run, when `sides` take turns for so many rounds. Each round starts with another
+/// one, so that none always runs first or last.
+pub(crate) fn turns(rounds: usize, sides: usize) -> impl Iterator<Item = usize> {
+    (0..rounds).flat_map(move |round| (0..sides).map(move |step| (round + step) % sides))
+}
+
+/// The header of a table with this row of titles: workload, system, and then numbers.
+pub(crate) fn head(titles: &str) -> String {
+    let rule = "|---|---|";
+    let numbers = titles.matches('|').count() - rule.matches('|').count();
+    format!("{titles}\n{rule}{}\n", "---:|".repeat(numbers))
+}
+
+/// The titles of the cells of [`ratios`].
+pub(crate) fn ratio_heads<'a>(others: impl Iterator<Item = &'a str>) -> String {
+    others.map(|name| format!(" / {name} |")).collect()
+}
+
+/// A cell for each of `others`: a figure of `series`, as a multiple of theirs.
+pub(crate) fn ratios(
+    series: &Series,
+    others: &[Series],
+    figure: fn(&Series) -> &Vec<f64>,
+) -> String {
+    let cell =
+        |other: &Series| format!(" {:.2} |", each(figure(series), figure(other), |a, b| a / b));
+    others.iter().map(cell).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,9 +3,12 @@
 //!
 //! Called by `main`.
 
-use super::{Run, SMALL_READS, SMALL_WRITES, Side, start};
+use super::system::System;
+use super::volumes::Volumes;
+use super::{LONE_READS, Run, SMALL_READS, SMALL_WRITES};
+use crate::builds::Build;
 use crate::cpu;
-use crate::fio::{self, Workload};
+use crate::fio::{self, Length};
 use crate::report::{self, Series};
 use spline_harness::Export;
 
@@ -13,12 +16,12 @@ use spline_harness::Export;
 /// already.
 const AFTER_SECONDS: u32 = 2;
 
-impl Side {
+impl System {
     fn snapshot(&self, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Ceph { cluster, .. } => cluster.rbd(&["snap", "create", name]).run().map(drop),
-            Self::Ours { cluster, .. } => cluster.spline(&["snapshot", "create", name]).map(drop),
-            Self::Peer(_) | Self::Guest(_) => {
+            Self::Ours(volumes) => volumes.cluster.spline(&["snapshot", "create", name]).map(drop),
+            Self::Peer { .. } => {
                 anyhow::bail!("no snapshot can be made of {}", self.name())
             }
         }
@@ -34,11 +37,11 @@ impl Side {
                 .args(["--image-feature", "layering,exclusive-lock,object-map"])
                 .run()
                 .map(|_| None),
-            Self::Ours { cluster, .. } => {
-                cluster.spline(&["clone", "bench@parent", "clone"])?;
-                cluster.export("clone", false).map(Some)
+            Self::Ours(volumes) => {
+                volumes.cluster.spline(&["clone", "bench@parent", "clone"])?;
+                volumes.cluster.export("clone", false).map(Some)
             }
-            Self::Peer(_) | Self::Guest(_) => Ok(None),
+            Self::Peer { .. } => Ok(None),
         }
     }
 }
@@ -47,8 +50,14 @@ impl Side {
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
-pub fn section(run: &Run) -> anyhow::Result<String> {
-    let sides = start(run)?;
+pub fn section(build: &Build, run: &Run) -> anyhow::Result<String> {
+    let ours = System::Ours(Box::new(Volumes::create(build, 1, run.span)?));
+    let sides = [System::start_ceph(run.span)?, ours];
+    for side in &sides {
+        side.grow_logs(run.span)?;
+        side.fill(run.span)?;
+    }
+
     let mut text = format!("\n## Snapshots and clones beside Ceph\n{}", report::HEAD);
     let (writes, reads) = (&SMALL_WRITES, &SMALL_READS);
 
@@ -56,19 +65,17 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
         let clone = side.make_clone()?;
         let pids =
             [side.pids(), clone.iter().filter_map(|export| export.nebd.id()).collect()].concat();
-        for workload in
-            [reads, &Workload { name: "4K randread, depth 1", depth: 1, ..reads.clone() }]
-        {
+        for workload in [reads, &LONE_READS] {
             let mut rows = ["volume", "clone"]
                 .map(|what| (format!("{}, {what}", side.name()), Series::default()));
             for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
                 let before = cpu::seconds(&pids)?;
                 let figures = match (at, side, &clone) {
-                    (1, Side::Ceph { config, .. }, _) => {
+                    (1, System::Ceph { config, .. }, _) => {
                         fio::run_on_image(config, "clone", workload, run.span, run.seconds)
                     }
                     (1, _, Some(clone)) => fio::run(&clone.uri(), workload, run.span, run.seconds),
-                    _ => side.run(workload, run),
+                    _ => side.run(workload, run.span, Length::Seconds(run.seconds)),
                 };
                 rows[at].1.push(figures?, cpu::seconds(&pids)? - before);
             }
@@ -84,7 +91,7 @@ pub fn section(run: &Run) -> anyhow::Result<String> {
             rustix::fs::sync();
             sides[at].snapshot(&format!("bench@{round}"))?;
             let before = cpu::seconds(&sides[at].pids())?;
-            let figures = sides[at].run(writes, &Run { seconds: AFTER_SECONDS, ..*run })?;
+            let figures = sides[at].run(writes, run.span, Length::Seconds(AFTER_SECONDS))?;
             rows[at].1.push(figures, cpu::seconds(&sides[at].pids())? - before);
         }
     }

@@ -3,7 +3,9 @@
 //!
 //! Called by `main`.
 
-use super::{FILL, Run, SMALL_WRITES, grow_logs, start_ours};
+use super::{Run, SMALL_WRITES, fill, grow_logs};
+use crate::builds::Build;
+use crate::fio::Job;
 use crate::{fio, kernel_counters, report};
 use spline_harness::tool::Tool;
 use std::time::Duration;
@@ -15,10 +17,13 @@ const WARM_UP_SECONDS: usize = 2;
 ///
 /// # Errors
 /// If a server does not start, or a request fails.
-pub fn section(run: &Run) -> anyhow::Result<String> {
-    let (cluster, export) = start_ours(run)?;
+pub fn section(build: &Build, run: &Run) -> anyhow::Result<String> {
+    let cluster = build.start()?;
+    cluster.create_volume("bench", &run.span.to_string())?;
+    let export = cluster.export("bench", false)?;
     grow_logs(&export, run.span)?;
-    fio::fill(&export.uri(), &FILL, run.span)?;
+    fill(&[Job::of(&export)], run.span)?;
+
     let pids: Vec<u32> = cluster.chunkservers.iter().filter_map(|process| process.id()).collect();
     let of_each = |field| {
         pids.iter()

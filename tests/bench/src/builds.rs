@@ -1,0 +1,93 @@
+//! The builds of Spline that are measured side by side, each with a cluster of its own.
+//!
+//! Called by [`crate::replicated`] and [`crate::hosts`].
+
+use anyhow::ensure;
+use rustix::fs::FsWord;
+use spline_harness::{Cluster, Shape, binaries};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+/// The type of tmpfs in statfs(2).
+const TMPFS_MAGIC: FsWord = 0x0102_1994;
+
+/// A build, and the settings in which its cluster differs from the defaults.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Build {
+    /// Its name in the tables.
+    pub(crate) name: String,
+    /// The directory with its programs; `None`: this build.
+    pub(crate) dir: Option<PathBuf>,
+    /// Number of copysets; `None`: the build's default.
+    pub(crate) copysets: Option<u32>,
+}
+
+impl FromStr for Build {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let usage = "write NAME=DIR or NAME=DIR,copysets=N, such as old=/tmp/old/release";
+        let (name, rest) =
+            text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or(usage)?;
+        let (dir, copysets) = match rest.rsplit_once(",copysets=") {
+            Some((dir, count)) => (dir, Some(count.parse::<u32>().map_err(|_| usage)?)),
+            None => (rest, None),
+        };
+
+        let dir = Path::new(dir).canonicalize().map_err(|error| format!("{error}: dir={dir}"))?;
+        Ok(Self { name: name.into(), dir: Some(dir), copysets })
+    }
+}
+
+impl Build {
+    /// The build that the benchmark belongs to.
+    pub fn own(copysets: Option<u32>) -> Self {
+        Self { name: "Spline".into(), dir: None, copysets }
+    }
+
+    /// The path of one of its programs.
+    pub(crate) fn program(&self, name: &str) -> anyhow::Result<PathBuf> {
+        self.dir.as_ref().map_or_else(|| binaries::find(name), |dir| Ok(dir.join(name)))
+    }
+
+    /// Starts a cluster on loopback, at the newest level that the build knows.
+    pub(crate) fn start(&self) -> anyhow::Result<Cluster> {
+        ensure_real_disk()?;
+
+        let shape = Shape {
+            default_settings: true,
+            copysets: self.copysets,
+            build: self.dir.clone(),
+            command: Some(self.program("spline")?),
+            ..Shape::default()
+        };
+        Cluster::start_as(&shape)?.upgraded()
+    }
+}
+
+/// Fails if clusters would keep their data in memory, where a sync costs nothing.
+pub(crate) fn ensure_real_disk() -> anyhow::Result<()> {
+    let dir = std::env::temp_dir();
+    ensure!(
+        rustix::fs::statfs(dir.as_path())?.f_type != TMPFS_MAGIC,
+        "the data would lie in memory, set TMPDIR to a directory on a disk: dir={}",
+        dir.display()
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_build_is_a_name_and_a_directory() {
+        let build = |copysets| Build { name: "old".into(), dir: Some("/".into()), copysets };
+        assert_eq!("old=/".parse(), Ok(build(None)));
+        assert_eq!("old=/,copysets=12".parse(), Ok(build(Some(12))));
+
+        for wrong in ["old", "old=", "=/", "old=/,copysets=many"] {
+            assert!(wrong.parse::<Build>().is_err(), "{wrong}");
+        }
+    }
+}

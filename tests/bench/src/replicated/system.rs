@@ -1,0 +1,146 @@
+//! The systems that are compared: how each is started, filled and measured.
+
+use super::volumes::{Frontend, Volumes};
+use super::{FILL, REPLICAS, fill, grow_logs_of};
+use crate::fio::{self, Job, Length, Measurement, Workload};
+use anyhow::{Context, bail};
+use spline_harness::Ceph;
+
+/// The only image of Ceph.
+const IMAGE: &str = "bench";
+
+/// A system under test.
+pub(super) enum System {
+    Peer { name: String, jobs: Vec<Job> },
+    Ceph { cluster: Box<Ceph>, config: String },
+    Ours(Box<Volumes>),
+}
+
+/// A row of a table: a system, and the way to it.
+pub(super) struct Side {
+    pub(super) name: String,
+    /// Its index among the systems.
+    pub(super) system: usize,
+    /// Only our systems have a choice.
+    pub(super) frontend: Frontend,
+}
+
+impl Side {
+    /// Each system over NBD or as fio reaches it, and each of ours also as guests' disks.
+    pub(super) fn all(systems: &[System]) -> Vec<Self> {
+        let mut sides = Vec::new();
+        for (at, system) in systems.iter().enumerate() {
+            let name = system.name();
+            sides.push(Self { name: name.into(), system: at, frontend: Frontend::Nbd });
+            if matches!(system, System::Ours(_)) {
+                let name = format!("{name}, a guest's disk");
+                sides.push(Self { name, system: at, frontend: Frontend::Guest });
+            }
+        }
+        sides
+    }
+
+    /// The first of `sides`, with which all are compared: those of all systems but the last.
+    pub(super) fn references(sides: &[Self]) -> &[Self] {
+        let last = sides.last().map_or(0, |side| side.system);
+        &sides[..sides.partition_point(|side| side.system < last)]
+    }
+
+    /// Its system, ready for [`System::run`].
+    pub(super) fn prepare<'a>(&self, systems: &'a mut [System]) -> anyhow::Result<&'a System> {
+        if let System::Ours(volumes) = &mut systems[self.system] {
+            volumes.export(self.frontend)?;
+        }
+        Ok(&systems[self.system])
+    }
+}
+
+impl System {
+    /// Starts Ceph with an empty image.
+    pub(super) fn start_ceph(bytes: u64) -> anyhow::Result<Self> {
+        let ceph = Ceph::start(REPLICAS)?;
+        ceph.ceph(&["config", "set", "osd", "bluestore_default_buffered_read", "false"])?;
+
+        let (size, image) = (format!("{bytes}B"), format!("rbd/{IMAGE}"));
+        let features = "layering,exclusive-lock";
+        ceph.rbd(&["create", "--image-feature", features, "--size", &size, &image]).run()?;
+        Ok(Self::Ceph { config: ceph.config().display().to_string(), cluster: Box::new(ceph) })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Peer { name, .. } => name,
+            Self::Ceph { .. } => "Ceph",
+            Self::Ours(volumes) => &volumes.build,
+        }
+    }
+
+    /// Its server processes, as far as they are known.
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match self {
+            Self::Peer { .. } => Vec::new(),
+            Self::Ceph { cluster, .. } => cluster.pids(),
+            Self::Ours(volumes) => volumes.pids(),
+        }
+    }
+
+    /// Prepares a system for small writes. Call it before [`System::fill`].
+    pub(super) fn grow_logs(&self, span: u64) -> anyhow::Result<()> {
+        match self {
+            Self::Ours(volumes) => grow_logs_of(&volumes.jobs(), span),
+            Self::Peer { .. } | Self::Ceph { .. } => Ok(()),
+        }
+    }
+
+    /// Writes the first `span` bytes of each volume.
+    pub(super) fn fill(&self, span: u64) -> anyhow::Result<()> {
+        match self {
+            Self::Peer { jobs, .. } => fill(jobs, span),
+            Self::Ceph { config, .. } => fio::fill_image(config, IMAGE, &FILL, span),
+            Self::Ours(volumes) => fill(&volumes.jobs(), span),
+        }
+        .with_context(|| format!("filling {}", self.name()))
+    }
+
+    /// Runs a workload on all its volumes at once.
+    pub(super) fn run(
+        &self,
+        workload: &Workload,
+        span: u64,
+        length: Length,
+    ) -> anyhow::Result<Measurement> {
+        match (self, length) {
+            (Self::Peer { jobs, .. }, _) => fio::run_jobs(jobs, workload, span, length),
+            (Self::Ours(volumes), _) => volumes.run(workload, span, length),
+            (Self::Ceph { config, .. }, Length::Seconds(seconds)) => {
+                fio::run_on_image(config, IMAGE, workload, span, seconds)
+            }
+            (Self::Ceph { .. }, _) => bail!("Ceph is only measured for a time: {length:?}"),
+        }
+        .with_context(|| format!("{} on {}", workload.name, self.name()))
+    }
+
+    /// What its leaders have sent to their followers so far, if it is ours.
+    pub(super) fn replication(&self) -> anyhow::Result<Option<Replication>> {
+        let Self::Ours(volumes) = self else { return Ok(None) };
+        let cluster = &volumes.cluster;
+        let sum = |name: &str| -> anyhow::Result<f64> {
+            (0..cluster.chunkservers.len()).map(|at| cluster.metric(at, name)).sum()
+        };
+
+        let followers = (REPLICAS - 1) as f64;
+        Ok(Some(Replication {
+            entries: sum("spline_raft_entries_sent_total")? / followers,
+            appends: sum("spline_raft_appends_sent_total")?,
+        }))
+    }
+}
+
+/// The work of Raft in a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Replication {
+    /// Log entries.
+    pub(super) entries: f64,
+    /// Append messages, to all followers together.
+    pub(super) appends: f64,
+}
