@@ -29,6 +29,7 @@ pub mod failover;
 pub mod fio;
 pub mod grey;
 pub mod guest;
+pub mod hosts;
 pub mod idle;
 pub mod idle_server;
 mod kernel_counters;

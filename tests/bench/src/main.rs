@@ -10,7 +10,7 @@ use spline_bench::page;
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::{
-    ceph, cpu, disk_baseline, drain, encryption, failover, grey, guest, idle, large_cluster,
+    ceph, cpu, disk_baseline, drain, encryption, failover, grey, guest, hosts, idle, large_cluster,
     large_disk, load, metadata, migration, moves, nbd_tls, nvme, replicated, snapshots, upgrade,
 };
 use spline_harness::storage_daemon::DaemonOptions;
@@ -22,8 +22,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 25] = [
+const PARTS: [&str; 27] = [
     "replicated",
+    "hosts",
+    "clones",
     "sustained",
     "cluster",
     "tls",
@@ -219,6 +221,8 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
                 replicated::Lineup { peers: &args.peers, has_ceph: !args.no_ceph, builds: &builds };
             replicated::section(workload, &lineup, &run)
         }
+        "hosts" => hosts::section(workload, &builds, &run),
+        "clones" => replicated::clones::section(&builds, &run),
         "sustained" => {
             let seconds = args.sustained_seconds;
             replicated::sustained::section(&own, &replicated::Run { rounds: 1, seconds, span })

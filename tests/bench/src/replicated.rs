@@ -8,6 +8,7 @@
 //! `system` starts what is compared, with `peer` and `volumes`. `speed`, `counts` and `paused` each
 //! measure one table. [`clones`], [`layers`] and [`sustained`] are parts of their own.
 
+pub mod clones;
 mod counts;
 pub mod layers;
 mod paused;
