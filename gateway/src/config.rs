@@ -16,9 +16,15 @@ use spline_process::config::{address, duration, path, size};
 use spline_types::ByteSize;
 use spline_types::limits::{REQUEST_BYTES_MAX, VOLUME_INFLIGHT_BYTES, VOLUME_INFLIGHT_REQUESTS};
 use std::net::SocketAddr;
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// Upper limit of `threads`. Each has its own connection to every chunkserver.
+const THREADS_MAX: usize = 8;
+/// Cores for each thread, unless `threads` is set. Fewer threads send larger batches, and nebds and
+/// chunkservers need cores too.
+const CORES_PER_THREAD: usize = 2;
 /// Upper limit of `inflight_requests`. Each request costs a few hundred bytes.
 const INFLIGHT_REQUESTS_MAX: usize = 65_536;
 /// Upper limit of `inflight_bytes`, 4 GiB, because these bytes are resident memory.
@@ -85,6 +91,8 @@ pub struct Config {
     pub lend_files: bool,
     /// Accepted, but has no effect.
     pub stay_on_processor: bool,
+    /// Threads that serve requests. 0: one for two cores.
+    pub threads: usize,
     /// How long a shutdown waits for running requests.
     #[serde(with = "duration")]
     pub drain_limit: Duration,
@@ -129,6 +137,7 @@ impl Default for Config {
             file_io: FileIo::default(),
             lend_files: true,
             stay_on_processor: true,
+            threads: 0,
             drain_limit: Duration::from_secs(2),
             upgrade_limit: Duration::from_secs(20),
             session_grace: Duration::from_secs(10),
@@ -157,6 +166,7 @@ impl Config {
             }
         };
 
+        within("threads", self.threads as u64, 0, THREADS_MAX as u64)?;
         within(
             "inflight_requests",
             self.inflight_requests as u64,
@@ -264,6 +274,18 @@ impl Config {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         format!("{host}:{}", self.link_socket.display())
     }
+
+    /// The number of threads that serve links: the configured one, or one that suits this host.
+    pub(crate) fn effective_threads(&self) -> usize {
+        match self.threads {
+            0 => threads_for(std::thread::available_parallelism().map_or(1, NonZero::get)),
+            threads => threads,
+        }
+    }
+}
+
+fn threads_for(cores: usize) -> usize {
+    (cores / CORES_PER_THREAD).clamp(1, THREADS_MAX)
 }
 
 #[cfg(test)]
@@ -284,6 +306,12 @@ mod tests {
     }
 
     #[test]
+    fn threads_follow_the_cores_unless_they_are_set() {
+        assert_eq!([1, 2, 3, 4, 16, 128].map(threads_for), [1, 1, 1, 2, 8, 8]);
+        assert_eq!(Config { threads: 3, ..Config::default() }.effective_threads(), 3);
+    }
+
+    #[test]
     fn unknown_keys_and_bad_values_are_refused() {
         for text in [
             "no_such_key = 1",
@@ -295,6 +323,7 @@ mod tests {
             assert!(toml::from_str::<Config>(text).is_err(), "{text}");
         }
         for text in [
+            "threads = 9",
             "inflight_requests = 0",
             "inflight_bytes = \"4KiB\"",
             "session_grace = \"2h\"",

@@ -100,7 +100,7 @@ impl Parts {
             aliases: Aliases::at(config.alias_file()),
             metrics: counts,
             buffers,
-            loops: EventLoops::start().unwrap_or_else(|error| {
+            loops: EventLoops::start(config.effective_threads()).unwrap_or_else(|error| {
                 tracing::warn!(%error, "links get no threads of their own, which is slower");
                 EventLoops::default()
             }),

@@ -4,15 +4,12 @@
 //! Used wherever a link begins. Must not know: what a link does.
 
 use std::io;
-use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Most threads. Each has its own connection to every chunkserver.
-const THREADS_MAX: usize = 4;
 /// Shorter than the timeout of a request to a chunkserver.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -25,7 +22,7 @@ impl EventLoops {
     ///
     /// # Errors
     /// If the process may have no more threads or open files.
-    pub(crate) fn start() -> io::Result<Self> {
+    pub(crate) fn start(threads: usize) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let running = stop.clone().drop_guard();
 
@@ -42,7 +39,6 @@ impl EventLoops {
             std::thread::Builder::new().name("links".into()).spawn(run)?;
             outcome.recv().map_err(io::Error::other)?
         };
-        let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
         let loops = (0..threads).map(start).collect::<io::Result<_>>()?;
 
         tokio::spawn(async move {
@@ -87,7 +83,7 @@ mod tests {
     #[tokio::test]
     async fn links_are_spread_over_the_threads() {
         let (loops, tasks, end) =
-            (EventLoops::start().expect("starts"), TaskTracker::new(), CancellationToken::new());
+            (EventLoops::start(3).expect("starts"), TaskTracker::new(), CancellationToken::new());
         let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
         let mut threads = HashSet::from([std::thread::current().id()]);
         for _ in &loops.0 {

@@ -85,6 +85,7 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
         ("spline-mds", "initial_chunkservers = 30000", "initial_chunkservers", "from 0 to"),
         ("spline-mds", "scatter_width = 1", "scatter_width", "from 2 to"),
         ("spline-gateway", "drain_limit = \"10M\"", "drain_limit", "such as 300ms"),
+        ("spline-gateway", "threads = 9", "threads", "allowed=0..=8"),
         ("spline-gateway", "session_grace = 500", "session_grace", "500ms"),
         ("spline-gateway", "inflight_bytes = \"lots\"", "inflight_bytes", "such as 10G"),
         ("spline-gateway", "mds = [\"http://127.0.0.1:0\"]", "mds", "HOST:PORT"),
