@@ -29,6 +29,8 @@ const CORES_PER_THREAD: usize = 2;
 const INFLIGHT_REQUESTS_MAX: usize = 65_536;
 /// Upper limit of `inflight_bytes`, 4 GiB, because these bytes are resident memory.
 const INFLIGHT_BYTES_MAX: u64 = 4 << 30;
+/// Default of `cache`, 256 MiB: about what a guest reads while it boots.
+const CACHE_BYTES: u64 = 256 << 20;
 /// Upper limit of `drain_limit`. A service manager kills the process long before.
 const DRAIN_LIMIT_MAX: Duration = Duration::from_mins(10);
 /// Upper limit of `upgrade_limit`. No volume can be opened or closed during an upgrade.
@@ -110,6 +112,9 @@ pub struct Config {
     /// Most bytes in flight for each volume. Further requests wait at nebd.
     #[serde(with = "size")]
     pub inflight_bytes: ByteSize,
+    /// Memory for blocks that clones read from their parents, for all volumes together. 0: none.
+    #[serde(with = "size")]
+    pub cache: ByteSize,
     /// Limits of local files and RBD images, one `[[limit]]` each. Volumes of the cluster have
     /// theirs in the metadata server.
     #[serde(rename = "limit")]
@@ -143,6 +148,7 @@ impl Default for Config {
             session_grace: Duration::from_secs(10),
             inflight_requests: VOLUME_INFLIGHT_REQUESTS,
             inflight_bytes: ByteSize(VOLUME_INFLIGHT_BYTES),
+            cache: ByteSize(CACHE_BYTES),
             limits: Vec::new(),
             ceph: Vec::new(),
             shared_files: Vec::new(),
@@ -309,6 +315,15 @@ mod tests {
     fn threads_follow_the_cores_unless_they_are_set() {
         assert_eq!([1, 2, 3, 4, 16, 128].map(threads_for), [1, 1, 1, 2, 8, 8]);
         assert_eq!(Config { threads: 3, ..Config::default() }.effective_threads(), 3);
+    }
+
+    #[test]
+    fn the_cache_can_be_turned_off() {
+        let config: Config = toml::from_str("cache = 0").expect("reads");
+        assert_eq!((config.cache.0, config.check()), (0, Ok(())));
+
+        let text = toml::to_string(&config).expect("prints");
+        assert_eq!(toml::from_str::<Config>(&text).expect("reads"), config);
     }
 
     #[test]
