@@ -192,8 +192,7 @@ pub(crate) struct DevFlags {
     /// Delete the data of earlier runs first, without asking
     #[arg(long)]
     pub(crate) fresh: bool,
-    /// Number of raft groups of a new cluster. A real cluster has about a hundred for each host,
-    /// but here three chunkservers in one process elect all their leaders at the same time
+    /// Number of raft groups of a new cluster
     #[arg(
         long,
         default_value_t = 12,

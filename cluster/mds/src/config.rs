@@ -18,6 +18,13 @@ use std::time::Duration;
 /// Most copysets of a cluster. A heartbeat lists those of one chunkserver, and must stay far below
 /// gRPC's limit of 4 MiB.
 pub(crate) const COPYSETS_MAX: u32 = 10_000;
+/// Copysets for each of the first chunkservers, unless `copysets` is set: 12 for three. With fewer,
+/// more writes share a log entry. With too few, disks do not fill evenly: see the growth test in
+/// `scheduler/simulation.rs`.
+const COPYSETS_PER_CHUNKSERVER: u32 = 4;
+/// A cluster that begins with fewer chunkservers has enough copysets for so many, because it will
+/// want three replicas.
+pub(crate) const CHUNKSERVERS_MIN: usize = 3;
 /// Most replicas of a copyset. A write waits for a majority of them.
 pub(crate) const REPLICAS_MAX: u32 = 7;
 
@@ -55,7 +62,8 @@ pub struct Config {
     pub trust_dir: PathBuf,
     /// Speak TLS also to this host.
     pub local_tls: bool,
-    /// Number of copysets. They are created once, when enough chunkservers have registered.
+    /// Number of copysets that are created when enough chunkservers have registered; 0 means
+    /// [`Config::first_copysets`]. More follow as the cluster grows.
     pub copysets: u32,
     /// Replicas of each copyset, each in a zone and on a host of its own.
     pub replicas: u32,
@@ -121,7 +129,7 @@ impl Default for Config {
             local_tls: false,
             advertise: None,
             join: Vec::new(),
-            copysets: 100,
+            copysets: 0,
             replicas: 3,
             scatter_width: 12,
             initial_chunkservers: 0,
@@ -153,7 +161,7 @@ impl Config {
             v if (low..=high).contains(&v) => Ok(()),
             v => Err(format!("{name} must be from {low} to {high}: {name}={v}")),
         };
-        within("copysets", self.copysets, 1, COPYSETS_MAX)?;
+        within("copysets", self.copysets, 0, COPYSETS_MAX)?;
         within("replicas", self.replicas, 1, REPLICAS_MAX)?;
         within(
             "scatter_width",
@@ -232,6 +240,17 @@ impl Config {
     pub fn chunkservers_needed(&self) -> usize {
         self.initial_chunkservers.max(self.replicas) as usize
     }
+
+    /// How many copysets a new cluster begins with: `copysets`, or else a number in proportion to
+    /// its first chunkservers.
+    pub fn first_copysets(&self) -> u32 {
+        if self.copysets > 0 {
+            return self.copysets;
+        }
+
+        let chunkservers = self.chunkservers_needed().max(CHUNKSERVERS_MIN) as u32;
+        chunkservers.saturating_mul(COPYSETS_PER_CHUNKSERVER).min(COPYSETS_MAX)
+    }
 }
 
 /// The longest quiet time. After as long without a demotion, the next one is no relapse.
@@ -273,7 +292,7 @@ mod tests {
             let message = config.check().expect_err(name);
             assert!(message.contains(name), "{message}");
         };
-        refuse(|c| c.copysets = 0, "copysets");
+        refuse(|c| c.copysets = 10_001, "copysets");
         refuse(|c| c.replicas = 9, "replicas");
         refuse(|c| c.scatter_width = 1, "scatter_width");
         refuse(|c| c.initial_chunkservers = 10_001, "initial_chunkservers");

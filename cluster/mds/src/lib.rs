@@ -205,7 +205,9 @@ fn tell_without_effect(meta_log: &MetaLog, config: &Config) {
     let Ok(in_effect) = meta_log.peek(|state| config.in_effect(state)) else { return };
     let (cluster, defaults) = (in_effect.settings(), Config::default().settings());
     for (key, configured) in config.settings() {
+        let is_left_open = key == "copysets" && config.copysets == 0;
         if configured != cluster[&key]
+            && !is_left_open
             && (configured != defaults[&key]
                 || meta_log.peek(|state| !state.settings().contains_key(&key)))
         {

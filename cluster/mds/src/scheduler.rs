@@ -102,7 +102,7 @@ impl From<&Config> for Limits {
             rebuild_after: config.rebuild_after,
             replicas: config.replicas as usize,
             scatter_width: config.scatter_width as usize,
-            copysets: config.copysets as usize,
+            copysets: config.first_copysets() as usize,
             initial_chunkservers: config.chunkservers_needed(),
         }
     }

@@ -187,6 +187,11 @@ impl MetaState {
         self.counters.level
     }
 
+    /// The level of the build that founded the cluster. It may be lower after a restore.
+    pub fn founded_at(&self) -> Level {
+        self.counters.founded_at
+    }
+
     /// The level in whose formats the metadata is written. A new cluster starts at the oldest
     /// level, so that older gateways and chunkservers can join. But it has no older metadata server
     /// to go back to, so its metadata need not wait for an upgrade.

@@ -30,6 +30,16 @@ const KEYS: [(&str, Level); 15] = [
     ("trash_time", Level::POOLS),
 ];
 
+/// The default of `copysets` in builds before [`Level::SALVAGE`].
+const FORMER_COPYSETS: u32 = 100;
+
+/// Whether a cluster began with [`FORMER_COPYSETS`], if nothing sets `copysets`. The level alone
+/// does not tell: an older build may have founded it without creating any.
+fn has_former_copysets(state: &MetaState) -> bool {
+    let own = state.copysets().filter(|(_, copyset)| copyset.pool == PoolId::DEFAULT);
+    state.founded_at() < Level::SALVAGE && own.count() >= FORMER_COPYSETS as usize
+}
+
 /// Whether a setting may be stored in a cluster of this level.
 pub(crate) fn may_be_stored(key: &str, level: Level) -> bool {
     KEYS.iter().any(|(known, since)| *known == key && *since <= level)
@@ -76,6 +86,11 @@ impl Config {
     /// # Errors
     /// Why not, and the remedy.
     pub fn may_follow(&self, before: &Self, state: &MetaState) -> Result<(), String> {
+        // Older builds would take a stored 0 literally.
+        if self.copysets == 0 {
+            return Err("a stored value must be a count, choose one: copysets=0".into());
+        }
+
         let own = state.chunkservers().filter(|it| state.pools().has(PoolId::DEFAULT, it));
         let zones: std::collections::BTreeSet<_> =
             own.filter(|server| !server.gone).map(|server| &server.zone).collect();
@@ -102,14 +117,61 @@ impl Config {
     pub fn in_effect(&self, state: &MetaState) -> Result<Self, String> {
         // A changed file must not add or remove replicas.
         let replicas = state.usual_replicas();
-        Self { replicas: replicas.unwrap_or(self.replicas), ..self.clone() }.with(state.settings())
+        let config = Self { replicas: replicas.unwrap_or(self.replicas), ..self.clone() }
+            .with(state.settings())?;
+
+        // A changed default must not change how a cluster grows.
+        let is_former = config.copysets == 0 && has_former_copysets(state);
+        let copysets = if is_former { FORMER_COPYSETS } else { config.first_copysets() };
+        Ok(Self { copysets, ..config })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::command::{Command, MemberCommand, Members};
     use std::time::Duration;
+
+    fn cluster(level: Level, copysets: usize) -> MetaState {
+        let mut state = MetaState::default();
+        let copysets = vec![Members(Vec::new()); copysets];
+        state.apply(&Command::FoundAt { level }).expect("founded");
+        state.apply(&Command::CreateCopysets { copysets }).expect("created");
+        state
+    }
+
+    fn copysets(config: &Config, state: &MetaState) -> u32 {
+        config.in_effect(state).expect("readable").copysets
+    }
+
+    #[test]
+    fn a_new_cluster_has_copysets_for_its_first_chunkservers() {
+        let state = MetaState::default();
+        let with = |initial_chunkservers| Config { initial_chunkservers, ..Config::default() };
+        assert_eq!(
+            [0, 3, 30, 10_000].map(|count| copysets(&with(count), &state)),
+            [12, 12, 120, 10_000]
+        );
+        assert_eq!(copysets(&Config { copysets: 12, ..with(30) }, &state), 12);
+    }
+
+    #[test]
+    fn only_a_cluster_that_began_with_the_former_default_keeps_it() {
+        let unset = Config::default();
+        assert_eq!(copysets(&unset, &cluster(Level::FIRST, 100)), 100);
+        assert_eq!(copysets(&unset, &cluster(Level::POOLS, 0)), 12);
+        assert_eq!(copysets(&unset, &cluster(Level::SALVAGE, 200)), 12);
+
+        let mut grown = cluster(Level::POOLS, 200);
+        assert_eq!(copysets(&unset, &grown), 100);
+        assert_eq!(copysets(&Config { copysets: 12, ..Config::default() }, &grown), 12);
+
+        let set = MemberCommand::Set([("copysets".into(), "50".into())].into());
+        grown.apply(&Command::Members(set)).expect("stored");
+        assert_eq!(copysets(&unset, &grown), 50);
+        assert!(unset.may_follow(&unset, &grown).is_err(), "0 is never stored");
+    }
 
     #[test]
     fn settings_go_from_one_server_to_another_and_wrong_ones_are_named() {

@@ -513,7 +513,7 @@ impl Cluster {
             return;
         }
         let shape = Shape {
-            copysets: config.copysets as usize,
+            copysets: config.first_copysets() as usize,
             replicas: config.replicas as usize,
             scatter_width: config.scatter_width as usize,
         };

@@ -3,7 +3,7 @@
 
 use super::Operator;
 use super::round::Round;
-use crate::config::COPYSETS_MAX;
+use crate::config::{CHUNKSERVERS_MIN, COPYSETS_MAX};
 use crate::scheduler::copyset_members::{
     Shape, Site, has_enough, plan_more_copysets, usable_weight,
 };
@@ -16,9 +16,6 @@ const GATHER_FOR: Duration = Duration::from_secs(30);
 /// A chunkserver counts at most as so many of median size, and at least as that part of one:
 /// replicas cost memory and processor time.
 pub(super) const SIZE_RATIO_MAX: f64 = 4.0;
-/// A cluster that begins with fewer chunkservers has enough copysets for so many, because it will
-/// want three replicas.
-const CHUNKSERVERS_MIN: usize = 3;
 /// The weight of a chunkserver of median size. Coarse, so that disks of nearly the same size count
 /// as equal.
 const MEDIAN: usize = 16;

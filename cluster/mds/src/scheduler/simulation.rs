@@ -9,6 +9,22 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The size of a cluster's first disks.
+const DISK_GIB: u64 = 10_000;
+/// How full the disks of a cluster are when it grows, in percent.
+const GROWS_AT: u64 = 60;
+/// New data is placed in pieces of this size. Real ones are smaller, which only takes longer.
+const PIECE_BYTES: u64 = 10 * GIB;
+
+/// By how many percent the fullest disk is fuller than the mean, after a cluster has grown.
+#[derive(Clone, Copy, Default)]
+struct Excess {
+    /// When the replicas have moved. The new copysets are still empty.
+    moved: f64,
+    /// When the cluster is as full as it was before.
+    refilled: f64,
+}
+
 struct World {
     view: View,
     limits: Limits,
@@ -24,7 +40,7 @@ impl World {
         let view = View { is_managed: true, is_complete: true, ..View::default() };
         let mut world =
             Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0, copied_bytes: 0 };
-        (0..servers).for_each(|number| world.join(number % zones, 10_000));
+        (0..servers).for_each(|number| world.join(number % zones, DISK_GIB));
 
         let sites: Vec<_> = world
             .view
@@ -175,6 +191,88 @@ impl World {
         fills.sort_unstable();
         assert!(fills[0] * 100 >= fills[fills.len() - 1] * 88, "{fills:?}");
     }
+
+    fn stored(&self) -> u64 {
+        self.view.copysets.iter().map(|it| it.bytes * it.members.len() as u64).sum()
+    }
+
+    fn capacity(&self) -> u64 {
+        self.view.servers.values().map(|server| server.capacity).sum()
+    }
+
+    /// Writes until the cluster is so full. As in `segment_allocation`, a copyset fills in
+    /// proportion to the least space that one of its members has for each replica.
+    fn fill_to(&mut self, percent: u64) {
+        let share = |id: &ChunkserverId| {
+            self.view.servers[id].capacity as f64 / self.held(*id).count() as f64
+        };
+        let weights = Vec::from_iter(self.view.copysets.iter().map(|copyset| {
+            copyset.members.iter().map(share).min_by(f64::total_cmp).expect("has members")
+        }));
+
+        let missing = (self.capacity() / 100 * percent).saturating_sub(self.stored());
+        for _ in 0..missing / PIECE_BYTES / self.limits.replicas as u64 {
+            let fill = |at: &usize| self.view.copysets[*at].bytes as f64 / weights[*at];
+            let emptiest = (0..weights.len()).min_by(|a, b| fill(a).total_cmp(&fill(b)));
+            self.view.copysets[emptiest.expect("has copysets")].bytes += PIECE_BYTES;
+        }
+    }
+
+    /// By how many percent the data on the fullest disk is above the mean.
+    fn excess(&self) -> f64 {
+        let fills = self.view.servers.iter().map(|(id, server)| {
+            self.held(*id).map(|copyset| copyset.bytes).sum::<u64>() as f64 / server.capacity as f64
+        });
+        let mean = self.stored() as f64 / self.capacity() as f64;
+        100.0 * (fills.fold(0.0, f64::max) / mean - 1.0)
+    }
+}
+
+/// The worst of some clusters that begin with three disks, and get more with these sizes. A size
+/// is in quarters of a first disk.
+fn excess_after_growth(copysets: usize, quarters: &[u64]) -> Excess {
+    let mut worst = Excess::default();
+    for seed in 0..3 {
+        let mut world = World::new(3, 3, copysets, 3, seed);
+        world.fill_to(GROWS_AT);
+
+        for (zone, size) in (3..).zip(quarters) {
+            world.join(zone, DISK_GIB / 4 * size);
+        }
+        world.settle();
+        worst.moved = worst.moved.max(world.excess());
+
+        for percent in 1..=GROWS_AT {
+            world.fill_to(percent);
+            world.settle();
+        }
+        worst.refilled = worst.refilled.max(world.excess());
+    }
+    worst
+}
+
+/// With `--nocapture` it prints the figures, also for other numbers of copysets than the default.
+/// Only the refilled cluster is judged: before that, even its fullest disk has room.
+#[test]
+fn the_default_copysets_fill_a_grown_cluster_evenly() {
+    const EXCESS_MAX: f64 = 10.0;
+    const COMPARED: [usize; 3] = [12, 18, 24];
+    const ADDED: [&[u64]; 6] =
+        [&[4], &[4; 3], &[4; 9], &[1], &[1, 2, 3], &[1, 2, 3, 4, 1, 2, 3, 4, 1]];
+
+    let default = Config::default().first_copysets() as usize;
+    let mut uneven = Vec::new();
+    for copysets in BTreeSet::from_iter(COMPARED.into_iter().chain([default])) {
+        for added in ADDED {
+            let Excess { moved, refilled } = excess_after_growth(copysets, added);
+            println!("copysets={copysets} moved={moved:.1}% refilled={refilled:.1}% {added:?}");
+            if copysets == default && refilled > EXCESS_MAX {
+                uneven.push(added);
+            }
+        }
+    }
+
+    assert!(uneven.is_empty(), "the fullest disk is too full after these were added: {uneven:?}");
 }
 
 #[test]

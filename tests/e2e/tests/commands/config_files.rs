@@ -80,7 +80,7 @@ fn wrong_values_are_refused_before_anything_happens() -> anyhow::Result<()> {
         ("spline-chunkserver", "election_max_ms = 500", "election_max_ms", "grow in this order"),
         ("spline-chunkserver", &zone, "zone", "at most 255"),
         ("spline-mds", "lease = \"soon\"", "lease", "such as 300ms"),
-        ("spline-mds", "copysets = 0", "copysets", "from 1 to"),
+        ("spline-mds", "copysets = 30000", "copysets", "from 0 to"),
         ("spline-mds", "listen = \"localhost:0\"", "listen", "IP:PORT"),
         ("spline-mds", "initial_chunkservers = 30000", "initial_chunkservers", "from 0 to"),
         ("spline-mds", "scatter_width = 1", "scatter_width", "from 2 to"),
