@@ -30,6 +30,7 @@ pub(crate) mod rows;
 mod salvage;
 pub(crate) mod schedule_rule;
 pub(crate) mod segment;
+pub(crate) mod shadow;
 pub(crate) mod snapshots;
 pub(crate) mod task_table;
 mod tokens;

@@ -11,6 +11,7 @@ use crate::metrics::ApplyMetrics;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::refusal::Refusal;
+use crate::state::shadow::Shadow;
 use crate::storage::tables::Store;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -53,6 +54,7 @@ impl SharedState {
 /// The state machine of the metadata's raft group.
 pub(crate) struct Machine {
     state: SharedState,
+    shadow: Shadow,
     store: Arc<Store>,
     /// The log position of the tables.
     applied: Option<LogPosition>,
@@ -70,10 +72,12 @@ impl Machine {
         let loaded = store.load()?;
         loaded.state.format_level().ensure_known().map_err(io::Error::other)?;
         let level = ClusterLevel::new(loaded.state.format_level());
+        let shadow = Shadow::of(&loaded.state);
         let state = SharedState(Arc::new(RwLock::new(loaded.state)), Arc::default());
         state.is_at(loaded.applied);
         Ok(Self {
             state,
+            shadow,
             store,
             applied: loaded.applied,
             checkpoint: loaded.checkpoint,
@@ -98,13 +102,14 @@ impl Machine {
     }
 
     /// Applies a command in memory, or skips it if the state contains it already.
-    fn apply_one(&self, position: LogPosition, command: &LogCommand) -> io::Result<Answer> {
+    fn apply_one(&mut self, position: LogPosition, command: &LogCommand) -> io::Result<Answer> {
         if self.applied.is_some_and(|applied| position.index <= applied.index) {
             let replayed = Refusal::unavailable("the command was applied before a restart");
             return encode(&Err(replayed));
         }
         let decoded = Command::decode(&command.meta).map_err(io::Error::other)?;
         let outcome = self.state.write(|state| state.apply(&decoded));
+        self.state.read(|state| self.shadow.follow(state, &decoded, &outcome));
         self.metrics.applied(decoded.name(), &outcome);
         encode(&outcome)
     }
@@ -178,6 +183,7 @@ impl StateMachine for Machine {
             })
             .await?;
             self.level.raise(loaded.state.format_level());
+            self.shadow = Shadow::of(&loaded.state);
             let old = self.state.write(|state| std::mem::replace(state, loaded.state));
             // Freeing a large state takes long.
             tokio::task::spawn_blocking(move || drop(old));
