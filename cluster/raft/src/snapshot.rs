@@ -338,7 +338,7 @@ mod tests {
             Box::pin(async { Ok(Vec::new()) })
         }
 
-        fn write(&mut self, _: u32, _: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        fn write(&mut self, _: u32, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
             Box::pin(async { Ok(()) })
         }
 

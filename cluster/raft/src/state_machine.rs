@@ -89,8 +89,9 @@ pub trait SnapshotSource: Send {
     /// The list of what there is to send, in the user's encoding (at most 1 GiB). Called once,
     /// before any item is read. `apply` continues meanwhile.
     fn manifest(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
-    /// Reads one item of at most 1 MiB. The manifest defines the numbers.
-    fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>>;
+    /// Reads one item of at most 1 MiB. The manifest defines the numbers. Reads are asked for in
+    /// the receiver's order, and several may run at once.
+    fn read(&mut self, item: u32) -> BoxFuture<'static, io::Result<Bytes>>;
 }
 
 /// The receiving side of a snapshot. It is dropped without `finish` if the sender goes away. What
@@ -98,8 +99,9 @@ pub trait SnapshotSource: Send {
 pub trait SnapshotSink: Send {
     /// Reads the manifest and returns the items that are still needed.
     fn begin(&mut self, manifest: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>>;
-    /// Writes one item that `begin` asked for.
-    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'_, io::Result<()>>;
+    /// Writes one item that `begin` asked for. Several writes may run at once, and they may outlive
+    /// the sink. They must then not disturb the next one.
+    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'static, io::Result<()>>;
     /// Makes everything durable. The new state is not used before `StateMachine::installed`.
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>>;
 }

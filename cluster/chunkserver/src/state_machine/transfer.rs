@@ -138,7 +138,7 @@ impl SnapshotSink for Sink {
         }))
     }
 
-    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
+    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'static, io::Result<()>> {
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
         Box::pin(to_completion(

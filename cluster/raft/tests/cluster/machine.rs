@@ -207,7 +207,7 @@ impl SnapshotSource for Source {
         ))))
     }
 
-    fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
+    fn read(&mut self, item: u32) -> BoxFuture<'static, io::Result<Bytes>> {
         let data = self.items[item as usize].clone();
         async move { Ok(data) }.boxed()
     }
@@ -223,7 +223,7 @@ impl SnapshotSink for Sink {
         async move { Ok((0..manifest.as_ref().get_u32_le()).collect()) }.boxed()
     }
 
-    fn write(&mut self, _item: u32, mut data: Bytes) -> BoxFuture<'_, io::Result<()>> {
+    fn write(&mut self, _item: u32, mut data: Bytes) -> BoxFuture<'static, io::Result<()>> {
         let (key, value) = decode_one(&mut data);
         self.received.insert(key, value);
         async move { Ok(()) }.boxed()

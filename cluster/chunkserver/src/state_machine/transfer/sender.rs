@@ -268,19 +268,21 @@ impl SnapshotSource for Source {
         })
     }
 
-    fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
+    fn read(&mut self, item: u32) -> BoxFuture<'static, io::Result<Bytes>> {
         // The receiver asks in the order of the manifest.
         self.unsent = self.unsent.split_off(&(item / PIECES));
+        let content = self.unsent.get(&(item / PIECES)).cloned();
+        let shared = Arc::clone(&self.shared);
+
         Box::pin(async move {
-            let content = self.unsent.get(&(item / PIECES));
             let content =
                 content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
             let piece = item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS;
-            let mut blocks = content.export(&self.shared, piece.clone()).await?;
+            let mut blocks = content.export(&shared, piece.clone()).await?;
             if blocks.has_damage {
-                blocks = content.repair(&self.shared, piece).await?.unwrap_or(blocks);
+                blocks = content.repair(&shared, piece).await?.unwrap_or(blocks);
             }
-            content.ensure_valid(&self.shared)?;
+            content.ensure_valid(&shared)?;
             Ok(encode_item(&blocks))
         })
     }

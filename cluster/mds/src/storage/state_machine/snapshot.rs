@@ -63,7 +63,7 @@ impl SnapshotSource for Source {
         })
     }
 
-    fn read(&mut self, item: u32) -> BoxFuture<'_, io::Result<Bytes>> {
+    fn read(&mut self, item: u32) -> BoxFuture<'static, io::Result<Bytes>> {
         let start = item as usize * ITEM_BYTES;
         let found = if start < self.dump.len() {
             Ok(self.dump.slice(start..self.dump.len().min(start + ITEM_BYTES)))
@@ -104,7 +104,7 @@ impl SnapshotSink for Sink {
         std::future::ready(wanted()).boxed()
     }
 
-    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
+    fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'static, io::Result<()>> {
         self.items.insert(item, data);
         std::future::ready(Ok(())).boxed()
     }
