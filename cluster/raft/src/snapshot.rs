@@ -7,12 +7,14 @@
 //! one [`Throttle`], and a transfer is given up if its sender falls silent. [`Receivers`] makes
 //! transfers end although clients keep writing.
 
+mod read_ahead;
 mod receivers;
 mod throttle;
 
 pub(crate) use receivers::Receivers;
 pub(crate) use throttle::Throttle;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ use crate::openraft_types::{RpcError, SnapshotMeta, TypeConfig, Vote};
 use crate::state_machine::SnapshotSink;
 use crate::state_machine::adapter::SnapshotData;
 use crate::vocabulary::GroupId;
+use read_ahead::{Item, ReadAhead};
 
 /// Items of one transfer that are in flight at once.
 const ITEMS_IN_FLIGHT: usize = 4;
@@ -108,19 +111,22 @@ pub(crate) async fn send(
         );
     }
 
+    let mut items = ReadAhead::new(source, needed);
     let mut on_the_way = FuturesUnordered::new();
     let mut taken = Duration::ZERO;
-    for item in needed {
+    loop {
         if is_slow(link) {
             sending.stop_pacing();
         }
         let begun = Instant::now();
-        let data = source.read(item).await.map_err(failed)?;
+        let next = items.next_item(throttle.has_clients(metrics.client_requests(), begun));
+        let next = while_sending(&mut on_the_way, next).await?.map_err(failed)?;
+        let Some(Item { number: item, data }) = next else { break };
         let read = Instant::now();
 
         let send_at = throttle.next_send_time(data.len(), taken, read);
         if send_at > read {
-            tokio::time::sleep_until(send_at).await;
+            while_sending(&mut on_the_way, tokio::time::sleep_until(send_at)).await?;
         }
         let waited = read.elapsed();
 
@@ -138,7 +144,7 @@ pub(crate) async fn send(
         taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
 
-    drop(source);
+    drop(items);
     sending.stop_pacing();
     while let Some(reply) = on_the_way.next().await {
         written(Some(reply))?;
@@ -151,6 +157,22 @@ pub(crate) async fn send(
             Ok(vote)
         }
         other => Err(failed(format!("{other:?}"))),
+    }
+}
+
+/// Waits for `work`. Calls make progress only while they are polled, so an item would otherwise not
+/// leave before the window is full.
+async fn while_sending<T>(
+    on_the_way: &mut FuturesUnordered<impl Future<Output = Result<Reply, String>>>,
+    work: impl Future<Output = T>,
+) -> Result<T, RpcError> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            Some(reply) = on_the_way.next() => written(Some(reply))?,
+            done = &mut work => return Ok(done),
+        }
     }
 }
 
