@@ -81,6 +81,7 @@ pub(crate) async fn send(
     let SnapshotData::Source(mut source) = snapshot.snapshot else {
         return Err(failed("the checkpoint has no source yet"));
     };
+    throttle.ignore_earlier(metrics.client_requests());
     let session = session_number(to.group);
     let mut sending = receivers.begin(to.node, snapshot.meta.last_log_id.map_or(0, |id| id.index));
 

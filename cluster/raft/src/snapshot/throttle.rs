@@ -35,6 +35,12 @@ impl Throttle {
         Throttle { bytes_per_second, state: Mutex::new(state) }
     }
 
+    /// Notes the host's count of requests when a transfer begins. Nobody looks at it between
+    /// transfers, so requests of long ago would otherwise count as new.
+    pub(super) fn ignore_earlier(&self, requests: u64) {
+        self.state().requests = requests;
+    }
+
     /// Whether clients use this host, which has counted `requests` of them so far.
     pub(super) fn has_clients(&self, requests: u64, now: Instant) -> bool {
         let mut state = self.state();
@@ -75,6 +81,18 @@ mod tests {
             (throttle.next_send_time(bytes, Duration::from_millis(ms), now) - now).as_millis()
         });
         assert_eq!(times, [0, 500, 1000, 1060, 1260]);
+    }
+
+    #[test]
+    fn requests_before_a_transfer_do_not_slow_it_down() {
+        let throttle = Throttle::new(0);
+        let now = Instant::now();
+        throttle.ignore_earlier(7);
+        assert!(!throttle.has_clients(7, now));
+        assert!(throttle.has_clients(8, now));
+
+        throttle.ignore_earlier(9);
+        assert!(throttle.has_clients(9, now), "another transfer has seen them");
     }
 
     #[test]
