@@ -300,19 +300,18 @@ impl Inbound {
         if item == MANIFEST_ITEM {
             return self.add_front(session, &data).await;
         }
-        let mut current = self.current.lock().await;
-        let Some(transfer) = current.as_mut().filter(|transfer| transfer.session == session) else {
-            return Reply::Refused(REPLACED.to_owned());
-        };
-        let written = transfer.sink.write(item, data).await;
-        transfer.heard = Instant::now();
-        match written {
-            Ok(()) => Reply::ItemWritten,
-            Err(error) => {
-                *current = None;
-                Reply::Refused(error.to_string())
+        let writing = match self.current.lock().await.as_mut() {
+            Some(transfer) if transfer.session == session => {
+                transfer.heard = Instant::now();
+                transfer.sink.write(item, data)
             }
-        }
+            _ => return Reply::Refused(REPLACED.to_owned()),
+        };
+
+        // Without the lock, so that the disk gets all items that are in flight.
+        let Err(error) = writing.await else { return Reply::ItemWritten };
+        self.current.lock().await.take_if(|transfer| transfer.session == session);
+        Reply::Refused(error.to_string())
     }
 
     pub(crate) async fn finish(&self, member: &Arc<Member>, session: u64) -> Reply {
@@ -401,6 +400,44 @@ mod tests {
         inbound.drop_silent();
         assert!(inbound.current.lock().await.is_none());
         assert_eq!(inbound.item(1, 0, Bytes::new()).await, Reply::Refused(REPLACED.to_owned()));
+    }
+
+    /// Each write fails after a second.
+    struct FailingSink;
+
+    impl SnapshotSink for FailingSink {
+        fn begin(&mut self, _: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
+            Box::pin(async { Ok(Vec::new()) })
+        }
+
+        fn write(&mut self, _: u32, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+            Box::pin(async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Err(io::Error::other("failed"))
+            })
+        }
+
+        fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
+            Box::pin(async { Ok(()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_overlap_and_a_failure_ends_only_their_own_transfer() {
+        let inbound = Inbound::default();
+        let failing = || Some(Transfer { sink: Box::new(FailingSink), ..transfer(1) });
+        let write = |item| inbound.item(1, item, Bytes::new());
+        let failure = Reply::Refused("failed".to_owned());
+
+        *inbound.free().await.expect("nothing is there yet") = failing();
+        let replies = futures_util::future::join_all([write(0), write(1)]).await;
+        assert_eq!(replies, [failure.clone(), failure.clone()], "both have reached the sink");
+        assert!(inbound.current.lock().await.is_none());
+
+        *inbound.free().await.expect("nothing is there") = failing();
+        let replace = async { *inbound.free().await.expect("is replaced") = Some(transfer(2)) };
+        assert_eq!(futures_util::future::join(write(0), replace).await.0, failure);
+        assert!(inbound.take(2).await.is_ok());
     }
 
     #[tokio::test]
