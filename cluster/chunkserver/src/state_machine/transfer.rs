@@ -22,7 +22,7 @@ use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::last_change::{Freshness, PieceIndexes};
-use crate::store::chunk::{PIECE_BLOCKS, PIECES};
+use crate::store::chunk::{Import, PIECE_BLOCKS, PIECES};
 use crate::store::{Chunk, MapId, Maps, StoreError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -118,6 +118,14 @@ struct PartialTransfer {
     partial: BTreeMap<MapId, u32>,
 }
 
+/// An item that is being written.
+struct Arrival {
+    transfer: u64,
+    id: MapId,
+    piece: u32,
+    import: Import,
+}
+
 impl Sink {
     /// Makes a receiver that stores its result in `staged`.
     pub fn new(shared: Arc<Shared>, staged: Arc<Mutex<Option<StagedTransfer>>>) -> Self {
@@ -141,9 +149,14 @@ impl SnapshotSink for Sink {
     fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'static, io::Result<()>> {
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
-        Box::pin(to_completion(
-            async move { work.lock().await.take_item(&shared, item, &data).await },
-        ))
+        Box::pin(to_completion(async move {
+            let arrival = work.lock().await.begin_item(&shared, item, &data).await?;
+            let Some(arrival) = arrival else { return Ok(()) };
+
+            // Without a lock, so that the writes of several items overlap.
+            arrival.import.write().await?;
+            work.lock().await.end_item(&shared, arrival).await
+        }))
     }
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
@@ -271,22 +284,44 @@ async fn usable(
 }
 
 impl PartialTransfer {
-    async fn take_item(&mut self, shared: &Shared, item: u32, bytes: &Bytes) -> io::Result<()> {
+    /// Returns `None` if the item is not needed.
+    async fn begin_item(
+        &self,
+        shared: &Shared,
+        item: u32,
+        bytes: &Bytes,
+    ) -> io::Result<Option<Arrival>> {
         let piece = item % PIECES;
         let entry = self.manifest.chunks.get((item / PIECES) as usize);
         let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
         // An item that arrives twice is harmless.
-        let Some(missing) = self.partial.get_mut(&id) else { return Ok(()) };
+        if !self.partial.contains_key(&id) {
+            return Ok(None);
+        }
         let (sums, data) = decode_item(bytes, piece)
             .map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
-        let mut incoming = shared.incoming().await;
+
+        let incoming = shared.incoming().await;
         incoming.ensure_current(self.transfer)?;
+        let Some(chunk) = incoming.get(id) else { return Ok(None) };
+        let import = chunk.begin_import(&sums, bytes.slice_ref(data));
+        Ok(Some(Arrival { transfer: self.transfer, id, piece, import }))
+    }
+
+    /// Puts a written item into its chunk, unless its transfer was replaced meanwhile.
+    async fn end_item(&mut self, shared: &Shared, arrival: Arrival) -> io::Result<()> {
+        let Arrival { transfer, id, piece, import } = arrival;
+        let mut incoming = shared.incoming().await;
+        incoming.ensure_current(transfer)?;
+        let Some(missing) = self.partial.get_mut(&id) else { return Ok(()) };
         let Some(chunk) = incoming.get(id) else { return Ok(()) };
 
         let io = &shared.store.disk().io;
         io.until_room(true).await?;
         chunk.clear_blocks(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
-        io.retry(|| chunk.import(&sums, bytes.slice_ref(data))).await?;
+        io.retry(|| chunk.import(&import)).await?;
+        // Its names end under the lock, or whoever comes next would find the slots shared.
+        drop(import);
 
         *missing &= !(1 << piece);
         if *missing == 0 {

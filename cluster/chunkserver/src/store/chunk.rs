@@ -1,7 +1,8 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
 //! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it,
-//! [`slot_sharing`] shares slots. Must not know: which copyset it belongs to, what a log is.
+//! [`slot_sharing`] shares slots, [`import`] takes another replica's blocks. Must not know: which
+//! copyset it belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
 //! and checksums, syncs them, and has the map as it was when the checkpoint began. After a crash
@@ -24,6 +25,7 @@
 //! slot with a copy first. Repairing is no change: it writes what the checksum says. Invariants:
 //! `replicas_identical`.
 
+mod import;
 mod reads;
 mod slot_sharing;
 mod writes;
@@ -40,6 +42,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+pub use import::Import;
 pub use reads::{Blocks, PartHash};
 pub use writes::DamagedBlock;
 pub(super) use writes::partial_blocks;

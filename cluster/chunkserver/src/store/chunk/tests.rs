@@ -1,4 +1,4 @@
-//! Reads of sectors that the disk can not read, and of a slot that is used again.
+//! Reads of sectors that the disk can not read, and of a slot that is used again. Imports.
 
 use super::*;
 use crate::store::slabs::tests::opened;
@@ -110,4 +110,68 @@ fn a_block_of_a_snapshot_is_cached_from_its_second_read_until_a_write() {
 
     written(io, 1, chunk.map(), &vec![6; BLOCK].into());
     assert_eq!(read(), (6, 1));
+}
+
+/// Begins an import of these blocks. The bytes of each are its number.
+fn importing(chunk: &Chunk, blocks: Range<u32>) -> Import {
+    let data = numbered(blocks.clone());
+    let sums = Vec::from_iter(blocks.clone().zip(chunk.checksums(blocks.start, &data)));
+    chunk.begin_import(&sums, data)
+}
+
+fn numbered(blocks: Range<u32>) -> Bytes {
+    blocks.flat_map(|block| [block as u8; BLOCK]).collect()
+}
+
+#[test]
+fn imports_write_whole_parts_in_line_and_over_what_an_earlier_owner_has_left() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let running = Running::open(dir.path(), 0);
+    let io = &running.io;
+    io.slabs.serve(true);
+    let chunk = written(io, 1, Arc::default(), &numbered(0..PART_BLOCKS));
+    let (_, first) = chunk.map().slots().next().expect("has one");
+    let second = Address::new(Slot(first.0 + 1), 0);
+    io.put(second, &vec![0xEE; BLOCK].into(), &[1]);
+
+    let end = 4 * PART_BLOCKS + 1;
+    let imports =
+        [3 * PART_BLOCKS..end, PART_BLOCKS..3 * PART_BLOCKS].map(|it| importing(&chunk, it));
+    for import in &imports {
+        wait(import.write()).expect("writes");
+    }
+    wait(io.flush()).expect("flushes");
+    let read = wait(io.read(second, 3 * PART_BLOCKS as usize));
+    let (stored, _) = read.expect("reads").expect("is readable");
+    assert!(stored == numbered(PART_BLOCKS..4 * PART_BLOCKS), "the slots have the data");
+    assert_eq!(chunk.parts(), 1, "before the map has them");
+
+    for import in imports {
+        wait(io.retry(|| chunk.import(&import))).expect("imports");
+    }
+    let read = wait(chunk.read(range(0, end as usize * BLOCK))).expect("reads");
+    assert!(read.concat() == numbered(0..end));
+    for (part, slot) in chunk.map().slots() {
+        assert_eq!(slot, Slot(first.0 + part as u32));
+        assert!(!io.slabs.is_shared(slot), "only the chunk names it");
+    }
+}
+
+#[test]
+fn an_import_that_is_given_up_frees_its_slots() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let running = Running::open(dir.path(), 0);
+    let io = &running.io;
+    io.slabs.serve(true);
+    let chunk = written(io, 1, Arc::default(), &numbered(0..1));
+    let one_slot = io.slabs.usage().used;
+
+    let import = importing(&chunk, PART_BLOCKS..2 * PART_BLOCKS);
+    let again = importing(&chunk, PART_BLOCKS..2 * PART_BLOCKS);
+    assert_eq!(io.slabs.usage().used, 2 * one_slot, "no slot is taken out of line");
+
+    wait(import.write()).expect("writes");
+    drop([import, again]);
+    assert_eq!(io.slabs.usage().used, one_slot);
+    assert_eq!(chunk.parts(), 1);
 }

@@ -13,7 +13,7 @@ use crate::store::chunk_map::{
 };
 use crate::store::map_history::Moment;
 use crate::store::slot_io::{Address, Miss, Page, StoredBlock};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use spline_types::ChunkRange;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use std::collections::BTreeSet;
@@ -175,19 +175,16 @@ impl Chunk {
         }
     }
 
-    /// Writes blocks that [`Chunk::export`] returned on another replica, in their order. `data` has
-    /// all their bytes.
-    ///
-    /// # Errors
-    /// `Missed`. It must then be called again.
-    pub fn import(&self, sums: &[(u32, u32)], mut data: Bytes) -> Result<(), StoreError> {
+    /// Puts whole blocks, from `first` on, into the write buffer, with these checksums.
+    pub(super) fn put_blocks(
+        &self,
+        first: u32,
+        data: Bytes,
+        sums: &[u32],
+    ) -> Result<(), StoreError> {
         let mut state = self.exclusive();
-        for run in sums.chunk_by(|(block, _), (next, _)| *next == block + 1) {
-            let first = run[0].0;
-            let _ = self.make_own(&mut state, &(first..first + run.len() as u32))?;
-            let sums = Vec::from_iter(run.iter().map(|(_, sum)| *sum));
-            self.put(&mut state, first, data.copy_to_bytes(run.len() * BLOCK), &sums);
-        }
+        let _ = self.make_own(&mut state, &(first..first + sums.len() as u32))?;
+        self.put(&mut state, first, data, sums);
         Ok(())
     }
 
@@ -539,6 +536,11 @@ fn wanted(state: &State, before: Option<&Target>, part: usize) -> Option<Slot> {
     if let Some(before) = before {
         return Some(Slot(before.slot.0 + (part - before.part) as u32));
     }
+    in_line(state, part)
+}
+
+/// The slot that is as far from that of the nearest part as in the chunk.
+pub(super) fn in_line(state: &State, part: usize) -> Option<Slot> {
     let near = |other: usize| match state.map.location(other) {
         Location::At(slot) => (slot.0 + part as u32).checked_sub(other as u32).map(Slot),
         Location::Nowhere | Location::Lost => None,
