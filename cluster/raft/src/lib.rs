@@ -14,8 +14,10 @@
 //! `host_health` is bad. `checkpoints` keeps logs short. `snapshot` copies whole states.
 //! `sole_member` lets a group go on without its quorum.
 //! `blob_store` is where the log leaves large data to the user. `codec` has the encodings,
-//! `openraft_types` openraft's parameters. `vocabulary` and `error` are the vocabulary.
+//! `openraft_types` and `async_runtime` openraft's parameters.
+//! `vocabulary` and `error` are the vocabulary.
 
+mod async_runtime;
 mod blob_store;
 mod checkpoints;
 mod clock;

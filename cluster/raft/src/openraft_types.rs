@@ -1,7 +1,8 @@
 //! openraft's type parameters and the aliases that the crate uses. No other file names openraft's
 //! defaults.
 
-use openraft::impls::{BoxedErrorSource, EmptyNode, InlineBatch, TokioRuntime, leader_id_adv};
+use crate::async_runtime::Runtime;
+use openraft::impls::{BoxedErrorSource, EmptyNode, InlineBatch, leader_id_adv};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::responder::Responder;
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig, alias};
@@ -27,7 +28,7 @@ impl RaftTypeConfig for TypeConfig {
     type Vote = openraft::Vote<Self::LeaderId>;
     type Payload = openraft::EntryPayload<EntryCommand, u64, EmptyNode>;
     type Entry = openraft::Entry<Self::LeaderId, Self::Payload>;
-    type AsyncRuntime = TokioRuntime;
+    type AsyncRuntime = Runtime;
     type Responder<T>
         = Proposer<T>
     where
