@@ -14,8 +14,9 @@
 //! Both rules wait only for older attempts that are still running, and these have deadlines of
 //! their own.
 
+use fnv::FnvHashMap;
 use spline_types::{CopysetId, Epoch, FenceTag, Seq};
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
@@ -24,12 +25,12 @@ use tokio::sync::Notify;
 pub(crate) struct SeqTable {
     next: u64,
     /// Attempts that the session still waits for, by copyset. Each list is ascending.
-    live: HashMap<CopysetId, VecDeque<u64>>,
+    live: FnvHashMap<CopysetId, VecDeque<u64>>,
 }
 
 impl Default for SeqTable {
     fn default() -> Self {
-        Self { next: 1, live: HashMap::new() }
+        Self { next: 1, live: FnvHashMap::default() }
     }
 }
 

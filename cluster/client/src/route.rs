@@ -7,8 +7,9 @@
 
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::transport::Network;
+use fnv::FnvHashMap;
 use spline_types::{ChunkserverId, CopysetId};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -30,8 +31,8 @@ pub(crate) struct Routes {
 /// The cache. Pure.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
-    addresses: HashMap<ChunkserverId, SocketAddr>,
-    copysets: HashMap<CopysetId, Route>,
+    addresses: FnvHashMap<ChunkserverId, SocketAddr>,
+    copysets: FnvHashMap<CopysetId, Route>,
 }
 
 #[derive(Debug, Default)]

@@ -3,8 +3,9 @@
 //!
 //! Called by `volume` with each answer, and by `client` for an inquiry. Pure.
 
+use fnv::FnvHashMap;
 use spline_types::{ByteRange, ChunkIndex, ChunkRange, CopysetId, LogPosition, Replication};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 /// Most changes that a session lists with their ranges. They accumulate only while a voter is
 /// away. Beyond that, only their chunks are kept (`bounded`).
@@ -39,7 +40,7 @@ pub(crate) struct Evidence {
 /// The lists of one session.
 #[derive(Debug, Default)]
 pub(crate) struct UnsyncedChanges {
-    copysets: HashMap<CopysetId, CopysetChanges>,
+    copysets: FnvHashMap<CopysetId, CopysetChanges>,
     /// The length of all lists together.
     listed: usize,
 }

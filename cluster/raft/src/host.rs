@@ -4,6 +4,7 @@
 //! Used by the chunkserver and the metadata server. A group's own state is in `hosted_replica`.
 
 use crate::sole_member::{self, SoleMember};
+use fnv::FnvHashMap;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -151,7 +152,7 @@ pub(crate) struct HostState {
     openraft: Arc<Config>,
     /// Runs the groups and their connections.
     runtime: Handle,
-    members: RwLock<HashMap<GroupId, Arc<Member>>>,
+    members: RwLock<FnvHashMap<GroupId, Arc<Member>>>,
     /// Held while a group is started or removed.
     changing: tokio::sync::Mutex<()>,
 }

@@ -4,6 +4,7 @@
 use crate::mds_types::RouteUpdate;
 use crate::retry::{Answer, Outcome};
 use bytes::Bytes;
+use fnv::FnvHashMap;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
@@ -33,7 +34,7 @@ pub(super) struct Chunkservers {
 #[derive(Debug, Default)]
 struct KnownPeer {
     /// By role too: a host that was accepted as a worker must get no request for a chunkserver.
-    callers: HashMap<(SocketAddr, Role, runtime::Id), Caller>,
+    callers: FnvHashMap<(SocketAddr, Role, runtime::Id), Caller>,
     /// Which chunkserver is expected at each address, if the metadata server has said so: an
     /// address may now belong to another one.
     greetings: HashMap<SocketAddr, Greeting>,

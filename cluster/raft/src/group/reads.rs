@@ -63,8 +63,8 @@ pub(super) fn held_lease(member: &Member) -> Option<LeaderId> {
 
     // A single voter needs no lease: no other node can be elected without its vote.
     let is_alone = || {
-        let mut voters = raft.membership_config.voter_ids();
-        voters.next() == Some(member.node.0) && voters.next().is_none()
+        let mut voters = raft.membership_config.membership().get_joint_config().iter().flatten();
+        voters.next() == Some(&member.node.0) && voters.all(|voter| *voter == member.node.0)
     };
     if !member.has_grown.load(Ordering::Acquire) && is_alone() {
         return Some(leader);

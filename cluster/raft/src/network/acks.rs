@@ -6,7 +6,7 @@
 //! too, but may count a message as accepted when the peer has only answered an earlier one. A
 //! leader would then read under a lease that no follower has granted.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -19,7 +19,7 @@ use crate::vocabulary::NodeId;
 /// The acknowledgements of one group.
 #[derive(Default)]
 pub(crate) struct Acks {
-    heard: Mutex<HashMap<NodeId, Ack>>,
+    heard: Mutex<BTreeMap<NodeId, Ack>>,
     change: Notify,
     /// The newest term in which this replica, as leader, has begun to transfer its leadership.
     /// Terms begin at 1.
@@ -46,7 +46,7 @@ struct Ack {
 }
 
 impl Acks {
-    fn heard(&self) -> MutexGuard<'_, HashMap<NodeId, Ack>> {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<NodeId, Ack>> {
         // Entries are replaced as a whole, so the map is valid even after a panic.
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -124,9 +124,11 @@ impl Acks {
             node => heard.get(&node).filter(|heard| heard.leader == leader).map(|heard| heard.sent),
         };
         let of_config = |voters: &BTreeSet<u64>| {
-            let mut times: Vec<Moment> = voters.iter().filter_map(sent).collect();
-            times.sort_unstable_by(|a, b| b.cmp(a));
-            times.get(voters.len() / 2).copied()
+            // Without a sorted list, because each read asks twice.
+            let times = || voters.iter().filter_map(sent);
+            let is_majority =
+                |at: &Moment| 2 * times().filter(|other| other >= at).count() > voters.len();
+            times().filter(is_majority).max()
         };
         configs.iter().map(of_config).min().flatten()
     }

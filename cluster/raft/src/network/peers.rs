@@ -4,6 +4,7 @@
 //! Used by `network` (connections), `ticker` (which peers are up, cutting silent connections) and
 //! `host` (addresses). Must never know what a message means.
 
+use fnv::FnvHashMap;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -302,7 +303,7 @@ enum Waiter {
 /// One connection and the requests that wait on it.
 pub(crate) struct Link {
     sender: FrameSender,
-    waiting: Mutex<HashMap<u64, Waiter>>,
+    waiting: Mutex<FnvHashMap<u64, Waiter>>,
     next: AtomicU64,
     broken: AtomicBool,
     stop: tokio::sync::Notify,

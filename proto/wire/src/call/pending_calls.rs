@@ -5,8 +5,8 @@ use crate::connection::{FrameReceiver, FrameSender};
 use crate::error::WireError;
 use crate::frame::{Frame, Kind};
 use bytes::Bytes;
+use fnv::FnvHashMap;
 use spline_types::Level;
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -42,7 +42,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Pending {
     /// Where the reply goes, and the bytes of the request.
-    calls: HashMap<u64, (oneshot::Sender<Reply>, usize)>,
+    calls: FnvHashMap<u64, (oneshot::Sender<Reply>, usize)>,
     last_request: u64,
     /// Whether the reader looks for silence. It does not while the connection is idle.
     is_watched: bool,

@@ -7,7 +7,8 @@ use super::checksum_changes::ChecksumChanges;
 use super::{Address, Page};
 use crate::store::block_address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
-use std::collections::{HashMap, VecDeque};
+use fnv::FnvHashMap;
+use std::collections::VecDeque;
 
 /// Memory that a page takes.
 pub(super) const PAGE_COST: usize = size_of::<Entry>() + 64;
@@ -16,7 +17,7 @@ const LOOKS_MAX: usize = 64;
 
 pub(super) struct ChecksumCache {
     changes: ChecksumChanges,
-    entries: HashMap<Page, Box<Entry>>,
+    entries: FnvHashMap<Page, Box<Entry>>,
     /// Each page with the ticket of its entry, which may be gone.
     clock: VecDeque<(Page, u64)>,
     /// Pages that may be here.
@@ -43,7 +44,7 @@ enum State {
 impl ChecksumCache {
     pub(super) fn new(limit: usize) -> Self {
         let changes = ChecksumChanges::default();
-        Self { changes, entries: HashMap::new(), clock: VecDeque::new(), limit, made: 0 }
+        Self { changes, entries: FnvHashMap::default(), clock: VecDeque::new(), limit, made: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
