@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use std::fs::File;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -53,8 +54,7 @@ type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + S
 pub struct DiskQueue {
     urgent: Lane,
     others: Lane,
-    /// Has one more owner for each urgent write under way.
-    urgent_writes: Arc<Arc<()>>,
+    is_writing_urgently: Arc<AtomicBool>,
     syncs: Arc<Semaphore>,
     runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
@@ -75,7 +75,7 @@ impl DiskQueue {
         let queue = Self {
             urgent,
             others,
-            urgent_writes: Arc::default(),
+            is_writing_urgently: Arc::default(),
             syncs: Arc::new(Semaphore::new(SYNCS)),
             runtime,
             metrics: Arc::default(),
@@ -164,13 +164,15 @@ impl DiskQueue {
     /// # Errors
     /// Those of the disk.
     pub async fn write_urgent(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
-        let _counted = Arc::clone(&*self.urgent_writes);
-        self.write_all(&self.urgent, file, at, data, true).await
+        self.is_writing_urgently.store(true, Ordering::Relaxed);
+        let written = self.write_all(&self.urgent, file, at, data, true).await;
+        self.is_writing_urgently.store(false, Ordering::Relaxed);
+        written
     }
 
     /// Whether a [`DiskQueue::write_urgent`] is under way.
     pub fn is_writing_urgently(&self) -> bool {
-        Arc::strong_count(&*self.urgent_writes) > 1
+        self.is_writing_urgently.load(Ordering::Relaxed)
     }
 
     /// Makes all writes to a file durable that have ended.
