@@ -68,6 +68,12 @@ pub struct Metrics {
     pub seals: Counter,
     /// Rollbacks that replicas have applied.
     pub rollbacks: Counter,
+    /// Grants given to sessions.
+    pub grants: Counter,
+    /// Commands that waited until the grants of an older session had run out.
+    pub grant_waits: Counter,
+    /// Reads answered without a lease.
+    pub follower_reads: Counter,
     /// Replicas on this server.
     pub copysets: Gauge,
     /// Replicas that lead.
@@ -112,6 +118,9 @@ impl Metrics {
             fenced: Counter::default(),
             seals: Counter::default(),
             rollbacks: Counter::default(),
+            grants: Counter::default(),
+            grant_waits: Counter::default(),
+            follower_reads: Counter::default(),
             copysets: Gauge::default(),
             leaders: Gauge::default(),
             pool_files: Gauge::default(),
@@ -179,6 +188,17 @@ impl Metrics {
         registry.register("fenced", "logged commands refused by the fence", m.fenced.clone());
         registry.register("seals", "snapshots sealed for their first read", m.seals.clone());
         registry.register("rollbacks", "rollbacks carried out by replicas", m.rollbacks.clone());
+        registry.register("grants", "grants to read from a follower", m.grants.clone());
+        registry.register(
+            "grant_waits",
+            "commands that waited for the grants of an older session",
+            m.grant_waits.clone(),
+        );
+        registry.register(
+            "follower_reads",
+            "reads answered for a gateway on this host",
+            m.follower_reads.clone(),
+        );
 
         registry.register("copysets", "replicas on this server", m.copysets.clone());
         registry.register("relays", "connections relayed to other chunkservers", m.relays.clone());

@@ -2,6 +2,7 @@
 //! and repaired.
 
 pub mod copyset;
+mod grants;
 mod leader_transfer;
 pub mod registry;
 pub mod repair;

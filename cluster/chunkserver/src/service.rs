@@ -10,7 +10,7 @@ mod rights;
 
 use crate::denial::Denial;
 use crate::metrics::Metrics;
-use crate::replica::copyset::Outcome;
+use crate::replica::copyset::{Outcome, Served};
 use crate::replica::registry::Copysets;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -19,7 +19,7 @@ use rights::{ROLES, Rights};
 use spline_process::resource_shortage::Shortage;
 use spline_trust::{Peer, RateLimit, Stream, Trust};
 use spline_types::{ChunkOp, CopysetId, Fault, Invalid, Unavailable};
-use spline_wire::chunk_messages::{Reply, decode_request, encode_extents};
+use spline_wire::chunk_messages::{Reply, decode_request_with, encode_extents};
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -219,8 +219,8 @@ impl Service {
 
     async fn answer(&self, frame: Frame, peer: &Peer, rights: Rights) -> (Reply, Vec<Bytes>) {
         let start = Instant::now();
-        let command = match decode_request(&frame.meta) {
-            Ok(command) => command,
+        let (command, terms) = match decode_request_with(&frame.meta) {
+            Ok(decoded) => decoded,
             Err(error) => {
                 tracing::warn!(%error, "chunk request could not be decoded");
                 return (Reply::failed(Fault::Invalid(Invalid::Flags)), Vec::new());
@@ -237,7 +237,7 @@ impl Service {
             Some(copyset) => {
                 let payload = frame.into_payload();
                 self.metrics.request_bytes.inc_by(payload.len() as u64);
-                copyset.execute(command, payload).await
+                copyset.serve(command, terms, payload).await
             }
             None => Err(Fault::Unavailable(Unavailable::NotLeader)),
         };
@@ -250,7 +250,8 @@ impl Service {
         let replication = (copyset.as_ref())
             .filter(|_| command.op != ChunkOp::Read)
             .and_then(|copyset| copyset.group().replication());
-        let (reply, payload) = match result {
+        let grant = result.as_ref().ok().and_then(|served| served.grant);
+        let (reply, payload) = match result.map(|Served { outcome, .. }| outcome) {
             Ok(Outcome::Done) => (Reply::DONE, Vec::new()),
             Ok(Outcome::Data(data)) => (Reply::DONE, data),
             Ok(Outcome::WithBitmap(bitmap, rest)) => (Reply::DONE, [vec![bitmap], rest].concat()),
@@ -270,6 +271,6 @@ impl Service {
                 (Reply::failed(fault), Vec::new())
             }
         };
-        (Reply { replication, ..reply }, payload)
+        (Reply { replication, grant, ..reply }, payload)
     }
 }

@@ -121,6 +121,9 @@ pub struct Shared {
     replay: Merge,
     /// The index of the last entry that was given to `apply`, or that came with a replica transfer.
     pub begun: AtomicU64,
+    /// Counts the start and the end of each exchange of the state for that of a replica transfer.
+    /// So it is odd during one.
+    pub installs: AtomicU64,
     /// Held while damaged blocks are repaired.
     pub repairing: tokio::sync::Mutex<()>,
     /// Takes the damage that a replica transfer finds. Set when the replica runs.
@@ -172,6 +175,7 @@ impl Shared {
             replay,
             boot: boot_id(),
             begun: AtomicU64::default(),
+            installs: AtomicU64::default(),
             repairing: tokio::sync::Mutex::default(),
             repairer: OnceLock::new(),
             starved: AtomicBool::default(),
@@ -386,6 +390,7 @@ impl StateMachine for CopysetMachine {
             }
             // Peers must not take the new chunks for those of an earlier position.
             self.shared.begun.fetch_max(index_of(checkpoint.position), Ordering::Release);
+            self.shared.installs.fetch_add(1, Ordering::AcqRel);
             let fence = staged.fence.clone();
             let shared = Arc::clone(&self.shared);
             to_completion(async move {
@@ -393,6 +398,7 @@ impl StateMachine for CopysetMachine {
             })
             .await?;
             *self.shared.fence.write().expect("no panic under the lock") = fence;
+            self.shared.installs.fetch_add(1, Ordering::AcqRel);
             Ok(())
         })
     }

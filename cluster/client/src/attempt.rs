@@ -74,6 +74,10 @@ impl Attempts {
         Self { epoch, seq_table: Mutex::default(), ended: Notify::new() }
     }
 
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
     /// Starts an attempt. It ends when the returned guard is dropped.
     pub(crate) fn begin(&self, copyset: CopysetId) -> Attempt<'_> {
         let (seq, floor) = self.seq_table().begin(copyset);

@@ -6,6 +6,7 @@ use crate::eras::follower::Followers;
 use crate::fencing::{FencingPermits, UnfinishedFencing};
 use crate::mds_types::{MetaError, OpenedSession, Renewal, SessionOptions};
 use crate::metrics::Metrics;
+use crate::parent_cache::ParentCache;
 use crate::recovery_report::RecoveryReports;
 use crate::route::Routes;
 use crate::transport::Transport;
@@ -50,6 +51,8 @@ pub struct ClientConfig {
     pub cluster_file: Option<PathBuf>,
     /// Where the wrapping keys of encrypted volumes are.
     pub key_dir: PathBuf,
+    /// Memory for blocks of the parents of clones, bytes. With 0, none are kept.
+    pub cache_bytes: u64,
 }
 
 impl Default for ClientConfig {
@@ -62,6 +65,7 @@ impl Default for ClientConfig {
             mds_timeout: Duration::from_secs(3),
             cluster_file: None,
             key_dir: spline_keys::DEFAULT_DIR.into(),
+            cache_bytes: 0,
         }
     }
 }
@@ -88,6 +92,7 @@ struct Shared {
     waits: Waits,
     recovery_reports: RecoveryReports,
     followers: Arc<Followers<Transport>>,
+    parent_cache: Arc<ParentCache>,
 }
 
 impl ClusterClient {
@@ -102,6 +107,7 @@ impl ClusterClient {
         Self {
             shared: Arc::new(Shared {
                 followers: Followers::new(network.clone()),
+                parent_cache: ParentCache::new(config.cache_bytes),
                 config,
                 network,
                 routes,
@@ -129,6 +135,7 @@ impl ClusterClient {
     /// next session may belong to another cluster.
     pub fn leave_cluster(&self) {
         self.shared.network.mds.leave_cluster();
+        self.shared.parent_cache.leave_cluster();
     }
 
     /// Opens a session of a volume for the gateway with this id. Also learns the routes of all the
@@ -332,6 +339,10 @@ impl ClusterClient {
 
     pub(crate) fn followers(&self) -> &Arc<Followers<Transport>> {
         &self.shared.followers
+    }
+
+    pub(crate) fn parent_cache(&self) -> &Arc<ParentCache> {
+        &self.shared.parent_cache
     }
 
     pub(crate) fn unfinished(&self) -> &UnfinishedFencing {

@@ -144,8 +144,8 @@ impl<N: Network> Session<N> {
             self.mark_clone(span, give_up_at).await;
         }
 
-        let call =
-            || self.call(span, ChunkView::Session { layered: false }, payload.clone(), give_up_at);
+        let aim = ChunkView::Session { layered: false };
+        let call = || self.call_nearest(span, aim, payload.clone(), give_up_at);
         let body = match call().await {
             // The chunk was first written while a restore had lost the layer, and took it for
             // larger.
@@ -259,8 +259,26 @@ impl<N: Network> Session<N> {
         }
     }
 
-    /// Returns what the first of `layers` shows, with the others below it.
-    pub(crate) fn look_through<'a>(
+    /// Returns what the first of `layers` shows, with the others below it. `layers` are the
+    /// session's, or the last of them.
+    pub(crate) async fn look_through(
+        &self,
+        layers: &[Layer],
+        look: LayerRead,
+    ) -> Result<SpanAnswer, Fault> {
+        let is_parent = layers.len() == self.layers.len() && look.op == ChunkOp::Read;
+        let parent = self.parent.as_ref().filter(|_| is_parent);
+        let Some(read) = parent.and_then(|parent| parent.read(look.chunk, look.range)) else {
+            return self.look_uncached(layers, look).await;
+        };
+
+        let fetch = |range| async move {
+            self.look_uncached(layers, LayerRead { range, ..look }).await?.into_data()
+        };
+        read.or_fetch(&self.metrics, fetch).await.map(SpanAnswer::Data)
+    }
+
+    fn look_uncached<'a>(
         &'a self,
         layers: &'a [Layer],
         look: LayerRead,
@@ -277,7 +295,9 @@ impl<N: Network> Session<N> {
             let plain = if is_layered(below, chunk) {
                 None
             } else {
-                match self.call(span, ChunkView::snapshot(era, false), Vec::new(), give_up_at).await
+                match self
+                    .call_nearest(span, ChunkView::snapshot(era, false), Vec::new(), give_up_at)
+                    .await
                 {
                     // As in `execute_beside_layers`.
                     Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
@@ -316,12 +336,23 @@ impl<N: Network> Session<N> {
             return Ok(None);
         }
 
-        let mut body = self.call(span, aim, Vec::new(), look.give_up_at).await?;
+        // A follower's clone bitmap may lack recent changes outside the range, so it teaches
+        // nothing. It is asked only where the chunk is known to have data.
+        let may_be_local = by_cache && known.has_any(span.range);
+        let local = if may_be_local { self.read_locally(span, aim).await } else { None };
+        let is_from_leader = local.is_none();
+        let mut body = match local {
+            Some(body) => body,
+            None => self.call(span, aim, Vec::new(), look.give_up_at).await?,
+        };
+
         let bitmap = bitmap_of(&span, &mut body)?;
-        known.learn(&bitmap, now);
-        // Without a session, somebody else changes the clone at any time.
-        if is_live && self.eras.has_session() {
-            self.bitmaps.confirmed(now);
+        if is_from_leader {
+            known.learn(&bitmap, now);
+            // Without a session, somebody else changes the clone at any time.
+            if is_live && self.eras.has_session() {
+                self.bitmaps.confirmed(now);
+            }
         }
 
         if bitmap.has_any(span.range) {

@@ -17,6 +17,9 @@
 //! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
 //! `waiting_requests` shows a caller which copysets hold it up.
 //!
+//! `local_reads` decides which reads go to a follower on this host. `parent_cache` keeps what the
+//! clones of one snapshot read.
+//!
 //! `eras` cuts a session, `clone_layers` reads through to what lies below a clone.
 //! `snapshot_reader`, `flatten` and `volume_writer` serve the worker and the command line too;
 //! `lease_renewal` keeps their leases. `takeover_waiter` reads a volume whose session another
@@ -31,8 +34,10 @@ mod fencing;
 mod flatten;
 mod keyring;
 mod lease_renewal;
+mod local_reads;
 mod mds_types;
 mod metrics;
+mod parent_cache;
 mod range_lock;
 mod recovery_report;
 mod retry;
@@ -54,6 +59,7 @@ pub use mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, SessionOptions, SessionState,
 };
 pub use snapshot_reader::SnapshotReader;
+pub use spline_wire::chunk_messages::EndedSessions;
 pub use takeover_waiter::Waiter;
 pub use volume::{Span, SpanAnswer, VolumeClient};
 pub use volume_writer::VolumeWriter;

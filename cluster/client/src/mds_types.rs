@@ -10,6 +10,7 @@ use spline_types::{
     SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
+use spline_wire::chunk_messages::EndedSessions;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -134,6 +135,9 @@ pub struct OpenedSession {
     /// The previous session was closed, or there was none, so nobody else can still write. False if
     /// the metadata server does not say.
     pub given_back: bool,
+    /// Earlier sessions that begin no more reads once this one sends its first command. Copysets
+    /// then do not wait for their grants.
+    pub ended: Option<EndedSessions>,
     /// A salvage has cost it data, or may have, and no operator has accepted that yet.
     pub read_only: bool,
     /// What happens to requests while the cluster can not serve them.
@@ -224,6 +228,8 @@ impl SessionState {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct RouteUpdate {
     pub(crate) addresses: HashMap<ChunkserverId, SocketAddr>,
+    /// Those of them that are on this host.
+    pub(crate) local: Vec<ChunkserverId>,
     /// Which chunkserver is expected at each address.
     pub(crate) parties: HashMap<SocketAddr, Party>,
     pub(crate) copysets: HashMap<CopysetId, (Vec<ChunkserverId>, Option<ChunkserverId>)>,

@@ -60,6 +60,10 @@ pub(crate) struct Metrics {
     pub(crate) held_seconds: Histogram,
     pub(crate) layer_reads: Counter,
     pub(crate) bitmap_hits: Counter,
+    pub(crate) local_reads: Counter,
+    pub(crate) local_refusals: Counter,
+    pub(crate) cache_hits: Counter,
+    pub(crate) cache_misses: Counter,
 }
 
 impl Metrics {
@@ -86,6 +90,10 @@ impl Metrics {
             held_seconds: Histogram::new(exponential_buckets(1e-3, 2.0, 11)),
             layer_reads: Counter::default(),
             bitmap_hits: Counter::default(),
+            local_reads: Counter::default(),
+            local_refusals: Counter::default(),
+            cache_hits: Counter::default(),
+            cache_misses: Counter::default(),
         };
 
         registry.register(
@@ -141,7 +149,31 @@ impl Metrics {
         );
 
         metrics.register_snapshots(registry);
+        metrics.register_reads(registry);
         metrics
+    }
+
+    fn register_reads(&self, registry: &mut Registry) {
+        registry.register(
+            "spline_client_local_reads",
+            "Reads that a follower on this host has answered",
+            self.local_reads.clone(),
+        );
+        registry.register(
+            "spline_client_local_refusals",
+            "Reads that such a follower has refused, or not answered in time",
+            self.local_refusals.clone(),
+        );
+        registry.register(
+            "spline_client_cache_hits",
+            "Reads of a clone's parent that were answered from memory",
+            self.cache_hits.clone(),
+        );
+        registry.register(
+            "spline_client_cache_misses",
+            "Reads of a clone's parent that went to a chunkserver and were then cached",
+            self.cache_misses.clone(),
+        );
     }
 
     fn register_snapshots(&self, registry: &mut Registry) {

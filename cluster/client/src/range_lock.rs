@@ -56,6 +56,11 @@ impl RangeLocks {
         }
     }
 
+    /// Whether a change of any byte of `range` runs or waits.
+    pub(crate) fn overlaps(&self, range: ByteRange) -> bool {
+        self.queue().ranges.iter().any(|(_, other)| other.overlaps(range))
+    }
+
     fn queue(&self) -> MutexGuard<'_, Queue> {
         // No code under the lock can panic half way, so a poisoned lock is usable.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)

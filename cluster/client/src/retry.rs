@@ -21,6 +21,8 @@ pub(crate) struct Answer {
     pub(crate) leader_hint: Option<ChunkserverId>,
     /// How far the copyset's log is replicated, if the replica says.
     pub(crate) replication: Option<Replication>,
+    /// The leader's applied index, if it gives a grant.
+    pub(crate) grant: Option<u64>,
 }
 
 /// Why another attempt is needed.

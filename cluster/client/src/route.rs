@@ -11,6 +11,7 @@ use fnv::FnvHashMap;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -19,6 +20,8 @@ use tokio::time::Instant;
 /// Shortest time between two calls to the metadata server, so that many requests that fail together
 /// cause one call.
 const ASK_PAUSE: Duration = Duration::from_millis(100);
+/// How long a chunkserver on this host gets no reads as a follower after it was silent.
+const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
 /// The routes that a client knows.
 #[derive(Debug, Default)]
@@ -33,6 +36,23 @@ pub(crate) struct Routes {
 pub(crate) struct Table {
     addresses: FnvHashMap<ChunkserverId, SocketAddr>,
     copysets: FnvHashMap<CopysetId, Route>,
+    local: FnvHashMap<ChunkserverId, LocalServer>,
+}
+
+/// A chunkserver on this host.
+#[derive(Debug, Default)]
+struct LocalServer {
+    answers: AtomicU64,
+    avoided_until: Option<Instant>,
+}
+
+/// A follower on this host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LocalReplica {
+    pub(crate) server: ChunkserverId,
+    pub(crate) address: SocketAddr,
+    /// How many reads its chunkserver has answered as a follower.
+    pub(crate) answers: u64,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +89,18 @@ impl Table {
         trusted.chain(route.doubted).filter(fresh).find_map(address)
     }
 
+    /// Returns a member on this host that is not avoided, if the leader is known and on another.
+    pub(crate) fn local_replica(&self, copyset: CopysetId, now: Instant) -> Option<LocalReplica> {
+        let route = self.copysets.get(&copyset).filter(|_| copyset != CopysetId::WORKERS)?;
+        route.leader.filter(|leader| !self.local.contains_key(leader))?;
+
+        route.members.iter().find_map(|&server| {
+            let local = self.local.get(&server).filter(|it| it.avoided_until <= Some(now))?;
+            let answers = local.answers.load(Ordering::Relaxed);
+            Some(LocalReplica { server, address: *self.addresses.get(&server)?, answers })
+        })
+    }
+
     /// Records the leader that a replica has named, or that has answered as leader. It may not be
     /// in the list of members yet.
     pub(crate) fn note_leader(&mut self, copyset: CopysetId, leader: ChunkserverId) {
@@ -92,7 +124,12 @@ impl Table {
 
     /// Applies an answer of the metadata server.
     pub(crate) fn apply(&mut self, update: RouteUpdate) {
+        self.local.retain(|id, _| update.local.contains(id) || !update.addresses.contains_key(id));
+        for id in update.local {
+            self.local.entry(id).or_default();
+        }
         self.addresses.extend(update.addresses);
+
         for (copyset, (members, leader)) in update.copysets {
             let route = self
                 .copysets
@@ -119,6 +156,25 @@ impl Routes {
         asked: &[ChunkserverId],
     ) -> Option<(ChunkserverId, SocketAddr)> {
         self.read().target(copyset, asked)
+    }
+
+    /// See [`Table::local_replica`].
+    pub(crate) fn local_replica(&self, copyset: CopysetId) -> Option<LocalReplica> {
+        self.read().local_replica(copyset, Instant::now())
+    }
+
+    /// Counts a read that a follower on this host has answered.
+    pub(crate) fn note_local_answer(&self, server: ChunkserverId) {
+        if let Some(local) = self.read().local.get(&server) {
+            local.answers.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Sends a chunkserver on this host no reads as a follower for a while.
+    pub(crate) fn avoid(&self, server: ChunkserverId) {
+        if let Some(local) = self.write().local.get_mut(&server) {
+            local.avoided_until = Some(Instant::now() + AVOIDED_FOR);
+        }
     }
 
     /// See [`Table::note_leader`]. Takes no write lock if nothing changes.

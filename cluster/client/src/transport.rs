@@ -12,10 +12,12 @@ use crate::metrics::Metrics;
 use crate::retry::Outcome;
 use bytes::Bytes;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
+use spline_wire::chunk_messages::ReadTerms;
 use std::collections::{BTreeMap, HashSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpSocket;
 use tokio::time::Instant;
 
 /// The network's interface. Tests replace it by a scripted one.
@@ -25,6 +27,7 @@ pub(crate) trait Network: Send + Sync + 'static {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
+        terms: ReadTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> impl Future<Output = Outcome> + Send;
@@ -74,10 +77,11 @@ impl Network for Transport {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
+        terms: ReadTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
-        self.chunks.attempt(to, command, payload, deadline).await
+        self.chunks.attempt(to, command, terms, payload, deadline).await
     }
 
     fn is_banned(&self, server: ChunkserverId) -> bool {
@@ -85,7 +89,10 @@ impl Network for Transport {
     }
 
     async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {
-        let update = self.mds.routes(copysets).await?;
+        let mut update = self.mds.routes(copysets).await?;
+        let here = update.addresses.iter().filter(|(_, address)| is_of_this_host(address.ip()));
+        update.local = here.map(|(id, _)| *id).collect();
+
         self.chunks.know(&update, self.mds.cluster());
         Ok(update)
     }
@@ -93,4 +100,10 @@ impl Network for Transport {
     async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, MetaError> {
         self.mds.follow(sessions).await
     }
+}
+
+/// Whether this host has an address: only then can a socket be bound to it. Nothing listens there.
+fn is_of_this_host(address: IpAddr) -> bool {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    socket.and_then(|socket| socket.bind(SocketAddr::new(address, 0))).is_ok()
 }

@@ -4,6 +4,8 @@
 //! A span ends in one of four ways: with an answer, with a fault that a retry can not repair, when
 //! the policy's time is over (`fail-after`), or when the session ends.
 
+mod local_replica;
+
 use crate::attempt::Attempts;
 use crate::client::{ClientConfig, ClusterClient};
 use crate::clone_layers::bitmap_cache::BitmapCache;
@@ -11,8 +13,10 @@ use crate::clone_layers::{Layer, is_layered};
 use crate::encryption::{Encrypted, whole_units};
 use crate::eras::Eras;
 use crate::fencing::FenceTargets;
+use crate::local_reads::LocalReads;
 use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
+use crate::parent_cache::CachedParent;
 use crate::range_lock::RangeLocks;
 use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
@@ -21,13 +25,14 @@ use crate::transport::{Network, Transport};
 use crate::unsynced_changes::{Change, UnsyncedChanges};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
+use local_replica::SentChange;
 use spline_keys::VolumeKey;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
     Fault, FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
 };
 use spline_wire::CallError;
-use spline_wire::chunk_messages::decode_extents;
+use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms, decode_extents};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,7 +133,9 @@ impl VolumeClient {
             opened.era,
         );
         let key = opened.key.as_ref().map(|it| it.key.clone());
-        let session = Session { key, read_only: opened.read_only, ..session };
+        let parent = cluster.parent_cache().of(opened.history, opened.volume, &opened.layers);
+        let (read_only, ended) = (opened.read_only, opened.ended);
+        let session = Session { key, read_only, ended, parent, ..session };
         let volume = opened.volume;
         let epoch = opened.epoch;
         let targets = Arc::new(FenceTargets::new(opened));
@@ -265,6 +272,11 @@ pub(crate) struct Session<N> {
     pub(crate) volume: Option<VolumeId>,
     pub(crate) read_only: bool,
     pub(crate) unsynced: Unsynced,
+    pub(crate) local_reads: Mutex<LocalReads>,
+    /// Earlier sessions whose grants this one need not wait for.
+    pub(crate) ended: Option<EndedSessions>,
+    /// `None` unless the first of `layers` is cached.
+    pub(crate) parent: Option<CachedParent>,
 }
 
 /// The changes of a session that some voter may lack. Clones share them.
@@ -284,6 +296,8 @@ struct Progress {
     patience: Duration,
     /// The highest seq that was abandoned, that is, given up without a definite answer.
     abandoned: Option<Seq>,
+    /// An index of the log at or after the entry of a change, once that is answered.
+    index: Option<u64>,
     /// Replicas asked since the last pause.
     asked: Vec<ChunkserverId>,
     backoff: Backoff,
@@ -325,6 +339,9 @@ impl<N: Network> Session<N> {
             volume,
             read_only: false,
             unsynced: Unsynced::default(),
+            local_reads: Mutex::default(),
+            ended: None,
+            parent: None,
         }
     }
 
@@ -374,8 +391,9 @@ impl<N: Network> Session<N> {
         if !self.layers.is_empty() {
             return Box::pin(self.execute_beside_layers(span, payload, give_up_at)).await;
         }
-        let body =
-            self.call(span, ChunkView::Session { layered: false }, payload, give_up_at).await?;
+        let body = self
+            .call_nearest(span, ChunkView::Session { layered: false }, payload, give_up_at)
+            .await?;
         answer_of(&span, body).inspect_err(|fault| self.metrics.failed(*fault))
     }
 
@@ -428,6 +446,7 @@ impl<N: Network> Session<N> {
             aim,
             patience: self.config.attempt_timeout,
             abandoned: None,
+            index: None,
             asked: Vec::new(),
             backoff: Backoff::new(&self.config),
             started,
@@ -435,6 +454,9 @@ impl<N: Network> Session<N> {
             told: false,
             wait: None,
         };
+
+        let is_change = span.op.modifies() && matches!(aim, ChunkView::Session { .. });
+        let mut change = is_change.then(|| SentChange::new(self, span));
 
         let result = loop {
             // Rule 1 of no_late_duplicate.
@@ -495,6 +517,13 @@ impl<N: Network> Session<N> {
 
         // Rule 2 of no_late_duplicate.
         self.settled(&span, &progress).await;
+
+        if let Some(change) = &mut change {
+            // A clone's write is refused like this before its edges are copied up.
+            let had_no_effect =
+                result == Err(Fault::Invalid(Invalid::Uncovered)) && progress.abandoned.is_none();
+            change.index = progress.index.filter(|_| result.is_ok() || had_no_effect);
+        }
         result
     }
 
@@ -517,11 +546,17 @@ impl<N: Network> Session<N> {
         };
         let fence = attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence);
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };
+        let grant_request = self.grant_request(span, progress.aim);
+        let terms = ReadTerms {
+            mode: grant_request.as_ref().map_or(ReadMode::Leader, |request| request.mode),
+            ended: self.ended.filter(|_| attempt.is_some()),
+        };
+
         let deadline = until(progress.patience, progress.give_up_at);
         let mut outcome = if self.network.is_banned(server) {
             Err(CallError::NotSent("the chunkserver is banned".into()))
         } else {
-            self.network.attempt(address, &command, payload.to_vec(), deadline).await
+            self.network.attempt(address, &command, terms, payload.to_vec(), deadline).await
         };
         if let Ok(answer) = &outcome {
             if attempt.is_some() {
@@ -533,9 +568,16 @@ impl<N: Network> Session<N> {
             }
         }
 
-        if let Ok(Answer { result: Ok(_), .. }) = outcome {
-            self.routes.note_leader(copyset, server);
+        if let Ok(answer) = &outcome {
+            progress.index = answer.replication.map(|replication| replication.answered.index);
+            if let Some((request, applied)) = grant_request.zip(answer.grant) {
+                self.note_grant(span, &request, applied);
+            }
+            if answer.result.is_ok() {
+                self.routes.note_leader(copyset, server);
+            }
         }
+
         let judgement = judge(op, outcome);
         if judgement.abandoned && attempt.is_some() {
             self.metrics.abandoned.inc();

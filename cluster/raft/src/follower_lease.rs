@@ -35,9 +35,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::clock::Moment;
 use crate::openraft_types::{LeaderId, Vote};
 use crate::vocabulary::NodeId;
+use spline_process::clock::Moment;
 
 /// How much of the configured lease a leader relies on when it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 
 mod reads;
 
-pub use reads::ReadLease;
+pub use reads::{Leadership, ReadLease};
 
 use spline_types::Replication;
 use std::collections::BTreeSet;
@@ -20,14 +20,14 @@ use openraft::impls::EmptyNode;
 use openraft::{ChangeMembers, ServerState};
 
 use crate::checkpoints::{Purge, checkpoint};
-use crate::clock::Moment;
 use crate::error::{ProposeError, RaftError};
 use crate::hosted_replica::Member;
-use crate::openraft_types::{position, proposer};
+use crate::openraft_types::{LeaderId, position, proposer};
 use crate::proposal_quota::{ENTRY_COST, EntryCommand, ProposalQuota};
 use crate::proposal_rounds::Proposal;
 use crate::vocabulary::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::wal::{AdmissionPermit, Wal};
+use spline_process::clock::Moment;
 
 /// Longest wait for room in the log, well below the time that clients give one attempt. Usually a
 /// checkpoint frees room sooner.
@@ -159,6 +159,19 @@ impl Group {
     /// `NotLeader`, `LogFull` and `Overloaded`: the command was certainly not logged. `Unknown`: it
     /// may still commit.
     pub async fn propose(&self, command: LogCommand) -> Result<Answer, ProposeError> {
+        self.propose_in(None, command).await
+    }
+
+    /// As [`Group::propose`]. With a `leadership`, no later one logs the command.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn propose_in(
+        &self,
+        leadership: Option<Leadership>,
+        command: LogCommand,
+    ) -> Result<Answer, ProposeError> {
+        let leader = leadership.map(|leadership| leadership.leader);
         let metrics = &self.member.metrics;
         metrics.proposals.inc();
         if self.is_withdrawn() {
@@ -171,11 +184,11 @@ impl Group {
             metrics.proposals_paced.inc();
         }
         let renewals = self.member.renewals.load(Ordering::Acquire);
-        let mut refused = self.propose_once(command.clone()).await;
+        let mut refused = self.propose_once(leader, command.clone()).await;
         if matches!(refused, Err(Refusal::Idle))
             && self.renew(renewals, Renewal::ByLease).await.is_ok()
         {
-            refused = self.propose_once(command).await;
+            refused = self.propose_once(leader, command).await;
         }
         let outcome = refused.map_err(|refusal| match refusal {
             Refusal::Idle => ProposeError::NotLeader { leader: self.other_leader() },
@@ -191,14 +204,18 @@ impl Group {
         outcome
     }
 
-    async fn propose_once(&self, command: LogCommand) -> Result<Answer, Refusal> {
+    async fn propose_once(
+        &self,
+        leader: Option<LeaderId>,
+        command: LogCommand,
+    ) -> Result<Answer, Refusal> {
         let Some(mut permit) = self.quota.take(&command).await else {
             return Err(self.no_room().into());
         };
         permit.hold(self.room_for(&command).await?);
         let command = EntryCommand { command, permit: Some(permit), is_bundle: false };
         let (proposer, outcome) = proposer();
-        let queued = self.member.rounds.send(Proposal { command, proposer }).await;
+        let queued = self.member.rounds.send(Proposal { command, proposer, leader }).await;
         if queued.is_err() || !self.member.is_running() {
             return Err(ProposeError::Stopped.into());
         }
@@ -402,6 +419,19 @@ impl Group {
     pub fn has_member_on(&self, host: HostId) -> bool {
         let raft = self.member.raft.borrow_watched();
         raft.membership_config.membership().nodes().any(|(node, _)| NodeId(*node).host() == host)
+    }
+
+    /// Whether this replica's log names a voter on `host`.
+    pub fn has_voter_on(&self, host: HostId) -> bool {
+        let raft = self.member.raft.borrow_watched();
+        let mut voters = raft.membership_config.membership().get_joint_config().iter().flatten();
+        voters.any(|voter| NodeId(*voter).host() == host)
+    }
+
+    /// The index of the last applied entry, which covers every proposal that this replica has
+    /// answered. `None` also once the replica has stopped. Cheap enough for each request.
+    pub fn applied(&self) -> Option<u64> {
+        self.member.applied().filter(|_| self.member.is_running())
     }
 
     /// Whether this replica leads, or has recently heard from a leader.

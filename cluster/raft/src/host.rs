@@ -24,7 +24,6 @@ use tokio::sync::oneshot;
 
 use crate::blob_store::BlobStore;
 use crate::checkpoints::{Purge, checkpoint};
-use crate::clock::Moment;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
 use crate::error::RaftError;
 use crate::follower_lease::{Lease, Promise};
@@ -48,6 +47,7 @@ use crate::state_machine::adapter::Adapter;
 use crate::ticker;
 use crate::vocabulary::{GroupId, HostId, NodeId};
 use crate::wal::{LogSpaceNeeds, Wal, WalConfig, WalDone};
+use spline_process::clock::Moment;
 
 /// A learner that is at most this many entries behind has caught up. It gets the rest during the
 /// joint change.

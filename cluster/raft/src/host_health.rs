@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::clock::Moment;
 use crate::ticker::is_majority;
 use crate::vocabulary::{HostId, NodeId};
+use spline_process::clock::Moment;
 
 /// A symptom counts for so long after it was last seen. Heartbeats to the metadata server then do
 /// not miss it.

@@ -16,7 +16,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use tokio::sync::mpsc;
 
-use crate::clock::Moment;
 use crate::follower_lease::{Lease, Promise};
 use crate::host::HostState;
 use crate::host_health::HostHealth;
@@ -30,6 +29,7 @@ use crate::openraft_types::{
 use crate::proposal_rounds::{self, Proposal};
 use crate::snapshot::{Inbound, Receivers};
 use crate::vocabulary::{GroupId, NodeId};
+use spline_process::clock::Moment;
 
 /// The timing of elections and leases, the same on all nodes.
 #[derive(Clone, Copy, Debug)]

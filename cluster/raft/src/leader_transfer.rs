@@ -12,13 +12,13 @@ use futures_util::future::join_all;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::clock::Moment;
 use crate::host::{CAUGHT_UP_ENTRIES, HostState};
 use crate::host_health::{PeerHealth, Suspicion, Symptom, judge};
 use crate::hosted_replica::Member;
 use crate::network::heartbeats;
 use crate::ticker::{rank, voter_hosts};
 use crate::vocabulary::{HostId, NodeId};
+use spline_process::clock::Moment;
 
 /// How often the host looks at itself. Nothing is sent unless it suspects something.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -10,7 +10,7 @@
 //! answer. `openraft_instance` describes where openraft is entered and where it calls back.
 //!
 //! `host` owns them all. `ticker` is their clock, `follower_lease` what followers have promised
-//! their leader; both read `clock`. `held_commit` lets followers apply in batches. `leader_transfer` gives up leaderships if the host's
+//! their leader. `held_commit` lets followers apply in batches. `leader_transfer` gives up leaderships if the host's
 //! `host_health` is bad. `checkpoints` keeps logs short. `snapshot` copies whole states.
 //! `sole_member` lets a group go on without its quorum.
 //! `blob_store` is where the log leaves large data to the user. `codec` has the encodings,
@@ -20,7 +20,6 @@
 mod async_runtime;
 mod blob_store;
 mod checkpoints;
-mod clock;
 mod codec;
 mod entry_bundle;
 mod error;
@@ -47,7 +46,7 @@ pub mod wal;
 
 pub use blob_store::{Blob, BlobRef, BlobStore};
 pub use error::{ProposeError, RaftError};
-pub use group::{Group, GroupStatus, Progress, ReadLease, Role};
+pub use group::{Group, GroupStatus, Leadership, Progress, ReadLease, Role};
 pub use host::{RaftConfig, RaftHost};
 pub use host_health::{Symptom, Thresholds};
 pub use network::peers::Address;

@@ -23,13 +23,13 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use spline_types::{ClusterLevel, Level};
 use tokio::sync::Notify;
 
-use crate::clock::Moment;
 use crate::codec;
 use crate::openraft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::proposal_quota::Permit;
 use crate::state_machine::Hold;
 use crate::vocabulary::{GroupId, LogPosition};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
+use spline_process::clock::Moment;
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.
 pub(crate) const READ_BYTES_MAX: u64 = 1 << 20;
@@ -84,6 +84,8 @@ struct State {
     applied: Option<LogPosition>,
     /// The last large entry, and when it was appended or found at the start.
     large: Option<(u64, Moment)>,
+    /// When the first entry of the last leader was appended, if that was since the start.
+    leader_since: Option<Moment>,
 }
 
 impl Tail {
@@ -194,6 +196,11 @@ impl LogStore {
     /// The last appended entry, or the last purged one if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.state().last
+    }
+
+    /// When the log got the first entry of its last leader, if that was since the start.
+    pub(crate) fn leader_since(&self) -> Option<Moment> {
+        self.state().leader_since
     }
 
     /// The last entry that a crash would leave.
@@ -480,6 +487,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 impl State {
     fn appended(&mut self, first: u64, last: LogId, bytes: u64) -> u64 {
+        debug_assert!(self.last < Some(last), "{last} is appended after {:?}", self.last);
+        if self.last.is_none_or(|before| before.leader_id != last.leader_id) {
+            self.leader_since = Some(Moment::now());
+        }
+
         self.last = Some(last);
         self.next_batch += 1;
         self.unsynced.push_back((first, self.next_batch));

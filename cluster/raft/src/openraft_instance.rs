@@ -20,8 +20,8 @@ use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
 use crate::error::RaftError;
 use crate::openraft_types::{
-    AppendRequest, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest, TypeConfig,
-    Vote, VoteRequest, VoteResponse,
+    AppendRequest, LeaderId, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest,
+    TypeConfig, Vote, VoteRequest, VoteResponse,
 };
 use crate::proposal_quota::EntryCommand;
 use crate::state_machine::SnapshotSink;
@@ -39,11 +39,13 @@ pub(crate) trait Replica: Send + Sync {
     fn pre_vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
     fn handle_transfer(&self, request: TransferRequest) -> BoxFuture<'_, Result<(), String>>;
     /// Hands a proposal to openraft and returns once it is queued there. The outcome goes to
-    /// `proposer` later. `Err`: the replica has stopped and nothing was queued.
+    /// `proposer` later, and is a refusal if another than `leader` leads. `Err`: the replica has
+    /// stopped and nothing was queued.
     fn propose(
         &self,
         command: EntryCommand,
         proposer: Proposer<Proposed>,
+        leader: Option<LeaderId>,
     ) -> BoxFuture<'_, Result<(), ()>>;
     /// Makes one round to a quorum, then waits until everything committed before is applied. `Err`:
     /// no linearizable read is possible.
@@ -107,8 +109,15 @@ impl Replica for Raft<TypeConfig, Adapter> {
         &self,
         command: EntryCommand,
         proposer: Proposer<Proposed>,
+        leader: Option<LeaderId>,
     ) -> BoxFuture<'_, Result<(), ()>> {
-        Box::pin(async move { self.client_write_ff(command, Some(proposer)).await.map_err(drop) })
+        Box::pin(async move {
+            let queued = match leader {
+                None => self.client_write_ff(command, Some(proposer)).await,
+                Some(leader) => self.write(command).responder(proposer).with_leader(leader).await,
+            };
+            queued.map_err(drop)
+        })
     }
 
     fn read_round(&self, limit: Duration) -> BoxFuture<'_, Result<(), ()>> {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::entry_bundle;
 use crate::metrics::Metrics;
 use crate::openraft_instance::Replica;
-use crate::openraft_types::{Proposed, Proposer};
+use crate::openraft_types::{LeaderId, Proposed, Proposer};
 use crate::proposal_quota::{EntryCommand, Permit};
 
 /// Proposals of one group that can wait for a round; further callers wait until there is room. A
@@ -42,6 +42,8 @@ const STEADY_ROUNDS: usize = 4;
 pub(crate) struct Proposal {
     pub(crate) command: EntryCommand,
     pub(crate) proposer: Proposer<Proposed>,
+    /// The only leadership that may log it.
+    pub(crate) leader: Option<LeaderId>,
 }
 
 /// The proposals under way in the rounds of a host, except large ones.
@@ -181,19 +183,20 @@ async fn run(
             }
             // The proposal enters openraft here. A replica that has stopped drops the proposer, and
             // the callers see that.
-            let _ = replica.propose(proposal.command, proposal.proposer).await;
+            let _ = replica.propose(proposal.command, proposal.proposer, proposal.leader).await;
         }
     }
 }
 
 /// Returns `first`, bundled with the small proposals that directly follow it in `rest`.
 fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>) -> Proposal {
-    let is_small =
-        |proposal: &Proposal| proposal.command.bytes() <= entry_bundle::COMMAND_BYTES_MAX;
+    let is_small = |proposal: &Proposal| {
+        proposal.leader.is_none() && proposal.command.bytes() <= entry_bundle::COMMAND_BYTES_MAX
+    };
     if !is_small(&first) || !rest.peek().is_some_and(is_small) {
         return first;
     }
-    let Proposal { command: EntryCommand { command, mut permit, .. }, mut proposer } = first;
+    let Proposal { command: EntryCommand { command, mut permit, .. }, mut proposer, .. } = first;
     let mut bytes = command.bytes();
     let mut commands = vec![command];
     while bytes < entry_bundle::BYTES
@@ -208,6 +211,7 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
     Proposal {
         command: EntryCommand { command: entry_bundle::tie(&commands), permit, is_bundle: true },
         proposer,
+        leader: None,
     }
 }
 
@@ -273,7 +277,7 @@ mod tests {
 
     fn proposal(bytes: usize) -> Proposal {
         let command = LogCommand::new(Bytes::new(), Bytes::from(vec![0; bytes]));
-        Proposal { command: EntryCommand::from(command), proposer: proposer().0 }
+        Proposal { command: EntryCommand::from(command), proposer: proposer().0, leader: None }
     }
 
     #[tokio::test(start_paused = true)]
@@ -360,7 +364,7 @@ mod tests {
         let mut round = sizes.map(proposal).into_iter().peekable();
         let mut entries = Vec::new();
         while let Some(first) = round.next() {
-            let Proposal { command, proposer } = bundled(first, &mut round);
+            let Proposal { command, proposer, .. } = bundled(first, &mut round);
             let commands = if command.is_bundle {
                 entry_bundle::untie(&command.command).expect("a bundle")
             } else {

@@ -23,12 +23,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
 
 use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
-use crate::clock::Moment;
 use crate::codec::message::{Heartbeat, To};
 use crate::host::HostState;
 use crate::hosted_replica::Member;
 use crate::network::heartbeats::{self, OutgoingHeartbeat};
 use crate::vocabulary::{GroupId, HostId, NodeId};
+use spline_process::clock::Moment;
 
 /// How often a group without a leader is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

@@ -24,7 +24,8 @@ use futures_util::future::BoxFuture;
 use handover::Handover;
 use lease_renewal::Leases;
 use spline_client::{
-    ClientConfig, ClusterClient, MetaError, OpenedSession, SessionOptions, SpanAnswer, VolumeClient,
+    ClientConfig, ClusterClient, EndedSessions, MetaError, OpenedSession, SessionOptions,
+    SpanAnswer, VolumeClient,
 };
 use spline_link::Identity;
 use spline_types::limits::CHUNK_PART_BYTES;
@@ -72,6 +73,7 @@ impl Cluster {
             mds: config.mds.clone(),
             cluster_file,
             key_dir: config.key_dir.clone(),
+            cache_bytes: config.cache.0,
             ..ClientConfig::default()
         };
         let client = ClusterClient::new(client, registry);
@@ -118,6 +120,7 @@ impl Cluster {
     ) -> Result<Arc<dyn Engine>, OpenError> {
         let opened =
             self.client.take_over(name, &self.gateway, session_options).await.map_err(refused)?;
+        let opened = self.with_ended(opened, None);
         let session = self.session(name, &opened)?;
         let is_alone = !opened.given_back
             && fencing::fence_off_source(&session, session_options.force).await?;
@@ -135,6 +138,7 @@ impl Cluster {
             .open_session(name, &self.gateway, session_options)
             .await
             .map_err(refused)?;
+        let opened = self.with_ended(opened, resumes);
         let session = self.session(name, &opened)?;
         let is_alone = !opened.given_back
             && resumes.is_none()
@@ -164,6 +168,7 @@ impl Cluster {
             .open_session(name, &self.gateway, session_options)
             .await
             .map_err(refused)?;
+        let opened = self.with_ended(opened, Some(inherited.epoch));
         self.client.connect(&opened, CONNECT_LIMIT).await;
         Ok(self.engine(self.session(name, &opened)?, false))
     }
@@ -195,6 +200,21 @@ impl Cluster {
     /// See [`ClusterClient::adopt_leaders`].
     pub(crate) fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
         self.client.adopt_leaders(leaders);
+    }
+
+    /// Names the earlier sessions that read no more when `opened` sends its first command. The one
+    /// that it `resumes` has ended by then ([`Engine::serve`]). So have those of this gateway since
+    /// then, unless this process has one: only one process serves at a time.
+    fn with_ended(&self, opened: OpenedSession, resumes: Option<Epoch>) -> OpenedSession {
+        let previous = Epoch::new(opened.epoch.get().saturating_sub(1));
+        let ended = match resumes.filter(|resumed| *resumed >= opened.run_since) {
+            Some(first) if self.leases.has_after(opened.volume, first) => {
+                Some(EndedSessions { first, last: first })
+            }
+            Some(first) => Some(EndedSessions { first, last: previous }),
+            None => opened.given_back.then_some(EndedSessions { first: previous, last: previous }),
+        };
+        OpenedSession { ended: ended.filter(|ended| ended.first.get() > 0), ..opened }
     }
 
     /// Wraps a newly opened session, and renews its lease until it is dropped.

@@ -16,6 +16,7 @@
 #![deny(unsafe_code)]
 
 pub mod allocator;
+pub mod clock;
 pub mod config;
 pub mod environment;
 pub mod flags;

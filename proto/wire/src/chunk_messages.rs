@@ -4,10 +4,15 @@
 //! Request, 64 bytes little-endian: version u8 | op u8 | flags u16 | copyset u32 | volume u64 |
 //! chunk index u32 | offset u32 | length u32 | 0 u32 | epoch u64 | seq u64 | floor u64 | era u64.
 //! Flags: 1 snapshot, 2 layered. Version 1 has zeros for flags and era. From level 3 on, a read or
-//! a status with epoch 0 belongs to no session: it sees the present data and logs nothing. Reply, 8
-//! bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). From version 3 on,
-//! 32 more may follow: term u64 | node u64 | index u64 | synced index u64. Extent, 8 bytes:
-//! length u32 | flags u32 (1: hole, 2: zero).
+//! a status with epoch 0 belongs to no session: it sees the present data and logs nothing.
+//!
+//! From version 3 on, 32 bytes of [`ReadTerms`] may follow a request: mode u64 (0: leader, 1: asks
+//! for a grant, 2: follower) | chunkserver or needed index u64 | first and last ended epoch u64
+//! (0: none). They are never logged.
+//!
+//! Reply, 8 bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). From
+//! version 3 on, 32 more may follow: term u64 | node u64 | index u64 | synced index u64. Or 8 with
+//! a grant: applied index u64. Extent, 8 bytes: length u32 | flags u32 (1: hole, 2: zero).
 
 use crate::fault_codes;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,10 +22,11 @@ use spline_types::{
     Extent, Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
 };
 use spline_types::{LogPosition, Replication};
+use std::time::Duration;
 
 /// Versions of these encodings.
 const VERSIONS: Versions = Versions::new(&[
-    (3, Level::SALVAGE),   // replies say how far the log is replicated
+    (3, Level::SALVAGE),   // replies say how far the log is replicated; local reads
     (2, Level::SNAPSHOTS), // eras and layers
     (1, Level::FIRST),     // the first
 ]);
@@ -30,6 +36,8 @@ pub const REQUEST_BYTES: usize = 64;
 pub const REPLY_BYTES: usize = 8;
 /// Further bytes of a reply that has a [`Replication`].
 const REPLICATION_BYTES: usize = 32;
+/// Further bytes of a request that has [`ReadTerms`].
+const TERMS_BYTES: usize = 32;
 /// Bytes of an extent.
 pub const EXTENT_BYTES: usize = 8;
 /// Most extents in one answer: one for each 512-byte sector of a chunk.
@@ -163,6 +171,89 @@ pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
     })
 }
 
+/// How long a grant lasts, from the start of the request that asked for it.
+pub const GRANT: Duration = Duration::from_millis(250);
+
+/// Which replica may answer a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReadMode {
+    /// The leader.
+    #[default]
+    Leader,
+    /// The leader, which is asked for a grant to read from the replica on this chunkserver.
+    AskGrant(ChunkserverId),
+    /// Any voter that has applied the log up to this index.
+    Follower {
+        /// The index.
+        needed: u64,
+    },
+}
+
+/// Sessions of a volume that begin no more reads, so that nobody need wait for their grants.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EndedSessions {
+    /// The epoch of the first. Never 0.
+    pub first: Epoch,
+    /// That of the last.
+    pub last: Epoch,
+}
+
+/// What a request says about local reads, beside its command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ReadTerms {
+    /// Only reads heed it.
+    pub mode: ReadMode,
+    /// Only a request that raises the epoch heeds it.
+    pub ended: Option<EndedSessions>,
+}
+
+/// As [`encode_request`], with terms. They are left out for an older build, which gives no grants
+/// and answers only as leader.
+pub fn encode_request_with(command: &ChunkCommand, terms: ReadTerms, level: Level) -> Bytes {
+    let request = encode_request(command, level);
+    if terms == ReadTerms::default() || level < Level::SALVAGE {
+        return request;
+    }
+
+    let [mode, argument] = match terms.mode {
+        ReadMode::Leader => [0, 0],
+        ReadMode::AskGrant(server) => [1, server.get().into()],
+        ReadMode::Follower { needed } => [2, needed],
+    };
+    let [first, last] = terms.ended.map_or([0, 0], |it| [it.first.get(), it.last.get()]);
+
+    let mut meta = BytesMut::with_capacity(REQUEST_BYTES + TERMS_BYTES);
+    meta.put_slice(&request);
+    [mode, argument, first, last].into_iter().for_each(|number| meta.put_u64_le(number));
+    meta.freeze()
+}
+
+/// As [`decode_request`], with terms.
+///
+/// # Errors
+/// As there; `Field` for an unknown mode.
+pub fn decode_request_with(meta: &[u8]) -> Result<(ChunkCommand, ReadTerms), DecodeError> {
+    let (request, rest) = meta.split_at(REQUEST_BYTES.min(meta.len()));
+    let command = decode_request(request)?;
+
+    let may_have_more = u32::from(request[0]) >= VERSIONS.at(Level::SALVAGE);
+    let [mode, argument, first, last] = match rest.as_chunks() {
+        ([], []) => return Ok((command, ReadTerms::default())),
+        (&[a, b, c, d], []) if may_have_more => [a, b, c, d].map(u64::from_le_bytes),
+        _ => return Err(DecodeError::Length(meta.len())),
+    };
+
+    let mode = match (mode, u32::try_from(argument)) {
+        (0, Ok(0)) => ReadMode::Leader,
+        (1, Ok(server)) => ReadMode::AskGrant(ChunkserverId::new(server)),
+        (2, _) => ReadMode::Follower { needed: argument },
+        _ => return Err(DecodeError::Field { field: "read mode", value: mode }),
+    };
+    let ended =
+        (first > 0).then(|| EndedSessions { first: Epoch::new(first), last: Epoch::new(last) });
+    Ok((command, ReadTerms { mode, ended }))
+}
+
 /// The answer of a chunkserver. The payload of the frame carries data and extents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reply {
@@ -173,15 +264,18 @@ pub struct Reply {
     pub leader_hint: Option<ChunkserverId>,
     /// The evidence for a salvage. Left out for reads, and by older builds.
     pub replication: Option<Replication>,
+    /// The leader's applied index, if it gives the grant that a read has asked for.
+    pub grant: Option<u64>,
 }
 
 impl Reply {
     /// Executed.
-    pub const DONE: Self = Self { result: Ok(()), leader_hint: None, replication: None };
+    pub const DONE: Self =
+        Self { result: Ok(()), leader_hint: None, replication: None, grant: None };
 
     /// Not executed.
     pub const fn failed(fault: Fault) -> Self {
-        Self { result: Err(fault), leader_hint: None, replication: None }
+        Self { result: Err(fault), leader_hint: None, replication: None, grant: None }
     }
 
     /// Encodes the meta in the version of `level`.
@@ -198,6 +292,8 @@ impl Reply {
             for number in [answered.term, answered.node, answered.index, synced] {
                 meta.put_u64_le(number);
             }
+        } else if let Some(applied) = self.grant.filter(|_| level >= Level::SALVAGE) {
+            meta.put_u64_le(applied);
         }
         meta.freeze()
     }
@@ -212,12 +308,13 @@ impl Reply {
             return Err(DecodeError::Length(meta.len()));
         };
         let may_have_more = u32::from(version) >= VERSIONS.at(Level::SALVAGE);
-        let replication = match rest.as_chunks() {
-            ([], []) => None,
+        let (replication, grant) = match rest.as_chunks() {
+            ([], []) => (None, None),
+            (&[applied], []) if may_have_more => (None, Some(u64::from_le_bytes(applied))),
             (&[term, node, index, synced], []) if may_have_more => {
                 let [term, node, index, synced] =
                     [term, node, index, synced].map(u64::from_le_bytes);
-                Some(Replication { answered: LogPosition { term, node, index }, synced })
+                (Some(Replication { answered: LogPosition { term, node, index }, synced }), None)
             }
             _ => return Err(DecodeError::Length(meta.len())),
         };
@@ -232,7 +329,8 @@ impl Reply {
             (_, None) => return Err(DecodeError::Field { field: "fault", value: number.into() }),
         };
         let hint = u32::from_le_bytes([c, d, e, f]);
-        Ok(Self { result, leader_hint: (hint != 0).then(|| ChunkserverId::new(hint)), replication })
+        let leader_hint = (hint != 0).then(|| ChunkserverId::new(hint));
+        Ok(Self { result, leader_hint, replication, grant })
     }
 }
 

@@ -13,7 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
         }
         let _ = frame::Head::verify(head, &bytes[frame::HEADER_BYTES..]);
     }
-    if let Ok(command) = chunk_messages::decode_request(bytes) {
+    if let Ok((command, _)) = chunk_messages::decode_request_with(bytes) {
         assert_eq!(
             chunk_messages::decode_request(&chunk_messages::encode_request(&command, Level::NAMED))
                 .expect("own bytes decode"),

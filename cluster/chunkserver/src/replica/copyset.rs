@@ -5,9 +5,11 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
+mod local_reads;
 pub mod reads;
 mod snapshots;
 
+use crate::replica::grants::Grants;
 use crate::replica::leader_transfer::TransferAttempts;
 use crate::replica::repair::{self, Hashes, Progress, RepairFailure};
 use crate::replica::server_state::ServerState;
@@ -18,11 +20,14 @@ use crate::store::chunk_map::Parts;
 use crate::store::{MapId, Reservation, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use local_reads::Succession;
+use spline_process::clock::Moment;
 use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, Role};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable,
 };
-use std::sync::{Arc, RwLockReadGuard};
+use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms};
+use std::sync::{Arc, Mutex, RwLockReadGuard};
 use std::time::Instant;
 use tokio::sync::Semaphore;
 
@@ -47,6 +52,21 @@ pub enum Outcome {
     WithBitmap(Bytes, Vec<Bytes>),
 }
 
+/// An outcome, with the grant that its read has asked for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Served {
+    /// The result.
+    pub outcome: Outcome,
+    /// The applied index.
+    pub grant: Option<u64>,
+}
+
+impl From<Outcome> for Served {
+    fn from(outcome: Outcome) -> Self {
+        Self { outcome, grant: None }
+    }
+}
+
 /// One replica.
 pub struct Copyset {
     shared: Arc<Shared>,
@@ -57,6 +77,7 @@ pub struct Copyset {
     told: ArcSwap<Vec<ReplicaId>>,
     /// Held while an epoch or a seal is logged, so that many reads log it only once.
     fencing: tokio::sync::Mutex<()>,
+    grants: Mutex<Grants>,
     /// Replicas that were asked to lead because a block is damaged here. Held while leadership is
     /// transferred.
     asked_for_data: tokio::sync::Mutex<TransferAttempts>,
@@ -86,6 +107,7 @@ impl Copyset {
             told: ArcSwap::default(),
             inflight: Semaphore::new(INFLIGHT_REQUESTS),
             fencing: tokio::sync::Mutex::new(()),
+            grants: Mutex::default(),
             asked_for_data: tokio::sync::Mutex::default(),
             asked_for_room: tokio::sync::Mutex::default(),
         }
@@ -127,6 +149,19 @@ impl Copyset {
     /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and
     /// probably on the other replicas; `Internal` if the disk has failed.
     pub async fn execute(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
+        self.serve(command, ReadTerms::default(), payload).await.map(|served| served.outcome)
+    }
+
+    /// As [`Copyset::execute`], with the terms for local reads.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn serve(
+        &self,
+        command: ChunkCommand,
+        terms: ReadTerms,
+        payload: Bytes,
+    ) -> Result<Served, Fault> {
         if !fits(&command, payload.len()) {
             return Err(Fault::Invalid(Invalid::Flags));
         }
@@ -143,8 +178,14 @@ impl Copyset {
             payload.len()
         };
         let _bytes = self.server.admit(carried)?;
-        match command.op {
-            ChunkOp::Read | ChunkOp::Status | ChunkOp::Bitmap => self.read(command).await,
+
+        let outcome = match command.op {
+            ChunkOp::Read if let ReadMode::Follower { needed } = terms.mode => {
+                self.read_as_follower(&command, needed).await
+            }
+            ChunkOp::Read | ChunkOp::Status | ChunkOp::Bitmap => {
+                return self.read(command, terms).await;
+            }
             ChunkOp::Peek if !payload.is_empty() => {
                 let parts = Parts::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
                 let hashes = Box::pin(self.hashes(repair::peeked(&command), parts)).await;
@@ -172,9 +213,10 @@ impl Copyset {
             }
             ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
-                self.change(command, payload).await
+                self.change(command, payload, terms.ended).await
             }
-        }
+        };
+        outcome.map(Served::from)
     }
 
     /// As [`repair::Peek::here`].
@@ -231,6 +273,24 @@ impl Copyset {
     /// # Errors
     /// As [`Copyset::execute`].
     pub async fn propose(&self, command: Command, payload: Bytes) -> Result<(), Fault> {
+        self.propose_after(command, payload, None).await
+    }
+
+    /// Every proposal passes here. It waits for the grants of the sessions that it ends, except for
+    /// those of `ended`.
+    async fn propose_after(
+        &self,
+        command: Command,
+        payload: Bytes,
+        ended: Option<EndedSessions>,
+    ) -> Result<(), Fault> {
+        let succession =
+            Succession::of(&command).filter(|it| it.epoch > self.fence().epoch(it.volume));
+        let leadership = match succession {
+            Some(succession) => Some(Box::pin(self.end_grants(succession, ended)).await?),
+            None => None,
+        };
+
         let refused = |error| match error {
             // A checkpoint will shorten the log, so it is not full, only late.
             ProposeError::LogFull if self.shared.store.disk().shortens_log() => {
@@ -239,11 +299,16 @@ impl Copyset {
             error => fault_of(error),
         };
         let logged = command.encode(payload, self.shared.level());
-        let answer = self.group.propose(logged).await.map_err(refused)?;
+        let answer = self.group.propose_in(leadership, logged).await.map_err(refused)?;
         decode_answer(&answer)
     }
 
-    async fn change(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
+    async fn change(
+        &self,
+        command: ChunkCommand,
+        payload: Bytes,
+        ended: Option<EndedSessions>,
+    ) -> Result<Outcome, Fault> {
         self.ensure_valid_view(&command)?;
         let only_bitmaps = command.op == ChunkOp::CopyUp && payload.is_empty();
         let _room = if only_bitmaps { None } else { self.reserve(&command)? };
@@ -252,7 +317,7 @@ impl Copyset {
         if !misses.is_empty() {
             Box::pin(self.shared.read_ahead(misses)).await;
         }
-        self.propose(Command::Chunk(command), payload).await.map(|()| Outcome::Done)
+        self.propose_after(Command::Chunk(command), payload, ended).await.map(|()| Outcome::Done)
     }
 
     /// Reserves space for the parts of the chunk that the command writes for the first time or must
@@ -292,7 +357,7 @@ impl Copyset {
             .any(|member| full.contains(&member))
     }
 
-    async fn read(&self, command: ChunkCommand) -> Result<Outcome, Fault> {
+    async fn read(&self, command: ChunkCommand, terms: ReadTerms) -> Result<Served, Fault> {
         for _ in 0..READ_TRIES {
             let lease = self.group.read_lease().await.map_err(fault_of)?;
             self.ensure_valid_view(&command)?;
@@ -300,12 +365,15 @@ impl Copyset {
                 Box::pin(self.seal(&command)).await?;
                 continue;
             }
-            let has_session = !command.view.snapshot
-                && command.op != ChunkOp::Bitmap
-                && command.fence.epoch.get() > 0;
+
+            let is_live = !command.view.snapshot && command.op != ChunkOp::Bitmap;
+            let has_session = is_live && command.fence.epoch.get() > 0;
+            if is_live && !has_session {
+                self.grants().expect_takeover(command.chunk.volume, Moment::now());
+            }
             if has_session && self.known_epoch(&command) < command.fence.epoch {
                 // The rare cases are boxed, so that the state of every request stays small.
-                Box::pin(self.log_epoch(&command)).await?;
+                Box::pin(self.log_epoch(&command, terms.ended)).await?;
                 continue;
             }
             let outcome = self.read_repairing(command).await;
@@ -315,10 +383,17 @@ impl Copyset {
             }
             // If the process was suspended in between, the data may be out of date.
             if lease.still_held() {
-                return match outcome {
-                    Ok(outcome) => outcome,
-                    Err(error) => Err(Box::pin(self.read_failed(&command, error)).await),
+                let outcome = match outcome {
+                    Ok(outcome) => outcome?,
+                    Err(error) => return Err(Box::pin(self.read_failed(&command, error)).await),
                 };
+                let grant = match terms.mode {
+                    ReadMode::AskGrant(server) if command.op == ChunkOp::Read => {
+                        self.grant(&command, server, &lease)
+                    }
+                    _ => None,
+                };
+                return Ok(Served { outcome, grant });
             }
         }
         Err(Fault::Unavailable(Unavailable::Unreachable))
@@ -418,14 +493,20 @@ impl Copyset {
         voters
     }
 
-    async fn log_epoch(&self, command: &ChunkCommand) -> Result<(), Fault> {
+    async fn log_epoch(
+        &self,
+        command: &ChunkCommand,
+        ended: Option<EndedSessions>,
+    ) -> Result<(), Fault> {
+        let (volume, epoch) = (command.chunk.volume, command.fence.epoch);
+        // Before the lock, so that the volumes of a host wait at the same time.
+        self.end_grants(Succession { volume, epoch }, ended).await?;
+
         let _alone = self.fencing.lock().await;
-        if self.known_epoch(command) >= command.fence.epoch {
+        if self.known_epoch(command) >= epoch {
             return Ok(());
         }
-        let volume = command.chunk.volume;
-        let epoch = command.fence.epoch;
-        self.propose(Command::Fence { volume, epoch }, Bytes::new()).await
+        self.propose_after(Command::Fence { volume, epoch }, Bytes::new(), ended).await
     }
 
     fn known_epoch(&self, command: &ChunkCommand) -> spline_types::Epoch {

@@ -93,6 +93,11 @@ impl CachedBitmap {
         entry.asked.is_some_and(|at| now < at + AGE_MAX) && !entry.bitmap.has_any(range)
     }
 
+    /// Whether the chunk has a block of the range as its own, or may have soon.
+    pub(super) fn has_any(&self, range: ChunkRange) -> bool {
+        lock(&self.0).bitmap.has_any(range)
+    }
+
     pub(super) fn learn(&self, bitmap: &CloneBitmap, asked: Instant) {
         let mut entry = lock(&self.0);
         entry.bitmap.0.iter_mut().zip(&bitmap.0).for_each(|(known, word)| *known |= word);

@@ -5,7 +5,12 @@ use rand::SeedableRng;
 use spline_types::Invalid;
 
 fn said(fault: Fault, hint: Option<u32>) -> Outcome {
-    Ok(Answer { result: Err(fault), leader_hint: hint.map(ChunkserverId::new), replication: None })
+    Ok(Answer {
+        result: Err(fault),
+        leader_hint: hint.map(ChunkserverId::new),
+        replication: None,
+        grant: None,
+    })
 }
 
 fn unavailable(why: Unavailable) -> Outcome {
@@ -22,7 +27,12 @@ fn each_outcome_of_a_write_is_judged() {
     let data = Bytes::from_static(b"x");
     for (outcome, step, abandoned) in [
         (
-            Ok(Answer { result: Ok(data.clone()), leader_hint: None, replication: None }),
+            Ok(Answer {
+                result: Ok(data.clone()),
+                leader_hint: None,
+                replication: None,
+                grant: None,
+            }),
             Step::Finish(Ok(data)),
             false,
         ),

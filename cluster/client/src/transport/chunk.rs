@@ -8,7 +8,7 @@ use fnv::FnvHashMap;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
-use spline_wire::chunk_messages::{Reply, encode_request};
+use spline_wire::chunk_messages::{ReadTerms, Reply, encode_request_with};
 use spline_wire::relay::Server;
 use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
 use std::collections::{BTreeMap, HashMap};
@@ -48,13 +48,14 @@ impl Chunkservers {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
+        terms: ReadTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
         let role =
             if command.copyset == CopysetId::WORKERS { Role::Worker } else { Role::Chunkserver };
         let caller = self.ready_caller(to, role, deadline);
-        let meta = |level| encode_request(command, level);
+        let meta = |level| encode_request_with(command, terms, level);
         let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await?;
         let reply = Reply::decode(&frame.meta)
             .ok()
@@ -69,7 +70,8 @@ impl Chunkservers {
                 CallError::Lost("reply could not be understood".into())
             })?;
         let result = reply.result.map(|()| frame.into_payload());
-        Ok(Answer { result, leader_hint: reply.leader_hint, replication: reply.replication })
+        let Reply { leader_hint, replication, grant, .. } = reply;
+        Ok(Answer { result, leader_hint, replication, grant })
     }
 
     /// Connects, if there is no connection yet. A failure is left to the next attempt.

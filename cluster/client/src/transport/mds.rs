@@ -539,6 +539,7 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         epoch: Epoch::new(reply.epoch),
         run_since: Epoch::new(reply.run_since),
         given_back: reply.given_back,
+        ended: None,
         read_only: !volume.loss.is_empty(),
         on_unavailable,
         limits: limits(&volume.limits),

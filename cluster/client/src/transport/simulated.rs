@@ -15,7 +15,7 @@ use spline_types::{
     CloneBitmap, CopysetId, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
 };
 use spline_wire::CallError;
-use spline_wire::chunk_messages::encode_extents;
+use spline_wire::chunk_messages::{ReadTerms, encode_extents};
 use spline_wire::clone_payloads::{encode_bitmap, encode_changes};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -135,6 +135,7 @@ impl Network for Simulated {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
+        _: ReadTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
@@ -148,7 +149,7 @@ impl Network for Simulated {
             sleep(slow.unwrap_or_default()).await;
             let result = self.state().apply(command, payload.concat());
             sleep(late.unwrap_or_default()).await;
-            Answer { result, leader_hint: None, replication: None }
+            Answer { result, leader_hint: None, replication: None, grant: None }
         };
         timeout_at(deadline, answer).await.map_err(|_| CallError::Deadline)
     }

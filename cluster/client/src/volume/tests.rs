@@ -51,6 +51,7 @@ impl Network for Scripted {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
+        _: ReadTerms,
         _: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
@@ -59,7 +60,12 @@ impl Network for Scripted {
         self.asked.lock().expect("whole").push(command.copyset);
 
         if self.silent.lock().expect("whole").contains(&command.copyset) {
-            return Ok(Answer { result: Err(NOT_LEADER), leader_hint: None, replication: None });
+            return Ok(Answer {
+                result: Err(NOT_LEADER),
+                leader_hint: None,
+                replication: None,
+                grant: None,
+            });
         }
 
         let first = {
@@ -68,9 +74,12 @@ impl Network for Scripted {
         };
         let does = first.unwrap_or_else(|| self.does.lock().expect("whole")[&server]);
         match does {
-            Behaviour::Serves => {
-                Ok(Answer { result: Ok(Bytes::new()), leader_hint: None, replication: None })
-            }
+            Behaviour::Serves => Ok(Answer {
+                result: Ok(Bytes::new()),
+                leader_hint: None,
+                replication: None,
+                grant: None,
+            }),
             Behaviour::Tells => {
                 let extent =
                     Extent { length: command.range.length().into(), hole: true, zero: true };
@@ -78,6 +87,7 @@ impl Network for Scripted {
                     result: Ok(encode_extents(&[extent])),
                     leader_hint: None,
                     replication: None,
+                    grant: None,
                 })
             }
             Behaviour::Stalls => {
@@ -88,6 +98,7 @@ impl Network for Scripted {
                 result: Err(fault),
                 leader_hint: hint.map(ChunkserverId::new),
                 replication: None,
+                grant: None,
             }),
             Behaviour::Loses => Err(CallError::Lost("reset".into())),
             Behaviour::Refuses => Err(CallError::NotSent("refused".into())),
@@ -409,6 +420,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         epoch: Epoch::new(4),
         run_since: Epoch::new(4),
         given_back: true,
+        ended: None,
         read_only: false,
         on_unavailable: OnUnavailable::FailAfter(Duration::from_secs(60)),
         limits: spline_types::VolumeLimits::NONE,

@@ -10,10 +10,18 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Group;
-use crate::clock::Moment;
 use crate::error::ProposeError;
 use crate::hosted_replica::Member;
 use crate::openraft_types::LeaderId;
+use spline_process::clock::Moment;
+
+/// A replica's time as leader.
+#[derive(Clone, Copy, Debug)]
+pub struct Leadership {
+    pub(super) leader: LeaderId,
+    /// A moment at or after its election.
+    pub since: Moment,
+}
 
 /// The right to answer one local read linearizably. Read first, then check
 /// [`ReadLease::still_held`].
@@ -109,6 +117,22 @@ impl Group {
                 Err(ProposeError::NotLeader { leader: self.other_leader() })
             }
         }
+    }
+
+    /// Returns this replica's leadership, once its state has all that earlier leaders have
+    /// committed.
+    ///
+    /// # Errors
+    /// As [`Group::read_lease`].
+    pub async fn leadership(&self) -> Result<Leadership, ProposeError> {
+        let member = &self.member;
+        // Taken first: if this leadership ends meanwhile, it logs nothing any more.
+        let leader = member.log.vote().map(|vote| vote.leader_id);
+        self.read_lease().await?;
+
+        let since = member.log.leader_since().unwrap_or(member.started);
+        let leader = leader.ok_or(ProposeError::NotLeader { leader: None })?;
+        Ok(Leadership { leader, since })
     }
 
     /// One round to the followers. openraft's part waits until everything committed before is

@@ -12,9 +12,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::clock::Moment;
 use crate::openraft_types::LeaderId;
 use crate::vocabulary::NodeId;
+use spline_process::clock::Moment;
 
 /// The acknowledgements of one group.
 #[derive(Default)]

@@ -26,11 +26,11 @@ use tokio::time::{Instant, Interval, interval_at};
 use super::acks::Acks;
 use super::peers::Link;
 use super::{broken, unexpected, unreachable};
-use crate::clock::Moment;
 use crate::codec::message::{Reply, Request, To};
 use crate::follower_lease::Lease;
 use crate::metrics::Metrics;
 use crate::openraft_types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command_bytes};
+use spline_process::clock::Moment;
 
 /// Most unanswered messages of one stream. This fills a slow link even with small entries.
 pub(crate) const WINDOW_MESSAGES: usize = 64;

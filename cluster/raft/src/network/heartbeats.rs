@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::peers::Peer;
-use crate::clock::Moment;
 use crate::codec::message::{HEARTBEATS_MAX, Heartbeat, Reply};
 use crate::follower_lease::Lease;
 use crate::host_health::PeerHealth;
@@ -21,6 +20,7 @@ use crate::hosted_replica::Member;
 use crate::openraft_types::LeaderId;
 use crate::ticker::poke;
 use crate::vocabulary::GroupId;
+use spline_process::clock::Moment;
 
 /// A follower that refuses a heartbeat but accepted something this recently needs none from
 /// openraft. It only lags a little behind a stream of entries.

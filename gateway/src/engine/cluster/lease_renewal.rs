@@ -7,6 +7,7 @@
 
 use super::ClusterSession;
 use spline_client::{ClusterClient, MetaError, Renewal, SessionState};
+use spline_types::{Epoch, VolumeId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -71,6 +72,11 @@ impl Leases {
 
     pub(super) fn remove(&self, session: &Arc<ClusterSession>) {
         self.table().sessions.retain(|known| !std::ptr::eq(known.as_ptr(), Arc::as_ptr(session)));
+    }
+
+    /// Whether this process has a session of `volume` that is newer than `epoch`.
+    pub(super) fn has_after(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        self.held().0.iter().any(|session| session.id == volume && session.epoch() > epoch)
     }
 
     /// Returns the sessions that are not lost, and the time until their next renewal.

@@ -45,6 +45,35 @@ fn an_era_needs_version_2_whatever_level_is_known() {
 }
 
 #[test]
+fn golden_terms_and_grant() {
+    let ended = Some(EndedSessions { first: Epoch::new(3), last: Epoch::new(4) });
+    let plain = encode_request(&command(), Level::SALVAGE);
+    for (mode, numbers) in [
+        (ReadMode::Leader, [0u64, 0, 3, 4]),
+        (ReadMode::AskGrant(ChunkserverId::new(9)), [1, 9, 3, 4]),
+        (ReadMode::Follower { needed: 1 << 40 }, [2, 1 << 40, 3, 4]),
+    ] {
+        let terms = ReadTerms { mode, ended };
+        let mut golden = [&plain[..], numbers.map(u64::to_le_bytes).as_flattened()].concat();
+        assert_eq!(encode_request_with(&command(), terms, Level::SALVAGE), golden);
+        assert_eq!(decode_request_with(&golden), Ok((command(), terms)));
+        assert_eq!(encode_request_with(&command(), terms, Level::POOLS).len(), REQUEST_BYTES);
+
+        assert_eq!(decode_request_with(&golden[..95]), Err(DecodeError::Length(95)));
+        golden[REQUEST_BYTES] = 3;
+        let unknown = DecodeError::Field { field: "read mode", value: 3 };
+        assert_eq!(decode_request_with(&golden), Err(unknown));
+    }
+    assert_eq!(encode_request_with(&command(), ReadTerms::default(), Level::SALVAGE), plain);
+
+    let granted = Reply { grant: Some(7), ..Reply::DONE };
+    let golden = [3, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
+    assert_eq!(granted.encode(Level::SALVAGE)[..], golden);
+    assert_eq!(Reply::decode(&golden), Ok(granted));
+    assert_eq!(granted.encode(Level::POOLS).len(), REPLY_BYTES);
+}
+
+#[test]
 fn golden_replies_and_extents() {
     assert_eq!(Reply::DONE.encode(LEVEL)[..], [1, 0, 0, 0, 0, 0, 0, 0]);
     let fault = Fault::Unavailable(Unavailable::NotLeader);
@@ -130,6 +159,7 @@ proptest! {
     #[test]
     fn replies_survive_the_round_trip(number: u16, hint: u32) {
         let reply = Reply {
+            grant: None,
             result: fault_codes::fault_of(number).map_or(Ok(()), Err),
             leader_hint: (hint != 0).then(|| ChunkserverId::new(hint)),
             replication: None,
@@ -148,7 +178,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-        let _ = decode_request(&bytes);
+        let _ = decode_request_with(&bytes);
         let _ = Reply::decode(&bytes);
         let _ = decode_extents(&bytes);
         // Whatever is accepted is written back the same.

@@ -23,6 +23,7 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
         epoch: Epoch::new(epoch),
         run_since: Epoch::new(epoch),
         given_back: true,
+        ended: None,
         read_only: false,
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,

@@ -1,6 +1,6 @@
-//! The clock of leases and promises. It counts the time during which the machine is suspended.
+//! The clock of leases, promises and grants. It counts the time during which the machine is suspended.
 //!
-//! Everything that decides whether a lease or promise still holds reads this clock. std's `Instant`
+//! Everything that decides whether one of them still holds reads this clock. std's `Instant`
 //! (CLOCK_MONOTONIC) stops during a suspension, while the peers keep running and elect another
 //! leader. tokio's timers stop too, so they only decide when to check again, never what holds.
 
@@ -12,25 +12,28 @@ use nix::time::{ClockId, clock_gettime};
 /// A moment of CLOCK_BOOTTIME (clock_getres(2)): the time since the machine started, including
 /// suspensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment(Duration);
+pub struct Moment(Duration);
 
 impl Moment {
-    pub(crate) fn now() -> Moment {
+    /// The present moment.
+    #[expect(clippy::missing_panics_doc, reason = "every Linux has this clock")]
+    pub fn now() -> Moment {
         Moment(clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock").into())
     }
 
     /// The time since this moment; zero if it is in the future.
-    pub(crate) fn elapsed(self) -> Duration {
+    pub fn elapsed(self) -> Duration {
         Moment::now().since(self)
     }
 
     /// The time from `earlier` to this moment; zero if `earlier` is later.
-    pub(crate) fn since(self, earlier: Moment) -> Duration {
+    pub fn since(self, earlier: Moment) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
     /// The moment that is `duration` earlier, but not before the start of the machine.
-    pub(crate) fn before(self, duration: Duration) -> Moment {
+    #[must_use]
+    pub fn before(self, duration: Duration) -> Moment {
         Moment(self.0.saturating_sub(duration))
     }
 }

@@ -1,0 +1,246 @@
+//! Keeps blocks of the snapshots from which clones were made, for all sessions of a process. Guests
+//! that boot from one image read the same blocks at the same time.
+//!
+//! Called by `clone_layers`, after the clone's own bitmap was judged. Blocks are kept as they are
+//! stored, so still encrypted. A snapshot never changes, so nothing is ever invalid; but its name
+//! may be given again, by restored metadata or by another cluster. `bounded`: the clock algorithm
+//! evicts.
+
+use crate::clone_layers::Layer;
+use crate::metrics::Metrics;
+use bytes::Bytes;
+use fnv::FnvHashMap;
+use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::{ChunkIndex, ChunkRange, CopysetId, Era, Fault, VolumeId};
+use std::collections::hash_map::Entry;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+
+const BLOCK: u32 = CHUNK_BLOCK_BYTES;
+/// Memory that a block takes, with its key and its place in the table.
+const BLOCK_COST: u64 = BLOCK as u64 + 256;
+/// Larger reads pass the cache, so that a copy of a whole disk does not empty it.
+const READ_BYTES_MAX: u32 = 128 << 10;
+/// How long a read waits for an equal one of another session. Then it asks by itself, under its own
+/// policy.
+const SHARED_WAIT: Duration = Duration::from_millis(100);
+
+/// The cache of a process.
+#[derive(Debug)]
+pub(crate) struct ParentCache {
+    /// Most blocks.
+    limit: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// How often the process has left a cluster.
+    cluster: u64,
+    slots: Vec<Slot>,
+    places: FnvHashMap<BlockKey, usize>,
+    /// The next slot that eviction looks at.
+    hand: usize,
+    /// The reads under way. Each channel closes when its read has ended.
+    fetches: FnvHashMap<(BlockKey, ChunkRange), watch::Receiver<()>>,
+}
+
+#[derive(Debug)]
+struct Slot {
+    key: BlockKey,
+    data: Bytes,
+    was_used: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct SnapshotKey {
+    cluster: u64,
+    history: u64,
+    volume: VolumeId,
+    era: Era,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct BlockKey {
+    snapshot: SnapshotKey,
+    /// Bytes from the start of the snapshot.
+    offset: u64,
+}
+
+/// The cache, as one clone uses it.
+#[derive(Debug)]
+pub(crate) struct CachedParent {
+    cache: Arc<ParentCache>,
+    snapshot: SnapshotKey,
+    /// Bytes of the layer.
+    size: u64,
+}
+
+/// A read that may be cached.
+pub(crate) struct CachedRead<'a> {
+    cache: &'a ParentCache,
+    first: BlockKey,
+    /// The whole blocks that contain `range`.
+    blocks: ChunkRange,
+    range: ChunkRange,
+}
+
+impl ParentCache {
+    pub(crate) fn new(bytes: u64) -> Arc<Self> {
+        let limit = usize::try_from(bytes / BLOCK_COST).unwrap_or(usize::MAX);
+        Arc::new(Self { limit, state: Mutex::default() })
+    }
+
+    /// The cache for a `clone` that metadata of this `history` has opened. `None` if it has no
+    /// parent, if a restore has lost that, or if a backup lies below it.
+    pub(crate) fn of(
+        self: &Arc<Self>,
+        history: u64,
+        clone: VolumeId,
+        layers: &[Layer],
+    ) -> Option<CachedParent> {
+        let &Layer { volume, era, size, .. } = layers.first()?;
+        let mut placements = layers.last()?.segments.placements();
+        let is_backup = placements.any(|(copyset, _)| copyset == CopysetId::WORKERS);
+        if self.limit == 0 || volume == clone || is_backup {
+            return None;
+        }
+
+        let snapshot = SnapshotKey { cluster: self.state().cluster, history, volume, era };
+        Some(CachedParent { cache: Arc::clone(self), snapshot, size })
+    }
+
+    /// Frees all blocks. Later sessions share none with earlier ones.
+    pub(crate) fn leave_cluster(&self) {
+        let mut state = self.state();
+        *state = State { cluster: state.cluster + 1, ..State::default() };
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // No code under the lock can panic half way, so a poisoned lock is usable.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn get(&mut self, key: BlockKey) -> Option<Bytes> {
+        let slot = &mut self.slots[*self.places.get(&key)?];
+        slot.was_used = true;
+        Some(slot.data.clone())
+    }
+
+    fn put(&mut self, key: BlockKey, data: Bytes, limit: usize) {
+        if self.places.contains_key(&key) {
+            return;
+        }
+        let slot = Slot { key, data, was_used: false };
+        if self.slots.len() < limit {
+            self.places.insert(key, self.slots.len());
+            return self.slots.push(slot);
+        }
+
+        while std::mem::take(&mut self.slots[self.hand].was_used) {
+            self.hand = (self.hand + 1) % limit;
+        }
+        let evicted = std::mem::replace(&mut self.slots[self.hand], slot);
+        self.places.remove(&evicted.key);
+        self.places.insert(key, self.hand);
+        self.hand = (self.hand + 1) % limit;
+    }
+}
+
+impl CachedParent {
+    /// `None` if the read passes the cache.
+    pub(crate) fn read(&self, chunk: ChunkIndex, range: ChunkRange) -> Option<CachedRead<'_>> {
+        let start = range.offset() - range.offset() % BLOCK;
+        let blocks = ChunkRange::new(start, range.end().next_multiple_of(BLOCK) - start)?;
+        let in_volume = blocks.in_volume(chunk);
+        // Beyond the layer there are zeros, and another clone's layer may be larger.
+        let fits = (1..=READ_BYTES_MAX).contains(&range.length()) && in_volume.end() <= self.size;
+
+        let first = BlockKey { snapshot: self.snapshot, offset: in_volume.offset() };
+        fits.then_some(CachedRead { cache: &self.cache, first, blocks, range })
+    }
+}
+
+impl CachedRead<'_> {
+    /// Returns the data from memory, or else as `fetch` reads it. Equal reads at the same time
+    /// share one fetch.
+    pub(crate) async fn or_fetch<F: Future<Output = Result<Bytes, Fault>>>(
+        &self,
+        metrics: &Metrics,
+        fetch: impl FnOnce(ChunkRange) -> F,
+    ) -> Result<Bytes, Fault> {
+        let mut cached = self.cached();
+        let mut _fetching = None;
+        if cached.is_none() {
+            match self.begin_fetch() {
+                Ok(fetching) => _fetching = Some(fetching),
+                Err(mut other) => {
+                    // However it has ended, the cache tells.
+                    let _ = tokio::time::timeout(SHARED_WAIT, other.changed()).await;
+                    cached = self.cached();
+                }
+            }
+        }
+
+        let blocks = if let Some(blocks) = cached {
+            metrics.cache_hits.inc();
+            blocks
+        } else {
+            metrics.cache_misses.inc();
+            fetch(self.blocks).await.inspect(|blocks| self.put(blocks))?
+        };
+        let skipped = (self.range.offset() - self.blocks.offset()) as usize;
+        Ok(blocks.slice(skipped..skipped + self.range.length() as usize))
+    }
+
+    fn keys(&self) -> impl Iterator<Item = BlockKey> {
+        let first = self.first;
+        let key = move |at| BlockKey { offset: first.offset + u64::from(at), ..first };
+        (0..self.blocks.length()).step_by(BLOCK as usize).map(key)
+    }
+
+    fn cached(&self) -> Option<Bytes> {
+        let mut state = self.cache.state();
+        let blocks: Vec<Bytes> = self.keys().map(|key| state.get(key)).collect::<Option<_>>()?;
+        drop(state);
+        Some(if let [only] = &blocks[..] { only.clone() } else { blocks.concat().into() })
+    }
+
+    fn put(&self, blocks: &[u8]) {
+        // Copies, because a part of a reply would keep all of its buffer.
+        let copies =
+            Vec::from_iter(blocks.chunks_exact(BLOCK as usize).map(Bytes::copy_from_slice));
+        let mut state = self.cache.state();
+        self.keys().zip(copies).for_each(|(key, data)| state.put(key, data, self.cache.limit));
+    }
+
+    /// The error is the channel of an equal read that is under way.
+    fn begin_fetch(&self) -> Result<Fetching<'_>, watch::Receiver<()>> {
+        match self.cache.state().fetches.entry((self.first, self.blocks)) {
+            Entry::Occupied(other) => Err(other.get().clone()),
+            Entry::Vacant(place) => {
+                let (_open, closed) = watch::channel(());
+                place.insert(closed);
+                Ok(Fetching { read: self, _open })
+            }
+        }
+    }
+}
+
+/// Lets equal reads wait, until it is dropped.
+struct Fetching<'a> {
+    read: &'a CachedRead<'a>,
+    _open: watch::Sender<()>,
+}
+
+impl Drop for Fetching<'_> {
+    fn drop(&mut self) {
+        self.read.cache.state().fetches.remove(&(self.read.first, self.read.blocks));
+    }
+}
+
+#[cfg(test)]
+mod tests;
