@@ -6,19 +6,21 @@
 //!
 //! The modules in the order in which a record passes them: `admission` (admits it before it is
 //! proposed, which matters on a full disk) → the handle below → `state` (readable from here on) →
-//! `pending_blobs` (a [`BlobStore`] stores its large data) → `queue` → `committer` → [`format`] →
-//! [`disk`]. `segment_preparer` keeps segments ready. `reader` reads entries that are no longer in
-//! the cache. `recovery` rebuilds the state from the files. `disk_headroom` tells other users of
-//! the disk what the log needs.
+//! `pending_blobs` (`blob_writer` gives its large data to a [`BlobStore`]) → `queue` →
+//! `committer` → [`format`] → [`disk`]. `segment_preparer` keeps segments ready. `reader` reads
+//! entries that are no longer in the cache. `recovery` rebuilds the state from the files.
+//! `disk_headroom` tells other users of the disk what the log needs.
 //!
 //! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of
 //! [`WalConfig`]).
 
 mod admission;
+mod blob_writer;
 mod cache;
 mod committer;
 pub mod disk;
 mod disk_headroom;
+mod entry;
 pub mod format;
 mod group_log;
 mod interface;
@@ -51,7 +53,8 @@ use crate::blob_store::{BlobRef, BlobStore};
 use crate::vocabulary::GroupId;
 pub use admission::AdmissionPermit;
 pub use disk_headroom::LogSpaceNeeds;
-pub use interface::{GroupLog, WalConfig, WalDone, WalEntry, WalError};
+pub use entry::WalEntry;
+pub use interface::{GroupLog, WalConfig, WalDone, WalError};
 
 use committer::{Committer, Cursor};
 use disk::{Directory, Disk};
@@ -146,11 +149,11 @@ impl Wal {
         shared.lock().groups.values().for_each(|group| group.view.claim(&*blob_store));
         // There is one blob store for the log's whole life.
         if shared.blob_store.set(blob_store.clone()).is_ok() {
-            for _ in 0..pending_blobs::TASKS {
+            for _ in 0..blob_writer::TASKS {
                 self.open
                     .queue
                     .runtime()
-                    .spawn(pending_blobs::run(shared.clone(), blob_store.clone()));
+                    .spawn(blob_writer::run(shared.clone(), blob_store.clone()));
             }
         }
     }

@@ -15,7 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use spline_types::{Level, Versions};
 
-use super::interface::WalEntry;
+use super::entry::WalEntry;
 use crate::blob_store::BlobRef;
 use crate::vocabulary::{GroupId, LogCommand};
 use spline_disk::AlignedBuffer;

@@ -8,7 +8,8 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::interface::{GroupLog, WalEntry};
+use super::entry::WalEntry;
+use super::interface::GroupLog;
 use crate::blob_store::{BlobRef, BlobStore};
 
 /// Memory that a cached entry takes in addition to its bytes.

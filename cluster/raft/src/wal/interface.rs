@@ -1,4 +1,4 @@
-//! The log's interface types: limits, errors, entries, completion.
+//! The log's interface types: limits, errors, completion.
 //!
 //! Used by the owner of a data directory ([`crate::host`]) and by every other module of the log.
 //! Knows no file.
@@ -13,7 +13,6 @@ use spline_types::ClusterLevel;
 use tokio::sync::oneshot;
 
 use super::format::{BATCH_HEADER, Record, SECTOR, SEGMENT_HEADER};
-use crate::vocabulary::LogCommand;
 
 /// The log may take one part in this many of its disk before groups are asked for checkpoints. From
 /// 16 GiB on, the usual limit applies.
@@ -192,17 +191,6 @@ pub enum WalError {
     /// The configuration contradicts itself.
     #[error("write-ahead log configuration is invalid, {0}")]
     Config(String),
-}
-
-/// One entry of a group's log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WalEntry {
-    /// Index in the group's log.
-    pub index: u64,
-    /// The log store's own encoding of the log id and the kind of entry (at most 64 KiB).
-    pub header: Bytes,
-    /// The proposed command; empty for entries without one.
-    pub command: LogCommand,
 }
 
 /// How to report that a record is durable, or why it never will be.

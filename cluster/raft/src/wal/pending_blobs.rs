@@ -1,21 +1,15 @@
-//! Records that wait until large data is durable outside of the log, and the tasks that store it.
+//! Records that wait until large data is durable outside of the log.
 //!
-//! Called by the log's state, which sends each record through here. Knows the blob store, no file.
+//! Called by the log's state, which sends each record through here, and by `blob_writer`.
 //!
 //! Records of one group stay in order: behind an entry that waits, the group's later records wait
-//! too. Other groups' records do not. Several tasks store data at the same time, because each waits
-//! for the disk to empty its cache.
+//! too. Other groups' records do not.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 
 use super::queue::Op;
-use super::state::Shared;
-use crate::blob_store::BlobStore;
 use crate::vocabulary::{GroupId, LogCommand};
 
-/// Tasks that store data.
-pub(super) const TASKS: usize = 3;
 /// Bytes that a task stores at once, or one larger entry.
 const BYTES_AT_ONCE: usize = 4 << 20;
 
@@ -52,7 +46,7 @@ impl PendingBlobs {
     }
 
     /// Takes commands whose data is to be stored.
-    fn take_work(&mut self) -> Vec<(GroupId, LogCommand)> {
+    pub(super) fn take_work(&mut self) -> Vec<(GroupId, LogCommand)> {
         let mut bytes = 0;
         let mut taken = Vec::new();
         while let Some((_, command)) = self.commands.front() {
@@ -66,7 +60,7 @@ impl PendingBlobs {
     }
 
     /// Returns the records of a group that need not wait any more, in order.
-    fn leave(&mut self, group: GroupId) -> Vec<Op> {
+    pub(super) fn leave(&mut self, group: GroupId) -> Vec<Op> {
         let Some(ops) = self.groups.get_mut(&group) else { return Vec::new() };
         let count = ops.iter().take_while(|op| op.unplaced().is_none()).count();
         let ready: Vec<_> = ops.drain(..count).collect();
@@ -80,43 +74,5 @@ impl PendingBlobs {
     /// Drops the pending blobs, because the log has failed.
     pub(super) fn drain(&mut self) -> Vec<Op> {
         std::mem::take(self).groups.into_values().flatten().collect()
-    }
-}
-
-/// Stores data until the log is closed and nothing waits any more, or the log has failed.
-pub(super) async fn run(shared: Arc<Shared>, blob_store: Arc<dyn BlobStore>) {
-    loop {
-        // Made before the check, so that the end of the log is not missed.
-        let more = shared.blob.notified();
-        let (work, is_over) = {
-            let mut state = shared.lock();
-            (state.pending_blobs.take_work(), state.closing || state.failure.is_some())
-        };
-        if work.is_empty() {
-            if is_over {
-                return;
-            }
-            more.await;
-            continue;
-        }
-        if shared.lock().pending_blobs.has_work() {
-            shared.blob.notify_one();
-        }
-
-        let parts: Vec<_> = work
-            .iter()
-            .filter_map(|(_, command)| Some((command, command.blob_ref.range()?.clone())))
-            .collect();
-        for ((command, _), stored) in parts.iter().zip(blob_store.place(&parts).await) {
-            command.blob_ref.settle(stored);
-        }
-
-        let mut state = shared.lock();
-        for (group, _) in &work {
-            for op in state.pending_blobs.leave(*group) {
-                state.queue.push(op);
-            }
-        }
-        shared.queued(state);
     }
 }

@@ -247,7 +247,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wal::interface::WalEntry;
+    use crate::wal::entry::WalEntry;
 
     fn op(group: u32, record: Record) -> Op {
         Op::new(GroupId(group), record, 0, WalDone::Nobody)

@@ -6,9 +6,9 @@
 
 use std::io;
 
+use super::entry::WalEntry;
 use super::format::{RawRecord, Record, SECTOR};
 use super::group_log::Location;
-use super::interface::WalEntry;
 use super::segments::Segment;
 use super::state::EntrySource;
 use crate::blob_store::BlobRef;

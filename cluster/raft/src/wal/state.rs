@@ -17,9 +17,10 @@ use tokio::sync::Notify;
 
 use super::admission::Admission;
 use super::cache::{Line, TailCache};
+use super::entry::WalEntry;
 use super::format::{Record, entry_length};
 use super::group_log::{DroppedEntries, EntryCell, Group, Location, cost};
-use super::interface::{WalConfig, WalDone, WalEntry};
+use super::interface::{WalConfig, WalDone};
 use super::metrics::Metrics;
 use super::pending_blobs::PendingBlobs;
 use super::queue::{Op, Queue};
