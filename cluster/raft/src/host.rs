@@ -40,7 +40,7 @@ use crate::network::{Factory, heartbeats, receiver};
 use crate::openraft_instance::Replica;
 use crate::openraft_types::TypeConfig;
 use crate::proposal_quota::{self, ProposalQuota};
-use crate::proposal_rounds::RoundTracker;
+use crate::round_tracker::RoundTracker;
 use crate::snapshot::{Receivers, Throttle};
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;

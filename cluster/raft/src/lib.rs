@@ -18,6 +18,7 @@
 //! `vocabulary` and `error` are the vocabulary.
 
 mod async_runtime;
+mod blob;
 mod blob_store;
 mod checkpoints;
 mod codec;
@@ -37,6 +38,7 @@ mod openraft_instance;
 mod openraft_types;
 mod proposal_quota;
 mod proposal_rounds;
+mod round_tracker;
 mod snapshot;
 mod sole_member;
 mod state_machine;
@@ -44,15 +46,14 @@ mod ticker;
 mod vocabulary;
 pub mod wal;
 
-pub use blob_store::{Blob, BlobRef, BlobStore};
+pub use blob::{Blob, BlobRef};
+pub use blob_store::BlobStore;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupStatus, Leadership, Progress, ReadLease, Role};
 pub use host::{RaftConfig, RaftHost};
 pub use host_health::{Symptom, Thresholds};
 pub use network::peers::Address;
 pub use sole_member::SoleMember;
-pub use state_machine::{
-    Checkpoint, CheckpointJob, Hold, SnapshotSink, SnapshotSource, StateMachine,
-};
-pub use vocabulary::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
+pub use state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
+pub use vocabulary::{Answer, GroupId, Hold, HostId, LogCommand, LogPosition, NodeId};
 pub use wal::{LogSpaceNeeds, WalConfig};

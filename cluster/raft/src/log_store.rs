@@ -26,8 +26,7 @@ use tokio::sync::Notify;
 use crate::codec;
 use crate::openraft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::proposal_quota::Permit;
-use crate::state_machine::Hold;
-use crate::vocabulary::{GroupId, LogPosition};
+use crate::vocabulary::{GroupId, Hold, LogPosition};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
 use spline_process::clock::Moment;
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 
 use crate::proposal_quota::EntryCommand;
-use crate::proposal_rounds::RoundTicket;
+use crate::round_tracker::RoundTicket;
 use crate::vocabulary::{Answer, LogPosition};
 
 /// This crate's openraft. A term may have several leaders (the greater node id wins), which settles

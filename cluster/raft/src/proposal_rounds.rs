@@ -7,22 +7,20 @@
 //! rounds together. Must not know what a proposal means.
 //!
 //! `bounded`: a group's queue holds [`QUEUE`] proposals. Large proposals neither wait nor make
-//! others wait. A round that takes longer than [`ROUND_WAIT`] is not waited for, so that a group
+//! others wait. A round that takes longer than `ROUND_WAIT` is not waited for, so that a group
 //! without a majority does not stop the other groups.
 
 use std::iter::Peekable;
-use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
-use tokio::sync::{Notify, mpsc};
-use tokio::time::Instant;
+use tokio::sync::mpsc;
 
 use crate::entry_bundle;
 use crate::metrics::Metrics;
 use crate::openraft_instance::Replica;
 use crate::openraft_types::{LeaderId, Proposed, Proposer};
 use crate::proposal_quota::{EntryCommand, Permit};
+use crate::round_tracker::{Pace, RoundTicket, RoundTracker};
 
 /// Proposals of one group that can wait for a round; further callers wait until there is room. A
 /// copyset accepts as many requests.
@@ -30,9 +28,6 @@ const QUEUE: usize = 2048;
 /// A proposal of more bytes, or a round that has gathered four times as many, starts at once.
 /// Waiting would save nothing and delay large writes.
 const SMALL_BYTES: usize = 64 << 10;
-/// A round waits half as long again as its group's previous one took, within these limits. The
-/// timer is exact to a millisecond.
-const ROUND_WAIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(6);
 
 /// After so many rounds of several proposals each, their callers are expected back. A burst of
 /// writes that ends with a lone one, as a journal's commit does, has fewer.
@@ -44,108 +39,6 @@ pub(crate) struct Proposal {
     pub(crate) proposer: Proposer<Proposed>,
     /// The only leadership that may log it.
     pub(crate) leader: Option<LeaderId>,
-}
-
-/// The proposals under way in the rounds of a host, except large ones.
-#[derive(Default)]
-pub(crate) struct RoundTracker {
-    in_flight: Mutex<InFlight>,
-    drained: Notify,
-}
-
-/// The proposals that the next round waits for: those since the last time that a wait was given up.
-#[derive(Clone, Copy, Default)]
-struct InFlight {
-    number: u64,
-    proposals: usize,
-}
-
-/// When the last small proposal of a group ended, and how long it had taken. Each group has its
-/// own, so that a slow one does not make the others wait longer.
-#[derive(Default)]
-struct Pace(Mutex<Option<(Instant, Duration)>>);
-
-impl Pace {
-    fn last(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
-        // A panic can not leave this half changed, because only assignments run under the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn wait(&self) -> Duration {
-        let took = self.last().map_or(Duration::ZERO, |(_, took)| took);
-        (took * 3 / 2).clamp(*ROUND_WAIT.start(), *ROUND_WAIT.end())
-    }
-
-    /// Whether a round has just ended that was slow enough for the timer to measure a wait for its
-    /// callers.
-    fn follows_slow_round(&self) -> bool {
-        let last = *self.last();
-        last.is_some_and(|(ended, took)| {
-            took >= *ROUND_WAIT.start() && ended.elapsed() < self.wait() / 2
-        })
-    }
-}
-
-/// One proposal's part in a round. It is dropped when the outcome is known.
-pub(crate) struct RoundTicket {
-    tracker: Arc<RoundTracker>,
-    number: u64,
-    pace: Arc<Pace>,
-    since: Instant,
-}
-
-impl RoundTicket {
-    fn take(tracker: &Arc<RoundTracker>, pace: &Arc<Pace>) -> RoundTicket {
-        let mut in_flight = tracker.in_flight();
-        in_flight.proposals += 1;
-        RoundTicket {
-            tracker: tracker.clone(),
-            number: in_flight.number,
-            pace: pace.clone(),
-            since: Instant::now(),
-        }
-    }
-}
-
-impl Drop for RoundTicket {
-    fn drop(&mut self) {
-        *self.pace.last() = Some((Instant::now(), self.since.elapsed()));
-
-        let mut in_flight = self.tracker.in_flight();
-        if in_flight.number != self.number {
-            return;
-        }
-        in_flight.proposals -= 1;
-        if in_flight.proposals == 0 {
-            self.tracker.drained.notify_waiters();
-        }
-    }
-}
-
-impl RoundTracker {
-    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
-        // A panic can not leave this half changed, because only assignments run under the lock.
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Waits until no proposal is under way.
-    async fn drained(&self) {
-        // Made before the check, so that no notification is missed.
-        let drained = self.drained.notified();
-        if self.in_flight().proposals > 0 {
-            drained.await;
-        }
-    }
-
-    /// Gives up the proposals that are under way, unless that was done since `number`: no later
-    /// round waits for them.
-    fn abandon(&self, number: u64) {
-        let mut in_flight = self.in_flight();
-        if in_flight.number == number && in_flight.proposals > 0 {
-            *in_flight = InFlight { number: number + 1, proposals: 0 };
-            self.drained.notify_waiters();
-        }
-    }
 }
 
 /// Starts the task that gathers proposals for `replica`. It ends when the returned sender is
@@ -268,11 +161,15 @@ fn has_room(round: &[Proposal]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use bytes::Bytes;
     use futures_util::FutureExt;
+    use tokio::time::Instant;
 
     use super::*;
     use crate::openraft_types::proposer;
+    use crate::round_tracker::ROUND_WAIT;
     use crate::vocabulary::LogCommand;
 
     fn proposal(bytes: usize) -> Proposal {

@@ -10,7 +10,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::vocabulary::{Answer, LogCommand, LogPosition};
+use crate::vocabulary::{Answer, Hold, LogCommand, LogPosition};
 
 pub(crate) mod adapter;
 
@@ -23,9 +23,6 @@ pub struct Checkpoint {
     /// returns it unchanged.
     pub membership: Bytes,
 }
-
-/// Keeps changes in memory for as long as it lives. See [`StateMachine::hold`].
-pub type Hold = Box<dyn Send>;
 
 /// The replicated state of one group.
 ///

@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 pub use spline_types::LogPosition;
 
-use crate::blob_store::BlobRef;
+use crate::blob::BlobRef;
 
 /// One process with a log of its own: a chunkserver's id, or the metadata server's number. It has
 /// at most one replica of a group.
@@ -91,3 +91,7 @@ impl LogCommand {
 
 /// What `apply` returns to the proposer: opaque and small.
 pub type Answer = Bytes;
+
+/// Keeps changes in memory for as long as it lives. See
+/// [`StateMachine::hold`](crate::StateMachine::hold).
+pub type Hold = Box<dyn Send>;

@@ -49,7 +49,8 @@ use prometheus_client::registry::Registry;
 use spline_disk::{DiskQueue, Engine, IoThread};
 use tokio::runtime::Handle;
 
-use crate::blob_store::{BlobRef, BlobStore};
+use crate::blob::BlobRef;
+use crate::blob_store::BlobStore;
 use crate::vocabulary::GroupId;
 pub use admission::AdmissionPermit;
 pub use disk_headroom::LogSpaceNeeds;

@@ -17,13 +17,14 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use spline_types::Level;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
+use crate::codec;
+use crate::entry_bundle;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::openraft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id, position};
 use crate::proposal_quota::EntryCommand;
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
 use crate::vocabulary::{GroupId, LogCommand, LogPosition};
-use crate::{codec, entry_bundle};
 
 /// A batch for `apply` ends at this many bytes (a single larger command goes alone),
 const BATCH_BYTES_MAX: usize = 4 << 20;

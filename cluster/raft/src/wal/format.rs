@@ -16,7 +16,7 @@ use bytes::Bytes;
 use spline_types::{Level, Versions};
 
 use super::entry::WalEntry;
-use crate::blob_store::BlobRef;
+use crate::blob::BlobRef;
 use crate::vocabulary::{GroupId, LogCommand};
 use spline_disk::AlignedBuffer;
 

@@ -10,7 +10,8 @@ use bytes::Bytes;
 
 use super::entry::WalEntry;
 use super::interface::GroupLog;
-use crate::blob_store::{BlobRef, BlobStore};
+use crate::blob::BlobRef;
+use crate::blob_store::BlobStore;
 
 /// Memory that a cached entry takes in addition to its bytes.
 const CELL_COST: u64 = 128;
@@ -181,7 +182,7 @@ impl View {
 
     /// Finds the blobs of entries that were in the log at the start.
     pub(super) fn claim(&self, blob_store: &dyn BlobStore) {
-        self.cells.iter().for_each(|cell| cell.blob_ref.claim(blob_store));
+        self.cells.iter().for_each(|cell| cell.blob_ref.claim(|token| blob_store.claim(token)));
     }
 
     /// Drops entries from `first_removed` on.

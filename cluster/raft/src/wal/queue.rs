@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::format::{BATCH_HEADER, Record, SECTOR};
 use super::interface::WalDone;
-use crate::blob_store::BlobRef;
+use crate::blob::BlobRef;
 use crate::vocabulary::{GroupId, LogCommand};
 
 /// Most records that one pick checks while the disk is full.

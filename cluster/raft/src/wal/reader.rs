@@ -11,7 +11,7 @@ use super::format::{RawRecord, Record, SECTOR};
 use super::group_log::Location;
 use super::segments::Segment;
 use super::state::EntrySource;
-use crate::blob_store::BlobRef;
+use crate::blob::BlobRef;
 use crate::vocabulary::GroupId;
 use spline_disk::AlignedBuffer;
 

@@ -23,7 +23,7 @@ use super::format::{
 use super::group_log::{EntryCell, Group, Location};
 use super::interface::{WalConfig, WalError};
 use super::segments::{Segment, Segments, file_number};
-use crate::blob_store::BlobRef;
+use crate::blob::BlobRef;
 use crate::vocabulary::GroupId;
 use spline_disk::AlignedBuffer;
 

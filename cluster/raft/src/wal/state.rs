@@ -25,7 +25,8 @@ use super::metrics::Metrics;
 use super::pending_blobs::PendingBlobs;
 use super::queue::{Op, Queue};
 use super::segments::{Segment, Segments};
-use crate::blob_store::{BlobRef, BlobStore};
+use crate::blob::BlobRef;
+use crate::blob_store::BlobStore;
 use crate::vocabulary::GroupId;
 
 /// State shared by the handles, the committer and the preparer.
