@@ -1,7 +1,7 @@
 //! The crate's own encodings, used in the log, in checkpoints and between peers. Pure; openraft's
 //! serde is not used.
 //!
-//! Called by `log_store`, `network`, `snapshot`. Every encoding starts with a version byte; an
+//! Called by `log_store`, `network`, `receiver`. Every encoding starts with a version byte; an
 //! error names the version if it is unknown. All numbers are little-endian. Layouts:
 //!
 //! - leader: term u64 | node u64; position: leader | index u64; optional x: 0, or 1 followed by x.

@@ -1,10 +1,10 @@
 //! What a replica has promised its leader: after it has heard from the leader, it votes for no
 //! other node until the lease ends.
 //!
-//! Used by `hosted_replica` (votes), `ticker` (own campaigns), `network::receiver` (appends) and
-//! `network::heartbeats` (heartbeats). Leaders read under this promise, so it must hold in whatever
+//! Used by `hosted_replica` (votes), `ticker` (own campaigns), `receiver` (appends) and
+//! `heartbeats` (heartbeats). Leaders read under this promise, so it must hold in whatever
 //! order events happen. openraft keeps such a promise too, but only for messages that pass through
-//! its core, which heartbeats do not (see `network::heartbeats`).
+//! its core, which heartbeats do not (see `heartbeats`).
 //!
 //! From the moment a heartbeat is accepted until its lease ends, no vote for another candidate or
 //! for this node itself may become durable. A heartbeat is therefore accepted only if all of this

@@ -1,7 +1,7 @@
 //! One replica as this host keeps it: the running openraft instance, its log, and its promise to
 //! the leader.
 //!
-//! Used by `host`, `ticker`, `network::receiver`, `group`. Votes pass through here, so that the
+//! Used by `host`, `ticker`, `receiver`, `group`. Votes pass through here, so that the
 //! [`Promise`] to the leader is kept. A leader that still hears from a majority withholds its own
 //! vote too.
 
@@ -19,15 +19,16 @@ use tokio::sync::mpsc;
 use crate::follower_lease::{Lease, Promise};
 use crate::host::HostState;
 use crate::host_health::HostHealth;
+use crate::inbound_snapshot::Inbound;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
+use crate::network::snapshot::Receivers;
 use crate::openraft_instance::Replica;
 use crate::openraft_types::{
     LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse,
 };
 use crate::proposal_rounds::{self, Proposal};
-use crate::snapshot::{Inbound, Receivers};
 use crate::vocabulary::{GroupId, NodeId};
 use spline_process::clock::Moment;
 

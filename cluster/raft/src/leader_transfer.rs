@@ -12,10 +12,10 @@ use futures_util::future::join_all;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::heartbeats;
 use crate::host::{CAUGHT_UP_ENTRIES, HostState};
 use crate::host_health::{PeerHealth, Suspicion, Symptom, judge};
 use crate::hosted_replica::Member;
-use crate::network::heartbeats;
 use crate::ticker::{rank, voter_hosts};
 use crate::vocabulary::{HostId, NodeId};
 use spline_process::clock::Moment;

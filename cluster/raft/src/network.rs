@@ -3,20 +3,17 @@
 //!
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
 //! connections, [`reachability`] knows which peers are lost, [`append_stream`] sends the pipelined
-//! appends, [`heartbeats`] the heartbeats, `crate::snapshot` whole states. [`receiver`] handles the
-//! requests that arrive. `bounded`: a stream has at most [`append_stream::WINDOW_MESSAGES`]
-//! unanswered messages, [`request_quota`] limits what is accepted from peers, and a silent
-//! connection is cut.
+//! appends, [`snapshot`] whole states. Must never know the replicas of this host: `heartbeats` and
+//! `receiver` do. `bounded`: a stream has at most [`append_stream::WINDOW_MESSAGES`] unanswered
+//! messages, and a silent connection is cut.
 
 pub(crate) mod acks;
 pub(crate) mod append_stream;
-pub(crate) mod heartbeats;
 mod packet_loss;
 pub(crate) mod peers;
 pub(crate) mod reachability;
-pub(crate) mod receiver;
-pub(crate) mod request_quota;
 mod round_trip;
+pub(crate) mod snapshot;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -40,7 +37,6 @@ use crate::follower_lease::Promise;
 use crate::openraft_types::{
     AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,
 };
-use crate::snapshot;
 use crate::state_machine::adapter::SnapshotData;
 use crate::vocabulary::{GroupId, NodeId};
 use acks::Acks;

@@ -1,7 +1,7 @@
 //! One running openraft instance behind a trait without type parameters. `host` creates the
 //! instance. All later calls enter openraft here.
 //!
-//! Called by `hosted_replica`, `group`, `proposal_rounds`, `network::receiver`, `ticker`. openraft
+//! Called by `hosted_replica`, `group`, `proposal_rounds`, `receiver`, `ticker`. openraft
 //! calls back into this crate at four places: [`log_store`](crate::log_store) to write and read the
 //! log, [`network`](crate::network) to reach the peers,
 //! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and

@@ -5,7 +5,7 @@
 //! Called by `group` (takes permits) and `log_store` (gives them back). The log must have room for
 //! every entry that openraft has accepted, because a refusal there ends the replica. A proposal
 //! that would overfill the queue therefore waits here. Requests from peers have a share of their
-//! own (`network::request_quota`). `bounded`.
+//! own (`request_quota`). `bounded`.
 
 use std::fmt;
 use std::sync::Arc;

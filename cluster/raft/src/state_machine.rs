@@ -1,9 +1,9 @@
 //! What a user of this crate implements: the replicated state, its checkpoints and its snapshots.
 //!
 //! Called by `adapter`, which turns openraft's stream of committed entries into batches, and by
-//! `snapshot`. Knows no openraft type. Invariants: `replicas_identical` (apply is deterministic),
-//! `log_before_chunk` (an entry is applied only once it is durable on a majority, and changes files
-//! only once it is in this replica's own log).
+//! both ends of a snapshot. Knows no openraft type. Invariants: `replicas_identical` (apply is
+//! deterministic), `log_before_chunk` (an entry is applied only once it is durable on a majority,
+//! and changes files only once it is in this replica's own log).
 
 use std::io;
 

@@ -24,9 +24,9 @@ use tokio::sync::Semaphore;
 
 use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
 use crate::codec::message::{Heartbeat, To};
+use crate::heartbeats::{self, OutgoingHeartbeat};
 use crate::host::HostState;
 use crate::hosted_replica::Member;
-use crate::network::heartbeats::{self, OutgoingHeartbeat};
 use crate::vocabulary::{GroupId, HostId, NodeId};
 use spline_process::clock::Moment;
 

@@ -47,6 +47,10 @@ const MESSAGE: Versions = Versions::new(&[
 pub(crate) const ENTRIES_MAX: u64 = 1024;
 /// Most heartbeats of one [`Request::Heartbeats`]: 144 KiB (`bounded`).
 pub(crate) const HEARTBEATS_MAX: usize = 4096;
+/// The front of a long manifest is sent ahead, in items with this number. Builds that do not know
+/// it refuse them.
+pub(crate) const MANIFEST_ITEM: u32 = u32::MAX;
+
 /// Bytes of a [`Heartbeat`]: group u32 | replica u64 | leader u64 | term u64 | committed u64.
 const HEARTBEAT_BYTES: usize = 36;
 /// Most items a snapshot may list: as many as fit into a frame.

@@ -2,7 +2,7 @@
 //! can be made is known only once it exists. Usually the existing ones have several times the room
 //! that is needed.
 //!
-//! Called by `group_log` for this host's proposals and by `network::request_quota` for requests of
+//! Called by `group_log` for this host's proposals and by `request_quota` for requests of
 //! peers. The log's state reports how much room there is. A record that waited in the queue for
 //! room would delay everything that is applied after it, including the checkpoints that make room.
 //! So it must not get into the queue.

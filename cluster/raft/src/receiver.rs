@@ -10,12 +10,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesResponse;
 use spline_wire::{Frame, FrameSender};
 
-use super::request_quota::RequestQuota;
 use crate::codec::message::{Reply, Request};
 use crate::hosted_replica::Member;
+use crate::request_quota::RequestQuota;
 
 /// Executes `request` on `member` and sends the reply; refuses it if `request_quota` has no room.
 pub(crate) fn dispatch(
@@ -104,13 +105,16 @@ async fn execute(member: &Arc<Member>, request: Request) -> Reply {
             Err(reason) => Reply::Refused(reason),
         },
         Request::SnapshotBegin { vote, session, meta, manifest } => {
-            member.inbound.begin(member, vote, session, meta, manifest).await
+            let known = member.raft.borrow_watched().vote;
+            member.inbound.begin(&*member.replica, known, vote, session, meta, manifest).await
         }
         Request::SnapshotItem { session, item, data } => {
             member.metrics.snapshot_items_received.inc();
             member.inbound.item(session, item, data).await
         }
-        Request::SnapshotFinish { session } => member.inbound.finish(member, session).await,
+        Request::SnapshotFinish { session } => {
+            member.inbound.finish(&*member.replica, session).await
+        }
         // `host` passes these to `heartbeats`, because they are for a whole host.
         Request::Heartbeats(..) => {
             Reply::Refused("heartbeats are for a host, not for a group".to_owned())

@@ -1,7 +1,7 @@
 //! Heartbeats: one message per peer for all groups that are led here. The peer answers without
 //! waking a group.
 //!
-//! `ticker` calls [`send`], `host` calls [`receiver`]. openraft's own heartbeats cost a message, an
+//! `ticker` calls [`send`], `host` calls [`receive`]. openraft's own heartbeats cost a message, an
 //! answer and several wake-ups per group and peer, so a hundred idle groups would keep a core busy.
 //! A group still uses them if its follower refuses a heartbeat of this kind: the follower has just
 //! started, lags behind, votes, campaigns, or knows another leader.
@@ -12,11 +12,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::peers::Peer;
 use crate::codec::message::{HEARTBEATS_MAX, Heartbeat, Reply};
 use crate::follower_lease::Lease;
 use crate::host_health::PeerHealth;
 use crate::hosted_replica::Member;
+use crate::network::peers::Peer;
 use crate::openraft_types::LeaderId;
 use crate::ticker::poke;
 use crate::vocabulary::GroupId;
