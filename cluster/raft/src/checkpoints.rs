@@ -11,11 +11,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
 
 use crate::error::RaftError;
-use crate::host::{CAUGHT_UP_ENTRIES, HostState};
-use crate::hosted_replica::Member;
+use crate::hosted_replica::{CAUGHT_UP_ENTRIES, Member, poke};
 use crate::openraft_types::LogId;
-use crate::ticker::poke;
 use crate::vocabulary::NodeId;
+use crate::wal::Wal;
 
 /// Checkpoints that are made at once. Each syncs many files.
 const CHECKPOINTS_AT_ONCE: usize = 2;
@@ -50,16 +49,16 @@ fn purgeable(member: &Member, checkpoint_log_bytes: u64) -> u64 {
 }
 
 /// `pinned` is the last entry that the log as a whole wants to be rid of.
-fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> LogAction {
-    let purgeable = purgeable(member, host.checkpoint_log_bytes);
-    let pinned = pinned.filter(|index| *index <= purgeable || host.wal.is_overgrown());
+fn due(wal: &Wal, checkpoint_log_bytes: u64, member: &Member, pinned: Option<u64>) -> LogAction {
+    let purgeable = purgeable(member, checkpoint_log_bytes);
+    let pinned = pinned.filter(|index| *index <= purgeable || wal.is_overgrown());
     let at_rest = || member.log.large_at_rest().filter(|index| *index <= purgeable);
     let Some(pinned) = pinned.or_else(at_rest) else {
-        let is_long = member.log.bytes_since_checkpoint() >= host.checkpoint_log_bytes;
+        let is_long = member.log.bytes_since_checkpoint() >= checkpoint_log_bytes;
         // After a start the log may be long before any of it is applied.
         let is_due = is_long && member.has_unsaved();
         return if is_due {
-            LogAction::Checkpoint(Purge::Usual(host.checkpoint_log_bytes))
+            LogAction::Checkpoint(Purge::Usual(checkpoint_log_bytes))
         } else {
             LogAction::Nothing
         };
@@ -71,16 +70,15 @@ fn due(host: &HostState, member: &Member, pinned: Option<u64>) -> LogAction {
         (false, true) => LogAction::Checkpoint(Purge::Upto(pinned)),
         // The remaining entries will be applied soon, unless the log has no room for the entries
         // that commit them.
-        (false, false) if host.wal.spare() => LogAction::Nothing,
+        (false, false) if wal.spare() => LogAction::Nothing,
         (false, false) => LogAction::Checkpoint(Purge::Upto(pinned)),
     }
 }
 
 /// Purges what a checkpoint covers and is beyond the group's limit, even if a slow follower still
 /// takes it.
-fn cut_to_limit(host: &HostState, member: &Member) {
-    let beyond =
-        member.log.purge_to_keep(host.checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS));
+fn cut_to_limit(checkpoint_log_bytes: u64, member: &Member) {
+    let beyond = member.log.purge_to_keep(checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS));
     let covered = member.raft.borrow_watched().snapshot.map(|id| id.index);
     if let Some(index) = beyond.min(covered) {
         ask_to_purge(member, index);
@@ -95,22 +93,23 @@ fn ask_to_purge(member: &Member, index: u64) {
 
 /// Starts the checkpoints that are due and may run now. Returns true if the log waits for any.
 pub(crate) fn start_checkpoints(
-    host: &Arc<HostState>,
+    wal: &Wal,
+    checkpoint_log_bytes: u64,
     members: &[Arc<Member>],
     permits: &Arc<Semaphore>,
 ) -> bool {
-    let pinning: HashMap<_, _> = host.wal.pinning().into_iter().collect();
-    let at_once = if host.wal.spare() { CHECKPOINTS_AT_ONCE } else { HURRIED_CHECKPOINTS };
+    let pinning: HashMap<_, _> = wal.pinning().into_iter().collect();
+    let at_once = if wal.spare() { CHECKPOINTS_AT_ONCE } else { HURRIED_CHECKPOINTS };
     for member in members {
-        cut_to_limit(host, member);
-        let purge = match due(host, member, pinning.get(&member.id).copied()) {
+        cut_to_limit(checkpoint_log_bytes, member);
+        let purge = match due(wal, checkpoint_log_bytes, member, pinning.get(&member.id).copied()) {
             LogAction::Nothing => continue,
             LogAction::Purge(index) => {
                 // A leader purges only what its followers have, so it may have to be asked again.
                 ask_to_purge(member, index);
                 // A follower that crawls must not fill the log, or all writes here would wait for
                 // it.
-                if host.wal.is_overgrown() {
+                if wal.is_overgrown() {
                     member.receivers.give_up(index);
                 }
                 continue;

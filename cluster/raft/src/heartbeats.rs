@@ -15,10 +15,9 @@ use std::time::Duration;
 use crate::codec::message::{HEARTBEATS_MAX, Heartbeat, Reply};
 use crate::follower_lease::Lease;
 use crate::host_health::PeerHealth;
-use crate::hosted_replica::Member;
+use crate::hosted_replica::{Member, poke};
 use crate::network::peers::Peer;
 use crate::openraft_types::LeaderId;
-use crate::ticker::poke;
 use crate::vocabulary::GroupId;
 use spline_process::clock::Moment;
 

@@ -1,59 +1,45 @@
-//! All replicas of one data directory, and what they share: the WAL, the connections to the peers,
-//! the clock.
+//! All replicas of one data directory, for their user: settings, groups, requests of peers.
 //!
-//! Used by the chunkserver and the metadata server. A group's own state is in `hosted_replica`.
+//! Used by the chunkserver and the metadata server. Starts the clock. What the replicas share is in
+//! `host_state`.
 
+use crate::host_state::HostState;
 use crate::sole_member::{self, SoleMember};
-use fnv::FnvHashMap;
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt, stream};
-use openraft::{Config, Raft, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy};
 use prometheus_client::registry::Registry;
 use spline_disk::DiskSpeed;
 use spline_types::ClusterLevel;
 use spline_wire::{Frame, FrameSender, Identity};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 
 use crate::blob_store::BlobStore;
-use crate::checkpoints::{Purge, checkpoint};
 use crate::codec::message::{ENTRIES_MAX, Request, To};
 use crate::error::RaftError;
-use crate::follower_lease::{Lease, Promise};
+use crate::follower_lease::Lease;
 use crate::group::Group;
 use crate::heartbeats;
-use crate::host_health::{HostHealth, PeerHealth, Symptom, Thresholds};
-use crate::hosted_replica::{Member, Timing};
+use crate::host_health::{Symptom, Thresholds};
+use crate::hosted_replica::{CAUGHT_UP_ENTRIES, Member, Timing};
 use crate::leader_transfer;
-use crate::log_store::LogStore;
 use crate::metrics::Metrics;
-use crate::network::Factory;
-use crate::network::acks::Acks;
 use crate::network::peers::{Address, Peers};
-use crate::network::snapshot::{Receivers, Throttle};
-use crate::openraft_instance::Replica;
-use crate::openraft_types::TypeConfig;
+use crate::network::snapshot::Throttle;
 use crate::proposal_quota::{self, ProposalQuota};
 use crate::receiver;
 use crate::request_quota::RequestQuota;
-use crate::round_tracker::RoundTracker;
 use crate::state_machine::StateMachine;
-use crate::state_machine::adapter::Adapter;
 use crate::ticker;
 use crate::vocabulary::{GroupId, HostId, NodeId};
 use crate::wal::{LogSpaceNeeds, Wal, WalConfig, WalDone};
 use spline_process::clock::Moment;
 
-/// A learner that is at most this many entries behind has caught up. It gets the rest during the
-/// joint change.
-pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
 /// Proposals and messages that may wait for one replica. The senders' windows keep far below this
 /// (`bounded`).
 const QUEUE_MESSAGES: u64 = 8192;
@@ -61,17 +47,9 @@ const QUEUE_MESSAGES: u64 = 8192;
 /// fewer commit.
 const APPLIES_MAX: u64 = 1 << 18;
 
-/// How long openraft's core may take to end after its state machine has failed.
-const CORE_LIMIT: Duration = Duration::from_secs(1);
 /// How long a shutdown may spend on checkpoints. Service managers do not wait much longer for a
 /// process to end.
 const CHECKPOINTS_LIMIT: Duration = Duration::from_secs(5);
-/// Checkpoints that a shutdown makes at once. Each syncs many files, but nothing else needs the
-/// disk any more.
-const CHECKPOINTS_AT_ONCE: usize = 8;
-/// If the log past the checkpoint is shorter than this, replaying it takes less time than making a
-/// checkpoint.
-const REPLAYED_SOON_BYTES: u64 = 64 << 10;
 
 /// How a host runs. The three timings must be the same on all hosts of a group.
 #[derive(Clone, Debug)]
@@ -133,170 +111,6 @@ impl std::fmt::Debug for RaftHost {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RaftHost").field("id", &self.0.id).finish_non_exhaustive()
     }
-}
-
-pub(crate) struct HostState {
-    pub(crate) id: HostId,
-    pub(crate) timing: Timing,
-    pub(crate) checkpoint_log_bytes: u64,
-    pub(crate) is_batching: bool,
-    pub(crate) wal: Wal,
-    level: ClusterLevel,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) health: Arc<HostHealth>,
-    /// Wakes the clock early, because there is a new group.
-    pub(crate) wake: Arc<tokio::sync::Notify>,
-    request_quota: Arc<RequestQuota>,
-    pub(crate) quota: Arc<ProposalQuota>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) tracker: Arc<RoundTracker>,
-    pub(crate) throttle: Arc<Throttle>,
-    openraft: Arc<Config>,
-    /// Runs the groups and their connections.
-    runtime: Handle,
-    members: RwLock<FnvHashMap<GroupId, Arc<Member>>>,
-    /// Held while a group is started or removed.
-    changing: tokio::sync::Mutex<()>,
-}
-
-impl HostState {
-    pub(crate) fn members(&self) -> Vec<Arc<Member>> {
-        self.members.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
-    }
-
-    /// Makes checkpoints of the groups whose logs would take long to replay.
-    async fn checkpoint_all(&self, members: &[Arc<Member>]) {
-        let is_due = |member: &&Arc<Member>| {
-            let bytes = member.log.bytes_since_checkpoint();
-            member.is_running() && member.has_unsaved() && bytes >= REPLAYED_SOON_BYTES
-        };
-        let due = stream::iter(members.iter().filter(is_due));
-        let purge = Purge::Usual(self.checkpoint_log_bytes);
-        due.for_each_concurrent(CHECKPOINTS_AT_ONCE, |member| async move {
-            if let Err(error) = checkpoint(member, purge).await {
-                tracing::warn!(group = %member.id, %error, "checkpoint was not made");
-            }
-        })
-        .await;
-    }
-
-    /// What peers are told.
-    fn health(&self) -> PeerHealth {
-        let thresholds = self.health.thresholds();
-        let speed = self.wal.queue().speed(thresholds.stall_after);
-        PeerHealth {
-            service_time: speed.recent.max(speed.current),
-            is_demoted: self.health.is_last_choice(),
-            unreached: self.peers.unreached(&thresholds),
-        }
-    }
-
-    async fn stop_member(&self, id: GroupId) {
-        let member = self.members.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        if let Some(member) = member {
-            member.stop().await;
-        }
-    }
-
-    fn member(&self, id: GroupId) -> Option<Arc<Member>> {
-        self.members.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
-    }
-}
-
-/// The parts of a running replica that are outside openraft.
-pub(crate) struct Parts {
-    log: LogStore,
-    acks: Arc<Acks>,
-    receivers: Arc<Receivers>,
-    promise: Arc<Promise>,
-    /// Closes when the state machine has ended.
-    machine: oneshot::Receiver<Infallible>,
-}
-
-impl HostState {
-    /// Starts openraft with the group's log. The peers and the clock do not know the replica yet.
-    pub(crate) async fn start_raft(
-        &self,
-        id: GroupId,
-        node: NodeId,
-        machine: Box<dyn StateMachine>,
-    ) -> Result<(Raft<TypeConfig, Adapter>, Parts), RaftError> {
-        // It reads the group's last entry from the disk.
-        let wal = self.wal.clone();
-        let level = self.level.clone();
-        let log = tokio::task::spawn_blocking(move || LogStore::open(wal, id, level))
-            .await
-            .map_err(std::io::Error::from)??;
-
-        let (alive, machine_gone) = oneshot::channel();
-        let started = Arc::new(AtomicBool::new(false));
-        let adapter =
-            Adapter::new(id, machine, log.clone(), started.clone(), self.metrics.clone(), alive)?;
-        let acks = Arc::<Acks>::default();
-        let receivers = Arc::<Receivers>::default();
-        let promise = Arc::new(Promise::new(self.timing.lease, log.vote()));
-        let network = Factory {
-            group: id,
-            acks: acks.clone(),
-            receivers: receivers.clone(),
-            promise: promise.clone(),
-            peers: self.peers.clone(),
-            throttle: self.throttle.clone(),
-            is_batching: self.is_batching,
-        };
-        let raft = Raft::new(node.0, self.openraft.clone(), network, log.clone(), adapter).await;
-        let raft = raft.map_err(|fatal| {
-            if log.is_damaged() {
-                RaftError::Io(std::io::Error::new(
-                    std::io::ErrorKind::InvalidData,
-                    fatal.to_string(),
-                ))
-            } else {
-                RaftError::Stopped(fatal.to_string())
-            }
-        })?;
-        // openraft's core answers this after it has published what it recovered. The group's first
-        // status must show the members.
-        raft.is_initialized().await.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
-        started.store(true, Ordering::Release);
-        Ok((raft, Parts { log, acks, receivers, promise, machine: machine_gone }))
-    }
-
-    /// Makes a running replica known to the peers and to the clock, and watches for its end.
-    pub(crate) fn enter(
-        &self,
-        id: GroupId,
-        node: NodeId,
-        replica: Arc<dyn Replica>,
-        parts: Parts,
-    ) -> Group {
-        let Parts { log, acks, receivers, promise, machine } = parts;
-        let core = replica.gone();
-        let member = Arc::new(Member::new(self, id, node, replica, log, acks, receivers, promise));
-        tokio::spawn(watch(Arc::downgrade(&member), core, machine));
-        self.members.write().unwrap_or_else(PoisonError::into_inner).insert(id, member.clone());
-        self.wake.notify_one();
-        Group { member, wal: self.wal.clone(), quota: self.quota.clone() }
-    }
-}
-
-/// Waits until a replica has lost its core or its state machine, then stops the rest of it.
-async fn watch(
-    member: Weak<Member>,
-    mut core: BoxFuture<'static, ()>,
-    machine: oneshot::Receiver<Infallible>,
-) {
-    let core_is_gone = tokio::select! {
-        () = &mut core => true,
-        _ = machine => false,
-    };
-    let Some(member) = member.upgrade().filter(|member| member.falls_silent()) else { return };
-    if !core_is_gone {
-        // The core learns that its state machine has failed. It then ends by itself and logs the
-        // reason.
-        let _ = tokio::time::timeout(CORE_LIMIT, core).await;
-    }
-    member.ended().await;
 }
 
 fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::ticker::is_majority;
 use crate::vocabulary::{HostId, NodeId};
 use spline_process::clock::Moment;
 
@@ -176,6 +175,11 @@ pub(crate) fn judge(
         (!better.is_empty() && is_majority(&better, configs))
             .then(|| (symptom, better.into_iter().map(NodeId).collect()))
     })
+}
+
+/// Whether `up` is a majority of each set of voters. There are two sets while the members change.
+pub(crate) fn is_majority(up: &BTreeSet<u64>, configs: &[BTreeSet<u64>]) -> bool {
+    configs.iter().all(|voters| 2 * voters.intersection(up).count() > voters.len())
 }
 
 #[cfg(test)]

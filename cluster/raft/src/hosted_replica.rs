@@ -7,17 +7,18 @@
 
 use crate::held_commit::HeldCommit;
 use crate::openraft_types::{AppendRequest, LogId, Vote};
+use crate::round_tracker::RoundTracker;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use tokio::sync::mpsc;
 
 use crate::follower_lease::{Lease, Promise};
-use crate::host::HostState;
 use crate::host_health::HostHealth;
 use crate::inbound_snapshot::Inbound;
 use crate::log_store::LogStore;
@@ -31,6 +32,10 @@ use crate::openraft_types::{
 use crate::proposal_rounds::{self, Proposal};
 use crate::vocabulary::{GroupId, NodeId};
 use spline_process::clock::Moment;
+
+/// A learner that is at most this many entries behind has caught up. It gets the rest during the
+/// joint change.
+pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
 
 /// The timing of elections and leases, the same on all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +54,15 @@ impl Timing {
         let promised = Lease::Half.of(self.lease);
         promised - promised / 10 - promised / 20
     }
+}
+
+/// What a replica gets from its host.
+pub(crate) struct HostParts {
+    pub(crate) timing: Timing,
+    pub(crate) is_batching: bool,
+    pub(crate) health: Arc<HostHealth>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) tracker: Arc<RoundTracker>,
 }
 
 pub(crate) struct Member {
@@ -92,7 +106,7 @@ impl Member {
         reason = "the parts that openraft shares are made before it starts"
     )]
     pub(crate) fn new(
-        host: &HostState,
+        host: HostParts,
         id: GroupId,
         node: NodeId,
         replica: Arc<dyn Replica>,
@@ -101,24 +115,23 @@ impl Member {
         receivers: Arc<Receivers>,
         promise: Arc<Promise>,
     ) -> Member {
-        let HostState { timing, metrics, tracker, .. } = host;
-        let metrics = metrics.clone();
+        let HostParts { timing, is_batching, health, metrics, tracker } = host;
         Member {
             id,
             node,
             raft: replica.metrics(),
-            rounds: proposal_rounds::start(replica.clone(), tracker.clone(), metrics.clone()),
+            rounds: proposal_rounds::start(replica.clone(), tracker, metrics.clone()),
             replica,
             log,
             acks,
-            timing: *timing,
+            timing,
             metrics,
-            health: host.health.clone(),
+            health,
             inbound: Inbound::default(),
             receivers,
             started: Moment::now(),
             promise,
-            held_commit: host.is_batching.then(Mutex::default),
+            held_commit: is_batching.then(Mutex::default),
             is_committing: AtomicBool::new(false),
             unanswered: AtomicU32::new(0),
             has_grown: AtomicBool::new(false),
@@ -351,5 +364,13 @@ impl Member {
     pub(crate) async fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
         self.replica.stop().await;
+    }
+}
+
+/// Runs `what` only if the group's core takes it at once. A stuck core must not stop the clock of
+/// all groups; it is asked again at the next heartbeat.
+pub(crate) fn poke(member: &Member, what: impl Future<Output = ()>) {
+    if tokio::task::unconstrained(what).now_or_never().is_none() {
+        tracing::debug!(group = %member.id, "replica accepts nothing now");
     }
 }

@@ -13,9 +13,9 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::heartbeats;
-use crate::host::{CAUGHT_UP_ENTRIES, HostState};
 use crate::host_health::{PeerHealth, Suspicion, Symptom, judge};
-use crate::hosted_replica::Member;
+use crate::host_state::HostState;
+use crate::hosted_replica::{CAUGHT_UP_ENTRIES, Member};
 use crate::ticker::{rank, voter_hosts};
 use crate::vocabulary::{HostId, NodeId};
 use spline_process::clock::Moment;

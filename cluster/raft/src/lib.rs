@@ -9,12 +9,14 @@
 //! here, and `network` to the followers → openraft → `state_machine` → `group` again, with the
 //! answer. `openraft_instance` describes where openraft is entered and where it calls back.
 //!
-//! `host` owns them all. `ticker` is their clock, `follower_lease` what followers have promised
-//! their leader. `held_commit` lets followers apply in batches. `leader_transfer` gives up leaderships if the host's
-//! `host_health` is bad. `checkpoints` keeps logs short. `snapshot` copies whole states.
-//! `sole_member` lets a group go on without its quorum.
-//! `blob_store` is where the log leaves large data to the user. `codec` has the encodings,
-//! `openraft_types` and `async_runtime` openraft's parameters.
+//! `host` is the user's handle of `host_state`, which owns a `hosted_replica` for each group.
+//! `receiver` (limited by `request_quota`) and `heartbeats` bring them the messages of peers.
+//! `ticker` is their clock, `follower_lease` what followers have promised their leader.
+//! `held_commit` lets followers apply in batches. `round_tracker` knows the proposals under way.
+//! `leader_transfer` gives up leaderships if the host's `host_health` is bad. `checkpoints` keeps
+//! logs short. `network::snapshot` sends whole states to `inbound_snapshot`. `sole_member` lets a
+//! group go on without its quorum. `blob_store` is where the log leaves large data, a `blob`, to
+//! the user. `codec` has the encodings, `openraft_types` and `async_runtime` openraft's parameters.
 //! `vocabulary` and `error` are the vocabulary.
 
 mod async_runtime;
@@ -30,6 +32,7 @@ mod heartbeats;
 mod held_commit;
 mod host;
 mod host_health;
+mod host_state;
 mod hosted_replica;
 mod inbound_snapshot;
 mod leader_transfer;

@@ -1,4 +1,4 @@
-//! One running openraft instance behind a trait without type parameters. `host` creates the
+//! One running openraft instance behind a trait without type parameters. `host_state` creates the
 //! instance. All later calls enter openraft here.
 //!
 //! Called by `hosted_replica`, `group`, `proposal_rounds`, `receiver`, `ticker`. openraft

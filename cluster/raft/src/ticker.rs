@@ -17,7 +17,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
@@ -25,8 +24,9 @@ use tokio::sync::Semaphore;
 use crate::checkpoints::{HURRIED_CHECKPOINTS, start_checkpoints};
 use crate::codec::message::{Heartbeat, To};
 use crate::heartbeats::{self, OutgoingHeartbeat};
-use crate::host::HostState;
-use crate::hosted_replica::Member;
+use crate::host_health::is_majority;
+use crate::host_state::HostState;
+use crate::hosted_replica::{Member, poke};
 use crate::vocabulary::{GroupId, HostId, NodeId};
 use spline_process::clock::Moment;
 
@@ -124,7 +124,8 @@ impl Clock {
         }
         if now >= self.next_checkpoint {
             members.iter().for_each(|member| member.inbound.drop_silent());
-            let is_pressed = start_checkpoints(host, &members, &self.permits);
+            let is_pressed =
+                start_checkpoints(&host.wal, host.checkpoint_log_bytes, &members, &self.permits);
             self.next_checkpoint = now + if is_pressed { PRESSED_EVERY } else { CHECKPOINT_EVERY };
             self.is_pressed = is_pressed;
         }
@@ -270,11 +271,6 @@ fn stand(
     }
 }
 
-/// Whether `up` is a majority of each set of voters. There are two sets while the members change.
-pub(crate) fn is_majority(up: &BTreeSet<u64>, configs: &[BTreeSet<u64>]) -> bool {
-    configs.iter().all(|voters| 2 * voters.intersection(up).count() > voters.len())
-}
-
 fn stand_alone(member: &Member, now: Moment) {
     if may_retry(member, now) {
         set_retry(member, now + member.timing.election_min);
@@ -286,14 +282,6 @@ fn campaign(member: &Member, pre_vote: bool) {
     let ask = || poke(member, member.replica.elect(pre_vote));
     if member.promise.campaign(member.node, ask) {
         member.metrics.elections.inc();
-    }
-}
-
-/// Runs `what` only if the group's core takes it at once. A stuck core must not stop the clock of
-/// all groups; it is asked again at the next heartbeat.
-pub(crate) fn poke(member: &Member, what: impl Future<Output = ()>) {
-    if tokio::task::unconstrained(what).now_or_never().is_none() {
-        tracing::debug!(group = %member.id, "replica accepts nothing now");
     }
 }
 
