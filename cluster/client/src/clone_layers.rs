@@ -12,20 +12,18 @@
 pub(crate) mod bitmap_cache;
 mod overlay;
 
+use crate::layer::{Layer, is_layered};
+use crate::span::{Span, SpanAnswer};
 use crate::transport::Network;
-use crate::volume::{ChunkView, Session, Span, SpanAnswer, answer_of};
+use crate::volume::{ChunkView, Session, answer_of};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use overlay::{OwnData, between, padded, zeros};
-use spline_types::geometry::segment_of;
-use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, SEGMENT_CHUNKS};
+use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{
-    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, CopysetId, Era, Fault, Invalid,
-    SegmentIndex, VolumeId,
+    ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, CopysetId, Fault, Invalid, VolumeId,
 };
 use spline_wire::clone_payloads::take_bitmap;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,75 +34,10 @@ const UNCOVERED: Fault = Fault::Invalid(Invalid::Uncovered);
 /// A chunk beyond the largest volume. A clone bitmap in it marks its volume as a clone.
 const MARK: ChunkIndex = ChunkIndex::new(u32::MAX - 1);
 
-/// A snapshot or a backup that is read. It has zeros beyond its size and outside its segments,
-/// whatever lies below it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Layer {
-    pub(crate) volume: VolumeId,
-    pub(crate) era: Era,
-    /// Bytes.
-    pub(crate) size: u64,
-    pub(crate) segments: Segments,
-}
-
-/// The copysets of segments. They take turns among the chunks of their segment.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Segments(pub(crate) BTreeMap<SegmentIndex, Arc<[CopysetId]>>);
-
-impl Segments {
-    pub(crate) fn copyset_of(&self, chunk: ChunkIndex) -> Option<CopysetId> {
-        let (segment, position) = segment_of(chunk);
-        let copysets = self.0.get(&segment)?;
-        Some(copysets[(position as usize).checked_rem(copysets.len())?])
-    }
-
-    /// Each copyset at least once, with one of its chunks.
-    pub(crate) fn placements(&self) -> impl Iterator<Item = (CopysetId, ChunkIndex)> {
-        self.0
-            .iter()
-            .flat_map(|(segment, copysets)| copysets.iter().copied().zip(chunks_of(*segment)))
-    }
-}
-
-fn chunks_of(segment: SegmentIndex) -> impl Iterator<Item = ChunkIndex> {
-    (0..SEGMENT_CHUNKS)
-        .map(move |position| ChunkIndex::new(segment.get() * SEGMENT_CHUNKS + position))
-}
-
-impl Layer {
-    /// The copyset of a chunk, and how many of its bytes lie inside the layer. `None` if the layer
-    /// does not have the chunk.
-    pub(crate) fn locate(&self, chunk: ChunkIndex) -> Option<(CopysetId, u32)> {
-        let inside = self.size.saturating_sub(ChunkRange::whole().in_volume(chunk).offset());
-        let copyset = self.segments.copyset_of(chunk).filter(|_| inside > 0)?;
-        Some((copyset, inside.min(CHUNK_BYTES.into()) as u32))
-    }
-
-    /// The chunks that it has, in order.
-    pub(crate) fn chunks(&self) -> impl Iterator<Item = ChunkIndex> {
-        self.segments
-            .0
-            .keys()
-            .copied()
-            .flat_map(chunks_of)
-            .filter(|chunk| self.locate(*chunk).is_some())
-    }
-}
-
-/// Whether the first of `layers` has a chunk, so that the one above it has a clone bitmap.
-pub(crate) fn is_layered(layers: &[Layer], chunk: ChunkIndex) -> bool {
-    layers.first().is_some_and(|layer| layer.locate(chunk).is_some())
-}
-
 /// Whether the first of `layers` is truly that of a clone, so that there are zeros wherever it has
 /// no chunk. A lost one names the clone.
 fn is_known(layers: &[Layer], clone: VolumeId) -> bool {
     layers.first().is_some_and(|layer| layer.volume != clone)
-}
-
-/// The copysets of layers, some of them several times.
-pub(crate) fn copysets_of(layers: &[Layer]) -> impl Iterator<Item = CopysetId> {
-    layers.iter().flat_map(|layer| layer.segments.placements()).map(|(copyset, _)| copyset)
 }
 
 /// A read or a status of a part of a chunk, in whichever layer.

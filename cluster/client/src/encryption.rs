@@ -4,7 +4,7 @@
 //! the read of an edge and its write. Also by `snapshot_reader`. Must never know: layers, which
 //! hold ciphertext of the same key at the same offsets.
 
-use crate::volume::{Span, SpanAnswer};
+use crate::span::{Span, SpanAnswer};
 use bytes::Bytes;
 use spline_keys::{CryptoError, UNIT_BYTES, VolumeKey};
 use spline_types::{ChunkIndex, ChunkOp, ChunkRange, Fault};

@@ -7,11 +7,12 @@
 //! of a chunk logs the epoch of the call before it answers (`fence_before_serve`). Must never know:
 //! which sessions need it.
 
-use crate::OpenedSession;
 use crate::clone_layers::bitmap_cache::TRUST;
-use crate::clone_layers::is_layered;
+use crate::layer::is_layered;
+use crate::mds_types::OpenedSession;
+use crate::span::Span;
 use crate::transport::Network;
-use crate::volume::{ChunkView, Session, Span, VolumeClient};
+use crate::volume::{ChunkView, Session, VolumeClient};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{

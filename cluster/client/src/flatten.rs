@@ -6,9 +6,11 @@
 //! A chunk is copied up to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
-use crate::clone_layers::{Layer, LayerRead, Segments, is_zero};
+use crate::clone_layers::{LayerRead, is_zero};
+use crate::layer::{Layer, Segments};
+use crate::span::Span;
 use crate::transport::{Network, Transport};
-use crate::volume::{Session, Span};
+use crate::volume::Session;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Extent, Fault, OnUnavailable, VolumeId,

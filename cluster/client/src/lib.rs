@@ -28,11 +28,13 @@
 mod attempt;
 mod client;
 mod clone_layers;
+mod config;
 mod encryption;
 mod eras;
 mod fencing;
 mod flatten;
 mod keyring;
+mod layer;
 mod lease_renewal;
 mod local_reads;
 mod mds_types;
@@ -43,6 +45,7 @@ mod recovery_report;
 mod retry;
 mod route;
 mod snapshot_reader;
+mod span;
 mod takeover_waiter;
 mod transport;
 mod unsynced_changes;
@@ -50,17 +53,19 @@ mod volume;
 mod volume_writer;
 mod waiting_requests;
 
-pub use client::{ClientConfig, ClusterClient};
-pub use clone_layers::Layer;
+pub use client::ClusterClient;
+pub use config::ClientConfig;
 pub use fencing::NotFenced;
 pub use flatten::Flattener;
 pub use keyring::UnlockedKey;
+pub use layer::Layer;
 pub use mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, SessionOptions, SessionState,
 };
 pub use snapshot_reader::SnapshotReader;
+pub use span::{Span, SpanAnswer};
 pub use spline_wire::chunk_messages::EndedSessions;
 pub use takeover_waiter::Waiter;
-pub use volume::{Span, SpanAnswer, VolumeClient};
+pub use volume::VolumeClient;
 pub use volume_writer::VolumeWriter;
 pub use waiting_requests::{SilentServer, VolumeWait, Waits};

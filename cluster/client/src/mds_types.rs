@@ -1,8 +1,8 @@
 //! Types for calls to the metadata server. Called by `client` and `route`. Must never know
 //! generated types, which are used only in `transport/mds.rs`.
 
-use crate::clone_layers::Layer;
 use crate::keyring::UnlockedKey;
+use crate::layer::Layer;
 use spline_keys::{KeyError, WrappedKey};
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{

@@ -6,7 +6,7 @@
 //! may be given again, by restored metadata or by another cluster. `bounded`: the clock algorithm
 //! evicts.
 
-use crate::clone_layers::Layer;
+use crate::layer::Layer;
 use crate::metrics::Metrics;
 use bytes::Bytes;
 use fnv::FnvHashMap;

@@ -1,7 +1,7 @@
 //! The retry policy: what the outcome of an attempt proves, and what to do next. Pure; called by
 //! `volume`. Must never know sockets or clocks.
 
-use crate::client::ClientConfig;
+use crate::config::ClientConfig;
 use bytes::Bytes;
 use rand::RngExt;
 use spline_types::Replication;

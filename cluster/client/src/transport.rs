@@ -5,7 +5,7 @@ pub(crate) mod mds;
 #[cfg(test)]
 pub(crate) mod simulated;
 
-use crate::client::ClientConfig;
+use crate::config::ClientConfig;
 use crate::eras::SessionEra;
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;

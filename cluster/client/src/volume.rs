@@ -7,12 +7,13 @@
 mod local_replica;
 
 use crate::attempt::Attempts;
-use crate::client::{ClientConfig, ClusterClient};
+use crate::client::ClusterClient;
 use crate::clone_layers::bitmap_cache::BitmapCache;
-use crate::clone_layers::{Layer, is_layered};
+use crate::config::ClientConfig;
 use crate::encryption::{Encrypted, whole_units};
 use crate::eras::Eras;
 use crate::fencing::FenceTargets;
+use crate::layer::{Layer, is_layered};
 use crate::local_reads::LocalReads;
 use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
@@ -21,6 +22,7 @@ use crate::range_lock::RangeLocks;
 use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
+use crate::span::{Span, SpanAnswer};
 use crate::transport::{Network, Transport};
 use crate::unsynced_changes::{Change, UnsyncedChanges};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
@@ -28,8 +30,8 @@ use bytes::Bytes;
 use local_replica::SentChange;
 use spline_keys::VolumeKey;
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era, Extent,
-    Fault, FenceTag, Invalid, OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
+    ChunkCommand, ChunkOp, ChunkserverId, CopysetId, Epoch, Era, Fault, FenceTag, Invalid,
+    OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
 };
 use spline_wire::CallError;
 use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms, decode_extents};
@@ -49,40 +51,6 @@ const WORKER_ATTEMPT_MAX: Duration = Duration::from_secs(64);
 /// The fence tag of commands that need no session.
 const NO_SESSION: FenceTag =
     FenceTag { epoch: Epoch::new(0), seq: Seq::new(0), floor: Seq::new(0) };
-
-/// The part of one request that lies in one chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Span {
-    /// The copyset that holds the chunk.
-    pub copyset: CopysetId,
-    /// The chunk.
-    pub chunk: ChunkId,
-    /// The operation.
-    pub op: ChunkOp,
-    /// The range, in bytes of the chunk.
-    pub range: ChunkRange,
-}
-
-/// The answer to a span.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SpanAnswer {
-    /// Written, zeroed or discarded; durable.
-    Written,
-    /// The bytes read, as many as the range has.
-    Data(Bytes),
-    /// The allocation of the range, from its start.
-    Extents(Vec<Extent>),
-}
-
-impl SpanAnswer {
-    pub(crate) fn into_data(self) -> Result<Bytes, Fault> {
-        if let Self::Data(data) = self { Ok(data) } else { Err(Fault::Internal) }
-    }
-
-    pub(crate) fn into_extents(self) -> Result<Vec<Extent>, Fault> {
-        if let Self::Extents(extents) = self { Ok(extents) } else { Err(Fault::Internal) }
-    }
-}
 
 /// Which state of its chunk a span means.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

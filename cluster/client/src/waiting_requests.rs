@@ -126,7 +126,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volume::Span;
+    use crate::span::Span;
     use crate::volume::tests::{Behaviour, session};
     use spline_types::{ChunkId, ChunkIndex, ChunkOp, ChunkRange, OnUnavailable};
 

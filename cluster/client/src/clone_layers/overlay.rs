@@ -1,7 +1,7 @@
 //! Lays what a chunk has of its own over what the layer below it shows. Pure; called by
 //! `clone_layers`.
 
-use crate::volume::SpanAnswer;
+use crate::span::SpanAnswer;
 use bytes::BytesMut;
 use spline_types::{ChunkOp, ChunkRange, CloneBitmap, Extent, Fault};
 

@@ -2,10 +2,13 @@
 
 use super::bitmap_cache::TRUST;
 use super::*;
+use crate::layer::Segments;
 use crate::transport::simulated::{SET, Simulated, span};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_types::ChunkChanges;
+use spline_types::{ChunkChanges, Era, SegmentIndex};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use tokio::time::{sleep, timeout};
 
 const PARENT: u64 = 1;

@@ -1,7 +1,7 @@
 //! Which reads reach the parent, with paused time.
 
 use super::*;
-use crate::clone_layers::Segments;
+use crate::layer::Segments;
 use spline_types::SegmentIndex;
 use std::cell::Cell;
 use tokio::time::{Instant, sleep};

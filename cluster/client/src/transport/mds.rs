@@ -10,9 +10,9 @@ mod newest_revision;
 pub(crate) mod salvage;
 mod takeover;
 
-use crate::client::ClientConfig;
-use crate::clone_layers::Layer;
+use crate::config::ClientConfig;
 use crate::keyring::{Keyring, UnlockedKey};
+use crate::layer::Layer;
 use crate::mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionOptions, SessionState,
 };

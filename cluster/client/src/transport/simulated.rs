@@ -2,12 +2,14 @@
 //! metadata server that orders cuts.
 
 use super::Network;
-use crate::clone_layers::{Layer, is_zero};
+use crate::clone_layers::is_zero;
 use crate::eras::SessionEra;
+use crate::layer::Layer;
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::{Answer, Outcome};
-use crate::volume::{Session, Span};
+use crate::span::Span;
+use crate::volume::Session;
 use bytes::Bytes;
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{

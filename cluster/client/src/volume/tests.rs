@@ -4,6 +4,7 @@ use super::*;
 use crate::eras::SessionEra;
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::retry::Outcome;
+use spline_types::{ChunkId, ChunkRange, Extent};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::encode_extents;
 use std::collections::{HashMap, HashSet};

@@ -1,8 +1,8 @@
 //! The calls about eras and snapshots, and the translation of layers. Part of the metadata client.
 
 use super::{ANSWER_BYTES_MAX, Mds, block_size, policy};
-use crate::clone_layers::{Layer, Segments};
 use crate::eras::{Hold, SessionEra};
+use crate::layer::{Layer, Segments};
 use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
 use crate::{ClusterClient, Flattener};
 use spline_rpc::mds as pb;

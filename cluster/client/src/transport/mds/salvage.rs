@@ -1,7 +1,7 @@
 //! What a salvage needs of a gateway: it stops using banned chunkservers, and answers inquiries.
 
 use super::{Mds, session_ref};
-use crate::MetaError;
+use crate::mds_types::MetaError;
 use crate::unsynced_changes::{Evidence, Survivor};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::salvage_client::SalvageClient;
