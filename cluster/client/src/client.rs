@@ -13,7 +13,7 @@ use crate::route::Routes;
 use crate::transport::Transport;
 use crate::transport::mds::Renewed;
 use crate::transport::mds::salvage::Inquiry;
-use crate::volume::{Session, VolumeClient};
+use crate::volume::Session;
 use crate::waiting_requests::Waits;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
@@ -117,7 +117,7 @@ impl ClusterClient {
     }
 
     /// Opens a session for the destination of a migration. `options.resumes` is the epoch at which
-    /// it began to wait. The source can write until [`VolumeClient::fence_off_source`] has
+    /// it began to wait. The source can write until `VolumeClient::fence_off_source` has
     /// returned.
     ///
     /// # Errors
@@ -241,7 +241,7 @@ impl ClusterClient {
     }
 
     /// Allocates a segment, unless it is allocated already. Returns the copysets of its chunks, in
-    /// order. Asks each metadata server once; [`VolumeClient::allocate_segment`] retries according
+    /// order. Asks each metadata server once; `VolumeClient::allocate_segment` retries according
     /// to the volume's policy.
     ///
     /// # Errors
@@ -255,11 +255,6 @@ impl ClusterClient {
         let copysets = self.shared.network.mds.allocate(volume, epoch, index).await?;
         self.learn_routes(copysets.iter().copied().collect()).await;
         Ok(copysets)
-    }
-
-    /// Returns the data path of an opened session.
-    pub fn session(&self, opened: &OpenedSession) -> VolumeClient {
-        VolumeClient::new(opened, self.clone())
     }
 
     /// Returns a data path without a session.

@@ -2,17 +2,16 @@
 //! copyset of the volume has logged an epoch, a gateway with an older session is refused
 //! everywhere, even if it can not reach the metadata server (`one_writer`).
 //!
-//! Called by the gateway's cluster engine, through [`VolumeClient`], before a session is served or
+//! Called by the gateway's cluster engine, through `volume_client`, before a session is served or
 //! in the background. There is no special command for this: a copyset that is asked for the status
 //! of a chunk logs the epoch of the call before it answers (`fence_before_serve`). Must never know:
 //! which sessions need it.
 
-use crate::clone_layers::bitmap_cache::TRUST;
 use crate::layer::is_layered;
 use crate::mds_types::OpenedSession;
 use crate::span::Span;
 use crate::transport::Network;
-use crate::volume::{ChunkView, Session, VolumeClient};
+use crate::volume::{ChunkView, Session};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
@@ -27,12 +26,10 @@ use tokio::time::Instant;
 
 /// Copysets that log a session's epoch at the same time before it is served. Each writes a log
 /// entry, and those of one disk share its syncs.
-const PARALLEL: usize = 64;
-/// The same for a takeover, for which a guest waits: one round for all but the largest clusters.
-const PARALLEL_TAKEOVER: usize = 1024;
+pub(crate) const PARALLEL: usize = 64;
 /// After this time without an answer a copyset is put back and asked again later, so that the next
 /// can be asked. Long enough to give up on a hanging leader.
-const COPYSET_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const COPYSET_LIMIT: Duration = Duration::from_secs(2);
 /// Most volumes whose unfinished openings are remembered. If there are more, all are forgotten and
 /// start again.
 const UNFINISHED_MAX: usize = 1024;
@@ -46,15 +43,13 @@ const BACKGROUND_SESSIONS_MAX: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Most copysets that a line of the log names.
 const NAMED_MAX: usize = 8;
-/// Most copysets that one [`VolumeClient::prove`] asks. The answer of one is enough.
-const PROOF_COPYSETS_MAX: usize = 8;
-/// Time without an answer before it asks one more.
+/// Time without an answer before a proof asks one more copyset.
 const PROOF_PATIENCE: Duration = Duration::from_millis(500);
 /// Length of the range whose status is requested: as short as possible.
 const ASKED_BYTES: u32 = 512;
 
 /// A copyset, and one of its chunks that belongs to the volume.
-type FenceTarget = (CopysetId, ChunkId);
+pub(crate) type FenceTarget = (CopysetId, ChunkId);
 
 /// All copysets with chunks of one volume, as far as its session knows them.
 #[derive(Debug)]
@@ -81,7 +76,7 @@ impl FenceTargets {
     }
 
     /// Returns at most `limit` copysets.
-    fn known(&self, limit: usize) -> Vec<FenceTarget> {
+    pub(crate) fn known(&self, limit: usize) -> Vec<FenceTarget> {
         let target = |(copyset, index): (&CopysetId, &ChunkIndex)| {
             (*copyset, ChunkId { volume: self.volume, index: *index })
         };
@@ -109,7 +104,7 @@ impl UnfinishedFencing {
     /// Returns the copysets that need not log a session's epoch, because they have logged that of
     /// the previous one. This holds only if the previous session was this client's and was never
     /// served: then they refuse every older session, and there is none in between.
-    fn take(&self, volume: VolumeId, epoch: Epoch) -> HashSet<CopysetId> {
+    pub(crate) fn take(&self, volume: VolumeId, epoch: Epoch) -> HashSet<CopysetId> {
         let before = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&volume);
         before
             .filter(|(known, _)| known.get() + 1 == epoch.get())
@@ -117,7 +112,7 @@ impl UnfinishedFencing {
             .unwrap_or_default()
     }
 
-    fn put(&self, volume: VolumeId, epoch: Epoch, told: HashSet<CopysetId>) {
+    pub(crate) fn put(&self, volume: VolumeId, epoch: Epoch, told: HashSet<CopysetId>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= UNFINISHED_MAX {
             all.clear();
@@ -143,129 +138,6 @@ pub enum NotFenced {
     Lost,
     /// These copysets have not answered in time. Sorted.
     Silent(Vec<CopysetId>),
-}
-
-impl VolumeClient {
-    /// Makes the session's epoch durable in every copyset of the volume. When this returns `Ok`, no
-    /// gateway with an older session can read or write a chunk. Asks for `limit` at most. Copysets
-    /// reached by then need not be asked again by the volume's next session, if this client opens
-    /// it.
-    ///
-    /// # Errors
-    /// Why older sessions still can.
-    pub async fn fence_off_older(&self, limit: Duration) -> Result<(), NotFenced> {
-        let fenced = self.log_epoch(PARALLEL, limit).await;
-        if fenced != Err(NotFenced::Lost) && !self.targets.known(1).is_empty() {
-            // So long an older session may read a layer without asking a copyset. It may have one
-            // even if this session has none.
-            tokio::time::sleep(TRUST).await;
-        }
-        fenced
-    }
-
-    /// As [`VolumeClient::fence_off_older`], for the source of a migration, whose guest has
-    /// stopped. For 250 ms more, that gateway may read a clone's block from its layer although this
-    /// session has written it.
-    ///
-    /// # Errors
-    /// Why the source may still write.
-    pub async fn fence_off_source(&self, limit: Duration) -> Result<(), NotFenced> {
-        self.log_epoch(PARALLEL_TAKEOVER, limit).await
-    }
-
-    /// Finds the leader of each copyset, and connects to it. Logs nothing if this data path has no
-    /// session.
-    pub(crate) async fn find_leaders(&self) {
-        let mut targets = self.targets.known(usize::MAX).into();
-        // Requests find the others by themselves.
-        let _ =
-            self.session.fence_off(&mut targets, PARALLEL, Instant::now() + COPYSET_LIMIT).await;
-    }
-
-    async fn log_epoch(&self, parallel: usize, limit: Duration) -> Result<(), NotFenced> {
-        let (volume, epoch) = (self.volume, self.epoch);
-        let unfinished = self.cluster.unfinished();
-
-        let begun = Instant::now();
-        let targets = self.targets.known(usize::MAX);
-        let told = unfinished.take(volume, epoch);
-        let mut waiting: VecDeque<FenceTarget> =
-            targets.iter().copied().filter(|(copyset, _)| !told.contains(copyset)).collect();
-        let asked = waiting.len();
-
-        let fenced = self.session.fence_off(&mut waiting, parallel, begun + limit).await;
-        let took = begun.elapsed();
-        let Ok(fault) = fenced else { return Err(NotFenced::Lost) };
-        self.session.metrics.fenced(asked - waiting.len(), took);
-
-        if waiting.is_empty() {
-            tracing::info!(%volume, %epoch, copysets = asked, ?took, "older sessions are shut out");
-            return Ok(());
-        }
-        if let Some(fault) = fault {
-            tracing::warn!(%volume, %fault, "copysets refuse to log the epoch of a new session");
-        }
-
-        let mut silent: Vec<CopysetId> = waiting.into_iter().map(|(copyset, _)| copyset).collect();
-        silent.sort_unstable();
-        let told = targets.into_iter().map(|(copyset, _)| copyset);
-        unfinished.put(
-            volume,
-            epoch,
-            told.filter(|copyset| silent.binary_search(copyset).is_err()).collect(),
-        );
-        Err(NotFenced::Silent(silent))
-    }
-
-    /// As [`VolumeClient::fence_off_older`], but in the background while the session is served.
-    /// Takes as long as there are copysets without a majority, and ends with the session.
-    pub async fn fence_off_older_meanwhile(&self) {
-        let volume = self.volume;
-        let epoch = self.epoch;
-        let begun = Instant::now();
-        let targets = self.targets.known(usize::MAX);
-        let copysets = targets.len();
-        let _counted = self.session.metrics.fencing();
-        let fenced = tokio::select! {
-            biased;
-            () = self.fenced() => return,
-            fenced = self.session.fence_off_all(targets, self.cluster.fencing_permits()) => fenced,
-        };
-        if fenced.is_ok() {
-            tracing::info!(
-                %volume,
-                %epoch,
-                copysets,
-                took = ?begun.elapsed(),
-                "older sessions are shut out, beside what is served"
-            );
-        }
-    }
-
-    /// Checks that no newer session served the volume when this was called. Asks a copyset, so the
-    /// volume must have one.
-    ///
-    /// # Errors
-    /// `Fenced` if one did; otherwise as [`VolumeClient::execute`].
-    pub async fn prove(&self) -> Result<(), Fault> {
-        self.session.prove(self.targets.known(PROOF_COPYSETS_MAX)).await
-    }
-
-    /// As [`VolumeClient::prove`], for a volume without chunks. Asks the metadata server whether
-    /// the session still belongs to `gateway`.
-    ///
-    /// # Errors
-    /// As there.
-    pub async fn prove_empty(&self, gateway: &str) -> Result<(), Fault> {
-        let session = [(self.volume, self.epoch)];
-        let renewal =
-            self.of_metadata("prove the session", || self.cluster.renew(gateway, &session)).await?;
-        if renewal.sessions.iter().any(|session| session.state.is_over()) {
-            self.fence();
-            return Err(Fault::Fenced);
-        }
-        Ok(())
-    }
 }
 
 impl<N: Network> Session<N> {

@@ -8,9 +8,12 @@
 use crate::client::ClusterClient;
 use crate::clone_layers::{LayerRead, is_zero};
 use crate::layer::{Layer, Segments};
+use crate::mds_types::MetaError;
 use crate::span::Span;
+use crate::transport::mds::eras::{layers_of, segments_of};
 use crate::transport::{Network, Transport};
 use crate::volume::Session;
+use spline_rpc::mds as pb;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Extent, Fault, OnUnavailable, VolumeId,
@@ -28,6 +31,24 @@ pub struct Flattener {
 impl std::fmt::Debug for Flattener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Flattener").field("volume", &self.volume).finish_non_exhaustive()
+    }
+}
+
+impl ClusterClient {
+    /// Prepares to flatten a clone, whose segments and layers the metadata server has told.
+    ///
+    /// # Errors
+    /// `BadReply` if they are invalid.
+    pub fn flattener(
+        &self,
+        volume: VolumeId,
+        segments: Vec<pb::Segment>,
+        layers: Vec<pb::Layer>,
+    ) -> Result<Flattener, MetaError> {
+        let bad = |what| MetaError::BadReply { address: self.config().mds.join(","), what };
+        let (segments, layers) =
+            (segments_of(segments).map_err(bad)?, layers_of(layers).map_err(bad)?);
+        Ok(Flattener::new(self, volume, segments, layers))
     }
 }
 

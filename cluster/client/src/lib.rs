@@ -50,6 +50,7 @@ mod takeover_waiter;
 mod transport;
 mod unsynced_changes;
 mod volume;
+mod volume_client;
 mod volume_writer;
 mod waiting_requests;
 
@@ -66,6 +67,6 @@ pub use snapshot_reader::SnapshotReader;
 pub use span::{Span, SpanAnswer};
 pub use spline_wire::chunk_messages::EndedSessions;
 pub use takeover_waiter::Waiter;
-pub use volume::VolumeClient;
+pub use volume_client::VolumeClient;
 pub use volume_writer::VolumeWriter;
 pub use waiting_requests::{SilentServer, VolumeWait, Waits};

@@ -2,7 +2,7 @@
 //! metadata was restored from a backup. Nobody else knows where the unwritten chunks of newer
 //! segments belong.
 //!
-//! Called by `client` and `volume`. Must never know: generated types.
+//! Called by `client` and `volume_client`. Must never know: generated types.
 
 use crate::eras::Eras;
 use crate::mds_types::{OpenedSession, RenewedSession, SessionState};

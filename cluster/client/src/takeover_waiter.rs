@@ -8,7 +8,7 @@
 use crate::client::{ClusterClient, all_copysets};
 use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use crate::span::{Span, SpanAnswer};
-use crate::volume::VolumeClient;
+use crate::volume_client::VolumeClient;
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{ByteRange, CopysetId, Epoch, Fault, SegmentIndex, VolumeName};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};

@@ -1,5 +1,5 @@
 //! The data path of one session: sends each span, attempt after attempt, until there is a definite
-//! answer. Called by the gateway's cluster engine. Must never know how a guest's request was split.
+//! answer. Called by `volume_client`. Must never know how a guest's request was split.
 //!
 //! A span ends in one of four ways: with an answer, with a fault that a retry can not repair, when
 //! the policy's time is over (`fail-after`), or when the session ends.
@@ -7,23 +7,19 @@
 mod local_replica;
 
 use crate::attempt::Attempts;
-use crate::client::ClusterClient;
 use crate::clone_layers::bitmap_cache::BitmapCache;
 use crate::config::ClientConfig;
 use crate::encryption::{Encrypted, whole_units};
 use crate::eras::Eras;
-use crate::fencing::FenceTargets;
 use crate::layer::{Layer, is_layered};
 use crate::local_reads::LocalReads;
-use crate::mds_types::{MetaError, OpenedSession};
 use crate::metrics::Metrics;
 use crate::parent_cache::CachedParent;
 use crate::range_lock::RangeLocks;
-use crate::recovery_report::RecoveryReport;
 use crate::retry::{Answer, Backoff, Reason, Step, judge};
 use crate::route::Routes;
 use crate::span::{Span, SpanAnswer};
-use crate::transport::{Network, Transport};
+use crate::transport::Network;
 use crate::unsynced_changes::{Change, UnsyncedChanges};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
@@ -31,7 +27,7 @@ use local_replica::SentChange;
 use spline_keys::VolumeKey;
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, CopysetId, Epoch, Era, Fault, FenceTag, Invalid,
-    OnUnavailable, SegmentIndex, Seq, Unavailable, View, VolumeId,
+    OnUnavailable, Seq, Unavailable, View, VolumeId,
 };
 use spline_wire::CallError;
 use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms, decode_extents};
@@ -44,7 +40,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A span or request to the metadata server that waits this long is logged.
-const SLOW: Duration = Duration::from_secs(5);
+pub(crate) const SLOW: Duration = Duration::from_secs(5);
 /// Longest attempt at a worker. Its store may be slow, so each attempt that runs out of time
 /// doubles the time of the next, up to this.
 const WORKER_ATTEMPT_MAX: Duration = Duration::from_secs(64);
@@ -69,154 +65,6 @@ impl ChunkView {
 
     pub(crate) const fn snapshot(era: Era, layered: bool) -> Self {
         Self::Anybody(View { era, snapshot: true, layered })
-    }
-}
-
-/// The data path of one session. Clones share it.
-#[derive(Clone)]
-pub struct VolumeClient {
-    pub(crate) cluster: ClusterClient,
-    pub(crate) volume: VolumeId,
-    pub(crate) epoch: Epoch,
-    pub(crate) targets: Arc<FenceTargets>,
-    recovery_report: Arc<RecoveryReport>,
-    pub(crate) session: Arc<Session<Transport>>,
-}
-
-impl std::fmt::Debug for VolumeClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (volume, epoch) = (self.volume, self.epoch);
-        f.debug_struct("VolumeClient")
-            .field("volume", &volume)
-            .field("epoch", &epoch)
-            .finish_non_exhaustive()
-    }
-}
-
-impl VolumeClient {
-    pub(crate) fn new(opened: &OpenedSession, cluster: ClusterClient) -> Self {
-        let session = cluster.data_path(opened.on_unavailable, opened.layers.clone()).of(
-            opened.volume,
-            opened.epoch,
-            opened.era,
-        );
-        let key = opened.key.as_ref().map(|it| it.key.clone());
-        let parent = cluster.parent_cache().of(opened.history, opened.volume, &opened.layers);
-        let (read_only, ended) = (opened.read_only, opened.ended);
-        let session = Session { key, read_only, ended, parent, ..session };
-        let volume = opened.volume;
-        let epoch = opened.epoch;
-        let targets = Arc::new(FenceTargets::new(opened));
-        Self {
-            recovery_report: cluster.recovery_reports().add(opened, &session),
-            cluster,
-            volume,
-            epoch,
-            targets,
-            session: Arc::new(session),
-        }
-    }
-
-    /// Executes one span. `payload` is the data of a write, with the length of the range, in any
-    /// number of parts; otherwise it is empty. While the cluster can not serve the span, waits as
-    /// long as the volume's policy allows.
-    ///
-    /// # Errors
-    /// `Fenced` once the session is lost; `Unavailable` when the policy's time is over; any other
-    /// fault as the copyset returned it. After an error a write may have been executed
-    /// completely, partly or not at all.
-    pub async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
-        self.session.execute(span, payload).await
-    }
-
-    /// Lets the metadata server cut the volume, until the session ends. Called once, when no older
-    /// session of this gateway answers requests any more: what that one answered after a cut would
-    /// be on the wrong side of it.
-    pub fn follow_eras(&self) {
-        self.cluster.followers().add(&self.session);
-    }
-
-    /// Waits while several volumes are being cut, a second at most. Must be called between the end
-    /// of each request and its answer.
-    pub async fn released(&self) {
-        if let Some(held) = self.session.eras.released().await {
-            self.session.metrics.held_seconds.observe(held.as_secs_f64());
-        }
-    }
-
-    /// Allocates a segment. While no metadata server answers, waits as long as the volume's policy
-    /// allows.
-    ///
-    /// # Errors
-    /// As [`VolumeClient::execute`]; `NoSpace` if the cluster is full.
-    pub async fn allocate_segment(&self, index: SegmentIndex) -> Result<Arc<[CopysetId]>, Fault> {
-        let ask = || self.cluster.allocate_segment(self.volume, self.epoch, index);
-        let copysets = self.of_metadata(&format!("allocate segment {index}"), ask).await?;
-        self.targets.add(index, &copysets);
-        self.recovery_report.allocated(index, &copysets);
-        Ok(copysets)
-    }
-
-    /// Calls the metadata server with `ask`. While none answers, waits as long as the volume's
-    /// policy allows. `what` describes the call in the log.
-    pub(crate) async fn of_metadata<T, A>(
-        &self,
-        what: &str,
-        ask: impl Fn() -> A,
-    ) -> Result<T, Fault>
-    where
-        A: Future<Output = Result<T, MetaError>>,
-    {
-        let session = &self.session;
-        let volume = self.volume;
-        let started = Instant::now();
-        let give_up_at = session.give_up_at(started);
-        let mut backoff = Backoff::new(&session.config);
-        let mut told = false;
-        let _wait = session.waits.begin(volume, None, started);
-
-        loop {
-            let error = match session.fence.or_fenced(ask()).await? {
-                Ok(answer) => return Ok(answer),
-                Err(error) => error,
-            };
-            let fault = error.fault();
-            if fault == Fault::Fenced {
-                self.fence();
-            }
-            if !matches!(fault, Fault::Unavailable(_)) || passed(give_up_at) {
-                tracing::warn!(%error, %volume, "can not {what}");
-                return Err(fault);
-            }
-            let waited = started.elapsed();
-            if waited > SLOW && !std::mem::replace(&mut told, true) {
-                tracing::warn!(
-                    %error,
-                    %volume,
-                    ?waited,
-                    "requests wait for the metadata server to {what}; check that it runs and can \
-                     be reached"
-                );
-            }
-            let pause = backoff.pause(&mut rand::rng());
-            session.fence.or_fenced(tokio::time::sleep_until(until(pause, give_up_at))).await?;
-        }
-    }
-
-    /// Ends the session, because it is lost: every waiting span fails with `Fenced`, and so does
-    /// every later one.
-    pub fn fence(&self) {
-        self.session.fence.shut();
-    }
-
-    /// Whether the session is lost.
-    pub fn is_fenced(&self) -> bool {
-        self.session.fence.is_shut()
-    }
-
-    /// Waits until the session is lost.
-    pub(crate) async fn fenced(&self) {
-        self.session.fence.shut_down().await;
     }
 }
 
@@ -625,12 +473,12 @@ impl<N: Network> Session<N> {
     }
 }
 
-fn passed(limit: Option<Instant>) -> bool {
+pub(crate) fn passed(limit: Option<Instant>) -> bool {
     limit.is_some_and(|limit| Instant::now() >= limit)
 }
 
 /// The time `after` from now, but not later than the limit.
-fn until(after: Duration, limit: Option<Instant>) -> Instant {
+pub(crate) fn until(after: Duration, limit: Option<Instant>) -> Instant {
     let at = Instant::now() + after;
     limit.map_or(at, |limit| limit.min(at))
 }
@@ -683,7 +531,7 @@ impl Fence {
         self.shut.load(Ordering::SeqCst)
     }
 
-    async fn shut_down(&self) {
+    pub(crate) async fn shut_down(&self) {
         // Created before the check, so that no change is missed.
         let change = self.change.notified();
         if !self.is_shut() {

@@ -8,7 +8,7 @@ use crate::fencing::NotFenced;
 use crate::lease_renewal::{RenewalTask, renewal_period};
 use crate::mds_types::{MetaError, SessionOptions};
 use crate::span::Span;
-use crate::volume::VolumeClient;
+use crate::volume_client::VolumeClient;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use spline_types::geometry::{chunk_ranges, segment_of};

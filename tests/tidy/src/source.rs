@@ -29,6 +29,7 @@ const GENERATED_TYPES: &[&str] = &[
     "proto/rpc/",
     "/service.rs",
     "/service/",
+    "cluster/client/src/flatten.rs",
     "cluster/client/src/transport",
     "cluster/chunkserver/src/control/disk_activity.rs",
     "cluster/chunkserver/src/control/heartbeat/transport.rs",

@@ -4,7 +4,7 @@
 //! Answers of another cluster than that of this client's sessions are ignored ([`cluster_pin`]).
 
 mod cluster_pin;
-mod eras;
+pub(crate) mod eras;
 mod gateway_nonce;
 mod newest_revision;
 pub(crate) mod salvage;

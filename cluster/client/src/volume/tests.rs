@@ -1,10 +1,11 @@
 //! Tests of the drive loop over a scripted network and paused time.
 
 use super::*;
+use crate::client::ClusterClient;
 use crate::eras::SessionEra;
-use crate::mds_types::{MetaError, RouteUpdate};
+use crate::mds_types::{MetaError, OpenedSession, RouteUpdate};
 use crate::retry::Outcome;
-use spline_types::{ChunkId, ChunkRange, Extent};
+use spline_types::{ChunkId, ChunkRange, Extent, SegmentIndex};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::encode_extents;
 use std::collections::{HashMap, HashSet};

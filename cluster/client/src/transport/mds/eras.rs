@@ -4,7 +4,6 @@ use super::{ANSWER_BYTES_MAX, Mds, block_size, policy};
 use crate::eras::{Hold, SessionEra};
 use crate::layer::{Layer, Segments};
 use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
-use crate::{ClusterClient, Flattener};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::eras_client::ErasClient;
 use spline_types::limits::{SEGMENT_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
@@ -85,24 +84,6 @@ impl Mds {
     }
 }
 
-impl ClusterClient {
-    /// Prepares to flatten a clone, whose segments and layers the metadata server has told.
-    ///
-    /// # Errors
-    /// `BadReply` if they are invalid.
-    pub fn flattener(
-        &self,
-        volume: VolumeId,
-        segments: Vec<pb::Segment>,
-        layers: Vec<pb::Layer>,
-    ) -> Result<Flattener, MetaError> {
-        let bad = |what| MetaError::BadReply { address: self.config().mds.join(","), what };
-        let (segments, layers) =
-            (segments_of(segments).map_err(bad)?, layers_of(layers).map_err(bad)?);
-        Ok(Flattener::new(self, volume, segments, layers))
-    }
-}
-
 fn eras(channel: Channel) -> ErasClient {
     ErasClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
@@ -139,7 +120,7 @@ pub(crate) fn layers_of(layers: Vec<pb::Layer>) -> Result<Arc<[Layer]>, String> 
     layers.into_iter().map(layer).collect()
 }
 
-fn segments_of(segments: Vec<pb::Segment>) -> Result<Segments, String> {
+pub(crate) fn segments_of(segments: Vec<pb::Segment>) -> Result<Segments, String> {
     let segment = |pb::Segment { index, copysets, .. }| {
         if !(1..=SEGMENT_CHUNKS as usize).contains(&copysets.len())
             || u64::from(index) >= VOLUME_BYTES_MAX / SEGMENT_BYTES
