@@ -2,7 +2,7 @@
 //! gateway's cluster engine. Must never know guests' requests.
 
 use crate::config::ClientConfig;
-use crate::eras::follower::Followers;
+use crate::era_follower::Followers;
 use crate::fencing::{FencingPermits, UnfinishedFencing};
 use crate::layer::{Layer, copysets_of};
 use crate::mds_types::{MetaError, OpenedSession, Renewal, SessionOptions};

@@ -1,12 +1,10 @@
 //! The era of one session, and the hold of its answers during a cut of several volumes.
 //!
-//! [`follower`] brings the orders of the metadata server; `volume` reads the era for each attempt.
+//! `era_follower` brings the metadata server's orders; `volume` reads the era for each attempt.
 //! Must never know: snapshots, other volumes.
 //!
 //! `cut_is_a_point`: the moment at which the era rises is the cut. A hold begins before it, so no
 //! guest learns of anything behind the cut of this volume before all other volumes are cut too.
-
-pub(crate) mod follower;
 
 use spline_types::{Epoch, Era, VolumeId};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -77,7 +75,7 @@ impl Cut {
 /// The era and the hold of one session.
 #[derive(Debug)]
 pub(crate) struct Eras {
-    session: (VolumeId, Epoch),
+    pub(crate) session: (VolumeId, Epoch),
     cut: watch::Sender<Cut>,
     /// Copies from `cut`, which requests read without a lock.
     era: AtomicU64,

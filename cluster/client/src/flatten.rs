@@ -6,13 +6,13 @@
 //! A chunk is copied up to its end, because the clone may grow.
 
 use crate::client::ClusterClient;
-use crate::clone_layers::{LayerRead, is_zero};
 use crate::layer::{Layer, Segments};
 use crate::mds_types::MetaError;
 use crate::span::Span;
 use crate::transport::mds::eras::{layers_of, segments_of};
 use crate::transport::{Network, Transport};
 use crate::volume::Session;
+use crate::volume::clone_layers::{LayerRead, is_zero};
 use spline_rpc::mds as pb;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
 use spline_types::{

@@ -10,26 +10,27 @@
 //! nothing but `Fenced`), `complete_once` (one call, one return value), `bounded` (attempts and
 //! pauses have limits; the gateway limits the number of requests).
 //!
-//! Modules in the order of a request: `client` (opens sessions) → `volume` (one session; sends
-//! each span until it is answered) → `range_lock` → `route` (which chunkserver) → `attempt` (fence
-//! tag) → `transport` → `retry` (judges the outcome). `fencing` fences older sessions, before the
-//! first span or in the background. `mds_types` has the types for calls to the metadata server,
-//! `metrics` counts. `recovery_report` keeps what restored metadata must be told.
-//! `waiting_requests` shows a caller which copysets hold it up.
+//! Modules in the order of a request: `client` (opens sessions) → `volume_client` (one session) →
+//! `volume` (sends each `span` until it is answered) → `range_lock` → `route` (which chunkserver) →
+//! `attempt` (fence tag) → `transport` → `retry` (judges the outcome). `fencing` fences older
+//! sessions, before the first span or in the background. `mds_types` has the types for calls to the
+//! metadata server, `config` the settings, `metrics` counts. `recovery_report` keeps what restored
+//! metadata must be told. `waiting_requests` shows a caller which copysets hold it up.
 //!
 //! `local_reads` decides which reads go to a follower on this host. `parent_cache` keeps what the
 //! clones of one snapshot read.
 //!
-//! `eras` cuts a session, `clone_layers` reads through to what lies below a clone.
+//! `era_follower` brings the orders by which `eras` cuts a session. `volume::clone_layers` reads
+//! through to each `layer` below a clone.
 //! `snapshot_reader`, `flatten` and `volume_writer` serve the worker and the command line too;
 //! `lease_renewal` keeps their leases. `takeover_waiter` reads a volume whose session another
 //! gateway has. `encryption` lies between `range_lock` and all below; `keyring` has its keys.
 
 mod attempt;
 mod client;
-mod clone_layers;
 mod config;
 mod encryption;
+mod era_follower;
 mod eras;
 mod fencing;
 mod flatten;
@@ -44,6 +45,8 @@ mod range_lock;
 mod recovery_report;
 mod retry;
 mod route;
+#[cfg(test)]
+mod simulated;
 mod snapshot_reader;
 mod span;
 mod takeover_waiter;

@@ -6,13 +6,13 @@
 //! data.
 
 use crate::client::ClusterClient;
-use crate::clone_layers::LayerRead;
 use crate::encryption::{decrypted, whole_units};
 use crate::layer::{Layer, copysets_of};
 use crate::lease_renewal::{RenewalTask, renewal_period};
 use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
 use crate::span::{Span, SpanAnswer};
 use crate::transport::{Network, Transport};
+use crate::volume::clone_layers::LayerRead;
 use crate::volume::{ChunkView, Session};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};

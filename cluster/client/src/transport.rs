@@ -2,8 +2,6 @@
 
 mod chunk;
 pub(crate) mod mds;
-#[cfg(test)]
-pub(crate) mod simulated;
 
 use crate::config::ClientConfig;
 use crate::eras::SessionEra;

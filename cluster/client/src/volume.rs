@@ -4,10 +4,10 @@
 //! A span ends in one of four ways: with an answer, with a fault that a retry can not repair, when
 //! the policy's time is over (`fail-after`), or when the session ends.
 
+pub(crate) mod clone_layers;
 mod local_replica;
 
 use crate::attempt::Attempts;
-use crate::clone_layers::bitmap_cache::BitmapCache;
 use crate::config::ClientConfig;
 use crate::encryption::{Encrypted, whole_units};
 use crate::eras::Eras;
@@ -23,6 +23,7 @@ use crate::transport::Network;
 use crate::unsynced_changes::{Change, UnsyncedChanges};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
+use clone_layers::bitmap_cache::BitmapCache;
 use local_replica::SentChange;
 use spline_keys::VolumeKey;
 use spline_types::{

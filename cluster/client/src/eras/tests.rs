@@ -1,8 +1,8 @@
 //! Tests over a simulated cluster and paused time.
 
-use super::follower::Followers;
 use super::*;
-use crate::transport::simulated::{Simulated, span};
+use crate::era_follower::Followers;
+use crate::simulated::{Simulated, span};
 use futures_util::FutureExt;
 use spline_types::ChunkOp;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! background. Called by the gateway's cluster engine; `fencing` asks the copysets.
 
 use super::VolumeClient;
-use crate::clone_layers::bitmap_cache::TRUST;
 use crate::fencing::{COPYSET_LIMIT, FenceTarget, NotFenced, PARALLEL};
+use crate::volume::clone_layers::bitmap_cache::TRUST;
 use spline_types::{CopysetId, Fault};
 use std::collections::VecDeque;
 use std::time::Duration;

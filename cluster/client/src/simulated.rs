@@ -1,15 +1,15 @@
 //! A cluster in memory for tests with paused time: chunks with clone bitmaps, workers, and a
 //! metadata server that orders cuts.
 
-use super::Network;
-use crate::clone_layers::is_zero;
 use crate::eras::SessionEra;
 use crate::layer::Layer;
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::{Answer, Outcome};
 use crate::span::Span;
+use crate::transport::Network;
 use crate::volume::Session;
+use crate::volume::clone_layers::is_zero;
 use bytes::Bytes;
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{

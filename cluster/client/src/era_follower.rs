@@ -2,9 +2,9 @@
 //! an order, or after a second. The next call tells that the order was executed. A new session
 //! has calls of its own until that call names it, so no cut waits for a second.
 //!
-//! Called by `volume`. Must never know: leases. A session that is lost learns so from its renewal.
+//! Called by `volume_client`. Must never know: leases. A lost session learns so from its renewal.
 
-use super::SessionEra;
+use crate::eras::SessionEra;
 use crate::mds_types::MetaError;
 use crate::transport::Network;
 use crate::volume::Session;

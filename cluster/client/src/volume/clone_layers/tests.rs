@@ -3,7 +3,7 @@
 use super::bitmap_cache::TRUST;
 use super::*;
 use crate::layer::Segments;
-use crate::transport::simulated::{SET, Simulated, span};
+use crate::simulated::{SET, Simulated, span};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_types::{ChunkChanges, Era, SegmentIndex};
