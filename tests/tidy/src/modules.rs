@@ -14,8 +14,23 @@ const ORDERS: &[(&str, &str)] = &[
          blocking",
     ),
     (
+        "cluster/client/src/",
+        "simulated volume_writer takeover_waiter snapshot_reader flatten lease_renewal \
+         volume_client client era_follower fencing recovery_report volume route transport \
+         parent_cache encryption local_reads range_lock attempt waiting_requests unsynced_changes \
+         eras metrics retry mds_types keyring layer span config",
+    ),
+    (
         "cluster/mds/src/",
         "service node ops scheduler storage metrics config condition state activity clock",
+    ),
+    (
+        "cluster/raft/src/",
+        "host leader_transfer ticker host_state group checkpoints heartbeats receiver \
+         request_quota hosted_replica sole_member network inbound_snapshot proposal_rounds \
+         openraft_instance state_machine log_store entry_bundle codec held_commit follower_lease \
+         host_health openraft_types round_tracker proposal_quota wal blob_store metrics error \
+         vocabulary blob async_runtime",
     ),
     ("gateway/src/", "gateway service mover upgrade link session engine metrics config clock"),
     ("nebd/src/", "frontend backend sandbox metrics config sys"),
