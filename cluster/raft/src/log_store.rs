@@ -391,6 +391,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        debug_assert!(
+            self.vote().is_none_or(|saved| saved.leader_id <= vote.leader_id),
+            "{vote:?} is saved after {:?}",
+            self.vote()
+        );
+
         done(|done| self.wal.save_vote(self.group, codec::encode_vote(vote, self.level()), done))
             .await?;
         self.state().vote = Some(*vote);
@@ -454,6 +460,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut state = self.state();
             let next = index.map_or(0, |index| index + 1);
+            debug_assert!(
+                state.applied.is_none_or(|applied| applied.index < next),
+                "the log is cut at {next}, but {:?} is applied",
+                state.applied
+            );
+
             while state.unsynced.back().is_some_and(|(first, _)| *first >= next) {
                 state.unsynced.pop_back();
             }

@@ -116,6 +116,7 @@ impl Adapter {
             self.metrics.applied_early.inc_by(count as u64);
         } else {
             self.log.wait_durable(last.index).await?;
+            debug_assert!(self.log.durable() >= Some(log_id(&last)), "log_before_chunk: {last:?}");
         }
 
         let replayed =
@@ -174,6 +175,9 @@ impl Adapter {
         let mut last = self.applied;
         while let Some((entry, responder)) = entries.try_next().await? {
             let previous = last.replace(entry.log_id);
+            debug_assert!(previous < last, "{last:?} is applied after {previous:?}");
+            debug_assert!(last <= self.log.last(), "{last:?} is applied beyond the log");
+
             match entry.payload {
                 EntryPayload::Normal(entry_command) => {
                     if batch.is_full(&entry_command) {
@@ -283,6 +287,8 @@ impl RaftStateMachine<TypeConfig> for Adapter {
         let SnapshotData::Sink(sink) = snapshot else {
             return Err(io::Error::other("a snapshot without contents can not be installed"));
         };
+        debug_assert!(meta.last_log_id >= self.applied, "{meta} replaces {:?}", self.applied);
+
         sink.finish().await?;
         self.machine.installed(to_checkpoint(meta, self.log.level())).await?;
         self.applied = meta.last_log_id;
@@ -346,6 +352,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             job.ok_or_else(|| io::Error::other("an earlier checkpoint has failed"))?;
         if let Some(last) = self.last_command {
             self.log.wait_durable(last.index).await?;
+            debug_assert!(self.log.durable() >= Some(log_id(&last)), "log_before_chunk: {last:?}");
         }
         if let Err(error) = job.run(to_checkpoint(&self.meta, self.log.level())).await {
             tracing::error!(group = %self.group, %error, "checkpoint failed, this replica stops");
