@@ -40,6 +40,8 @@ impl SeqTable {
         let seq = self.next;
         self.next += 1;
         let live = self.live.entry(copyset).or_default();
+        // The floor is the first of the list, so it is then at most the seq.
+        debug_assert!(live.back().is_none_or(|last| *last < seq), "seq {seq} is not the newest");
         live.push_back(seq);
         (Seq::new(seq), Seq::new(*live.front().unwrap_or(&seq)))
     }
@@ -50,6 +52,7 @@ impl SeqTable {
             && let Ok(position) = live.binary_search(&seq.get())
         {
             live.remove(position);
+            debug_assert!(position > 0 || self.floor(copyset) > seq, "the floor must pass {seq:?}");
         }
     }
 

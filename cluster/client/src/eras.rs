@@ -109,6 +109,8 @@ impl Eras {
         self.cut.send_modify(|cut| {
             is_cut = order.era > cut.era;
             *cut = cut.after(order, Instant::now());
+            debug_assert!(cut.era >= self.now(), "{order:?} lowers the era");
+
             // In this order: whoever sees the new era also sees the hold.
             self.may_hold.store(cut.hold == Hold::Holding, Ordering::SeqCst);
             self.era.store(cut.era.get(), Ordering::SeqCst);
