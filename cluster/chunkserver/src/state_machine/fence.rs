@@ -15,8 +15,8 @@ use spline_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the fence remembers of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// What the fence remembers of a volume. Ordered by epoch first: a new epoch has its own floor.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Mark {
     /// The newest epoch seen.
     pub epoch: Epoch,
@@ -69,6 +69,10 @@ impl FenceTable {
         if era > known.era && !self.is_deleted(volume) {
             self.eras.entry(volume).or_insert(Eras::UNCUT).era = era;
         }
+        debug_assert!(
+            self.is_deleted(volume) || self.eras_of(volume).era == now.era,
+            "snapshot_never_changes: {now:?} is not in the newest era"
+        );
         now
     }
 
@@ -151,10 +155,14 @@ impl FenceTable {
     pub fn judge(&mut self, volume: VolumeId, tag: FenceTag) -> Result<(), Fault> {
         self.ensure_current_epoch(volume, tag.epoch)?;
         let mark = self.marks.entry(volume).or_default();
+        let before = *mark;
         if tag.epoch > mark.epoch {
             *mark = Mark { epoch: tag.epoch, floor: tag.floor };
         }
         mark.floor = mark.floor.max(tag.floor);
+        debug_assert!(*mark >= before, "no_late_duplicate: {mark:?} follows {before:?}");
+        debug_assert_eq!(mark.epoch, tag.epoch, "one_writer");
+
         if tag.seq < mark.floor {
             return Err(Fault::Unavailable(Unavailable::Unreachable));
         }
@@ -171,6 +179,7 @@ impl FenceTable {
         if epoch > mark.epoch {
             *mark = Mark { epoch, floor: Seq::default() };
         }
+        debug_assert_eq!(mark.epoch, epoch, "one_writer");
         Ok(())
     }
 
