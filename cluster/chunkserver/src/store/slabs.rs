@@ -329,6 +329,7 @@ impl Slabs {
         self.add_names(taken);
         let is_scarce = state.space.free() < self.wanted_free();
         drop(state);
+        debug_assert!(!taken.is_some_and(|slot| self.is_shared(slot)), "free_without_names");
 
         if is_scarce {
             self.changed.notify_all();

@@ -77,6 +77,11 @@ impl Chunk {
         let edges = partial_blocks(range).map(merge).collect::<Result<Vec<_>, _>>()?;
         edges.iter().try_for_each(|edge| self.ensure_marked(&mut state, edge))?;
         let is_new = self.make_own(&mut state, &blocks_of(range))?;
+        debug_assert!(
+            parts_of(&blocks_of(range)).all(|part| self.is_own(&state, part)),
+            "one_name_to_change: chunk={} range={range:?}",
+            self.id
+        );
 
         let whole = range.offset().div_ceil(CHUNK_BLOCK_BYTES)..range.end() / CHUNK_BLOCK_BYTES;
         if !whole.is_empty() {
@@ -387,6 +392,11 @@ impl Chunk {
             );
         }
         Ok(move |block| new.has(part_of(block)))
+    }
+
+    /// Whether a part has a slot that nothing else names.
+    fn is_own(&self, state: &State, part: usize) -> bool {
+        matches!(state.map.location(part), Location::At(slot) if !self.io.slabs.is_shared(slot))
     }
 
     fn find_targets(

@@ -33,6 +33,11 @@ impl Slabs {
         }
         let is_scarce = state.space.free() < self.wanted_free();
         drop(state);
+        debug_assert!(
+            slots.iter().flatten().all(|slot| !self.is_shared(*slot)),
+            "free_without_names"
+        );
+
         if is_scarce {
             self.changed.notify_all();
         }
