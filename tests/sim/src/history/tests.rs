@@ -43,3 +43,19 @@ fn an_older_session_is_not_served_after_a_newer_one() {
     assert!(is_allowed(&[(Read, 0, 2, 1..3), (Read, 0, 1, 2..4)]));
     assert!(!is_allowed(&[(Read, 0, 2, 1..2), (Read, 0, 1, 3..4)]));
 }
+
+#[test]
+fn an_older_session_reads_nothing_stale_after_a_write_of_a_newer_one() {
+    let write = (Write, 1, 2, 2..3);
+    assert!(is_allowed(&[write.clone(), (Read, 0, 1, 1..5)]));
+    assert!(!is_allowed(&[write.clone(), (Read, 0, 1, 4..5)]));
+    assert!(!is_allowed(&[write, (Read, 1, 1, 1..5)]));
+}
+
+#[test]
+fn no_read_goes_back_in_time() {
+    for write in [(Write, 1, 1, 1..9), (GivenUp, 1, 1, 1..2)] {
+        assert!(is_allowed(&[write.clone(), (Read, 1, 1, 3..5), (Read, 0, 1, 4..6)]));
+        assert!(!is_allowed(&[write, (Read, 1, 1, 3..4), (Read, 0, 1, 5..6)]));
+    }
+}
