@@ -58,6 +58,9 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) role: Role,
     pub(crate) host: HostId,
+    /// Whose address, clock and power it has: its own, or those of a chunkserver's host. The disk
+    /// is always its own.
+    pub(crate) machine: HostId,
     /// How many reasons there are to start no program here.
     holds: Cell<u32>,
     /// Its disk has returned errors or wrong data. So it may find damage, and its server may end.
@@ -115,6 +118,7 @@ impl Node {
             name,
             role,
             host,
+            machine: host,
             holds: Cell::new(0),
             has_bad_disk: Cell::new(false),
             power_cuts: Cell::new(0),
@@ -123,6 +127,11 @@ impl Node {
             stop: Notify::new(),
             registries: RefCell::default(),
         }
+    }
+
+    fn move_to(&mut self, machine: HostId) {
+        self.machine = machine;
+        kernel::with(|kernel| kernel.share_machine(self.host, machine));
     }
 
     pub(crate) fn has_disk(&self) -> bool {
@@ -191,9 +200,17 @@ impl Cluster {
             (Role::Gateway, "gateway", GATEWAY_HOSTS),
         ];
         let nodes = shape.into_iter().flat_map(|(role, name, count)| {
-            (1..=count).map(move |at| Rc::new(Node::new(role, format!("{name}{at}"), plan.drift)))
+            (1..=count).map(move |at| Node::new(role, format!("{name}{at}"), plan.drift))
         });
-        let nodes: Vec<_> = nodes.collect();
+        let mut nodes: Vec<Node> = nodes.collect();
+        if plan.shares_machines {
+            let chunkservers = nodes.iter().filter(|node| node.role == Role::Chunkserver);
+            let machines = Vec::from_iter(chunkservers.map(|node| node.host));
+            let gateways = nodes.iter_mut().filter(|node| node.role == Role::Gateway);
+            gateways.zip(machines).for_each(|(gateway, machine)| gateway.move_to(machine));
+        }
+
+        let nodes = Vec::from_iter(nodes.into_iter().map(Rc::new));
         let victim =
             |role| any(nodes.iter().filter(|node| node.role == role)).map(|node| node.host);
         let victims = [Role::Chunkserver, Role::Mds].into_iter().filter_map(victim).collect();
@@ -217,6 +234,11 @@ impl Cluster {
 
     pub(crate) fn is_victim(&self, node: &Node) -> bool {
         self.victims.contains(&node.host)
+    }
+
+    /// Whether no fault hits a node's machine, or a majority of any servers.
+    pub(crate) fn is_spared(&self, node: &Node) -> bool {
+        self.plan.spares_majority && !self.victims.contains(&node.machine)
     }
 
     pub(crate) fn mds_addresses(&self) -> Vec<String> {

@@ -78,7 +78,7 @@ impl Fault {
         format!("fault.{self:?}")
     }
 
-    /// A host has one fault of each part at a time.
+    /// A machine has one fault of each part at a time.
     fn part(self) -> Part {
         use Fault::*;
         match self {
@@ -189,7 +189,7 @@ impl Faults {
             let targets = self.targets(fault);
             let Some(first) = targets.first() else { continue };
 
-            let parts: Vec<_> = targets.iter().map(|node| (node.host, fault.part())).collect();
+            let parts: Vec<_> = targets.iter().map(|node| (node.machine, fault.part())).collect();
             self.busy.borrow_mut().extend(&parts);
             self.wait_for_activity(first);
             self.inject(fault, &targets);
@@ -209,7 +209,7 @@ impl Faults {
                 _ => true,
             };
             fits && (is_victim || !self.cluster.plan.spares_majority)
-                && !self.busy.borrow().contains(&(node.host, fault.part()))
+                && !self.busy.borrow().contains(&(node.machine, fault.part()))
         };
 
         let mut possible: Vec<_> =
@@ -246,7 +246,7 @@ impl Faults {
 
         let has_happened = match fault.part() {
             Part::Machine => self.disturb_machines(fault, targets, time),
-            Part::Network => self.disturb_network(fault, node.host, time),
+            Part::Network => self.disturb_network(fault, node.machine, time),
             Part::Disk => self.disturb_disk(fault, node, time),
             Part::Data => self.damage_data(fault, node, time),
         };
@@ -275,9 +275,10 @@ impl Faults {
             kernel::sleep(lead.saturating_sub(Duration::from_millis(1)));
         }
 
+        let nodes = self.hit_by(fault, nodes);
         let has_run = nodes.iter().any(|node| !node.processes().is_empty());
         let began = kernel::now();
-        for node in nodes {
+        for node in &nodes {
             node.hold();
             match fault {
                 Fault::Kill => node.kill(),
@@ -315,6 +316,18 @@ impl Faults {
             node.release();
         }
         has_run
+    }
+
+    /// The `targets`, and for a fault of whole machines all that shares one with them.
+    fn hit_by(&self, fault: Fault, targets: &[&Node]) -> Vec<&Node> {
+        let is_whole = matches!(fault, Fault::PowerCut | Fault::Blackout | Fault::Suspension);
+        let mut hit = Vec::new();
+        for target in targets {
+            let all = self.cluster.nodes().iter().map(Rc::as_ref);
+            let there = all.filter(|node: &&Node| node.machine == target.machine);
+            hit.extend(there.filter(|node| is_whole || node.host == target.host));
+        }
+        hit
     }
 
     /// Stalls files on some of these hosts. Returns whether that has begun within a short time.

@@ -33,7 +33,7 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// It has another number each time that it is opened.
 pub(crate) const UUID: &str = "/proc/sys/kernel/random/uuid";
 
-/// A simulated machine.
+/// A simulated machine, or the part of one that has its own processes and disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct HostId(pub(crate) usize);
 
@@ -60,6 +60,8 @@ pub(crate) type Errno = libc::c_int;
 
 pub(crate) struct Host {
     pub(crate) name: String,
+    /// The host whose address it has: itself, except after [`Kernel::share_machine`].
+    pub(crate) machine: HostId,
     pub(crate) clock: Clock,
     pub(crate) disk: Disk,
 }
@@ -184,9 +186,15 @@ impl Kernel {
     pub(crate) fn add_host(&mut self, name: &str, clock: Clock) -> HostId {
         let host = HostId(self.hosts.len());
         let disk = Disk::new(self.random.random());
-        self.hosts.push(Host { name: name.to_owned(), clock, disk });
+        self.hosts.push(Host { name: name.to_owned(), machine: host, clock, disk });
         self.power_on(host);
         host
+    }
+
+    /// Gives a new host the address and the clock of another.
+    pub(crate) fn share_machine(&mut self, host: HostId, machine: HostId) {
+        self.hosts[host.0].clock = self.hosts[machine.0].clock;
+        self.hosts[host.0].machine = machine;
     }
 
     /// The host of the calling thread.

@@ -14,6 +14,8 @@ use std::time::Duration;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
+/// The multiples of this have gateways on the machines of chunkservers.
+const SHARING_SEEDS: u64 = 3;
 
 /// A random value of a range.
 pub(crate) fn draw<T: SampleUniform>(range: impl SampleRange<T>) -> T {
@@ -88,6 +90,8 @@ pub(crate) struct Plan {
     /// all the time.
     pub(crate) spares_majority: bool,
     pub(crate) chunkservers: usize,
+    /// Each gateway runs on the machine of a chunkserver, and reads from the followers there.
+    pub(crate) shares_machines: bool,
     pub(crate) metadata_servers: usize,
     pub(crate) copysets: u32,
     /// At the start.
@@ -153,10 +157,12 @@ impl Plan {
         let whole_blocks = has_both && chance(0.5);
         faults.retain(|fault| !has_both || whole_blocks || !damage.contains(fault));
 
+        let shares_machines = seed.is_multiple_of(SHARING_SEEDS);
         let plan = Self {
             duration: secs(draw(8..=30)),
             spares_majority,
             chunkservers: one_of(&[3, 3, 4, 4, 5]),
+            shares_machines,
             metadata_servers: if spares_majority { 3 } else { one_of(&[1, 1, 3]) },
             copysets: draw(1..=4),
             replicas: 3,

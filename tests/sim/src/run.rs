@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Every request must be answered within this time after its start, or after the last fault if
-/// faults may hit a majority.
+/// faults may hit a majority or its guest's machine.
 const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 /// The operator must have finished within this time after the last fault: the cluster is healthy
 /// again, tasks have ended and space has come back.
@@ -96,9 +96,9 @@ fn watch(cluster: &Cluster, progress: &Progress) {
         kernel::sleep(Duration::from_secs(1));
         let (now, calm_since) = (kernel::now(), cluster.calm_since.get());
 
-        let owed_since =
-            if cluster.plan.spares_majority { Some(Duration::ZERO) } else { calm_since };
         for guest in progress.guests.borrow().iter().filter(|guest| guest.is_owed_answers()) {
+            let owed_since =
+                if cluster.is_spared(&guest.node) { Some(Duration::ZERO) } else { calm_since };
             if let Some(((request, start), since)) = guest.oldest_request().zip(owed_since)
                 && now > start.max(since) + REQUEST_LIMIT
             {

@@ -93,7 +93,7 @@ interpose!(
             return Err(libc::EAFNOSUPPORT);
         }
         Ok(add(Descriptor::Socket(kernel::with(|kernel| {
-            kernel.network.open(kernel.host_id(), Some(kernel.descriptors.next_number()))
+            kernel.network.open(kernel.host().machine, Some(kernel.descriptors.next_number()))
         }))))
     }
 

@@ -63,7 +63,7 @@ pub(crate) struct Network {
     pub(crate) delay_max: Duration,
     /// Most bytes of a connection that are sent and not read.
     pub(crate) window: usize,
-    /// Hosts whose packets, in both directions, take up to so much longer.
+    /// Hosts whose packets, to and from others, take up to so much longer.
     pub(crate) slow: BTreeMap<HostId, Duration>,
     /// From whom to whom no packet passes; once for each fault.
     cuts: Vec<(HostId, HostId)>,
@@ -366,6 +366,10 @@ impl Network {
 
     fn longest_delay(&self, id: SocketId) -> Duration {
         let socket = &self.sockets[id.0];
+        if socket.host == socket.remote.0 {
+            return self.delay_max;
+        }
+
         let slowness = |host| self.slow.get(&host).copied().unwrap_or_default();
         self.delay_max + slowness(socket.host) + slowness(socket.remote.0)
     }

@@ -201,7 +201,7 @@ impl Volumes {
         let Some(at) = self.any_served() else { return false };
         let old = Rc::clone(&self.all[at].1);
         let servers = self.calls.cluster.with_role(Role::Mds);
-        let heal = faults::cut(servers.map(|server| (old.node.host, server.host)).collect());
+        let heal = faults::cut(servers.map(|server| (old.node.machine, server.machine)).collect());
         self.hand_over(at, OpenMode::Alone).await;
 
         heal();
