@@ -29,6 +29,12 @@ const PATHS: &[(&str, &str)] = &[
     ("path.trash_expired", "spline_mds_trash_purged_total{cause=\"time\""),
     ("path.trash_purged_for_space", "spline_mds_trash_purged_total{cause=\"space\""),
     ("path.checksum_fold", "spline_chunkserver_checksum_page_writes_total"),
+    ("path.local_read", "spline_client_local_reads_total"),
+    ("path.local_refusal", "spline_client_local_refusals_total"),
+    ("path.grant", "spline_chunkserver_grants_total"),
+    ("path.grant_wait", "spline_chunkserver_grant_waits_total"),
+    ("path.cache_hit", "spline_client_cache_hits_total"),
+    ("path.cache_miss", "spline_client_cache_misses_total"),
 ];
 
 /// A replica transfer that could not wait for its sender's replay, and its line in the log.

@@ -1,8 +1,8 @@
 //! A guest with its nebd, and the gateway process that serves it.
 //!
-//! The gateway is the product's cluster engine. The guest makes random requests in bursts, and
-//! records them in its volume's history. As nebd does, it outlives the gateway, resumes the
-//! session with the next one, and sends unanswered writes again.
+//! The gateway is the product's cluster engine. The guest makes random requests in bursts, in some
+//! plans also steady reads, and records them in its volume's history. As nebd does, it outlives the
+//! gateway, resumes the session with the next one, and sends unanswered writes again.
 
 use crate::cluster::{Cluster, Node, Role, block_on, direct};
 use crate::history::{Kind, Moment, Operation};
@@ -12,9 +12,10 @@ use crate::sectors::{self, REGION_SECTORS, SECTORS, Value, ZEROS};
 use crate::volume::{Volume, now};
 use crate::{coverage, kernel, trace};
 use futures_util::StreamExt;
+use futures_util::future::{join, join_all};
 use prometheus_client::registry::Registry;
 use spline_gateway::{Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
-use spline_types::{BlockOp, BlockRequest, Fault, RequestId};
+use spline_types::{BlockOp, BlockRequest, ByteSize, Fault, RequestId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,6 +28,10 @@ use tokio::sync::watch;
 /// Announced when a guest begins a burst of requests.
 pub(crate) const BURST: Event = Event::Named("burst");
 const OPEN_PAUSE: Duration = Duration::from_millis(300);
+/// Longest pause between two steady reads. Many fit into one grant.
+const READ_PAUSE_MAX: Duration = Duration::from_millis(20);
+/// The size of a steady read. Small ones are quick to check, and few overlap a recent write.
+const READ_SECTORS: usize = 8;
 
 /// What the operator wants of a guest.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,6 +39,8 @@ pub(crate) enum Order {
     Run,
     /// It makes no new requests, as at the end of a migration.
     Stop,
+    /// It makes only its steady reads.
+    Read,
     /// It reads all that it uses, and its export ends.
     Close,
     /// It discards all that it uses, and then closes.
@@ -67,6 +74,12 @@ impl Request {
         let first = if chance(0.5) { near } else { draw(0..SECTORS) } / unit * unit;
         let end = (first + unit * draw(1..=most)).min((first + 1).next_multiple_of(REGION_SECTORS));
         Self::new(op, first..end)
+    }
+
+    /// A steady read. Many have the sector `near`, so that they follow one another.
+    fn draw_read(near: usize) -> Self {
+        let first = if chance(0.5) { near } else { draw(0..SECTORS) } / READ_SECTORS * READ_SECTORS;
+        Self::new(BlockOp::Read, first..first + READ_SECTORS)
     }
 }
 
@@ -107,8 +120,9 @@ pub(crate) fn gateway(
     registry: &mut Registry,
 ) -> spline_gateway::Cluster {
     let (mds, link_socket) = (cluster.mds_addresses(), format!("/simulated/{id}.sock").into());
+    let cache = ByteSize(cluster.plan.cache_bytes);
     spline_gateway::Cluster::new(
-        &spline_gateway::Config { mds, link_socket, ..Default::default() },
+        &spline_gateway::Config { mds, link_socket, cache, ..Default::default() },
         id,
         registry,
     )
@@ -125,7 +139,7 @@ pub(crate) struct Guest {
     options: RefCell<OpenOptions>,
     /// By their numbers.
     unanswered: RefCell<BTreeMap<Value, Unanswered>>,
-    /// It has followed [`Order::Stop`].
+    /// It has followed [`Order::Stop`] or [`Order::Read`].
     pub(crate) is_stopped: Cell<bool>,
     /// Its volume was opened at least once.
     pub(crate) has_opened: Cell<bool>,
@@ -215,6 +229,13 @@ impl Guest {
         coverage::add("request.sent_again", again.len() as u64);
         self.submit(&*engine, again).await;
 
+        let readers = (0..self.cluster.plan.readers).map(|_| self.keep_reading(&*engine));
+        let (is_closing, _) = join(self.follow_orders(&*engine), join_all(readers)).await;
+        if is_closing { engine.close().await } else { self.lose("its session is lost") }
+    }
+
+    /// Returns true when the volume is to be closed, and false when the session is lost.
+    async fn follow_orders(&self, engine: &dyn Engine) -> bool {
         let mut orders = self.order.subscribe();
         while !engine.status().borrow().lost {
             let order = *orders.borrow_and_update();
@@ -222,25 +243,41 @@ impl Guest {
                 Order::Run => {
                     kernel::with(|kernel| kernel.scheduler.announce(BURST, usize::MAX));
                     let (near, plan) = (draw(0..SECTORS), &self.cluster.plan);
+                    self.volume.near.set(near);
                     let burst = (0..draw(1..=plan.burst_max))
                         .map(|_| Request::draw(near, plan.whole_blocks));
-                    self.submit(&*engine, burst.collect()).await;
+                    self.submit(engine, burst.collect()).await;
                 }
-                Order::Stop => self.is_stopped.set(true),
+                Order::Stop | Order::Read => self.is_stopped.set(true),
                 Order::Close | Order::Trim => {
                     let all = |op| sectors::regions().map(|it| Request::new(op, it)).collect();
                     if order == Order::Trim {
-                        self.submit(&*engine, all(BlockOp::Discard)).await;
+                        self.submit(engine, all(BlockOp::Discard)).await;
                     }
-                    self.submit(&*engine, all(BlockOp::Read)).await;
-                    return engine.close().await;
+                    self.submit(engine, all(BlockOp::Read)).await;
+                    return true;
                 }
             }
             let _ =
                 tokio::time::timeout(up_to(self.cluster.plan.burst_pause_max), orders.changed())
                     .await;
         }
-        self.lose("its session is lost");
+        false
+    }
+
+    /// Makes one read after the other while there are faults, also while a burst waits.
+    async fn keep_reading(&self, engine: &dyn Engine) {
+        while self.cluster.calm_since.get().is_none() && !engine.status().borrow().lost {
+            let order = *self.order.borrow();
+            match order {
+                Order::Run | Order::Read => {
+                    self.submit(engine, vec![Request::draw_read(self.volume.near.get())]).await;
+                }
+                Order::Stop => {}
+                Order::Close | Order::Trim => return,
+            }
+            tokio::time::sleep(up_to(READ_PAUSE_MAX)).await;
+        }
     }
 
     fn lose(&self, why: &str) {

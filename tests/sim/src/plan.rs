@@ -16,6 +16,9 @@ use std::time::Duration;
 const ENCRYPTING_SEEDS: u64 = 11;
 /// The multiples of this have gateways on the machines of chunkservers.
 const SHARING_SEEDS: u64 = 3;
+/// The gateway's cache, by the remainder of the seed. The first holds a sixth of what guests use,
+/// the second all of it.
+const CACHE_BYTES: [u64; 2] = [128 << 10, 256 << 20];
 
 /// A random value of a range.
 pub(crate) fn draw<T: SampleUniform>(range: impl SampleRange<T>) -> T {
@@ -117,6 +120,10 @@ pub(crate) struct Plan {
     pub(crate) depth: usize,
     pub(crate) burst_max: usize,
     pub(crate) burst_pause_max: Duration,
+    /// Beside its bursts, a guest makes so many steady reads at once.
+    pub(crate) readers: usize,
+    /// Of each gateway, for the parents of clones.
+    pub(crate) cache_bytes: u64,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
     pub(crate) defeats_checksums: bool,
     /// Requests begin and end at blocks. After a power cut the store can not tell damage from a
@@ -181,6 +188,8 @@ impl Plan {
             depth: one_of(&[1, 3, 6]),
             burst_max: one_of(&[4, 12, 30]),
             burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
+            readers: usize::from(shares_machines),
+            cache_bytes: CACHE_BYTES[seed as usize % CACHE_BYTES.len()],
             defeats_checksums,
             whole_blocks,
             trims: chance(0.1),
@@ -278,6 +287,7 @@ impl Plan {
             fault_time_max: secs(one_of(&[60, 200, 800])),
             step_pause_max: secs(150),
             burst_pause_max: secs(60),
+            readers: 0,
             ..self
         }
     }

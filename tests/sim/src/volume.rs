@@ -18,6 +18,10 @@ pub(crate) fn now() -> Moment {
 pub(crate) struct Volume {
     pub(crate) name: VolumeName,
     initial: Vec<Value>,
+    /// It has begun as a clone or a restored backup.
+    pub(crate) is_layered: bool,
+    /// The sector around which the last burst lay. All its guests read there, so that they meet.
+    pub(crate) near: Cell<usize>,
     operations: RefCell<Vec<Operation>>,
     /// The sectors that a salvage has reported. They are not checked.
     lost: RefCell<BTreeSet<usize>>,
@@ -28,9 +32,10 @@ pub(crate) struct Volume {
 impl Volume {
     /// Without `initial`, it begins with zeros.
     pub(crate) fn new(name: VolumeName, initial: Option<Vec<Value>>) -> Self {
+        let is_layered = initial.is_some();
         let initial = initial.unwrap_or_else(|| vec![ZEROS; SECTORS]);
-        let (operations, lost, sole_session) = Default::default();
-        Self { name, initial, operations, lost, sole_session }
+        let (near, operations, lost, sole_session) = Default::default();
+        Self { name, initial, is_layered, near, operations, lost, sole_session }
     }
 
     pub(crate) fn lose(&self, bytes: Range<u64>) {

@@ -183,14 +183,26 @@ impl Volumes {
     }
 
     pub(super) async fn migrate(&mut self) -> bool {
-        let Some(at) = self.any_served() else { return false };
-        let source = Rc::clone(&self.all[at].1);
-        source.order.send_replace(Order::Stop);
+        let Some(at) = self.stop_any_source().await else { return false };
+        self.finish_migration(at).await
+    }
+
+    /// Ends the writes of a guest. It goes on reading, unless [`LAYER_TRUST`] would let it read
+    /// stale data.
+    async fn stop_any_source(&self) -> Option<usize> {
+        let at = self.any_served()?;
+        let (volume, source) = &self.all[at];
+        source.order.send_replace(if volume.is_layered { Order::Stop } else { Order::Read });
         self.calls
             .until(&format!("stop {}", source.name), || {
                 source.is_stopped.get() || source.has_ended.get()
             })
             .await;
+        Some(at)
+    }
+
+    async fn finish_migration(&mut self, at: usize) -> bool {
+        let source = Rc::clone(&self.all[at].1);
         self.hand_over(at, OpenMode::Wait).await;
 
         tokio::time::sleep(LAYER_TRUST).await;
