@@ -36,7 +36,7 @@ pub(crate) mod files {
 pub(crate) const SECOND_CLASS: &str = "hdd";
 
 const MDS_PORT: u16 = 6700;
-const CHUNKSERVER_PORT: u16 = 6800;
+pub(crate) const CHUNKSERVER_PORT: u16 = 6800;
 const WORKER_PORT: u16 = 6720;
 const GATEWAY_HOSTS: usize = 3;
 /// How long a gateway keeps its session without the metadata server.

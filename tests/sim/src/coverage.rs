@@ -42,6 +42,8 @@ pub(crate) const EARLY_TRANSFER: (&str, &str) =
     ("path.transfer_before_replay", "copied before the log is replayed");
 /// A log that was found damaged, and the line that says so.
 pub(crate) const DAMAGED_LOG: (&str, &str) = ("path.damaged_log", "log is damaged");
+/// A transfer of leadership that the metadata server has ordered, and the line at its end.
+pub(crate) const ORDERED_TRANSFER: (&str, &str) = ("path.ordered_transfer", "transfer leader");
 
 /// What the simulation counts itself, apart from faults and steps.
 const OWN: &[&str] = &[
@@ -56,6 +58,7 @@ const OWN: &[&str] = &[
     "request.sent_again",
     "request.fenced",
     "request.no_space",
+    "request.unavailable",
     "request.part_of_unit",
     "volume.encrypted",
     "fault.crash_at_members",
@@ -85,14 +88,15 @@ pub(crate) fn count(name: &str) -> u64 {
 
 /// Counts a path that only the product's log shows.
 pub(crate) fn count_line(line: &str) {
-    for (name, _) in [EARLY_TRANSFER, DAMAGED_LOG].iter().filter(|(_, text)| line.contains(text)) {
+    let all = [EARLY_TRANSFER, DAMAGED_LOG, ORDERED_TRANSFER];
+    for (name, _) in all.iter().filter(|(_, text)| line.contains(text)) {
         add(name, 1);
     }
 }
 
 /// The counts that must be above zero after a campaign.
 pub(crate) fn required() -> Vec<String> {
-    let faults = Fault::ALL.iter().map(|fault| fault.counter());
+    let faults = Fault::all().map(Fault::counter);
     let others = OWN.iter().chain(PATHS.iter().map(|(name, _)| name)).map(ToString::to_string);
     let mut all: Vec<_> = faults.chain(Step::all().map(Step::counter)).chain(others).collect();
     all.sort();

@@ -1,6 +1,6 @@
 //! The faults of a run. Each of a few threads picks one after the other, lets it last, and ends it.
 
-use crate::cluster::{Cluster, Node, Role, direct, files};
+use crate::cluster::{CHUNKSERVER_PORT, Cluster, Node, Role, direct, files};
 use crate::guest::BURST;
 use crate::kernel::disk::{Disk, Loss, Stall};
 use crate::kernel::file::PAGE_BYTES;
@@ -24,6 +24,8 @@ const SLABS: (&str, u64) = (files::SLABS, PAGE_BYTES);
 pub(crate) enum Fault {
     /// `kill -9`
     Kill,
+    /// The same for a gateway that runs, and so may have grants.
+    KillGateway,
     /// An orderly stop.
     Stop,
     PowerCut,
@@ -37,6 +39,9 @@ pub(crate) enum Fault {
     Isolation,
     /// A host is cut from some others, in one direction.
     OneWayPartition,
+    /// Only its own machine reaches a chunkserver. A follower then lags, while the gateway beside
+    /// it still gets grants.
+    BlockedPort,
     SlowNetwork,
     /// Connections break, and lose what was on its way.
     Reset,
@@ -53,7 +58,8 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    pub(crate) const ALL: &[Self] = &[
+    /// Those from which mixed runs draw.
+    pub(crate) const GENERAL: &[Self] = &[
         Self::Kill,
         Self::Stop,
         Self::PowerCut,
@@ -74,6 +80,10 @@ impl Fault {
         Self::MisdirectedWrite,
     ];
 
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        Self::GENERAL.iter().copied().chain([Self::KillGateway, Self::BlockedPort])
+    }
+
     pub(crate) fn counter(self) -> String {
         format!("fault.{self:?}")
     }
@@ -82,8 +92,8 @@ impl Fault {
     fn part(self) -> Part {
         use Fault::*;
         match self {
-            Kill | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
-            Isolation | OneWayPartition | SlowNetwork | Reset => Part::Network,
+            Kill | KillGateway | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
+            Isolation | OneWayPartition | BlockedPort | SlowNetwork | Reset => Part::Network,
             SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => {
                 Part::Disk
             }
@@ -150,6 +160,48 @@ pub(crate) fn cut(ways: Vec<(HostId, HostId)>) -> impl FnOnce() {
     move || on_network(|network, now| ways.iter().for_each(|way| network.heal(*way, now)))
 }
 
+/// Disturbs a machine's network until `wait` returns. Returns whether a way was cut or slowed, or a
+/// connection broken.
+pub(crate) fn disturb_network(
+    cluster: &Cluster,
+    fault: Fault,
+    host: HostId,
+    wait: impl FnOnce(),
+) -> bool {
+    if fault == Fault::BlockedPort {
+        on_network(|network, _| network.block(host, CHUNKSERVER_PORT));
+        wait();
+        on_network(|network, now| network.unblock(host, CHUNKSERVER_PORT, now));
+        return true;
+    }
+
+    let others = (0..=cluster.nodes().len()).map(HostId).filter(|other| *other != host);
+    let (is_outgoing, share) = (chance(0.5), one_of(&[0.3, 0.6, 1.0]));
+    let ways = match fault {
+        Fault::Isolation => others.flat_map(|other| [(host, other), (other, host)]).collect(),
+        Fault::OneWayPartition => (others.filter(|_| chance(share)))
+            .map(|other| if is_outgoing { (host, other) } else { (other, host) })
+            .collect(),
+        _ => Vec::new(),
+    };
+    let slowness = if fault == Fault::SlowNetwork {
+        up_to(Duration::from_millis(600))
+    } else {
+        Duration::ZERO
+    };
+
+    on_network(|network, _| _ = network.slow.insert(host, slowness));
+    let mut has_effect = !ways.is_empty() || !slowness.is_zero();
+    if fault == Fault::Reset {
+        on_network(|network, _| has_effect = network.reset(host, share));
+    }
+    let heal = cut(ways);
+    wait();
+    heal();
+    on_network(|network, _| _ = network.slow.remove(&host));
+    has_effect
+}
+
 impl Faults {
     pub(crate) fn start(cluster: &Rc<Cluster>) -> Rc<Self> {
         let plan = &cluster.plan;
@@ -206,6 +258,10 @@ impl Faults {
                 (_, Part::Data) => is_victim && node.role == Role::Chunkserver,
                 (Fault::Blackout, _) | (_, Part::Disk) => node.has_disk(),
                 (Fault::Stop, _) => node.role != Role::Gateway,
+                (Fault::KillGateway, _) => {
+                    node.role == Role::Gateway && !node.processes().is_empty()
+                }
+                (Fault::BlockedPort, _) => node.role == Role::Chunkserver,
                 _ => true,
             };
             fits && (is_victim || !self.cluster.plan.spares_majority)
@@ -246,7 +302,9 @@ impl Faults {
 
         let has_happened = match fault.part() {
             Part::Machine => self.disturb_machines(fault, targets, time),
-            Part::Network => self.disturb_network(fault, node.machine, time),
+            Part::Network => {
+                disturb_network(&self.cluster, fault, node.machine, || self.sleep(time))
+            }
             Part::Disk => self.disturb_disk(fault, node, time),
             Part::Data => self.damage_data(fault, node, time),
         };
@@ -281,7 +339,7 @@ impl Faults {
         for node in &nodes {
             node.hold();
             match fault {
-                Fault::Kill => node.kill(),
+                Fault::Kill | Fault::KillGateway => node.kill(),
                 Fault::Stop => node.stop.notify_waiters(),
                 Fault::PowerCut | Fault::Blackout => {
                     let loss = one_of(&[Loss::Nothing, Loss::All, Loss::Pages, Loss::Torn]);
@@ -359,35 +417,6 @@ impl Faults {
             slot_audit::begin(node);
         }
         has_stalled
-    }
-
-    /// Returns whether a way was cut or slowed, or a connection broken.
-    fn disturb_network(&self, fault: Fault, host: HostId, time: Duration) -> bool {
-        let others = (0..=self.cluster.nodes().len()).map(HostId).filter(|other| *other != host);
-        let (is_outgoing, share) = (chance(0.5), one_of(&[0.3, 0.6, 1.0]));
-        let ways = match fault {
-            Fault::Isolation => others.flat_map(|other| [(host, other), (other, host)]).collect(),
-            Fault::OneWayPartition => (others.filter(|_| chance(share)))
-                .map(|other| if is_outgoing { (host, other) } else { (other, host) })
-                .collect(),
-            _ => Vec::new(),
-        };
-        let slowness = if fault == Fault::SlowNetwork {
-            up_to(Duration::from_millis(600))
-        } else {
-            Duration::ZERO
-        };
-
-        on_network(|network, _| _ = network.slow.insert(host, slowness));
-        let mut has_effect = !ways.is_empty() || !slowness.is_zero();
-        if fault == Fault::Reset {
-            on_network(|network, _| has_effect = network.reset(host, share));
-        }
-        let heal = cut(ways);
-        self.sleep(time);
-        heal();
-        on_network(|network, _| _ = network.slow.remove(&host));
-        has_effect
     }
 
     /// Returns whether a request has met the fault.

@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use prometheus_client::registry::Registry;
 use spline_gateway::{Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
-use spline_types::{BlockOp, BlockRequest, ByteSize, Fault, RequestId};
+use spline_types::{BlockOp, BlockRequest, ByteSize, Fault, OnUnavailable, RequestId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -163,16 +163,20 @@ impl Guest {
         node: &Rc<Node>,
         volume: &Rc<Volume>,
         name: String,
-        mode: OpenMode,
+        options: OpenOptions,
     ) -> Rc<Self> {
-        trace::event(format_args!("{name} gets {} on {}: {mode:?}", volume.name, node.name));
+        let (mode, force) = (options.mode, options.force);
+        trace::event(format_args!(
+            "{name} gets {} on {}: {mode:?} force={force}",
+            volume.name, node.name
+        ));
         let guest = Rc::new(Self {
             name,
             node: Rc::clone(node),
             cluster: Rc::clone(cluster),
             volume: Rc::clone(volume),
             order: watch::Sender::new(Order::Run),
-            options: RefCell::new(OpenOptions { mode, ..OpenOptions::default() }),
+            options: RefCell::new(options),
             unanswered: RefCell::default(),
             is_stopped: Cell::new(false),
             has_opened: Cell::new(false),
@@ -294,7 +298,7 @@ impl Guest {
     async fn open(&self, gateway: &spline_gateway::Cluster) -> Option<Arc<dyn Engine>> {
         loop {
             let options = self.options.borrow().clone();
-            let (mode, resumes) = (options.mode, options.resumes);
+            let OpenOptions { mode, resumes, force, .. } = options;
             let engine = match gateway.open(&self.volume.name, options).await {
                 Ok(engine) => engine,
                 Err(OpenError::Held(why)) if resumes.is_some() => {
@@ -317,7 +321,8 @@ impl Guest {
             });
             if mode != OpenMode::Wait {
                 trace::event(format_args!("{} has session {}", self.name, traits.epoch));
-                if !self.has_opened.replace(true) {
+                // A forced session is served even if it could not fence the older ones.
+                if !self.has_opened.replace(true) && !force {
                     self.volume.sole_session.set(Some((traits.epoch.get(), now())));
                 }
                 engine.serve();
@@ -356,7 +361,9 @@ impl Guest {
     fn judge(&self, request: &Request, fault: Fault) {
         let was_full =
             self.cluster.with_role(Role::Chunkserver).any(|node| node.has_been_full.get());
+        let gives_up = self.cluster.plan.on_unavailable != OnUnavailable::Wait;
         match fault {
+            Fault::Unavailable(_) if gives_up => coverage::add("request.unavailable", 1),
             Fault::Fenced if self.is_replaced.get() => coverage::add("request.fenced", 1),
             Fault::NoSpace if was_full && request.op != BlockOp::Read => {
                 coverage::add("request.no_space", 1)

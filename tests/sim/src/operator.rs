@@ -57,6 +57,15 @@ pub(crate) enum Step {
     LoseQuorum,
     /// Of a chunkserver's directory.
     PutBackCopy,
+    TransferLeadership,
+    /// A migration from a gateway that is cut off, or whose follower is.
+    CutOffAndMigrate,
+    /// The same just after a transfer of leadership.
+    TransferAndMigrate,
+    /// Another gateway takes the volume with `--force`.
+    Force,
+    /// Writes fail although they are applied.
+    FailWrites,
 }
 
 impl Step {
@@ -85,6 +94,11 @@ impl Step {
             Self::RunOutOfSpace,
             Self::LoseQuorum,
             Self::PutBackCopy,
+            Self::TransferLeadership,
+            Self::CutOffAndMigrate,
+            Self::TransferAndMigrate,
+            Self::Force,
+            Self::FailWrites,
         ];
         [Self::ON_VOLUMES, Self::ON_SERVERS, Self::OF_POOLS, &others].concat().into_iter()
     }
@@ -101,13 +115,24 @@ impl Step {
             Migrate | Snapshot | ReadSnapshot | DeleteSnapshot | RollBack | Clone | Flatten
             | BackUp => Level::SNAPSHOTS,
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
-            LoseQuorum | PutBackCopy => Level::SALVAGE,
+            LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
+            | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
         }
     }
 
     /// Whether it is a fault of its own, after which guests may wait.
     fn is_disruptive(self) -> bool {
-        matches!(self, Self::FailOver | Self::RestoreMetadata | Self::LoseDisk)
+        use Step::*;
+        matches!(
+            self,
+            FailOver
+                | RestoreMetadata
+                | LoseDisk
+                | CutOffAndMigrate
+                | TransferAndMigrate
+                | Force
+                | FailWrites
+        )
     }
 }
 
@@ -146,6 +171,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             }
             Step::Migrate => volumes.migrate().await,
             Step::FailOver => volumes.fail_over().await,
+            Step::CutOffAndMigrate => volumes.cut_off_and_migrate().await,
+            Step::TransferAndMigrate => volumes.transfer_and_migrate(&servers).await,
+            Step::Force => volumes.force().await,
+            Step::FailWrites => volumes.fail_writes().await,
             Step::Snapshot => snapshots.cut(&mut volumes).await,
             Step::ReadSnapshot => {
                 snapshots.read_any(&mut volumes).await;
@@ -176,6 +205,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
         Step::Drain => servers.drain().await,
         Step::LoseDisk => servers.lose_disk().await,
         Step::SetReplicas => servers.set_replicas().await,
+        Step::TransferLeadership => servers.transfer_leadership().await,
         Step::PutBackCopy => disasters::put_back_copy(&calls, &servers).await,
         _ => servers.begin_scrub().await,
     });

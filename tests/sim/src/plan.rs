@@ -8,7 +8,7 @@ use crate::kernel;
 use crate::operator::Step;
 use rand::RngExt;
 use rand::distr::uniform::{SampleRange, SampleUniform};
-use spline_types::Level;
+use spline_types::{Level, OnUnavailable};
 use std::time::Duration;
 
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
@@ -19,6 +19,8 @@ const SHARING_SEEDS: u64 = 3;
 /// The gateway's cache, by the remainder of the seed. The first holds a sixth of what guests use,
 /// the second all of it.
 const CACHE_BYTES: [u64; 2] = [128 << 10, 256 << 20];
+/// When requests fail, in a run whose volumes do not wait. No policy has a shorter time.
+pub(crate) const FAIL_AFTER: Duration = Duration::from_secs(1);
 
 /// A random value of a range.
 pub(crate) fn draw<T: SampleUniform>(range: impl SampleRange<T>) -> T {
@@ -124,6 +126,8 @@ pub(crate) struct Plan {
     pub(crate) readers: usize,
     /// Of each gateway, for the parents of clones.
     pub(crate) cache_bytes: u64,
+    /// The policy of all volumes.
+    pub(crate) on_unavailable: OnUnavailable,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
     pub(crate) defeats_checksums: bool,
     /// Requests begin and end at blocks. After a power cut the store can not tell damage from a
@@ -151,7 +155,7 @@ impl Plan {
 
         // No checksum can show a misdirected write if all versions of a block have the same one.
         let defeats_checksums = chance(0.5);
-        let mut faults = mixture(Fault::ALL);
+        let mut faults = mixture(Fault::GENERAL);
         faults.retain(|fault| match fault {
             Fault::Blackout => !spares_majority,
             Fault::MisdirectedWrite => !defeats_checksums,
@@ -190,6 +194,7 @@ impl Plan {
             burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
             readers: usize::from(shares_machines),
             cache_bytes: CACHE_BYTES[seed as usize % CACHE_BYTES.len()],
+            on_unavailable: OnUnavailable::Wait,
             defeats_checksums,
             whole_blocks,
             trims: chance(0.1),
@@ -204,6 +209,7 @@ impl Plan {
             // By its number, so that all other seeds keep their plans.
             _ if seed % 10 == 5 => plan.with_trash(),
             _ if seed % 10 == 8 => plan.with_disasters(),
+            _ if shares_machines && chance(0.7) => plan.with_local_reads(),
             0..20 => plan,
             20..25 => plan.focused(Focus::Members),
             25..90 => plan.focused(Focus::draw()),
@@ -217,7 +223,9 @@ impl Plan {
     }
 
     fn with_encryption(self) -> Self {
-        Self { encrypts: true, level: self.level.max(Level::POOLS.get()), ..self }
+        // A failed write to half of a unit may bring back the other half's older data.
+        let on_unavailable = OnUnavailable::Wait;
+        Self { encrypts: true, on_unavailable, level: self.level.max(Level::POOLS.get()), ..self }
     }
 
     /// Whether a fault changes what a disk has stored.
@@ -271,6 +279,72 @@ impl Plan {
             volume_steps: vec![Create, Snapshot, ReadSnapshot, DeleteSnapshot],
             server_steps: vec![PutBackCopy],
             ..plan
+        }
+    }
+
+    /// A run with many reads from followers. Writes are few, because reads of what was just written
+    /// go to the leader. So are crashes of chunkservers, which a gateway then avoids for 10 s.
+    fn with_local_reads(self) -> Self {
+        use {Fault::*, Step::*};
+        let millis = Duration::from_millis;
+        let plan = Self {
+            spares_majority: false,
+            chunkservers: 3,
+            metadata_servers: 1,
+            copysets: 1,
+            level: Level::newest().get(),
+            faults_at_once: 1,
+            stalls: 0.0,
+            fault_pause_max: millis(8000),
+            fault_time_max: millis(1000),
+            step_pause_max: millis(1000),
+            burst_max: 4,
+            burst_pause_max: millis(1000),
+            readers: 3,
+            whole_blocks: false,
+            trims: false,
+            faults: vec![KillGateway, KillGateway, Suspension, Isolation, BlockedPort, SlowDisk],
+            server_steps: vec![Scrub],
+            ..self
+        };
+
+        match draw(0..10) {
+            // Takeovers from a gateway that has grants.
+            0..5 => Self {
+                duration: plan.duration * 2,
+                volume_steps: [
+                    &[CutOffAndMigrate; 4][..],
+                    &[TransferAndMigrate; 4],
+                    &[Force, Force, Migrate, FailOver],
+                ]
+                .concat(),
+                ..plan
+            },
+            // Writes that fail. They could enter a snapshot at any time, so there is none.
+            5 | 6 => Self {
+                on_unavailable: OnUnavailable::FailAfter(FAIL_AFTER),
+                fault_time_max: millis(3000),
+                volume_steps: vec![FailWrites, Migrate],
+                ..plan
+            },
+            // Followers that lag or are removed, and leaders that die or are deposed.
+            _ => Self {
+                chunkservers: one_of(&[3, 4]),
+                copysets: draw(1..=2),
+                faults_at_once: 2,
+                fault_pause_max: millis(2000),
+                fault_time_max: millis(4000),
+                readers: 2,
+                faults: [
+                    &[BlockedPort; 4][..],
+                    &[Isolation; 3],
+                    &[KillGateway, KillGateway, Kill, PowerCut, OneWayPartition, SlowDisk],
+                ]
+                .concat(),
+                volume_steps: vec![Clone, Clone, Flatten, Delete, DeleteSnapshot, Migrate, Migrate],
+                server_steps: vec![TransferLeadership, TransferLeadership, Drain],
+                ..plan
+            },
         }
     }
 

@@ -67,6 +67,8 @@ pub(crate) struct Network {
     pub(crate) slow: BTreeMap<HostId, Duration>,
     /// From whom to whom no packet passes; once for each fault.
     cuts: Vec<(HostId, HostId)>,
+    /// Ports that no packet of another host reaches; once for each fault.
+    blocked: Vec<(HostId, u16)>,
     off: BTreeSet<HostId>,
     sockets: Vec<Socket>,
     listeners: BTreeMap<(HostId, u16), SocketId>,
@@ -85,6 +87,7 @@ impl Network {
             window: 1 << 20,
             slow: BTreeMap::new(),
             cuts: Vec::new(),
+            blocked: Vec::new(),
             off: BTreeSet::new(),
             sockets: Vec::new(),
             listeners: BTreeMap::new(),
@@ -261,6 +264,18 @@ impl Network {
         self.retransmit(now);
     }
 
+    /// Lets no packet of another host reach a port, until [`Network::unblock`].
+    pub(crate) fn block(&mut self, host: HostId, port: u16) {
+        self.blocked.push((host, port));
+    }
+
+    pub(crate) fn unblock(&mut self, host: HostId, port: u16, now: Duration) {
+        if let Some(at) = self.blocked.iter().position(|blocked| *blocked == (host, port)) {
+            self.blocked.remove(at);
+        }
+        self.retransmit(now);
+    }
+
     /// Ends each connection of a host with this probability. What was on its way is lost.
     /// Returns whether it has ended any.
     pub(crate) fn reset(&mut self, host: HostId, probability: f64) -> bool {
@@ -385,8 +400,9 @@ impl Network {
     }
 
     fn is_passable(&self, id: SocketId) -> bool {
-        let Socket { host, remote: (to, _), .. } = self.sockets[id.0];
-        !self.cuts.contains(&(host, to)) && !self.off.contains(&to)
+        let Socket { host, remote: (to, port), .. } = self.sockets[id.0];
+        let is_blocked = host != to && self.blocked.contains(&(to, port));
+        !is_blocked && !self.cuts.contains(&(host, to)) && !self.off.contains(&to)
     }
 
     fn retransmit(&mut self, now: Duration) {

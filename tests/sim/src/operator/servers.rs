@@ -3,7 +3,7 @@
 use super::calls::Calls;
 use crate::cluster::{DATA_DIR, Role};
 use crate::plan::{any, chance, one_of, up_to};
-use crate::{kernel, trace};
+use crate::{coverage, kernel, trace};
 use anyhow::ensure;
 use spline_admin::Error;
 use spline_admin::cluster::ClusterStatus;
@@ -19,6 +19,10 @@ use tokio::sync::Mutex;
 const METADATA_BACKUP: &str = "/simulated/metadata";
 /// Bytes per second of a scrub.
 const SCRUB_RATE: u64 = 1 << 30;
+/// Long enough for the order to hand leaderships over to reach a chunkserver.
+const MAINTENANCE_SECONDS: u32 = 3;
+/// How soon the end of such a transfer is noticed.
+const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 pub(super) struct Servers {
     calls: Rc<Calls>,
@@ -88,6 +92,26 @@ impl Servers {
         };
         self.calls.persist(&format!("keep {id}"), keep).await;
         has_begun
+    }
+
+    /// Has a leader hand over, by a short maintenance. Returns just after a transfer, if any comes.
+    pub(super) async fn transfer_leadership(&self) -> bool {
+        let mds = &self.calls.mds;
+        let Ok(status) = mds.status().await else { return false };
+        let Some(id) = any(status.copysets.iter().filter_map(|it| it.leader)) else { return false };
+
+        trace::event(format_args!("STEP maintain {id}"));
+        let transfers = || coverage::count(coverage::ORDERED_TRANSFER.0);
+        let (before, maintain) = (transfers(), DiskAction::Maintain(MAINTENANCE_SECONDS));
+        if mds.mark_disks(maintain, &id.to_string()).await.is_err() {
+            return false;
+        }
+
+        let end = kernel::now() + Duration::from_secs(MAINTENANCE_SECONDS.into());
+        while transfers() == before && kernel::now() < end {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        transfers() > before
     }
 
     pub(super) async fn set_replicas(&self) -> bool {

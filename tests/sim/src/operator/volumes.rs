@@ -1,5 +1,7 @@
 //! The volumes that exist, each with its guest, and the steps that move them between gateways.
 
+mod local_reads;
+
 use super::calls::Calls;
 use crate::cluster::{Node, Role};
 use crate::guest::{Guest, Order};
@@ -9,7 +11,7 @@ use crate::volume::Volume;
 use crate::{coverage, faults, trace};
 use spline_admin::Error;
 use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, VolumeSpec};
-use spline_gateway::OpenMode;
+use spline_gateway::{OpenMode, OpenOptions};
 use spline_types::{ByteSize, VolumeName};
 use std::rc::Rc;
 use std::time::Duration;
@@ -39,7 +41,12 @@ impl Volumes {
         self.all.len() < VOLUMES_MAX
     }
 
-    fn start_guest(&self, volume: &Rc<Volume>, mode: OpenMode, not_on: Option<&Node>) -> Rc<Guest> {
+    fn start_guest(
+        &self,
+        volume: &Rc<Volume>,
+        options: OpenOptions,
+        not_on: Option<&Node>,
+    ) -> Rc<Guest> {
         let Calls { cluster, progress, .. } = &*self.calls;
         let hosts = cluster.with_role(Role::Gateway);
         let node = any(hosts.filter(|node| not_on.is_none_or(|other| other.host != node.host)));
@@ -48,7 +55,7 @@ impl Volumes {
             node.expect("several hosts"),
             volume,
             self.calls.unique("guest"),
-            mode,
+            options,
         );
         progress.guests.borrow_mut().push(Rc::clone(&guest));
         guest
@@ -61,7 +68,7 @@ impl Volumes {
 
     /// Likewise for one that may have a history.
     pub(super) fn resume(&mut self, volume: Rc<Volume>) {
-        let guest = self.start_guest(&volume, OpenMode::Alone, None);
+        let guest = self.start_guest(&volume, OpenOptions::default(), None);
         self.all.push((volume, guest));
     }
 
@@ -69,7 +76,7 @@ impl Volumes {
     pub(super) fn replace_lost_guests(&mut self) {
         for at in 0..self.all.len() {
             if self.all[at].1.has_ended.get() {
-                self.all[at].1 = self.start_guest(&self.all[at].0, OpenMode::Alone, None);
+                self.all[at].1 = self.start_guest(&self.all[at].0, OpenOptions::default(), None);
             }
         }
     }
@@ -125,6 +132,7 @@ impl Volumes {
     ) -> Result<(), Error> {
         let spec = VolumeSpec {
             attributes: attributes.clone(),
+            on_unavailable: Some(self.calls.cluster.plan.on_unavailable),
             ..VolumeSpec::of_size(ByteSize(VOLUME_BYTES))
         };
         match self.calls.mds.create(name, &spec).await {
@@ -173,12 +181,19 @@ impl Volumes {
 
     /// Gives a volume to a guest on another host, and returns when that has it.
     async fn hand_over(&mut self, at: usize, mode: OpenMode) {
-        let (volume, old) = self.all[at].clone();
+        let new = self.start_successor(at, OpenOptions { mode, ..OpenOptions::default() });
+        self.wait_for_successor(at, new).await;
+    }
+
+    fn start_successor(&self, at: usize, options: OpenOptions) -> Rc<Guest> {
+        let (volume, old) = &self.all[at];
         old.is_replaced.set(true);
-        let new = self.start_guest(&volume, mode, Some(&old.node));
-        self.calls
-            .until(&format!("open {}", volume.name), || new.has_opened.get() || new.has_ended.get())
-            .await;
+        self.start_guest(volume, options, Some(&old.node))
+    }
+
+    async fn wait_for_successor(&mut self, at: usize, new: Rc<Guest>) {
+        let what = format!("open {}", self.all[at].0.name);
+        self.calls.until(&what, || new.has_opened.get() || new.has_ended.get()).await;
         self.all[at].1 = new;
     }
 
