@@ -175,3 +175,6 @@ fn subject_of(span: &Span, aim: ChunkView) -> Option<Subject> {
         ChunkView::Anybody(view) => view.snapshot.then_some(Subject::Snapshot),
     }
 }
+
+#[cfg(test)]
+mod tests;
