@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 const GONE: Fault = Fault::Invalid(Invalid::Gone);
 
-fn with_a_server(test: impl AsyncFnOnce(&Server, &Copyset)) {
+pub(crate) fn with_a_server(test: impl AsyncFnOnce(&Server, &Copyset)) {
     let (_alone, dir) = (alone(), tempfile::tempdir_in("/dev/shm").expect("tempdir"));
     runtime().block_on(async {
         let server = Server::create(dir.path()).await;
