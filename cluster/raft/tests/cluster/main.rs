@@ -1,5 +1,6 @@
 //! Replication as a whole: real hosts, real sockets, real logs on disk.
 
+mod batching;
 mod full_log;
 mod machine;
 mod node;

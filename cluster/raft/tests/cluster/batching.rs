@@ -1,0 +1,71 @@
+//! Hosts that batch, as chunkservers do: heartbeats commit, and an idle leader makes no round.
+
+use std::time::Instant;
+
+use spline_raft::RaftConfig;
+
+use crate::LEASE;
+use crate::node::{command, dirs, leader, three_with, until, write};
+
+fn batching(config: &mut RaftConfig) {
+    config.is_batching = true;
+}
+
+#[test]
+fn followers_apply_the_last_write_without_another() {
+    let dirs = dirs(3);
+    let nodes = three_with(&dirs, batching);
+    for value in ["one", "two"] {
+        write(&Vec::from_iter(&nodes), 1, value);
+        for node in &nodes {
+            until("a replica has the write", || (node.shared.value(1)? == value).then_some(()));
+        }
+    }
+}
+
+#[test]
+fn the_next_leader_commits_what_the_followers_have_held_back() {
+    let dirs = dirs(3);
+    let mut nodes = three_with(&dirs, batching);
+    write(&Vec::from_iter(&nodes), 1, "one");
+    write(&Vec::from_iter(&nodes), 1, "two");
+    let at = leader(&Vec::from_iter(&nodes));
+    nodes.remove(at).kill();
+
+    let next = leader(&Vec::from_iter(&nodes));
+    assert_eq!(nodes[next].shared.value(1).unwrap(), "two");
+    for node in &nodes {
+        until("a replica has the write", || (node.shared.value(1)? == "two").then_some(()));
+    }
+}
+
+#[test]
+fn a_leader_that_answers_its_own_heartbeats_has_heard_nobody() {
+    // If the machine stalls, the lease may end before the write. Then try again.
+    until("an idle leader logs a write just after its followers have died", || {
+        let dirs = dirs(3);
+        let mut nodes = three_with(&dirs, batching);
+        write(&Vec::from_iter(&nodes), 1, "one");
+        let at = leader(&Vec::from_iter(&nodes));
+        let alone = nodes.remove(at);
+
+        // After this pause, openraft logs a write only when its heartbeats are answered.
+        std::thread::sleep(LEASE);
+        for follower in nodes {
+            follower.kill();
+        }
+        let (died, before) = (Instant::now(), alone.group.status().last_log);
+
+        let group = alone.group.clone();
+        let answer = alone.run(async move {
+            tokio::time::timeout(LEASE, group.propose(command(1, "two"))).await
+        });
+        assert!(!matches!(answer, Ok(Ok(_))), "no majority has it");
+
+        let dead_for = died.elapsed();
+        for follower in alone.group.progress() {
+            assert!(follower.heard.is_none_or(|ago| ago >= dead_for), "a dead follower was heard");
+        }
+        (alone.group.status().last_log > before).then_some(())
+    });
+}
