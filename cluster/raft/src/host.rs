@@ -311,6 +311,11 @@ impl RaftHost {
         self.0.health.is_demoted.store(is_demoted, Ordering::Relaxed);
     }
 
+    /// Whether this host is demoted, or has a symptom.
+    pub fn is_last_choice(&self) -> bool {
+        self.0.health.is_last_choice()
+    }
+
     /// Why this host transfers its leaderships, now or in the last seconds.
     pub fn symptom(&self) -> Option<Symptom> {
         self.0.health.symptom()

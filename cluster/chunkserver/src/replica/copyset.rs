@@ -377,10 +377,9 @@ impl Copyset {
                 continue;
             }
             let outcome = self.read_repairing(command).await;
-            // A map that was dropped meanwhile has read as zeros.
-            if !has_session {
-                self.ensure_valid_view(&command)?;
-            }
+            // A map that was dropped meanwhile has read as zeros, and a newer session may have
+            // written.
+            self.ensure_valid_view(&command)?;
             // If the process was suspended in between, the data may be out of date.
             if lease.still_held() {
                 let outcome = match outcome {

@@ -104,7 +104,11 @@ impl Copyset {
             && self.group.applied() >= Some(needed)
             && self.group.has_voter_on(self.group.node().host())
             && self.is_replayed()
-            && (!command.view.snapshot || self.is_sealed(command));
+            && !self.server.host.is_last_choice()
+            && (!command.view.snapshot || self.is_sealed(command))
+            // A leader shows an epoch before its batch counts as applied, so `needed` may lie
+            // before the last changes of older sessions.
+            && (command.view.snapshot || self.known_epoch(command) >= command.fence.epoch);
         if !is_ready || !self.still_serves(command, installs) {
             return Err(ASK_THE_LEADER);
         }
