@@ -11,6 +11,7 @@ use crate::transport::Network;
 use crate::volume::Session;
 use crate::volume::clone_layers::is_zero;
 use bytes::Bytes;
+use spline_process::clock::Moment;
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{
     ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId,
@@ -21,6 +22,7 @@ use spline_wire::chunk_messages::{ReadTerms, encode_extents};
 use spline_wire::clone_payloads::{encode_bitmap, encode_changes};
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -31,6 +33,7 @@ pub(crate) const SET: CopysetId = CopysetId::new(1);
 #[derive(Default)]
 pub(crate) struct Simulated {
     state: Mutex<State>,
+    start: OnceLock<(Moment, Instant)>,
     pub(crate) orders: watch::Sender<Vec<SessionEra>>,
 }
 
@@ -49,6 +52,8 @@ pub(crate) struct State {
     pub(crate) sent: Vec<ChunkCommand>,
     pub(crate) reports: Vec<Vec<SessionEra>>,
     pub(crate) mds_is_old: bool,
+    /// For how long this host was suspended.
+    pub(crate) suspended: Duration,
 }
 
 pub(crate) fn span(volume: u64, op: ChunkOp, offset: u32, length: u32) -> Span {
@@ -129,6 +134,11 @@ impl State {
 }
 
 impl Network for Simulated {
+    fn now(&self) -> Moment {
+        let (moment, instant) = *self.start.get_or_init(|| (Moment::now(), Instant::now()));
+        moment + instant.elapsed() + self.state().suspended
+    }
+
     fn is_banned(&self, _: ChunkserverId) -> bool {
         false
     }

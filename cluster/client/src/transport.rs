@@ -9,6 +9,7 @@ use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use crate::retry::Outcome;
 use bytes::Bytes;
+use spline_process::clock::Moment;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
 use spline_wire::chunk_messages::ReadTerms;
 use std::collections::{BTreeMap, HashSet};
@@ -29,6 +30,11 @@ pub(crate) trait Network: Send + Sync + 'static {
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> impl Future<Output = Outcome> + Send;
+
+    /// The clock that counts suspensions. Tests with paused time have their own.
+    fn now(&self) -> Moment {
+        Moment::now()
+    }
 
     /// Whether a salvage has banned a chunkserver.
     fn is_banned(&self, server: ChunkserverId) -> bool;

@@ -259,11 +259,12 @@ impl<N: Network> Session<N> {
     ) -> Result<Option<Box<OwnData>>, Fault> {
         let known = self.bitmaps.of(span.chunk);
         let now = Instant::now();
+        let moment = self.network.now();
         let is_live = aim == ChunkView::CLONE;
 
         if by_cache
             && known.is_uncovered(span.range, now)
-            && (!is_live || self.bitmaps.is_trusted(now))
+            && (!is_live || self.bitmaps.is_trusted(moment))
         {
             self.metrics.bitmap_hits.inc();
             return Ok(None);
@@ -284,7 +285,7 @@ impl<N: Network> Session<N> {
             known.learn(&bitmap, now);
             // Without a session, somebody else changes the clone at any time.
             if is_live && self.eras.has_session() {
-                self.bitmaps.confirmed(now);
+                self.bitmaps.confirmed(moment);
             }
         }
 

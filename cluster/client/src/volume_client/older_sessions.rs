@@ -3,7 +3,7 @@
 
 use super::VolumeClient;
 use crate::fencing::{COPYSET_LIMIT, FenceTarget, NotFenced, PARALLEL};
-use crate::volume::clone_layers::bitmap_cache::TRUST;
+use crate::volume::clone_layers::bitmap_cache::TRUST_WAIT;
 use spline_types::{CopysetId, Fault};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl VolumeClient {
         if fenced != Err(NotFenced::Lost) && !self.targets.known(1).is_empty() {
             // So long an older session may read a layer without asking a copyset. It may have one
             // even if this session has none.
-            tokio::time::sleep(TRUST).await;
+            tokio::time::sleep(TRUST_WAIT).await;
         }
         fenced
     }

@@ -6,12 +6,13 @@
 //!
 //! - Those of this session are noted before they are sent. An answer only adds to an entry, so an
 //!   old one does not undo that. An entry stays while a request holds it.
-//! - Those of a newer session begin [`TRUST`] after all copysets refuse this one. The clone's
-//!   entries count only for that long after the start of a request that was not refused
+//! - Those of a newer session begin [`TRUST_WAIT`] after all copysets refuse this one. The clone's
+//!   entries count only for [`TRUST`] after the start of a request that was not refused
 //!   (`one_writer`). The next process of an upgrade serves only after this session has ended. The
 //!   destination of a migration does not wait, because the guest of this session has stopped by
 //!   then.
 
+use spline_process::clock::Moment;
 use spline_types::{ChunkId, ChunkRange, CloneBitmap};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -19,9 +20,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the module. A forced open waits so long, and a busy reader pays a second round trip so
-/// often.
+/// See the module. A busy reader pays a second round trip so often.
 pub(crate) const TRUST: Duration = Duration::from_millis(250);
+/// A forced open waits a tenth longer, because clocks run at different speeds.
+pub(crate) const TRUST_WAIT: Duration = Duration::from_millis(275);
 /// Most entries of a session, apart from those in use: 10 MB for 256 GiB of chunks.
 const ENTRIES_MAX: usize = 16_384;
 /// How long an answer counts, so that a clone that was flattened stops to load its parent.
@@ -31,7 +33,7 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct BitmapCache {
     entries: Mutex<HashMap<ChunkId, CachedBitmap>>,
-    confirmed: Mutex<Option<Instant>>,
+    confirmed: Mutex<Option<Moment>>,
     /// Whether this session has marked the volume as a clone.
     pub(super) is_marked: AtomicBool,
 }
@@ -75,13 +77,13 @@ impl BitmapCache {
     }
 
     /// Notes that a copyset of the clone has served a request that began `at` this time.
-    pub(super) fn confirmed(&self, at: Instant) {
+    pub(super) fn confirmed(&self, at: Moment) {
         let mut confirmed = lock(&self.confirmed);
         *confirmed = confirmed.max(Some(at));
     }
 
     /// Whether no newer session can have changed the clone yet.
-    pub(super) fn is_trusted(&self, now: Instant) -> bool {
+    pub(super) fn is_trusted(&self, now: Moment) -> bool {
         lock(&self.confirmed).is_some_and(|at| now < at + TRUST)
     }
 }
