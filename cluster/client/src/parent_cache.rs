@@ -38,16 +38,16 @@ pub(crate) struct ParentCache {
 struct State {
     /// How often the process has left a cluster.
     cluster: u64,
-    slots: Vec<Slot>,
+    blocks: Vec<CachedBlock>,
     places: FnvHashMap<BlockKey, usize>,
-    /// The next slot that eviction looks at.
+    /// The next block that eviction looks at.
     hand: usize,
     /// The reads under way. Each channel closes when its read has ended.
     fetches: FnvHashMap<(BlockKey, ChunkRange), watch::Receiver<()>>,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct CachedBlock {
     key: BlockKey,
     data: Bytes,
     was_used: bool,
@@ -125,25 +125,25 @@ impl ParentCache {
 
 impl State {
     fn get(&mut self, key: BlockKey) -> Option<Bytes> {
-        let slot = &mut self.slots[*self.places.get(&key)?];
-        slot.was_used = true;
-        Some(slot.data.clone())
+        let block = &mut self.blocks[*self.places.get(&key)?];
+        block.was_used = true;
+        Some(block.data.clone())
     }
 
     fn put(&mut self, key: BlockKey, data: Bytes, limit: usize) {
         if self.places.contains_key(&key) {
             return;
         }
-        let slot = Slot { key, data, was_used: false };
-        if self.slots.len() < limit {
-            self.places.insert(key, self.slots.len());
-            return self.slots.push(slot);
+        let block = CachedBlock { key, data, was_used: false };
+        if self.blocks.len() < limit {
+            self.places.insert(key, self.blocks.len());
+            return self.blocks.push(block);
         }
 
-        while std::mem::take(&mut self.slots[self.hand].was_used) {
+        while std::mem::take(&mut self.blocks[self.hand].was_used) {
             self.hand = (self.hand + 1) % limit;
         }
-        let evicted = std::mem::replace(&mut self.slots[self.hand], slot);
+        let evicted = std::mem::replace(&mut self.blocks[self.hand], block);
         self.places.remove(&evicted.key);
         self.places.insert(key, self.hand);
         self.hand = (self.hand + 1) % limit;

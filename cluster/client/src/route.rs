@@ -11,6 +11,7 @@ use fnv::FnvHashMap;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -20,8 +21,11 @@ use tokio::time::Instant;
 /// Shortest time between two calls to the metadata server, so that many requests that fail together
 /// cause one call.
 const ASK_PAUSE: Duration = Duration::from_millis(100);
-/// How long a chunkserver on this host gets no reads as a follower after it was silent.
-const AVOIDED_FOR: Duration = Duration::from_secs(10);
+/// How long a chunkserver on this host gets no reads as a follower after it was silent. The time
+/// doubles with each silence, because healthy disks and busy hosts have short ones too.
+const AVOIDED_FOR: RangeInclusive<Duration> = Duration::from_millis(20)..=Duration::from_secs(10);
+/// After so many answers, the next silence counts as the first.
+const ANSWERS_TO_RECOVER: u64 = 64;
 
 /// The routes that a client knows.
 #[derive(Debug, Default)]
@@ -44,6 +48,24 @@ pub(crate) struct Table {
 struct LocalServer {
     answers: AtomicU64,
     avoided_until: Option<Instant>,
+    /// For how long it was last avoided, and its answers until then.
+    avoided_for: Duration,
+    answers_before: u64,
+}
+
+impl LocalServer {
+    fn avoid(&mut self, now: Instant) {
+        // All reads that were under way report the same silence.
+        if self.avoided_until > Some(now) {
+            return;
+        }
+
+        let answers = *self.answers.get_mut();
+        let has_recovered = answers - self.answers_before >= ANSWERS_TO_RECOVER;
+        let time = if has_recovered { Duration::ZERO } else { 2 * self.avoided_for };
+        self.avoided_for = time.clamp(*AVOIDED_FOR.start(), *AVOIDED_FOR.end());
+        (self.avoided_until, self.answers_before) = (Some(now + self.avoided_for), answers);
+    }
 }
 
 /// A follower on this host.
@@ -173,7 +195,7 @@ impl Routes {
     /// Sends a chunkserver on this host no reads as a follower for a while.
     pub(crate) fn avoid(&self, server: ChunkserverId) {
         if let Some(local) = self.write().local.get_mut(&server) {
-            local.avoided_until = Some(Instant::now() + AVOIDED_FOR);
+            local.avoid(Instant::now());
         }
     }
 

@@ -1,4 +1,4 @@
-//! The clock of leases, promises and grants. It counts the time during which the machine is suspended.
+//! The clock of leases, promises and grants. It counts the time for which the machine is suspended.
 //!
 //! Everything that decides whether one of them still holds reads this clock. std's `Instant`
 //! (CLOCK_MONOTONIC) stops during a suspension, while the peers keep running and elect another

@@ -59,6 +59,7 @@ const SIMULATED: &[&str] = &[
     "cluster/",
     "gateway/src/engine/cluster",
     "lib/atomic-file/",
+    "lib/process/src/clock",
     "proto/rpc/",
     "proto/trust/",
     "proto/types/",

@@ -75,3 +75,18 @@ fn who_leads_is_told_on_and_believed() {
     fresh.write().apply(update(&[1, 2, 3], Some(1)));
     assert_eq!(target(&fresh.read(), &[]), Some(3), "what was seen wins over what was reported");
 }
+
+#[test]
+fn a_local_replica_is_avoided_longer_with_each_silence_until_it_answers_again() {
+    let (mut server, mut now) = (LocalServer::default(), Instant::now());
+    let mut silence = |answers| {
+        *server.answers.get_mut() += answers;
+        (0..3).for_each(|_| server.avoid(now));
+        now += server.avoided_for;
+        server.avoided_for.as_millis()
+    };
+
+    let times = [0; 11].map(&mut silence);
+    assert_eq!((&times[..3], times[10]), (&[20, 40, 80][..], 10_000));
+    assert_eq!(silence(ANSWERS_TO_RECOVER), 20);
+}
