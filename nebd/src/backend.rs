@@ -272,6 +272,9 @@ impl<T: Transport, K> Backend<T, K> {
     pub fn fail(&mut self, why: &LinkDown, waiting: usize, now: Instant, poller: &Poller) -> Next {
         if let Carrier::Ring(mut ring) = std::mem::replace(&mut self.carrier, Carrier::None) {
             ring.link().close(poller);
+            if ring.link().ring.has_heard() {
+                self.link.iter_mut().for_each(Link::note_served);
+            }
         }
         // A recall is void without a gateway: the guest still needs the file.
         self.recalled = false;

@@ -42,8 +42,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// How long a gateway usually takes to restart. Until then the wait between attempts does not grow,
 /// because an attempt costs only a few system calls.
 const RESTART_TIME: Duration = Duration::from_secs(2);
-/// A link lost sooner than this after its welcome counts as a failed attempt. Otherwise a gateway
-/// that accepts links but cannot serve them would be asked without pause.
+/// A link lost sooner than this after its welcome, and without an answer, counts as a failed
+/// attempt. Otherwise a gateway that accepts links but cannot serve them would be asked without
+/// pause.
 const SETTLED: Duration = Duration::from_secs(1);
 /// Longest wait between attempts. A guest should not wait much longer than the gateway takes to
 /// start.
@@ -169,6 +170,8 @@ pub struct Link {
     /// A gateway has served the volume at some time.
     served: bool,
     backoff: Duration,
+    /// Whether the link that is about to end has carried an answer.
+    has_served: bool,
     down_since: Instant,
     /// The ring of a link that has just come up, until the owner takes it.
     ring: Option<Box<NebdRing>>,
@@ -202,6 +205,7 @@ impl Link {
             // volume.
             served: hello.identity.is_some(),
             backoff: BACKOFF_MIN,
+            has_served: false,
             down_since: now,
             ring: None,
             came: Vec::new(),
@@ -535,6 +539,11 @@ impl Link {
         }
     }
 
+    /// Notes that the link has carried an answer, so that its end is no failed attempt.
+    pub fn note_served(&mut self) {
+        self.has_served = true;
+    }
+
     /// Ends a link and decides what follows. If the link was up, the caller makes its in-flight
     /// table replay the `waiting` requests.
     pub fn fail(&mut self, why: &LinkDown, waiting: usize, now: Instant) -> Next {
@@ -571,11 +580,16 @@ impl Link {
                 None => tracing::warn!(reason = %why, waiting, "link to the gateway lost"),
             }
         }
+
+        let has_served = std::mem::take(&mut self.has_served);
         if up_since.is_some_and(|since| now >= since + SETTLED)
             || (takes_over && !std::mem::replace(&mut self.hurried, true))
         {
             self.backoff = BACKOFF_MIN;
             self.state = State::Down { retry_at: now };
+        } else if has_served {
+            self.backoff = BACKOFF_MIN;
+            self.state = State::Down { retry_at: now + BACKOFF_MIN };
         } else if was_up || !matches!(why, LinkDown::Io(_)) || now > self.down_since + RESTART_TIME
         {
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);

@@ -159,6 +159,11 @@ impl<C: Cells> NebdEnd<C> {
         }
     }
 
+    /// Whether a completion was ever taken.
+    pub fn has_heard(&self) -> bool {
+        self.heard > 0
+    }
+
     /// Whether there is room for a request with `pieces` pieces.
     ///
     /// # Errors

@@ -60,6 +60,17 @@ fn a_gateway_that_accepts_links_and_drops_them_is_asked_less_and_less_often() {
 }
 
 #[test]
+fn a_gateway_that_serves_and_dies_again_is_found_as_fast_each_time() {
+    let waits = waits(5, |link, now| {
+        let (socket, _) = std::os::unix::net::UnixStream::pair().expect("opens");
+        link.state = State::Up { socket: socket.into(), since: now, leaving: None };
+        link.note_served();
+        LinkDown::Closed
+    });
+    assert_eq!(waits, [20; 5]);
+}
+
+#[test]
 fn a_gateway_that_refuses_is_asked_less_and_less_often() {
     let refused = Refused { refusal: Refusal::Unavailable, text: String::new() };
     let waits = waits(6, |_, _| LinkDown::Refused(refused.clone()));

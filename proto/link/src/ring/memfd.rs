@@ -141,6 +141,11 @@ impl NebdRing {
         }
     }
 
+    /// [`NebdEnd::has_heard`].
+    pub fn has_heard(&self) -> bool {
+        self.end.has_heard()
+    }
+
     /// [`NebdEnd::unanswered`].
     pub fn unanswered(&self) -> u64 {
         self.end.unanswered()
