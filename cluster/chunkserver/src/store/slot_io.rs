@@ -95,6 +95,8 @@ pub struct SlotIo {
     memory: Mutex<Memory>,
     cache_bytes: usize,
     fetches: Semaphore,
+    /// Those that wait for room take turns. Otherwise one copyset would take all that comes free.
+    room_queue: tokio::sync::Mutex<()>,
     /// Wakes the flusher.
     work: Notify,
     /// Wakes those that wait for the flusher: it has written something, or can not.
@@ -194,6 +196,7 @@ impl SlotIo {
             memory: Mutex::new(memory),
             cache_bytes,
             fetches: Semaphore::new(FETCHES),
+            room_queue: tokio::sync::Mutex::default(),
             work: Notify::new(),
             progress: Notify::new(),
             waits: ShortageWaits::default(),
@@ -370,10 +373,12 @@ impl SlotIo {
         }
 
         let has_room = || self.memory().has_room();
-        if has_room() {
+        if self.room_queue.try_lock().is_ok() && has_room() {
             return Ok(());
         }
+
         self.metrics.buffer_waits.inc();
+        let _first = self.room_queue.lock().await;
         self.until(has_room).await
     }
 
