@@ -280,7 +280,9 @@ impl Reply {
 
     /// Encodes the meta in the version of `level`.
     pub fn encode(&self, level: Level) -> Bytes {
-        let mut meta = BytesMut::with_capacity(REPLY_BYTES + REPLICATION_BYTES);
+        // A buffer that is full needs no second allocation to be frozen.
+        let more = if self.replication.is_some() { REPLICATION_BYTES } else { 0 };
+        let mut meta = BytesMut::with_capacity(REPLY_BYTES + more);
         meta.put_u8(VERSIONS.at(level) as u8);
         meta.put_u8(0);
         meta.put_u16_le(self.result.map_or_else(fault_codes::number_of, |()| 0));

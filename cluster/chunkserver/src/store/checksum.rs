@@ -7,10 +7,14 @@
 
 use super::chunk_map::Map;
 use crc_fast::{CrcAlgorithm, Digest};
+use smallvec::SmallVec;
 use spline_types::ChunkId;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::ops::Range;
 use std::sync::LazyLock;
+
+/// Checksums of neighbouring blocks. Those of one part need no allocation.
+pub type Sums = SmallVec<[u32; 16]>;
 
 /// A block of zeros.
 pub static ZERO_BLOCK: [u8; CHUNK_BLOCK_BYTES as usize] = [0; CHUNK_BLOCK_BYTES as usize];

@@ -9,6 +9,7 @@
 
 use super::map_history::History;
 use bytes::{Buf, BufMut};
+use smallvec::SmallVec;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;
 
@@ -208,8 +209,8 @@ impl Map {
     }
 
     /// Returns the runs of a range of blocks, which cover it exactly.
-    pub fn runs(&self, blocks: Range<u32>) -> Vec<Run> {
-        let mut runs: Vec<Run> = Vec::new();
+    pub fn runs(&self, blocks: Range<u32>) -> SmallVec<[Run; 1]> {
+        let mut runs = SmallVec::<[Run; 1]>::new();
         for block in blocks {
             let start = match (self.has(block), self.location(part_of(block))) {
                 (false, _) | (_, Location::Nowhere) => Start::Nowhere,
@@ -342,8 +343,8 @@ mod tests {
             (32..4095, Start::Nowhere),
             (4095..4096, Start::At(Slot(3), 15)),
         ];
-        assert_eq!(runs, expected.map(|(blocks, start)| Run { blocks, start }));
-        assert_eq!(map().runs(5..5), []);
+        assert_eq!(runs[..], expected.map(|(blocks, start)| Run { blocks, start }));
+        assert_eq!(map().runs(5..5)[..], []);
         let words: Vec<_> = map().words().collect();
         assert_eq!((words[0], words[63], words.len()), (0xFFFF_8001, 0x8000 << 48, 64));
     }

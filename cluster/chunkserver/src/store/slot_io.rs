@@ -23,6 +23,7 @@ pub use crate::store::block_address::{Address, Page};
 pub use flush_holds::Hold;
 pub use metrics::Metrics;
 
+use super::checksum::Sums;
 use super::chunk_map::Slot;
 use super::resource_waits::ShortageWaits;
 use super::slab::Slab;
@@ -284,7 +285,7 @@ impl SlotIo {
     ///
     /// # Errors
     /// A page that must be read first.
-    pub fn sums(&self, first: Address, count: usize) -> Result<Vec<u32>, Page> {
+    pub fn sums(&self, first: Address, count: usize) -> Result<Sums, Page> {
         self.memory().sums.get(first, count)
     }
 
@@ -297,7 +298,7 @@ impl SlotIo {
         &self,
         first: Address,
         count: usize,
-    ) -> Result<Option<(Bytes, Vec<u32>)>, StoreError> {
+    ) -> Result<Option<(Bytes, Sums)>, StoreError> {
         // Taken first: a block that is not in the buffer now is in its slot.
         let buffered: Vec<_> = self
             .memory()

@@ -17,6 +17,7 @@
 //! - The body of the reply to heartbeats, from level 4 on: service time in µs u32 | demoted u8 |
 //!   unreached hosts u32 …
 
+use smallvec::SmallVec;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -310,6 +311,9 @@ fn candidacy(reader: &mut Reader<'_>) -> Result<VoteRequest, DecodeError> {
     Ok(VoteRequest::new(reader.vote()?, reader.optional_log_id()?))
 }
 
+/// Room for the header and the meta of a usual entry.
+const SMALL_ENTRY_BYTES: usize = 96;
+
 fn put_append(meta: &mut BytesMut, payload: &mut Vec<Bytes>, append: AppendRequest, level: Level) {
     put_vote(meta, &append.vote);
     put_optional_log_id(meta, append.prev_log_id.as_ref());
@@ -320,8 +324,9 @@ fn put_append(meta: &mut BytesMut, payload: &mut Vec<Bytes>, append: AppendReque
     if append.entries.is_empty() {
         return;
     }
-    let mut small = BytesMut::new();
-    let mut commands = Vec::with_capacity(append.entries.len());
+    let mut small = BytesMut::with_capacity(append.entries.len() * SMALL_ENTRY_BYTES);
+    payload.reserve_exact(append.entries.len() + 1);
+    let mut commands = SmallVec::<[_; 1]>::with_capacity(append.entries.len());
     for entry in append.entries {
         let (_, header, command) = encode_entry(entry, level);
         meta.put_u32_le(header.len() as u32);
@@ -384,7 +389,8 @@ fn take(rest: &mut Bytes, bytes: usize) -> Result<Bytes, DecodeError> {
 impl Reply {
     /// Encodes the reply to `request` as a frame for a connection of `level`.
     pub(crate) fn into_frame(self, request: u64, level: Level) -> Frame {
-        let mut meta = BytesMut::with_capacity(64);
+        // Enough for `Appended`. A buffer that is full needs no second allocation to be frozen.
+        let mut meta = BytesMut::with_capacity(2);
         meta.put_u8(MESSAGE.at(level) as u8);
         meta.put_u8(self.number());
 

@@ -6,6 +6,7 @@
 //! too, but may count a message as accepted when the peer has only answered an earlier one. A
 //! leader would then read under a lease that no follower has granted.
 
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,6 +16,9 @@ use tokio::sync::Notify;
 use crate::openraft_types::LeaderId;
 use crate::vocabulary::NodeId;
 use spline_process::clock::Moment;
+
+/// Up to so many voters, the check of a lease allocates nothing.
+const VOTERS_INLINE: usize = 5;
 
 /// The acknowledgements of one group.
 #[derive(Default)]
@@ -124,11 +128,10 @@ impl Acks {
             node => heard.get(&node).filter(|heard| heard.leader == leader).map(|heard| heard.sent),
         };
         let of_config = |voters: &BTreeSet<u64>| {
-            // Without a sorted list, because each read asks twice.
-            let times = || voters.iter().filter_map(sent);
-            let is_majority =
-                |at: &Moment| 2 * times().filter(|other| other >= at).count() > voters.len();
-            times().filter(is_majority).max()
+            let mut times: SmallVec<[Moment; VOTERS_INLINE]> =
+                voters.iter().filter_map(sent).collect();
+            times.sort_unstable_by(|a, b| b.cmp(a));
+            times.get(voters.len() / 2).copied()
         };
         configs.iter().map(of_config).min().flatten()
     }

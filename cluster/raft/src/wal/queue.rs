@@ -149,7 +149,7 @@ impl Queue {
 
     /// Takes the next batch.
     pub(super) fn pick(&mut self, room: Room) -> Pick {
-        if !self.aside.stays(room) {
+        if self.aside.room.is_some() && !self.aside.stays(room) {
             self.take_back();
         }
         if !self.aside.ops.is_empty() {

@@ -8,7 +8,7 @@
 
 use super::{BLOCK, Chunk, blocks_of};
 use crate::store::StoreError;
-use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
+use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{
     Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within,
 };
@@ -16,6 +16,7 @@ use crate::store::slot_io::{Address, StoredBlock};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use futures_util::future::try_join_all;
+use smallvec::{SmallVec, smallvec};
 use spline_types::ChunkRange;
 use std::num::NonZero;
 use std::ops::Range;
@@ -39,9 +40,12 @@ pub struct Blocks {
 struct BlockRun {
     first: u32,
     data: Bytes,
-    sums: Vec<u32>,
+    sums: Sums,
     is_sound: bool,
 }
+
+/// Most reads are one run.
+type BlockRuns = SmallVec<[BlockRun; 1]>;
 
 impl Chunk {
     /// Reads a range, in pieces that follow one another. Blocks that are not there read as zeros.
@@ -134,7 +138,7 @@ impl Chunk {
     }
 
     /// Returns the blocks of a range that are there, in order.
-    async fn load(&self, blocks: Range<u32>) -> Result<Vec<BlockRun>, StoreError> {
+    async fn load(&self, blocks: Range<u32>) -> Result<BlockRuns, StoreError> {
         let (mut runs, releases) = {
             let state = self.shared();
             (state.map.runs(blocks), self.releases.load(Ordering::SeqCst))
@@ -155,18 +159,18 @@ impl Chunk {
         &self,
         Run { blocks, start }: &Run,
         releases: u64,
-    ) -> Result<Vec<BlockRun>, StoreError> {
+    ) -> Result<BlockRuns, StoreError> {
         if let Start::At(slot, skip) = *start
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
             && self.matches(blocks.start, &data, &sums)
             && self.releases.load(Ordering::SeqCst) == releases
         {
-            return Ok(vec![BlockRun { first: blocks.start, data, sums, is_sound: true }]);
+            return Ok(smallvec![BlockRun { first: blocks.start, data, sums, is_sound: true }]);
         }
         Box::pin(self.load_again(blocks)).await
     }
 
-    async fn load_again(&self, blocks: &Range<u32>) -> Result<Vec<BlockRun>, StoreError> {
+    async fn load_again(&self, blocks: &Range<u32>) -> Result<BlockRuns, StoreError> {
         let load = |part| async move {
             let blocks = within(part, blocks).0;
             // It is the disk that is judged, and a failure to read must not be remembered.
@@ -190,7 +194,7 @@ impl Chunk {
     }
 
     /// Returns blocks of one part from memory.
-    fn judge(&self, blocks: &Range<u32>) -> Result<Vec<BlockRun>, StoreError> {
+    fn judge(&self, blocks: &Range<u32>) -> Result<BlockRuns, StoreError> {
         let state = self.shared();
         let judge = |(block, StoredBlock { bytes, sum }): (u32, StoredBlock)| {
             if bytes.is_none() {
@@ -203,7 +207,7 @@ impl Chunk {
                 first: block,
                 is_sound: self.matches(block, &data, &[sum]),
                 data,
-                sums: vec![sum],
+                sums: smallvec![sum],
             }
         };
         Ok(self.stored(&state.map, blocks)?.into_iter().map(judge).collect())
@@ -221,7 +225,7 @@ impl Chunk {
     }
 
     /// Returns the bytes of `range`, of which these blocks are there.
-    fn assemble(&self, range: ChunkRange, all: Vec<BlockRun>) -> Result<Vec<Bytes>, StoreError> {
+    fn assemble(&self, range: ChunkRange, all: BlockRuns) -> Result<Vec<Bytes>, StoreError> {
         if let Some(damaged) = all.iter().find(|loaded| !loaded.is_sound) {
             return Err(StoreError::Corrupt { chunk: self.key(), block: damaged.first });
         }

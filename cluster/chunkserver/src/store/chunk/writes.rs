@@ -7,13 +7,14 @@
 
 use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
-use crate::store::checksum::{self, DAMAGED, ZERO_BLOCK};
+use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{
     Location, PART_BLOCKS, PARTS, Parts, Slot, part_of, parts_of, within,
 };
 use crate::store::map_history::Moment;
 use crate::store::slot_io::{Address, Miss, Page, StoredBlock};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use spline_types::ChunkRange;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use std::collections::BTreeSet;
@@ -86,7 +87,7 @@ impl Chunk {
         let whole = range.offset().div_ceil(CHUNK_BLOCK_BYTES)..range.end() / CHUNK_BLOCK_BYTES;
         if !whole.is_empty() {
             let data = bytes_of(whole.start * CHUNK_BLOCK_BYTES, whole.end * CHUNK_BLOCK_BYTES);
-            let sums = Vec::from_iter(self.checksums(whole.start, &data));
+            let sums = Sums::from_iter(self.checksums(whole.start, &data));
             self.put(&mut state, whole.start, data, &sums);
         }
         Ok(edges
@@ -368,7 +369,7 @@ impl Chunk {
         state: &mut State,
         blocks: &Range<u32>,
     ) -> Result<impl Fn(u32) -> bool + use<>, StoreError> {
-        let mut targets = Vec::new();
+        let mut targets = SmallVec::new();
         if let Err(error) = self.find_targets(state, blocks, &mut targets) {
             self.io.slabs.end_names(
                 targets.iter().filter(|target| target.copy.is_some()).map(|target| target.slot),
@@ -403,7 +404,7 @@ impl Chunk {
         &self,
         state: &State,
         blocks: &Range<u32>,
-        targets: &mut Vec<Target>,
+        targets: &mut SmallVec<[Target; 1]>,
     ) -> Result<(), StoreError> {
         for part in parts_of(blocks) {
             let (slot, copy) = match state.map.location(part) {

@@ -6,7 +6,7 @@
 use super::checksum_changes::ChecksumChanges;
 use super::{Address, Page};
 use crate::store::block_address::PAGE_SUMS;
-use crate::store::checksum::DAMAGED;
+use crate::store::checksum::{DAMAGED, Sums};
 use fnv::FnvHashMap;
 use std::collections::VecDeque;
 
@@ -56,8 +56,8 @@ impl ChecksumCache {
     }
 
     /// Returns the checksums of a run, or else a page that must be read first.
-    pub(super) fn get(&mut self, first: Address, count: usize) -> Result<Vec<u32>, Page> {
-        let mut sums = Vec::with_capacity(count);
+    pub(super) fn get(&mut self, first: Address, count: usize) -> Result<Sums, Page> {
+        let mut sums = Sums::with_capacity(count);
         for page in first.pages(count) {
             let start = first + sums.len();
             let count = (PAGE_SUMS - start.in_page()).min(count - sums.len());
@@ -194,11 +194,11 @@ mod tests {
         cache.set(last + 1, 8);
         assert_eq!(
             (cache.get(last, 2), cache.get(last, 3)),
-            (Ok(vec![7, 8]), Err(start(1).page()))
+            (Ok(Sums::from_slice(&[7, 8])), Err(start(1).page()))
         );
 
         load(&mut cache, 1, 5);
-        assert_eq!(cache.get(last, 3), Ok(vec![7, 8, 5]));
+        assert_eq!(cache.get(last, 3), Ok(Sums::from_slice(&[7, 8, 5])));
     }
 
     #[test]
@@ -235,6 +235,6 @@ mod tests {
 
         cache.written(page, &[7; _]);
         cache.end_load(page, slow, Some(&[5; _]));
-        assert_eq!(cache.get(start(0), 1), Ok(vec![7]));
+        assert_eq!(cache.get(start(0), 1), Ok(Sums::from_slice(&[7])));
     }
 }

@@ -93,7 +93,7 @@ impl Bench {
     fn read(&self, count: usize) -> (Vec<u8>, Vec<u32>) {
         let (data, sums) =
             wait(self.running.io.read(self.at, count)).expect("reads").expect("is readable");
-        (data.into_iter().step_by(BLOCK).collect(), sums)
+        (data.into_iter().step_by(BLOCK).collect(), sums.to_vec())
     }
 
     fn on_disk(&self) -> u8 {
@@ -265,7 +265,7 @@ fn a_page_that_can_not_be_read_for_a_moment_loses_no_checksum() {
 
     failures.store(2, Ordering::Relaxed);
     wait(io.fetch(Miss::Pages([bench.at.page()].into()))).expect("not fatal");
-    assert_eq!(io.sums(bench.at, 1), Ok(vec![crate::store::checksum::DAMAGED]));
+    assert_eq!(io.sums(bench.at, 1), Ok(vec![crate::store::checksum::DAMAGED].into()));
     bench.put(1, 6);
     bench.persist().expect("is durable");
     assert_eq!(bench.read(2).1, [5, 6]);
@@ -286,7 +286,7 @@ fn with_little_memory_checksums_are_written_early_and_found_again() {
     }
 
     for (sum, at) in (100..).zip(&starts) {
-        assert_eq!(wait(io.read(*at, 2)).expect("reads").expect("is readable").1, [sum, 0]);
+        assert_eq!(wait(io.read(*at, 2)).expect("reads").expect("is readable").1[..], [sum, 0]);
     }
     assert!(io.memory().sums.len() <= 4 && io.metrics.page_writes.get() >= 8);
 }
@@ -327,7 +327,7 @@ fn from_its_level_on_a_checkpoint_appends_checksums_and_touches_no_page() {
     drop(running);
     let found =
         wait(at_level(dir.path(), &level).io.read(at, 4)).expect("reads").expect("is readable");
-    assert_eq!(found.1, [5, 6, 7, 0]);
+    assert_eq!(found.1[..], [5, 6, 7, 0]);
 }
 
 #[test]
@@ -347,5 +347,5 @@ fn checksums_outlast_the_laps_of_their_log() {
     drop(running);
     let found =
         wait(at_level(dir.path(), &level).io.read(at, 41)).expect("reads").expect("is readable");
-    assert_eq!(found.1, Vec::from_iter([139].into_iter().chain(100..140)));
+    assert_eq!(found.1[..], Vec::from_iter([139].into_iter().chain(100..140)));
 }

@@ -5,6 +5,7 @@
 
 use super::{Address, Page};
 use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most blocks of one write: 512 KiB.
@@ -22,7 +23,7 @@ pub(super) struct WriteBuffer {
 pub(super) struct Round {
     pub(super) pages_first: BTreeSet<Page>,
     /// Neighbouring blocks, in the order of the disk.
-    pub(super) runs: Vec<(Address, Vec<Bytes>)>,
+    pub(super) runs: Vec<(Address, SmallVec<[Bytes; 1]>)>,
 }
 
 impl WriteBuffer {
@@ -63,7 +64,7 @@ impl WriteBuffer {
         debug_assert!(self.flushing.is_empty());
         self.flushing = std::mem::take(&mut self.gathering);
 
-        let mut runs: Vec<(Address, Vec<Bytes>)> = Vec::new();
+        let mut runs: Vec<(Address, SmallVec<[Bytes; 1]>)> = Vec::new();
         for (at, block) in &self.flushing {
             match runs.last_mut() {
                 Some((first, blocks))
@@ -71,7 +72,7 @@ impl WriteBuffer {
                 {
                     blocks.push(block.clone());
                 }
-                _ => runs.push((*at, vec![block.clone()])),
+                _ => runs.push((*at, smallvec![block.clone()])),
             }
         }
         Round { pages_first: std::mem::take(&mut self.pages_first), runs }
