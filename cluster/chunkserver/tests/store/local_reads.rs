@@ -168,6 +168,27 @@ fn a_follower_answers_no_session_that_it_knows_to_be_fenced() {
 }
 
 #[test]
+fn a_follower_answers_no_session_that_it_has_not_heard_of() {
+    with_a_session(async |_, copyset| {
+        assert_eq!(read_locally(copyset, command(ChunkOp::Read, 2), 0).await, Err(ASK_THE_LEADER));
+    });
+}
+
+#[test]
+fn the_leader_refuses_a_read_that_a_newer_session_has_overtaken() {
+    with_a_session(async |_, copyset| {
+        let begin = || Box::pin(read(copyset, command(ChunkOp::Read, 1), ReadMode::Leader));
+        let waits = |mut read: std::pin::Pin<Box<_>>| {
+            FutureExt::now_or_never(&mut read).is_none().then_some(read)
+        };
+        let running = (0..TRIES).find_map(|_| waits(begin())).expect("a read waits for the disk");
+
+        write(copyset, 2, None).await.expect("writes");
+        assert_eq!(running.await, Err(Fault::Fenced));
+    });
+}
+
+#[test]
 fn a_follower_answers_only_for_a_sealed_snapshot() {
     with_a_session(async |_, copyset| {
         let view = View { snapshot: true, ..View::PLAIN };

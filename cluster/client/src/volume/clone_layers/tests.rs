@@ -121,6 +121,15 @@ async fn a_known_bitmap_spares_the_round_trip_until_another_session_may_write() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_suspension_counts_as_time_in_which_another_session_may_write() {
+    let (cluster, clone) = clone_over(SET).await;
+    clone.read(0, 1).await.unwrap();
+    cluster.state().faults.insert(CLONE, Fault::Fenced);
+    cluster.state().suspended = TRUST;
+    assert_eq!(clone.read(8192, 1).await, Err(Fault::Fenced));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_late_answer_proves_nothing_about_the_present() {
     let (cluster, clone) = clone_over(SET).await;
     cluster.state().late = Some(TRUST);
