@@ -221,6 +221,8 @@ async fn begin(
                     .map(|piece| number * PIECES + piece),
             );
         }
+        // The checksums may all be in memory.
+        tokio::task::yield_now().await;
     }
     incoming.keep_only(
         &manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(),
