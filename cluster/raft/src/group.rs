@@ -434,6 +434,11 @@ impl Group {
         self.member.applied().filter(|_| self.member.is_running())
     }
 
+    /// Has a follower apply what it knows to be committed, without waiting for a batch.
+    pub fn commit_held(&self) {
+        self.member.commit_held();
+    }
+
     /// Whether this replica leads, or has recently heard from a leader.
     pub fn is_in_touch(&self) -> bool {
         let leads = self.member.is_running() && self.member.state() == ServerState::Leader;

@@ -59,6 +59,11 @@ impl HeldCommit {
         self.passed
     }
 
+    /// The sender of the last append.
+    pub(crate) fn leader(&self) -> Option<LeaderId> {
+        self.leader
+    }
+
     /// The newest entry that is known to be committed, of a log that ends with `last`. `leader`
     /// says in a heartbeat that all entries before the index `committed` are.
     pub(crate) fn at_heartbeat(

@@ -179,6 +179,17 @@ impl Member {
         true
     }
 
+    /// Passes on the commit position that this follower holds back.
+    pub(crate) fn commit_held(self: &Arc<Self>) {
+        let Some(last) = self.log.last() else { return };
+        let Some(leader) = self.held_commit().and_then(|held| held.leader()) else { return };
+
+        let held = self.held_commit().and_then(|held| held.at_heartbeat(leader, 0, last));
+        if held > self.raft.borrow_watched().local_committed {
+            self.commit(leader, Some(last), held);
+        }
+    }
+
     /// Gives the core the empty append that `leader` has not sent.
     fn commit(
         self: &Arc<Self>,

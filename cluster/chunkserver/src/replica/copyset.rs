@@ -178,6 +178,10 @@ impl Copyset {
             payload.len()
         };
         let _bytes = self.server.admit(carried)?;
+        if command.op == ChunkOp::Peek {
+            // Repair and scrub wait until this replica has caught up.
+            self.group.commit_held();
+        }
 
         let outcome = match command.op {
             ChunkOp::Read if let ReadMode::Follower { needed } = terms.mode => {

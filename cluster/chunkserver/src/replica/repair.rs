@@ -403,6 +403,7 @@ impl Damage<'_> {
     }
 
     fn progress(&self) -> Progress {
+        self.group.commit_held();
         Progress::of(self.shared, &self.group.status())
     }
 }
