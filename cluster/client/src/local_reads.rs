@@ -29,7 +29,7 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(250);
 pub(crate) enum Subject {
     /// This range of the session's volume.
     Volume(ByteRange),
-    /// A snapshot. It needs no grant, but the replica may lack what a flatten has copied into it.
+    /// A snapshot. The first grant tells that followers answer, and it never runs out.
     Snapshot,
 }
 

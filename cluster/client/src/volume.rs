@@ -339,7 +339,8 @@ impl<N: Network> Session<N> {
             // A clone's write is refused like this before its edges are copied up.
             let had_no_effect =
                 result == Err(Fault::Invalid(Invalid::Uncovered)) && progress.abandoned.is_none();
-            change.index = progress.index.filter(|_| result.is_ok() || had_no_effect);
+            // Only an older build tells no index, and every grant comes after its last answer.
+            change.index = (result.is_ok() || had_no_effect).then_some(progress.index.unwrap_or(0));
         }
         result
     }

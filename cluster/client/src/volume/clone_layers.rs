@@ -200,7 +200,7 @@ impl<N: Network> Session<N> {
         look: LayerRead,
     ) -> Result<SpanAnswer, Fault> {
         let is_parent = layers.len() == self.layers.len() && look.op == ChunkOp::Read;
-        let parent = self.parent.as_ref().filter(|_| is_parent);
+        let parent = self.parent.as_ref().filter(|_| is_parent && !self.fence.is_shut());
         let Some(read) = parent.and_then(|parent| parent.read(look.chunk, look.range)) else {
             return self.look_uncached(layers, look).await;
         };

@@ -7,6 +7,7 @@ use crate::retry::{Answer, Outcome};
 use crate::route::LocalReplica;
 use crate::transport::Network;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use spline_process::clock::Moment;
 use spline_types::{ChunkCommand, ChunkOp, Fault, FenceTag, View};
 use spline_wire::CallError;
@@ -121,15 +122,18 @@ impl<N: Network> Session<N> {
         let _inflight = self.metrics.enter();
         let attempt = self.network.attempt(replica.address, &command, terms, Vec::new(), deadline);
         let mut attempt = std::pin::pin!(attempt);
+        let counted =
+            |outcome: Outcome| outcome.inspect(|_| self.routes.note_local_answer(replica.server));
+
         let mut answers = replica.answers;
         loop {
             if let Ok(outcome) = timeout(SILENCE, &mut attempt).await {
-                return outcome.inspect(|_| self.routes.note_local_answer(replica.server));
+                return counted(outcome);
             }
             // After a pause of this process, answers may wait to be read.
             tokio::task::yield_now().await;
-            if let Some(outcome) = futures_util::FutureExt::now_or_never(&mut attempt) {
-                return outcome;
+            if let Some(outcome) = (&mut attempt).now_or_never() {
+                return counted(outcome);
             }
             match self.routes.local_replica(copyset) {
                 Some(now) if now.answers != answers => answers = now.answers,
