@@ -244,10 +244,10 @@ impl Config {
     /// How many copysets a new cluster begins with: `copysets`, or else a number in proportion to
     /// its first chunkservers.
     pub fn first_copysets(&self) -> u32 {
-        if self.copysets > 0 {
-            return self.copysets;
-        }
+        if self.copysets > 0 { self.copysets } else { self.default_copysets() }
+    }
 
+    pub(crate) fn default_copysets(&self) -> u32 {
         let chunkservers = self.chunkservers_needed().max(CHUNKSERVERS_MIN) as u32;
         chunkservers.saturating_mul(COPYSETS_PER_CHUNKSERVER).min(COPYSETS_MAX)
     }

@@ -91,6 +91,8 @@ pub(crate) struct Limits {
     pub scatter_width: usize,
     /// Copysets of a cluster of `initial_chunkservers`.
     pub copysets: usize,
+    /// Whether that is the default, so that large disks get more.
+    pub follows_disk_size: bool,
     /// The chunkservers with which the cluster began.
     pub initial_chunkservers: usize,
 }
@@ -103,6 +105,7 @@ impl From<&Config> for Limits {
             replicas: config.replicas as usize,
             scatter_width: config.scatter_width as usize,
             copysets: config.first_copysets() as usize,
+            follows_disk_size: config.first_copysets() == config.default_copysets(),
             initial_chunkservers: config.chunkservers_needed(),
         }
     }

@@ -1,5 +1,5 @@
 //! Creates copysets when the cluster has grown, so that each chunkserver has as many replicas for
-//! its size as the first ones had.
+//! its size as the first ones had. Large disks get more than the default.
 
 use super::Operator;
 use super::round::Round;
@@ -23,6 +23,10 @@ const MEDIAN: usize = 16;
 /// Growth gives a chunkserver of median size at most so many replicas. A higher `copysets` was
 /// chosen for the whole cluster.
 pub(super) const REPLICAS_MAX: usize = 100;
+
+/// With the default number of copysets, a full disk's replicas are at most so large. Copying one
+/// must end within its time limits, and before the log is outrun again and again.
+const REPLICA_BYTES_MAX: u64 = 128 << 30;
 
 /// Creates the missing copysets, if these are a fifth of all that are due.
 pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
@@ -52,9 +56,7 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
     else {
         return;
     };
-    if usable().any(|(_, server)| server.age < GATHER_FOR)
-        || capacities.len() <= limits.initial_chunkservers
-    {
+    if usable().any(|(_, server)| server.age < GATHER_FOR) {
         return;
     }
 
@@ -83,7 +85,11 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
     }
     let room = (COPYSETS_MAX as usize).saturating_sub(view.other_copysets);
     let most = (REPLICAS_MAX * weight / MEDIAN / limits.replicas).min(room);
-    let due = (limits.copysets * weight / first).min(most);
+    let has_grown = capacities.len() > limits.initial_chunkservers;
+    let by_count = if has_grown { limits.copysets * weight / first } else { 0 };
+    let per_disk = if limits.follows_disk_size { median as u64 / REPLICA_BYTES_MAX } else { 0 };
+    let by_size = per_disk as usize * weight / MEDIAN / limits.replicas;
+    let due = by_count.max(by_size).min(most);
     let missing = due.saturating_sub(view.copysets.len());
     if missing == 0 || 5 * missing < due {
         return;

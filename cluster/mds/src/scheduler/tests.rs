@@ -14,7 +14,7 @@ const FIRST: CopysetId = CopysetId::new(1);
 
 /// The defaults, but no copysets are due.
 pub(super) fn limits() -> Limits {
-    Limits { copysets: 1, ..Limits::from(&Config::default()) }
+    Limits { copysets: 1, follows_disk_size: false, ..Limits::from(&Config::default()) }
 }
 
 pub(super) fn server(zone: &str) -> ServerView {
@@ -369,6 +369,20 @@ fn drain_and_maintenance_count_hosts() {
     let refused = removal_safety::may_maintain(&crowded, &ids(&[1, 2])).expect_err("two of three");
     assert!(refused.ends_with("host=x copysets=2"), "{refused}");
     assert_eq!(removal_safety::may_maintain(&crowded, &ids(&[1])), Ok(()));
+}
+
+#[test]
+fn large_disks_get_more_copysets_unless_their_number_is_set() {
+    let created = |tib: u64, copysets| {
+        let mut view = view("abc", 12);
+        (1..=3).for_each(|id| view.at(id).capacity = tib << 40);
+        let operators =
+            view.under(Limits::from(&Config { copysets, ..Config::default() })).operators;
+        let new = |it: &Operator| if let Operator::Create(new) = it { new.len() } else { 0 };
+        operators.iter().map(new).sum::<usize>()
+    };
+    assert_eq!([1, 4, 20].map(|tib| 12 + created(tib, 0)), [12, 32, 100]);
+    assert_eq!(created(20, 6), 0);
 }
 
 #[test]
