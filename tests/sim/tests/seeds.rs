@@ -33,7 +33,7 @@ fn a_retried_write_does_not_undo_a_later_one() {
 /// `discards-keep-space`
 #[test]
 fn an_idle_copyset_frees_what_was_discarded() {
-    reach(570, &["step.Trim"]);
+    reach(589, &["step.Trim"]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_cancelled_change_that_completes_does_not_block_the_next() {
 /// `removed-voter-never-stands`
 #[test]
 fn a_voter_whose_removal_is_not_committed_stands_for_election() {
-    reach(372, &["fault.crash_at_members"]);
+    reach(613, &["fault.crash_at_members"]);
 }
 
 /// This seed has found no bug. The others have a single metadata server.
@@ -95,7 +95,7 @@ fn a_cluster_with_three_metadata_servers_survives_its_faults() {
 /// This seed has found no bug.
 #[test]
 fn a_salvage_tells_intact_volumes_from_those_that_have_lost_writes() {
-    reach(1748, &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
+    reach(1958, &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
 }
 
 /// Nor has this one.
@@ -110,6 +110,13 @@ fn writes_to_encrypted_volumes_keep_their_edges_and_the_run_repeats_exactly() {
     const SEED: u64 = 11;
     reach(SEED, &["volume.encrypted", "request.part_of_unit"]);
     assert_eq!(run(SEED, &["--quiet"]), run(SEED, &["--quiet"]));
+}
+
+/// These seeds have found no bug.
+#[test]
+fn no_local_read_is_stale_after_a_takeover_or_a_failed_write() {
+    reach(600, &["path.local_read", "path.grant_wait", "step.CutOffAndMigrate"]);
+    reach(681, &["path.local_read", "step.FailWrites", "request.unavailable"]);
 }
 
 mod soak {
