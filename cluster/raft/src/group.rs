@@ -439,9 +439,14 @@ impl Group {
         self.member.commit_held();
     }
 
-    /// Whether this replica leads, or has recently heard from a leader.
+    /// Whether this replica leads, or has recently heard from a leader. A leader that transfers its
+    /// leadership does not count: it asks no peer for its term, so if it is removed before its
+    /// successor reaches it, it remains leader in name for good.
     pub fn is_in_touch(&self) -> bool {
-        let leads = self.member.is_running() && self.member.state() == ServerState::Leader;
+        let term = self.member.raft.borrow_watched().current_term;
+        let leads = self.member.is_running()
+            && self.member.state() == ServerState::Leader
+            && !self.member.is_transferring_leadership(term);
         leads || self.member.promise.quiet_until().is_some()
     }
 

@@ -53,6 +53,8 @@ enum Work {
     Eras,
     /// Becoming the only member. A change of members may hang meanwhile, for lack of a quorum.
     Salvage,
+    /// Deleting the replica. A change of members may hang meanwhile, if it began as the leader.
+    Removal,
 }
 
 /// The work that is under way.
@@ -306,7 +308,7 @@ impl OrderExecutor {
                 return;
             }
             // The previous replica is being deleted.
-            None if self.running.contains(id, Work::Members) => {
+            None if self.running.contains(id, Work::Removal) => {
                 return;
             }
             None => match self.create(assignment).await {
@@ -400,7 +402,7 @@ impl OrderExecutor {
 
             let unheard_since = *self.removed.entry(id).or_insert(now);
             if now.duration_since(unheard_since) < UNHEARD_FOR
-                || !self.running.begin(id, Work::Members)
+                || !self.running.begin(id, Work::Removal)
             {
                 continue;
             }
@@ -420,7 +422,7 @@ impl OrderExecutor {
                         );
                     }
                 }
-                running.end(id, Work::Members);
+                running.end(id, Work::Removal);
             });
         }
     }

@@ -442,6 +442,27 @@ fn a_leader_that_removes_itself_makes_way() {
 }
 
 #[test]
+fn a_leader_that_is_removed_during_its_transfer_may_be_deleted() {
+    let dirs = dirs(3);
+    let nodes = three(&dirs);
+    let mut others: Vec<&Node> = nodes.iter().collect();
+    write(&others, 1, "one");
+    let old = others.remove(leader(&others));
+
+    // The old leader still reaches the others, but does not hear of its successor.
+    introduce(&others);
+    let (group, target) = (old.group.clone(), others[0].id);
+    old.run(async move { drop(group.transfer_leadership(target).await) });
+    until("it is removed", || {
+        let node = others.iter().find(|node| node.role() == Role::Leader)?;
+        let (group, removed) = (node.group.clone(), old.id);
+        node.run(async move { group.change_members(&[], &[removed]).await.ok() })
+    });
+
+    until("it may be deleted", || (!old.group.is_in_touch()).then_some(()));
+}
+
+#[test]
 fn a_removed_leader_changes_no_members() {
     let dirs = dirs(3);
     let nodes = three(&dirs);
