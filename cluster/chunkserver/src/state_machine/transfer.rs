@@ -35,6 +35,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
+/// Entries of a manifest that are compared before other tasks run, as the checksums may all be in
+/// memory. On a busy server each yield takes a whole turn, and the sender's wait has a limit.
+const ENTRIES_PER_YIELD: u32 = 32;
+
 /// A replica transfer that was received completely.
 pub struct StagedTransfer {
     /// The position that it covers.
@@ -221,8 +225,9 @@ async fn begin(
                     .map(|piece| number * PIECES + piece),
             );
         }
-        // The checksums may all be in memory.
-        tokio::task::yield_now().await;
+        if number.is_multiple_of(ENTRIES_PER_YIELD) {
+            tokio::task::yield_now().await;
+        }
     }
     incoming.keep_only(
         &manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(),

@@ -336,6 +336,28 @@ async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() 
     assert_eq!(saves, 32);
 }
 
+#[tokio::test]
+async fn other_tasks_run_while_a_manifest_is_compared_but_not_after_each_entry() {
+    let to = Replica::new();
+    let entry = |index| Entry {
+        id: ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) }.into(),
+        digest: 0,
+        pieces: 1,
+        digests: [0; _],
+        changed: None,
+        recipe: None,
+    };
+    let manifest = Manifest { chunks: (0..2048).map(entry).collect(), ..Manifest::default() };
+
+    let (mut comparing, mut polls) = (std::pin::pin!(begin(&to.machine.shared, manifest)), 0);
+    let counted = std::future::poll_fn(|context| {
+        polls += 1;
+        comparing.as_mut().poll(context)
+    });
+    assert_eq!(counted.await.expect("compares").1.len(), 2048);
+    assert!((32..256).contains(&polls), "polls={polls}");
+}
+
 #[test]
 fn golden_bytes_of_a_manifest_with_shared_slots() {
     let mut map = Map::default();
