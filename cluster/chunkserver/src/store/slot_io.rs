@@ -374,11 +374,12 @@ impl SlotIo {
         }
 
         let has_room = || self.memory().has_room();
-        if self.room_queue.try_lock().is_ok() && has_room() {
+        if !has_room() {
+            self.metrics.buffer_waits.inc();
+        } else if self.room_queue.try_lock().is_ok() {
             return Ok(());
         }
 
-        self.metrics.buffer_waits.inc();
         let _first = self.room_queue.lock().await;
         self.until(has_room).await
     }
