@@ -115,6 +115,10 @@ pub struct Config {
     /// for the simulation, because no seed repeats a key.
     #[serde(skip)]
     pub makes_authority: bool,
+    /// No key of the file: the cluster was founded at a level whose builds gave large disks no more
+    /// copysets. Set by [`Config::in_effect`].
+    #[serde(skip)]
+    pub ignores_disk_size: bool,
 }
 
 impl Default for Config {
@@ -147,6 +151,7 @@ impl Default for Config {
             trash_time: Duration::ZERO,
             metrics_listen: None,
             makes_authority: true,
+            ignores_disk_size: false,
         }
     }
 }

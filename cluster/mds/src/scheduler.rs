@@ -105,7 +105,8 @@ impl From<&Config> for Limits {
             replicas: config.replicas as usize,
             scatter_width: config.scatter_width as usize,
             copysets: config.first_copysets() as usize,
-            follows_disk_size: config.first_copysets() == config.default_copysets(),
+            follows_disk_size: !config.ignores_disk_size
+                && config.first_copysets() == config.default_copysets(),
             initial_chunkservers: config.chunkservers_needed(),
         }
     }

@@ -123,7 +123,7 @@ impl Config {
         // A changed default must not change how a cluster grows.
         let is_former = config.copysets == 0 && has_former_copysets(state);
         let copysets = if is_former { FORMER_COPYSETS } else { config.first_copysets() };
-        Ok(Self { copysets, ..config })
+        Ok(Self { copysets, ignores_disk_size: state.founded_at() < Level::SALVAGE, ..config })
     }
 }
 
@@ -171,6 +171,16 @@ mod tests {
         grown.apply(&Command::Members(set)).expect("stored");
         assert_eq!(copysets(&unset, &grown), 50);
         assert!(unset.may_follow(&unset, &grown).is_err(), "0 is never stored");
+    }
+
+    #[test]
+    fn an_older_cluster_does_not_grow_by_disk_size_although_its_number_is_the_default() {
+        let config = Config { initial_chunkservers: 25, ..Config::default() };
+        let follows_disk_size = |level| {
+            let config = config.in_effect(&cluster(level, 100)).expect("readable");
+            crate::scheduler::Limits::from(&config).follows_disk_size
+        };
+        assert_eq!([Level::POOLS, Level::SALVAGE].map(follows_disk_size), [false, true]);
     }
 
     #[test]
