@@ -24,6 +24,33 @@ fn followers_apply_the_last_write_without_another() {
 }
 
 #[test]
+fn a_follower_applies_what_it_holds_back_when_it_is_asked() {
+    let dirs = dirs(3);
+    let nodes = three_with(&dirs, batching);
+    let (all, mut register) = (Vec::from_iter(&nodes), 0);
+
+    // A heartbeat in between commits both writes. Then try again.
+    until("a follower applies all but the last write", || {
+        register += 2;
+        let at = leader(&all);
+        let follower = all[(at + 1) % 3];
+        let has = |register| {
+            std::thread::sleep(LEASE / 50);
+            follower.shared.value(register).is_some()
+        };
+        write(&all, register, "held");
+        write(&all, register + 1, "last");
+        let is_logged = || follower.group.status().last_log == all[at].group.status().last_log;
+        until("the follower has both", || is_logged().then_some(()));
+        let was_held = !has(register);
+
+        let group = follower.group.clone();
+        follower.run(async move { group.commit_held() });
+        (was_held && has(register) && !has(register + 1)).then_some(())
+    });
+}
+
+#[test]
 fn the_next_leader_commits_what_the_followers_have_held_back() {
     let dirs = dirs(3);
     let mut nodes = three_with(&dirs, batching);

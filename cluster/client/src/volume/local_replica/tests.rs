@@ -51,6 +51,8 @@ struct State {
     follower: u64,
     /// The follower applies each change at once. Otherwise it lags.
     follower_keeps_up: bool,
+    /// The leader is of a build whose answers carry no index.
+    is_older: bool,
     /// Before the follower reads.
     follower_delay: Duration,
     /// For the next request to the leader.
@@ -136,7 +138,8 @@ impl Replicas {
             sleep(delays.apply).await;
             self.state().leader = index;
             let answered = LogPosition { term: 1, node: 1, index };
-            answer.replication = Some(Replication { answered, synced: 0 });
+            answer.replication =
+                (!self.state().is_older).then_some(Replication { answered, synced: 0 });
         } else {
             let state = self.state();
             answer.result = Ok(state.read(command, state.leader));
@@ -355,6 +358,19 @@ async fn after_a_failed_change_only_the_leader_is_asked() {
     let failed = session.write(block(0), 1).await;
     assert_eq!(failed, Err(Fault::Unavailable(Unavailable::Unreachable)));
     assert_eq!(session.read_twice(block(0)).await, [1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_an_older_leader_has_answered_ends_no_local_reads() {
+    let session = plain().await;
+    session.state().is_older = true;
+    session.write(block(0), 1).await.expect("writes");
+
+    session.state().is_older = false;
+    session.state().follower = 1;
+    session.plant_grant(Moment::now() + FOR_EVER);
+    assert_eq!(session.read(block(0)).await, Ok(1));
+    assert_eq!(session.metrics.local_reads.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]
