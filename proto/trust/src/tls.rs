@@ -18,7 +18,30 @@ use rustls::{
 use std::sync::{Arc, LazyLock, OnceLock};
 
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    LazyLock::new(|| Arc::new(provider(ring_is_faster())));
+
+/// aws-lc uses the vector instructions for AES only with AVX-512. ring needs just AVX2, and is
+/// twice as fast on processors that have no more, such as AMD's Zen 3.
+fn ring_is_faster() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return is_x86_feature_detected!("vaes")
+        && is_x86_feature_detected!("vpclmulqdq")
+        && !is_x86_feature_detected!("avx512f");
+    #[cfg(not(target_arch = "x86_64"))]
+    false
+}
+
+/// Key exchange and signatures are always aws-lc's. Either way a peer sees the same cipher suites.
+fn provider(ring_encrypts: bool) -> CryptoProvider {
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    let of_ring = rustls::crypto::ring::cipher_suite::TLS13_AES_256_GCM_SHA384;
+    for suite in &mut provider.cipher_suites {
+        if ring_encrypts && suite.suite() == of_ring.suite() {
+            *suite = of_ring;
+        }
+    }
+    provider
+}
 
 /// Whose certificates count.
 #[derive(Debug)]
@@ -181,4 +204,51 @@ impl ClientCertVerifier for PeerCheck {
     }
 
     signatures!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustls::{CipherSuite, RootCertStore};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    #[tokio::test]
+    async fn each_library_reads_what_the_other_has_encrypted() {
+        let own = rcgen::generate_simple_self_signed(["server".to_owned()]).expect("signs");
+        let sent = Vec::from_iter((0..100_000_u32).flat_map(u32::to_le_bytes));
+
+        for client_has_ring in [false, true] {
+            let mut roots = RootCertStore::empty();
+            roots.add(own.cert.der().clone()).expect("parses");
+            let client = ClientConfig::builder_with_provider(provider(client_has_ring).into())
+                .with_safe_default_protocol_versions()
+                .expect("has suites")
+                .with_root_certificates(roots)
+                .with_no_client_auth();
+            let key = own.signing_key.serialize_der().try_into().expect("is a key");
+            let server = ServerConfig::builder_with_provider(provider(!client_has_ring).into())
+                .with_safe_default_protocol_versions()
+                .expect("has suites")
+                .with_no_client_auth()
+                .with_single_cert(vec![own.cert.der().clone()], key)
+                .expect("fits");
+
+            let (near, far) = tokio::io::duplex(2 * sent.len());
+            let name = ServerName::try_from("server").expect("is a name");
+            let (mut client, mut server) = tokio::try_join!(
+                TlsConnector::from(Arc::new(client)).connect(name, near),
+                TlsAcceptor::from(Arc::new(server)).accept(far),
+            )
+            .expect("shakes hands");
+            let suite = client.get_ref().1.negotiated_cipher_suite().map(|suite| suite.suite());
+            assert_eq!(suite, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
+
+            let mut received = Vec::new();
+            client.write_all(&sent).await.expect("writes");
+            client.shutdown().await.expect("ends");
+            server.read_to_end(&mut received).await.expect("reads");
+            assert!(received == sent, "client_has_ring={client_has_ring}");
+        }
+    }
 }
