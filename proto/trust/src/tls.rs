@@ -215,6 +215,10 @@ mod tests {
 
     #[tokio::test]
     async fn each_library_reads_what_the_other_has_encrypted() {
+        let [of_aws_lc, of_ring] =
+            [false, true].map(|ring| provider(ring).cipher_suites[0].tls13().expect("is TLS 1.3"));
+        assert!(!std::ptr::eq(of_aws_lc, of_ring));
+
         let own = rcgen::generate_simple_self_signed(["server".to_owned()]).expect("signs");
         let sent = Vec::from_iter((0..100_000_u32).flat_map(u32::to_le_bytes));
 
