@@ -66,6 +66,18 @@ impl Export {
         Ok(export)
     }
 
+    /// Like [`Export::start`], for the destination of a live migration.
+    ///
+    /// # Errors
+    /// Why it does not serve.
+    pub fn start_as_destination(dir: &Path, gateway: &Path, volume: &str) -> anyhow::Result<Self> {
+        let mut export = Self::new(dir, "", gateway, volume, false)?;
+        export.nebd.add_arguments(&["--migrate"]);
+        export.nebd.start()?;
+        export.wait_until_serving()?;
+        Ok(export)
+    }
+
     /// Starts a nebd that the gateway must refuse. Returns its log.
     ///
     /// # Errors

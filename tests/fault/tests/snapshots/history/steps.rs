@@ -20,6 +20,8 @@ const BACKUPS_MAX: usize = 3;
 const LAYERS_FLATTENED: u64 = 4;
 /// Cells that rot in one step.
 const ROTTEN_CELLS: usize = 8;
+/// Answers that each client gets on either side of a migration, while both exports run.
+const MIGRATION_ANSWERS: u64 = 16;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
@@ -27,6 +29,8 @@ pub(super) enum Step {
     KillGateway,
     /// The other gateway takes a volume by force.
     TakeOver,
+    /// A volume goes to the other gateway, as in a live migration.
+    Migrate,
     KillMetadataLeader,
     /// A chunkserver is killed, and misses some cuts.
     KillChunkserver,
@@ -51,10 +55,11 @@ pub(super) enum Step {
 }
 
 impl Step {
-    pub(super) const ALL: [Self; 16] = [
+    pub(super) const ALL: [Self; 17] = [
         Self::UpgradeGateway,
         Self::KillGateway,
         Self::TakeOver,
+        Self::Migrate,
         Self::KillMetadataLeader,
         Self::KillChunkserver,
         Self::ReplaceDisk,
@@ -83,6 +88,7 @@ impl Fixture {
             }),
             Step::KillGateway => self.cut_beside(|fixture| fixture.cluster.gateway.restart()),
             Step::TakeOver => self.cut_beside(|fixture| fixture.take_over(disk)),
+            Step::Migrate => self.cut_beside(|fixture| fixture.migrate(disk)),
             Step::KillMetadataLeader => {
                 let leader = self.cluster.metadata_leader()?;
                 self.cut_beside(|fixture| fixture.cluster.metadata_server(leader).restart())
@@ -184,6 +190,22 @@ impl Fixture {
         let mut timeline = old.load.finish()?;
         timeline.taken(&during);
         let load = StampLoad::start(&export, timeline, self.random.random())?;
+        self.disks.insert(at, Disk { load, export, side, origin: old.origin });
+        Ok(())
+    }
+
+    /// The source's clients stop before those of the destination start. Its export ends last.
+    fn migrate(&mut self, at: usize) -> anyhow::Result<()> {
+        let mut old = self.disks.remove(at);
+        // A directory of its own, because a killed nebd leaves a record of its takeover.
+        let (side, name) = (1 - old.side, self.name("to"));
+        let dir = self.cluster.dir().join(name);
+        std::fs::create_dir(&dir)?;
+        let export = Export::start_as_destination(&dir, &self.gateways[side], &old.export.volume)?;
+        old.load.wait_for_progress(MIGRATION_ANSWERS)?;
+
+        let mut load = StampLoad::start(&export, old.load.finish()?, self.random.random())?;
+        load.wait_for_progress(MIGRATION_ANSWERS)?;
         self.disks.insert(at, Disk { load, export, side, origin: old.origin });
         Ok(())
     }
