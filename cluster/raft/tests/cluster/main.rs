@@ -449,8 +449,9 @@ fn a_leader_that_is_removed_during_its_transfer_may_be_deleted() {
     write(&others, 1, "one");
     let old = others.remove(leader(&others));
 
-    // The old leader still reaches the others, but does not hear of its successor.
+    // The old leader is cut off, so it does not hear of its successor.
     introduce(&others);
+    introduce(&[old]);
     let (group, target) = (old.group.clone(), others[0].id);
     old.run(async move { drop(group.transfer_leadership(target).await) });
     until("it is removed", || {
