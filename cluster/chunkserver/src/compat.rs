@@ -203,7 +203,7 @@ fn lost() -> Map {
     let mut map = Map::default();
     for part in 0..PARTS {
         map.put(part, Slot(0), u16::MAX);
-        map.lose(part);
+        map.lose(part, Slot(0));
     }
     map
 }

@@ -246,6 +246,11 @@ impl Chunkserver {
         self.id
     }
 
+    /// Its replicas, for the simulation.
+    pub fn copysets(&self) -> &Copysets {
+        &self.copysets
+    }
+
     /// Waits until this chunkserver can not continue because its disk has failed or the metadata
     /// server forbids it, and returns the reason. The process must end; the next start recovers
     /// what the log has.

@@ -132,6 +132,8 @@ pub struct Shared {
     pub starved: AtomicBool,
     /// Told when maps were removed, whose slots a checkpoint would free.
     pub freed: tokio::sync::Notify,
+    /// Told when a checkpoint has become durable.
+    pub checkpointed: tokio::sync::Notify,
     /// Cancelled when the copyset stops.
     pub stop: CancellationToken,
     /// Counters of the process.
@@ -180,6 +182,7 @@ impl Shared {
             repairer: OnceLock::new(),
             starved: AtomicBool::default(),
             freed: tokio::sync::Notify::new(),
+            checkpointed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),
             metrics,
             freshness: Mutex::new(Freshness::since(index_of(durable.position), freshness)),
@@ -419,7 +422,7 @@ impl CheckpointJob for Job {
             let Job { mut unsynced, fence, shared } = *self;
             let _checkpointing = shared.store.disk().checkpointing();
             let Checkpoint { position, membership } = checkpoint;
-            let maps = std::mem::take(&mut unsynced.maps);
+            let maps = unsynced.maps.clone();
             let meta =
                 Arc::new(Meta { position, membership, fence, maps, boot: shared.boot.clone() });
             let replay_until = shared.replay_until.load(Ordering::Acquire);
@@ -436,6 +439,7 @@ impl CheckpointJob for Job {
             };
             patiently(&shared, Work::Checkpoint, record).await?;
             unsynced.release();
+            shared.checkpointed.notify_one();
             metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
             Ok(())
         })

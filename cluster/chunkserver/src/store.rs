@@ -3,8 +3,9 @@
 //! Called by the state machine and the copysets. Must never know: the log, the network, who asks.
 //!
 //! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) →
-//! [`chunk`] (its [`chunk_map`] says which slot has each part, its [`map_history`] for which
-//! snapshots) → [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) →
+//! [`chunk`] (its [`chunk_map`] has the [`part_layout`] of each part, its [`map_history`] says for
+//! which snapshots)
+//! → [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) →
 //! [`slab`] (the format of a file). [`resource_waits`] logs when work waits because the machine
 //! lacks something.
 //!
@@ -17,13 +18,15 @@ pub mod chunk_map;
 pub(crate) mod chunk_store;
 pub(crate) mod map_history;
 pub mod open_file_limit;
+pub mod part_layout;
 pub(crate) mod resource_waits;
 pub mod slab;
 pub mod slabs;
 pub mod slot_io;
+mod unmerged_chunks;
 
 pub use chunk::{Chunk, Merge};
-pub use chunk_store::{ChunkStore, Maps, UnsyncedChanges};
+pub use chunk_store::{ChunkStore, Maps, MergeObstacle, UnsyncedChanges};
 pub use map_history::MapId;
 pub use slabs::{Reservation, Slabs};
 pub use slot_io::{Miss, SlotIo};
@@ -40,6 +43,8 @@ use std::sync::{Arc, Mutex};
 /// Files that are kept open in reserve, for work that can not be refused. Only few replicas wait at
 /// a time.
 const KEPT_FILES: usize = 8;
+/// Merges that run at once on one disk.
+const MERGES_AT_ONCE: usize = 8;
 
 /// Why the store could not do something.
 #[derive(Debug, thiserror::Error)]
@@ -97,6 +102,12 @@ pub struct Disk {
     pub kept_maps: Counter,
     /// Counts kept maps that were dropped, because their snapshots are dead.
     pub dropped_maps: Counter,
+    /// Counts split parts whose slots were merged.
+    pub merges: Counter,
+    /// Counts the bytes that merges have moved.
+    pub merged_bytes: Counter,
+    /// One permit for each merge that may run, so that merges leave the disk to guests.
+    merge_permits: tokio::sync::Semaphore,
     /// The cluster's level, which decides in which versions files are written.
     pub level: ClusterLevel,
     /// Closed when a replica can not open a file that it needs.
@@ -128,6 +139,9 @@ impl Disk {
             damaged,
             kept_maps: Counter::default(),
             dropped_maps: Counter::default(),
+            merges: Counter::default(),
+            merged_bytes: Counter::default(),
+            merge_permits: tokio::sync::Semaphore::new(MERGES_AT_ONCE),
             level,
             kept_files: Mutex::default(),
             checkpoints: AtomicUsize::default(),

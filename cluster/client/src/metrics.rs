@@ -33,7 +33,7 @@ struct MdsLabel {
     result: &'static str,
 }
 
-const OPS: [ChunkOp; 8] = [
+const OPS: [ChunkOp; 9] = [
     ChunkOp::Read,
     ChunkOp::Write,
     ChunkOp::WriteZeroes,
@@ -42,6 +42,7 @@ const OPS: [ChunkOp; 8] = [
     ChunkOp::CopyUp,
     ChunkOp::Bitmap,
     ChunkOp::Changes,
+    ChunkOp::Diff,
 ];
 
 /// The client's metrics. The series of each operation are looked up once.

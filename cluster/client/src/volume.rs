@@ -502,7 +502,7 @@ pub(crate) fn answer_of(span: &Span, data: Bytes) -> Result<SpanAnswer, Fault> {
         ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
             Ok(SpanAnswer::Written)
         }
-        ChunkOp::Bitmap | ChunkOp::Changes => Ok(SpanAnswer::Data(data)),
+        ChunkOp::Bitmap | ChunkOp::Changes | ChunkOp::Diff => Ok(SpanAnswer::Data(data)),
         ChunkOp::Read | ChunkOp::Peek => {
             fits(data.len() == span.range.length() as usize, "wrong number of bytes")?;
             Ok(SpanAnswer::Data(data))

@@ -196,6 +196,16 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
     }
 }
 
+/// Makes a checkpoint although the last one has the same position. It ends even if the result is
+/// dropped, because no checkpoint may follow an unfinished one.
+pub(crate) async fn repeat_checkpoint(member: Arc<Member>) -> Result<(), RaftError> {
+    let repeating = tokio::spawn(async move {
+        let _one = member.checkpointing.lock().await;
+        member.replica.repeat_checkpoint().await
+    });
+    repeating.await.map_err(|error| RaftError::Stopped(error.to_string()))?
+}
+
 #[cfg(test)]
 mod tests {
     use prometheus_client::registry::Registry;

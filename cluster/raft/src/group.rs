@@ -19,7 +19,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::EmptyNode;
 use openraft::{ChangeMembers, ServerState};
 
-use crate::checkpoints::{Purge, checkpoint};
+use crate::checkpoints::{Purge, checkpoint, repeat_checkpoint};
 use crate::error::{ProposeError, RaftError};
 use crate::hosted_replica::Member;
 use crate::openraft_types::{LeaderId, position, proposer};
@@ -441,7 +441,7 @@ impl Group {
 
     /// Whether this replica leads, or has recently heard from a leader. A leader that transfers its
     /// leadership does not count: it asks no peer for its term, so if it is removed before its
-    /// successor reaches it, it remains leader in name for good.
+    /// successor reaches it, it may remain leader in name.
     pub fn is_in_touch(&self) -> bool {
         let term = self.member.raft.borrow_watched().current_term;
         let leads = self.member.is_running()
@@ -567,11 +567,14 @@ impl Group {
     }
 
     /// Makes a checkpoint now and keeps the log, so that a follower that is away needs no snapshot
-    /// because of it.
+    /// because of it. Also without new entries: the state machine may have rearranged its data.
     ///
     /// # Errors
     /// As [`Group::checkpoint`].
     pub async fn save(&self) -> Result<(), RaftError> {
+        if !self.member.has_unsaved() && self.member.applied().is_some() {
+            return repeat_checkpoint(Arc::clone(&self.member)).await;
+        }
         checkpoint(&self.member, Purge::Usual(u64::MAX)).await
     }
 

@@ -375,6 +375,8 @@ impl Member {
     pub(crate) async fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
         self.replica.stop().await;
+        // A repeated checkpoint is no task of openraft, and may still write its files.
+        drop(self.checkpointing.lock().await);
     }
 }
 

@@ -7,6 +7,7 @@
 //! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
 //! [`Proposer`] with the outcome of a proposal.
 
+use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub(crate) trait Replica: Send + Sync {
     fn heartbeat(&self) -> BoxFuture<'_, ()>;
     fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), RaftError>>;
     fn build_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>>;
+    /// Makes a checkpoint of which openraft does not learn. It would make none without new entries.
+    fn repeat_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>>;
     fn purge(&self, index: u64) -> BoxFuture<'_, Result<(), RaftError>>;
     fn sink(&self) -> BoxFuture<'_, Result<io::Result<Box<dyn SnapshotSink>>, String>>;
     fn install(
@@ -185,6 +188,15 @@ impl Replica for Raft<TypeConfig, Adapter> {
 
     fn build_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move { self.trigger().snapshot().await.map_err(stopped) })
+    }
+
+    fn repeat_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let builder =
+                self.with_state_machine(|machine| Box::pin(machine.get_snapshot_builder()));
+            let built = builder.await.map_err(stopped)?.build_snapshot().await;
+            built.map(drop).map_err(|error| RaftError::Stopped(error.to_string()))
+        })
     }
 
     fn purge(&self, index: u64) -> BoxFuture<'_, Result<(), RaftError>> {

@@ -43,6 +43,10 @@ pub enum ChunkOp {
     /// Report [`ChunkChanges`] for all chunks that a snapshot has in this copyset. The payload
     /// names the era of the base.
     Changes,
+    /// Report a [`ChunkDiff`](crate::ChunkDiff) for the chunks in this copyset that may differ
+    /// between a snapshot and an older one. The payload names the older one's era. It covers
+    /// [`DIFF_CHUNKS`](crate::limits::DIFF_CHUNKS) chunks from the command's on.
+    Diff,
 }
 
 impl ChunkOp {
@@ -63,6 +67,7 @@ impl ChunkOp {
             Self::CopyUp => "fill",
             Self::Bitmap => "cover",
             Self::Changes => "changes",
+            Self::Diff => "diff",
         }
     }
 }

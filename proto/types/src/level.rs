@@ -30,6 +30,8 @@ impl Level {
     pub const POOLS: Self = Self(5);
     /// Copysets without a quorum can be salvaged, and chunkservers can be banned.
     pub const SALVAGE: Self = Self(6);
+    /// Small writes after a snapshot are redirected, and changes are known by block.
+    pub const REDIRECTS: Self = Self::SALVAGE;
     /// This build's own.
     const OWN: Self = Self::SALVAGE;
 

@@ -7,6 +7,7 @@
 //! `chunk` → `fault`. All of them use `ids`, `size`, [`duration`] and [`limits`]. `level`
 //! decides in which version each format is written.
 
+mod change_bits;
 mod chunk;
 mod clone_bitmap;
 pub mod duration;
@@ -28,6 +29,7 @@ mod volume;
 mod volume_limits;
 pub mod volume_spec;
 
+pub use change_bits::{ChangeBits, ChunkDiff};
 pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
 pub use clone_bitmap::CloneBitmap;
 pub use fault::{Fault, Invalid, Unavailable};

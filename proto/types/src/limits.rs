@@ -42,6 +42,9 @@ const _: () = assert!(VOLUME_BYTES_MAX / CHUNK_BYTES as u64 <= u32::MAX as u64);
 const _: () = assert!(REQUEST_BYTES_MAX as u64 <= VOLUME_INFLIGHT_BYTES);
 /// Bytes of an eighth of a chunk: the step in which changes are remembered and backed up.
 pub const EIGHTH_BYTES: u32 = CHUNK_BYTES / 8;
+/// Chunks that one request compares between two snapshots: 16 GiB, for an answer of 517 KiB at
+/// most.
+pub const DIFF_CHUNKS: u32 = 16 * SEGMENT_CHUNKS;
 /// Most snapshots of a volume. Each may keep a map for each chunk.
 pub const VOLUME_SNAPSHOTS_MAX: usize = 256;
 /// Most backups of a volume in one store. A sweep reads the lists of all.

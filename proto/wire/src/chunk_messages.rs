@@ -26,9 +26,9 @@ use std::time::Duration;
 
 /// Versions of these encodings.
 const VERSIONS: Versions = Versions::new(&[
-    (3, Level::SALVAGE),   // replies say how far the log is replicated; local reads
+    (3, Level::SALVAGE), // replies say how far the log is replicated; local reads; diffs
     (2, Level::SNAPSHOTS), // eras and layers
-    (1, Level::FIRST),     // the first
+    (1, Level::FIRST),   // the first
 ]);
 /// Bytes of a request's meta.
 pub const REQUEST_BYTES: usize = 64;
@@ -78,6 +78,7 @@ const fn op_number(op: ChunkOp) -> u8 {
         ChunkOp::CopyUp => 7,
         ChunkOp::Bitmap => 8,
         ChunkOp::Changes => 9,
+        ChunkOp::Diff => 10,
     }
 }
 
@@ -92,6 +93,7 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
         7 => ChunkOp::CopyUp,
         8 => ChunkOp::Bitmap,
         9 => ChunkOp::Changes,
+        10 => ChunkOp::Diff,
         _ => return None,
     })
 }
@@ -99,6 +101,9 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
 /// The first level that has a command. The cluster has reached it, even if this process has not
 /// heard so yet.
 pub fn level_of(command: &ChunkCommand) -> Level {
+    if command.op == ChunkOp::Diff {
+        return Level::REDIRECTS;
+    }
     let is_old = command.view == View::PLAIN
         && !matches!(command.op, ChunkOp::CopyUp | ChunkOp::Bitmap | ChunkOp::Changes);
     if is_old { Level::FIRST } else { Level::SNAPSHOTS }

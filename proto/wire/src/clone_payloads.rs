@@ -7,10 +7,16 @@
 //!
 //! Changes: the request has the era u64 of the base. The answer has, for each chunk, index u32 |
 //! changed u8 | filled u8. Little-endian.
+//!
+//! Diff, from version 3 on: the request is that of changes. The answer has, for each chunk, index
+//! u32 | is coarse u8 | 64 words u64.
 
 use crate::chunk_messages::DecodeError;
-use bytes::{Buf, Bytes};
-use spline_types::{ChunkChanges, ChunkIndex, CloneBitmap};
+use bytes::{Buf, BufMut, Bytes};
+use spline_types::{ChangeBits, ChunkChanges, ChunkDiff, ChunkIndex, CloneBitmap};
+
+/// Bytes of a chunk in the answer to a request for a diff.
+const DIFF_BYTES: usize = size_of::<u32>() + 1 + size_of::<ChangeBits>();
 
 /// Encodes a clone bitmap.
 pub fn encode_bitmap(bitmap: &CloneBitmap) -> Bytes {
@@ -62,6 +68,33 @@ pub fn decode_changes(payload: &[u8]) -> Result<Vec<ChunkChanges>, DecodeError> 
     Ok(entries.iter().map(decode).collect())
 }
 
+/// Encodes the answer to a request for a diff.
+pub fn encode_diff(chunks: &[ChunkDiff]) -> Bytes {
+    let mut out = Vec::with_capacity(chunks.len() * DIFF_BYTES);
+    for chunk in chunks {
+        out.put_u32_le(chunk.index.get());
+        out.put_u8(chunk.is_coarse.into());
+        chunk.blocks.0.iter().for_each(|word| out.put_u64_le(*word));
+    }
+    out.into()
+}
+
+/// Decodes the answer to a request for a diff.
+///
+/// # Errors
+/// `Length`.
+pub fn decode_diff(payload: &[u8]) -> Result<Vec<ChunkDiff>, DecodeError> {
+    let (entries, []) = payload.as_chunks::<DIFF_BYTES>() else {
+        return Err(DecodeError::Length(payload.len()));
+    };
+    let decode = |mut entry: &[u8]| ChunkDiff {
+        index: ChunkIndex::new(entry.get_u32_le()),
+        is_coarse: entry.get_u8() != 0,
+        blocks: ChangeBits(std::array::from_fn(|_| entry.get_u64_le())),
+    };
+    Ok(entries.iter().map(|entry| decode(entry)).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,5 +119,16 @@ mod tests {
         assert_eq!(encode_changes(&changes), bytes[..]);
         assert_eq!(decode_changes(&bytes).unwrap(), changes);
         assert!(decode_changes(&bytes[1..]).is_err());
+    }
+
+    #[test]
+    fn golden_bytes_of_a_diff() {
+        let mut blocks = ChangeBits::NONE;
+        blocks.0[0] = 0x0501;
+        let diff = [ChunkDiff { index: ChunkIndex::new(258), blocks, is_coarse: true }];
+        let bytes = [&[2, 1, 0, 0, 1, 1, 5][..], &[0; 510]].concat();
+        assert_eq!(encode_diff(&diff), bytes);
+        assert_eq!(decode_diff(&bytes).unwrap(), diff);
+        assert!(decode_diff(&bytes[1..]).is_err());
     }
 }

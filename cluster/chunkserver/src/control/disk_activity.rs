@@ -59,6 +59,13 @@ impl Activity {
             "bytes copied out of shared slots",
             disk.slabs.copied.clone(),
         );
+        registry.register(
+            "redirected_writes",
+            "writes to shared slots that split their part",
+            disk.slabs.redirected.clone(),
+        );
+        registry.register("merges", "split parts whose slots were merged", disk.merges.clone());
+        registry.register("merged_bytes", "bytes moved by merges", disk.merged_bytes.clone());
         Self { id, log, disk, written_once: metrics.written_once.clone(), used, capacity }
     }
 

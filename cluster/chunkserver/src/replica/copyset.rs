@@ -5,6 +5,7 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
+mod freeing;
 mod local_reads;
 pub mod reads;
 mod snapshots;
@@ -93,8 +94,7 @@ impl Copyset {
             repair::restore_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let repairing =
             repair::repair_outgoing(Arc::clone(&shared), group.clone(), Arc::clone(&server));
-        let freeing =
-            snapshots::free_space(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let freeing = freeing::run(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
         tokio::spawn(async move {
             stop.run_until_cancelled(futures_util::future::join3(restoring, repairing, freeing))
@@ -215,7 +215,7 @@ impl Copyset {
                     .map(|data| Outcome::Data(vec![data]))
                     .ok_or(Fault::Invalid(Invalid::Gone))
             }
-            ChunkOp::Changes => Box::pin(self.changes(command, payload)).await,
+            ChunkOp::Changes | ChunkOp::Diff => Box::pin(self.changes(command, payload)).await,
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
                 self.change(command, payload, terms.ended).await
             }

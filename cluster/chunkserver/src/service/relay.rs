@@ -37,7 +37,7 @@ pub(crate) async fn serve(
 }
 
 fn target(request: &Frame, rights: Rights, copysets: &Copysets) -> Result<SocketAddr, String> {
-    if matches!(rights, Rights::Chunkserver(_)) {
+    if matches!(rights, Rights::Chunkserver(_) | Rights::Mds) {
         return Err("only gateways and workers are relayed".to_owned());
     }
     let id = ChunkserverId::new(relay::target_of(request).unwrap_or_default());

@@ -11,7 +11,7 @@ use spline_wire::Identity;
 use spline_wire::access::{check_id, role_of};
 
 /// The roles that may connect.
-pub(crate) const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker];
+pub(crate) const ROLES: &[Role] = &[Role::Gateway, Role::Chunkserver, Role::Worker, Role::Mds];
 
 /// What an admitted peer may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +23,8 @@ pub(crate) enum Rights {
     Gateway,
     /// Those of a backup and a flatten: it reads snapshots and copies blocks up into clones.
     Worker,
+    /// Asks which blocks differ between snapshots, but gets no data.
+    Mds,
     /// Raft, and a look at a replica to repair or compare its own, in the copysets of which it is a
     /// member.
     Chunkserver(ChunkserverId),
@@ -35,10 +37,11 @@ impl Rights {
     /// What to tell a peer that is not what it claims.
     pub(crate) fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
         let role = match role_of(from) {
-            // A worker greets as a gateway does.
-            Role::Gateway if !peer.may_act_as(Role::Gateway) && peer.may_act_as(Role::Worker) => {
-                Role::Worker
-            }
+            // Workers and metadata servers greet as a gateway does.
+            Role::Gateway => [Role::Gateway, Role::Worker, Role::Mds]
+                .into_iter()
+                .find(|role| peer.may_act_as(*role))
+                .unwrap_or(Role::Gateway),
             role => role,
         };
         if !peer.may_act_as(role) {
@@ -49,6 +52,7 @@ impl Rights {
             (None, _) => Self::All,
             (Some(_), Role::Gateway) => Self::Gateway,
             (Some(_), Role::Worker) => Self::Worker,
+            (Some(_), Role::Mds) => Self::Mds,
             (Some(_), _) => Self::Chunkserver(ChunkserverId::new(from.party.id)),
         };
         rights.hold(trust, peer).map(|()| rights)
@@ -73,7 +77,8 @@ impl Rights {
                 self.may_take_part(copysets, command.copyset)
             }
             Self::Worker if is_for_workers(command) => Ok(()),
-            Self::Chunkserver(_) | Self::Worker => Err(Denial::WrongRole),
+            Self::Mds if command.op == ChunkOp::Diff => Ok(()),
+            Self::Chunkserver(_) | Self::Worker | Self::Mds => Err(Denial::WrongRole),
         }
     }
 
@@ -88,7 +93,7 @@ impl Rights {
     ) -> Result<(), Denial> {
         match self {
             Self::All => Ok(()),
-            Self::Gateway | Self::Worker => Err(Denial::WrongRole),
+            Self::Gateway | Self::Worker | Self::Mds => Err(Denial::WrongRole),
             Self::Chunkserver(id)
                 if copysets.get(copyset).is_some_and(|here| here.is_shared_with(id)) =>
             {
@@ -102,7 +107,7 @@ impl Rights {
 /// Whether a request needs no session, so that it neither fences a guest nor overwrites its data.
 fn is_for_workers(command: &ChunkCommand) -> bool {
     match command.op {
-        ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes => command.view.snapshot,
+        ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes | ChunkOp::Diff => command.view.snapshot,
         op => matches!(op, ChunkOp::CopyUp | ChunkOp::Bitmap),
     }
 }

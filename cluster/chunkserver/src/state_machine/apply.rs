@@ -9,7 +9,7 @@ use crate::state_machine::command::{Command, decode_eras, fits};
 use crate::state_machine::fence::FenceTable;
 use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, PartsInSlots};
-use crate::store::{Merge, StoreError};
+use crate::store::{Merge, MergeObstacle, StoreError};
 use spline_raft::{LogCommand, LogPosition};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, VolumeId,
@@ -17,6 +17,7 @@ use spline_types::{
 use std::any::Any;
 use std::io;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// The outer error stops the replica. The inner one is the answer, which is equal on all replicas.
 type ApplyResult = io::Result<Result<(), Fault>>;
@@ -34,11 +35,11 @@ impl CopysetMachine {
         self.shared.read_ahead(misses).await;
     }
 
-    /// Whether an entry may find no free slots, although a checkpoint would free some. Once it
-    /// waits for them, no checkpoint can begin.
+    /// Whether an entry may find no free slots, although a checkpoint would free some, if need be
+    /// after merges. Once it waits for them, no checkpoint can begin.
     pub(super) async fn needs_checkpoint(&self, entry: &[(LogPosition, LogCommand)]) -> bool {
         let store = &self.shared.store;
-        if !store.disk().slabs.is_scarce() || store.ending() == 0 {
+        if !store.disk().slabs.is_scarce() || (store.ending() == 0 && !store.has_unmerged()) {
             return false;
         }
 
@@ -49,7 +50,14 @@ impl CopysetMachine {
             _ => 0,
         };
         let slots = entry.iter().map(slots_max).sum::<usize>() as u64;
-        matches!(store.disk().slabs.until_free(slots).await, Err(StoreError::Short(_)))
+        if !matches!(store.disk().slabs.until_free(slots).await, Err(StoreError::Short(_))) {
+            return false;
+        }
+
+        // Also while the log is applied again, or a full replica could never catch up. A failure is
+        // left to the entry.
+        let merged = Box::pin(store.merge_slots(Duration::ZERO)).await;
+        store.ending() > 0 || matches!(merged, Ok(Some(MergeObstacle::Checkpoint)))
     }
 
     pub(super) async fn apply_one(

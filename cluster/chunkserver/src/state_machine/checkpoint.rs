@@ -44,9 +44,10 @@ use std::sync::Arc;
 
 /// Versions of the file.
 const VERSIONS: Versions = Versions::new(&[
-    (MAPS, Level::FIRST), // maps
-    (2, Level::FIRST),    // sections
-    (1, Level::FIRST),    // position, membership, fence, chunks
+    (4, Level::REDIRECTS), // split parts, change bits
+    (MAPS, Level::FIRST),  // maps
+    (2, Level::FIRST),     // sections
+    (1, Level::FIRST),     // position, membership, fence, chunks
 ]);
 const MAPS: u32 = 3;
 const MAGIC: &[u8; 8] = b"SPLCSMET";

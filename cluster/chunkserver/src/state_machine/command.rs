@@ -162,7 +162,7 @@ pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
             let is_whole = (range.offset() | range.length()).is_multiple_of(CHUNK_BLOCK_BYTES);
             is_whole && (payload == 0 || payload == range.length() as usize)
         }
-        ChunkOp::Changes => view.snapshot && payload == size_of::<u64>(),
+        ChunkOp::Changes | ChunkOp::Diff => view.snapshot && payload == size_of::<u64>(),
         ChunkOp::Read
         | ChunkOp::WriteZeroes
         | ChunkOp::Discard

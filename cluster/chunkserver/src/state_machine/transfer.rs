@@ -204,6 +204,14 @@ async fn begin(
     shared: &Arc<Shared>,
     manifest: Manifest,
 ) -> io::Result<(PartialTransfer, Vec<u32>)> {
+    // The files that it would leave are not for a build of an older level.
+    if manifest.level() >= Level::REDIRECTS && !shared.store.disk().slabs.redirects() {
+        return Err(io::Error::other(format!(
+            "this server has not heard of the cluster's level yet, the copy begins again: level={}",
+            manifest.level()
+        )));
+    }
+
     let mut incoming = shared.incoming().await;
     // What has arrived keeps its position until all of it was compared, because that may fail.
     let before = incoming.position();
@@ -278,7 +286,8 @@ async fn usable(
     chunk: &Chunk,
     index: u64,
 ) -> Result<(Arc<Chunk>, u32), StoreError> {
-    let copy = Arc::new(chunk.excerpt(entry.id, entry.recipe.iter().flat_map(Recipe::borrowed)));
+    let wanted = entry.recipe.as_ref().map_or([u16::MAX; _], Recipe::own_blocks);
+    let copy = Arc::new(chunk.excerpt(entry.id, &wanted));
     // A kept map never changes.
     let index = if chunk.key().is_kept() { u64::MAX } else { index };
     let wrong =

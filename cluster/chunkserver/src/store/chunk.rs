@@ -22,18 +22,21 @@
 //! makes it match or writes it whole. If none does, it is damaged.
 //!
 //! *one_name_to_change*: a slot that anything else names is never changed. The part gets another
-//! slot with a copy first. Repairing is no change: it writes what the checksum says. Invariants:
+//! slot first ([`targets`]). Repairing is no change: it writes what the checksum says. Invariants:
 //! `replicas_identical`.
 
 mod import;
 mod reads;
 mod slot_sharing;
+mod targets;
 mod writes;
 
 use super::checksum::{self, DAMAGED};
-use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of};
+use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of, within};
 use super::map_history::{History, MapId};
+use super::part_layout::Layout;
 use super::slot_io::{Address, Miss, Page, StoredBlock};
+use super::unmerged_chunks::UnmergedChunks;
 use super::{SlotIo, StoreError};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use spline_types::{ChunkId, ChunkRange, Era, Extent};
@@ -74,6 +77,7 @@ pub struct Changes {
     pub checkpoints: AtomicU64,
     /// The pages of checksums whose slots were written.
     pub pages: Mutex<BTreeSet<Page>>,
+    pub(super) unmerged: UnmergedChunks,
 }
 
 /// Pieces of a chunk in which replicas are compared and copied.
@@ -158,19 +162,29 @@ impl Chunk {
         map: &Map,
         blocks: &Range<u32>,
     ) -> Result<Vec<(u32, StoredBlock)>, StoreError> {
-        let there = || blocks.clone().filter(|block| map.has(*block));
-        let (Some(first), Some(last)) = (there().next(), there().next_back()) else {
-            return Ok(Vec::new());
-        };
-        let count = (last - first + 1) as usize;
+        let part = part_of(blocks.start);
+        self.stored_in(part, map.layout(part).only(within(part, blocks).1))
+    }
 
-        let stored = match map.location(part_of(first)) {
-            Location::At(slot) => self.io.cached(Address::new(slot, first % PART_BLOCKS), count)?,
-            Location::Nowhere | Location::Lost => {
-                vec![StoredBlock { bytes: None, sum: DAMAGED }; count]
-            }
-        };
-        Ok((first..).zip(stored).filter(|(block, _)| map.has(*block)).collect())
+    /// Returns all blocks of a part's layout from memory, in order.
+    fn stored_in(
+        &self,
+        part: usize,
+        layout: Layout,
+    ) -> Result<Vec<(u32, StoredBlock)>, StoreError> {
+        let mut all = Vec::new();
+        for placement in layout.placements() {
+            // One read across the gaps costs less than one for each run.
+            let span = placement.span();
+            let stored = match placement.slot() {
+                Some(slot) => self.io.cached(Address::new(slot, span.start), span.len())?,
+                None => vec![StoredBlock { bytes: None, sum: DAMAGED }; span.len()],
+            };
+            let numbered = (part as u32 * PART_BLOCKS + span.start..).zip(stored);
+            all.extend(numbered.filter(|(block, _)| placement.has(*block)));
+        }
+        all.sort_unstable_by_key(|(block, _)| *block);
+        Ok(all)
     }
 
     /// Returns the checksums of some blocks, from memory. Those of blocks that are not there have
@@ -221,6 +235,11 @@ impl Chunk {
         self.shared().map.taken()
     }
 
+    /// Where a part lies.
+    pub fn layout(&self, part: usize) -> Layout {
+        self.shared().map.layout(part)
+    }
+
     /// Which of the chunk's maps this is.
     pub fn key(&self) -> MapId {
         MapId { chunk: self.id, until: self.until }
@@ -231,9 +250,13 @@ impl Chunk {
         Arc::clone(&self.shared().map)
     }
 
-    /// Replaces eras and clone bitmap.
+    /// Replaces eras, clone bitmap and change bits.
     pub fn set_history(&self, history: History) {
-        Arc::make_mut(&mut self.exclusive().map).history = history;
+        self.change_history(|old| *old = history);
+    }
+
+    pub(super) fn change_history(&self, change: impl FnOnce(&mut History)) {
+        change(&mut Arc::make_mut(&mut self.exclusive().map).history);
     }
 
     /// Notes that the map changes in `era`, and which range will read otherwise, if any.
@@ -243,6 +266,13 @@ impl Chunk {
         if (map.history.since, map.history.changed) != (era, changed) {
             let history = &mut Arc::make_mut(map).history;
             (history.since, history.changed) = (era, changed);
+        }
+
+        if let Some(range) = range
+            && map.history.change_bits.as_ref().is_some_and(|bits| !bits.has_all(range))
+            && let Some(bits) = &mut Arc::make_mut(map).history.change_bits
+        {
+            bits.add(range);
         }
     }
 
@@ -297,7 +327,7 @@ impl Chunk {
     }
 
     fn mark_damaged(&self, state: &mut State, block: u32) -> Option<Page> {
-        let Location::At(slot) = state.map.location(part_of(block)) else { return None };
+        let Location::At(slot) = state.map.location(block) else { return None };
         self.io.set_sums(Address::new(slot, block % PART_BLOCKS), &[DAMAGED]);
         self.note_written(state, slot);
         Some(Page::of(slot))

@@ -1,13 +1,15 @@
-//! The map of a chunk: for each of its 256 parts the slot that holds it, and which of its blocks
-//! are there. Blocks that are not there read as zeros.
+//! The map of a chunk: for each of its 256 parts the slot that holds it, or two if it is split,
+//! and which of its blocks are there. Blocks that are not there read as zeros.
 //!
 //! Called by [`super::chunk`], and by the checkpoint, which has the maps of all chunks. Pure. Must
 //! not know files, or how many names a slot has.
 //!
 //! Bytes, little-endian: its [`History`] | one bit for each part that has a slot, 32 bytes | for
-//! each of these, slot u32 and one bit for each block that is there, u16.
+//! each of these, slot u32 and one bit for each block that is there, u16. Before a map with split
+//! parts stand 0x40 u8 | count u16, (part u8, blocks in its slot u16, slot of its base u32)*.
 
 use super::map_history::History;
+use super::part_layout::{Layout, Placement};
 use bytes::{Buf, BufMut};
 use smallvec::SmallVec;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
@@ -25,13 +27,15 @@ const NOWHERE: u32 = u32::MAX;
 const LOST: u32 = u32::MAX - 1;
 /// Numbers from here on name no slot.
 pub const SLOTS_MAX: u32 = 0xFFFF_FF00;
+/// Marks the list of split parts. No history begins with this byte.
+const SPLITS: u8 = 0x40;
 
 /// 64 KiB of disk that hold a part of a chunk. Slots are numbered across all slabs of a data
 /// directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u32);
 
-/// Where a part lies.
+/// Where blocks of a part lie.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Location {
     /// It has no data.
@@ -40,6 +44,24 @@ pub enum Location {
     Lost,
     /// In this slot.
     At(Slot),
+}
+
+impl Location {
+    fn of(number: u32) -> Self {
+        match number {
+            NOWHERE => Self::Nowhere,
+            LOST => Self::Lost,
+            slot => Self::At(Slot(slot)),
+        }
+    }
+
+    fn number(self) -> u32 {
+        match self {
+            Self::Nowhere => NOWHERE,
+            Self::Lost => LOST,
+            Self::At(slot) => slot.0,
+        }
+    }
 }
 
 /// Where the first block of a run lies.
@@ -115,11 +137,22 @@ impl Parts {
     }
 }
 
+/// A part that has some of its blocks in a base.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Split {
+    part: u8,
+    /// The blocks that are not in the base.
+    mask: u16,
+    base: u32,
+}
+
 /// The map of one chunk at one point in time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Map {
     slots: [u32; PARTS],
     blocks: [u16; PARTS],
+    /// Sorted by part.
+    splits: Vec<Split>,
     /// Number of parts that have data.
     taken: u32,
     /// Its eras and its clone bitmap.
@@ -128,18 +161,49 @@ pub struct Map {
 
 impl Default for Map {
     fn default() -> Self {
-        Self { slots: [NOWHERE; PARTS], blocks: [0; PARTS], taken: 0, history: History::PLAIN }
+        Self {
+            slots: [NOWHERE; PARTS],
+            blocks: [0; PARTS],
+            splits: Vec::new(),
+            taken: 0,
+            history: History::PLAIN,
+        }
     }
 }
 
 impl Map {
     /// Where a part lies.
-    pub fn location(&self, part: usize) -> Location {
-        match self.slots[part] {
-            NOWHERE => Location::Nowhere,
-            LOST => Location::Lost,
-            slot => Location::At(Slot(slot)),
-        }
+    pub fn layout(&self, part: usize) -> Layout {
+        let top = Placement { location: Location::of(self.slots[part]), blocks: self.blocks[part] };
+        let Ok(at) = self.split_at(part) else { return top.into() };
+        let Split { mask, base, .. } = self.splits[at];
+        Layout::new(
+            Placement { blocks: mask, ..top },
+            Placement { location: Location::of(base), ..top },
+        )
+    }
+
+    /// Where a block lies.
+    pub fn location(&self, block: u32) -> Location {
+        let mut placements = self.layout(part_of(block)).placements();
+        placements
+            .find(|placement| placement.has(block))
+            .map_or(Location::Nowhere, |it| it.location)
+    }
+
+    /// Where a part is, or would be, among the split ones.
+    fn split_at(&self, part: usize) -> Result<usize, usize> {
+        self.splits.binary_search_by_key(&part, |split| split.part.into())
+    }
+
+    /// The parts that are split, in order.
+    pub fn split_parts(&self) -> impl DoubleEndedIterator<Item = usize> + ExactSizeIterator + '_ {
+        self.splits.iter().map(|split| split.part.into())
+    }
+
+    /// Whether any part is split.
+    pub fn has_splits(&self) -> bool {
+        !self.splits.is_empty()
     }
 
     /// Which blocks of a part are there, one bit each.
@@ -155,24 +219,28 @@ impl Map {
     /// Puts a part into a slot. `blocks` are those that are there, at least one.
     pub fn put(&mut self, part: usize, slot: Slot, blocks: u16) {
         debug_assert!(blocks != 0 && slot.0 < SLOTS_MAX);
-        self.taken += u32::from(self.slots[part] == NOWHERE);
-        (self.slots[part], self.blocks[part]) = (slot.0, blocks);
+        self.set(part, Placement::at(slot, blocks).into());
     }
 
-    /// Removes blocks. Without any block the part gives up its slot, which is returned.
-    pub fn clear(&mut self, part: usize, blocks: u16) -> Option<Slot> {
-        self.blocks[part] &= !blocks;
-        if self.blocks[part] != 0 || self.slots[part] == NOWHERE {
-            return None;
+    /// Changes where a part lies.
+    pub fn set(&mut self, part: usize, layout: Layout) {
+        self.taken -= u32::from(self.blocks[part] != 0);
+        (self.slots[part], self.blocks[part]) = (layout.top().location.number(), layout.blocks());
+        self.taken += u32::from(self.blocks[part] != 0);
+
+        let base = layout.base().location.number();
+        let split = Split { part: part as u8, mask: layout.top().blocks, base };
+        match (self.split_at(part), layout.is_split()) {
+            (Ok(at), true) => self.splits[at] = split,
+            (Err(at), true) => self.splits.insert(at, split),
+            (Ok(at), false) => drop(self.splits.remove(at)),
+            (Err(_), false) => {}
         }
-        self.taken -= 1;
-        let slot = std::mem::replace(&mut self.slots[part], NOWHERE);
-        (slot != LOST).then_some(Slot(slot))
     }
 
-    /// Notes that the slab of a part is missing.
-    pub fn lose(&mut self, part: usize) {
-        self.slots[part] = LOST;
+    /// Notes that the slab with a slot of a part is missing.
+    pub fn lose(&mut self, part: usize, slot: Slot) {
+        self.set(part, self.layout(part).moved(slot, Location::Lost));
     }
 
     /// The number of parts that have data.
@@ -199,27 +267,32 @@ impl Map {
 
     /// Whether the slab of any part is missing.
     pub fn has_lost(&self) -> bool {
-        self.slots.contains(&LOST)
+        self.slots.contains(&LOST) || self.splits.iter().any(|split| split.base == LOST)
     }
 
-    /// The parts that have a slot, with their slots.
+    /// All slots, each with its part. The bases come last.
     pub fn slots(&self) -> impl Iterator<Item = (usize, Slot)> + '_ {
-        let known = self.slots.iter().enumerate().filter(|(_, slot)| **slot < SLOTS_MAX);
-        known.map(|(part, slot)| (part, Slot(*slot)))
+        let bases = self.splits.iter().map(|split| (split.part.into(), split.base));
+        let all = self.slots.iter().copied().enumerate().chain(bases);
+        all.filter(|(_, slot)| *slot < SLOTS_MAX).map(|(part, slot)| (part, Slot(slot)))
     }
 
     /// Returns the runs of a range of blocks, which cover it exactly.
     pub fn runs(&self, blocks: Range<u32>) -> SmallVec<[Run; 1]> {
         let mut runs = SmallVec::<[Run; 1]>::new();
-        for block in blocks {
-            let start = match (self.has(block), self.location(part_of(block))) {
-                (false, _) | (_, Location::Nowhere) => Start::Nowhere,
-                (true, Location::Lost) => Start::Lost,
-                (true, Location::At(slot)) => Start::At(slot, block % PART_BLOCKS),
-            };
-            match runs.last_mut() {
-                Some(run) if run.next() == start => run.blocks.end += 1,
-                _ => runs.push(Run { blocks: block..block + 1, start }),
+        for part in parts_of(&blocks) {
+            let layout = self.layout(part);
+            for block in within(part, &blocks).0 {
+                let placement = if layout.top().has(block) { layout.top() } else { layout.base() };
+                let start = match (placement.has(block), placement.location) {
+                    (false, _) | (_, Location::Nowhere) => Start::Nowhere,
+                    (true, Location::Lost) => Start::Lost,
+                    (true, Location::At(slot)) => Start::At(slot, block % PART_BLOCKS),
+                };
+                match runs.last_mut() {
+                    Some(run) if run.start_of(block) == start => run.blocks.end += 1,
+                    _ => runs.push(Run { blocks: block..block + 1, start }),
+                }
             }
         }
         runs
@@ -234,6 +307,16 @@ impl Map {
 
     /// Appends the map.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        if self.has_splits() {
+            out.put_u8(SPLITS);
+            out.put_u16_le(self.splits.len() as u16);
+            for Split { part, mask, base } in &self.splits {
+                out.put_u8(*part);
+                out.put_u16_le(*mask);
+                out.put_u32_le(*base);
+            }
+        }
+
         self.history.encode(out);
         let has = |part: usize| self.slots[part] != NOWHERE;
         for eight in 0..PARTS / 8 {
@@ -251,6 +334,18 @@ impl Map {
     /// The reason, if it is not valid.
     pub fn decode(body: &mut &[u8]) -> Result<Self, String> {
         let short = |_| "map is too short".to_owned();
+        let mut splits = Vec::new();
+        if body.first() == Some(&SPLITS) {
+            body.advance(1);
+            for _ in 0..body.try_get_u16_le().map_err(short)? {
+                splits.push(Split {
+                    part: body.try_get_u8().map_err(short)?,
+                    mask: body.try_get_u16_le().map_err(short)?,
+                    base: body.try_get_u32_le().map_err(short)?,
+                });
+            }
+        }
+
         let history = History::decode(body)?;
         let mut present = [0; PARTS / 8];
         body.try_copy_to_slice(&mut present).map_err(short)?;
@@ -264,16 +359,31 @@ impl Map {
             (map.slots[part], map.blocks[part]) = (slot, blocks);
             map.taken += 1;
         }
-        Ok(map)
+
+        let mut before = None;
+        for split in &splits {
+            if before.replace(split.part) >= Some(split.part) || !map.may_have(*split) {
+                return Err(format!("split is not valid: {split:?}"));
+            }
+        }
+        splits.shrink_to_fit();
+        Ok(Self { splits, ..map })
+    }
+
+    /// Whether both slots of a split would have blocks of its part.
+    fn may_have(&self, Split { part, mask, base }: Split) -> bool {
+        let (slot, blocks) = (self.slots[usize::from(part)], self.blocks[usize::from(part)]);
+        let is_subset = mask != 0 && mask != blocks && mask & !blocks == 0;
+        is_subset && base != slot && (base < SLOTS_MAX || base == LOST)
     }
 }
 
 impl Run {
-    /// Where the block after the last one would lie.
-    fn next(&self) -> Start {
+    /// Where a later block would lie if the run went on.
+    pub fn start_of(&self, block: u32) -> Start {
         match self.start {
             Start::At(slot, skip) => {
-                let end = skip + self.blocks.len() as u32;
+                let end = skip + (block - self.blocks.start);
                 Start::At(Slot(slot.0 + end / PART_BLOCKS), end % PART_BLOCKS)
             }
             start => start,
@@ -320,8 +430,8 @@ mod tests {
         assert_eq!((bytes[0], bytes[1], bytes[32]), (0, 3, 0x80));
         assert_eq!(bytes[33..], [7, 0, 0, 0, 1, 0x80, 8, 0, 0, 0, 0xFF, 0xFF, 3, 0, 0, 0, 0, 0x80]);
         let mut lost = map();
-        lost.lose(1);
-        for map in [map(), lost, Map::default()] {
+        lost.lose(1, Slot(8));
+        for map in [map(), lost, split(), Map::default()] {
             let mut bytes = Vec::new();
             map.encode(&mut bytes);
             assert_eq!(Map::decode(&mut &bytes[..]), Ok(map));
@@ -329,8 +439,37 @@ mod tests {
                 assert!(Map::decode(&mut &bytes[..end]).is_err());
             }
         }
-        bytes[0] = 4;
-        assert!(Map::decode(&mut &bytes[..]).is_err_and(|why| why.contains("flags=4")));
+        bytes[0] = 8;
+        assert!(Map::decode(&mut &bytes[..]).is_err_and(|why| why.contains("flags=8")));
+    }
+
+    fn split() -> Map {
+        let mut map = map();
+        map.set(1, Layout::new(Placement::at(Slot(20), 6), map.layout(1).top()));
+        map
+    }
+
+    #[test]
+    fn golden_bytes_of_a_split() {
+        let mut bytes = Vec::new();
+        split().encode(&mut bytes);
+        assert_eq!(bytes[..12], [0x40, 1, 0, 1, 6, 0, 8, 0, 0, 0, 0, 3]);
+        assert_eq!(bytes[10 + 33 + 6..][..6], [20, 0, 0, 0, 0xFF, 0xFF]);
+        for (at, byte) in [(3, 2), (3, 0), (4, 0), (6, 20)] {
+            let mut bad = bytes.clone();
+            bad[at] = byte;
+            assert!(Map::decode(&mut &bad[..]).is_err_and(|why| why.contains("split")), "at={at}");
+        }
+    }
+
+    #[test]
+    fn each_slot_of_a_split_is_lost_alone() {
+        let mut map = split();
+        map.lose(1, Slot(8));
+        assert!(map.has_lost());
+        assert_eq!([16, 17].map(|it| map.location(it)), [Location::Lost, Location::At(Slot(20))]);
+        map.lose(1, Slot(20));
+        assert!(!map.has_splits() && map.location(17) == Location::Lost);
     }
 
     #[test]
@@ -351,12 +490,9 @@ mod tests {
 
     #[test]
     fn a_part_without_blocks_gives_up_its_slot() {
-        let mut map = map();
-        assert_eq!((map.taken(), map.clear(0, 1), map.clear(0, 0xFFFF)), (3, None, Some(Slot(7))));
-        assert_eq!(
-            (map.clear(0, 1), map.clear(1, 0xFFFF), map.clear(255, 0x8000)),
-            (None, Some(Slot(8)), Some(Slot(3)))
-        );
+        let mut map = split();
+        assert_eq!((map.taken(), map.slots().count()), (3, 4));
+        [0, 1, 255].into_iter().for_each(|part| map.set(part, map.layout(part).only(0)));
         assert!(map.is_empty() && map == Map::default());
     }
 

@@ -8,14 +8,17 @@
 //! as damaged until they are written or restored from a peer.
 //!
 //! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
-//! begins in [`apply`], a read in [`snapshot_views`]. [`space`] counts slots.
+//! begins in [`apply`], a read in [`snapshot_views`]. [`space`] counts slots, and
+//! [`merge`] joins those of split parts.
 
 mod apply;
+mod merge;
 mod snapshot_views;
 mod snapshots;
 mod space;
 
 pub(crate) use apply::{Change, PartsInSlots};
+pub use merge::MergeObstacle;
 pub(crate) use snapshot_views::ChunkView;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, Merge};
@@ -29,6 +32,7 @@ use spline_types::{ChunkId, ChunkIndex, ChunkRange, CopysetId, Era, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::time::Instant;
 
 /// Zeros are written in steps of this many bytes, a multiple of the block size.
 const ZEROS_STEP: u32 = 1 << 20;
@@ -49,6 +53,16 @@ pub struct ChunkStore {
     /// Held while the content of a chunk changes, and while a checkpoint begins.
     change_lock: Mutex<()>,
     counted: Mutex<BTreeMap<ChunkId, space::SlotCount>>,
+    durable: Arc<Mutex<DurableMaps>>,
+    /// Held during a round of merges.
+    merging: tokio::sync::Mutex<()>,
+}
+
+/// The maps of the durable checkpoint.
+struct DurableMaps {
+    /// Checkpoints with a lower number are older.
+    number: u64,
+    maps: Maps,
 }
 
 /// What a checkpoint must make durable, captured by [`ChunkStore::unsynced`].
@@ -58,6 +72,7 @@ pub struct UnsyncedChanges {
     doubtful: Vec<Arc<Chunk>>,
     pages: BTreeSet<Page>,
     changes: Arc<Changes>,
+    durable: Arc<Mutex<DurableMaps>>,
     number: u64,
     /// The maps of all chunks.
     pub maps: Maps,
@@ -104,6 +119,12 @@ impl UnsyncedChanges {
     /// Ends the names of slots that only earlier checkpoints had. Called once the new one, or a
     /// newer one, is durable.
     pub fn release(&self) {
+        let mut durable = self.durable.lock().expect("no panic under the lock");
+        if durable.number <= self.number {
+            *durable = DurableMaps { number: self.number, maps: self.maps.clone() };
+        }
+        drop(durable);
+
         let mut all = self.changes.left_before.lock().expect("no panic under the lock");
         let left: Vec<_> =
             all.extract_if(..=self.number, |_, _| true).flat_map(|it| it.1).collect();
@@ -122,14 +143,18 @@ impl ChunkStore {
             (*id, Arc::new(Chunk::new(*id, Arc::clone(map), &disk.io, &changes)))
         };
         let chunks = RwLock::new(maps.iter().map(chunk).collect());
-        Self {
+        let store = Self {
             disk,
             copyset,
             changes,
             chunks,
             change_lock: Mutex::default(),
             counted: Mutex::default(),
-        }
+            durable: Arc::new(Mutex::new(DurableMaps { number: 0, maps: maps.clone() })),
+            merging: tokio::sync::Mutex::default(),
+        };
+        store.note_splits(maps);
+        store
     }
 
     /// Keeps the content of all chunks as it is until the result is dropped.
@@ -165,10 +190,7 @@ impl ChunkStore {
 
     /// Returns all maps of a chunk.
     pub fn keys_of(&self, chunk: ChunkId) -> Vec<MapId> {
-        self.shared()
-            .range(MapId { chunk, until: Era::default() }..=chunk.into())
-            .map(|(id, _)| *id)
-            .collect()
+        self.shared().range(MapId::all_of(chunk)).map(|(id, _)| *id).collect()
     }
 
     /// Returns the chunks of a volume that have any map.
@@ -333,10 +355,20 @@ impl ChunkStore {
         let slots = chunk.remove();
         self.disk.slabs.note_ending(slots.len(), 0);
         self.changes.left.lock().expect("no panic under the lock").extend(slots);
+
+        if self.maps_of(chunk.id()).iter().any(|other| other.map().has_splits()) {
+            self.changes.unmerged.add(chunk.id(), Some(Instant::now()), &self.disk.slabs);
+        }
     }
 
     /// Replaces all chunks, because a checkpoint that has only the new ones is durable.
     pub fn replace(&self, chunks: BTreeMap<MapId, Arc<Chunk>>) {
+        let _still = self.still();
+        let maps = chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
+        self.note_splits(&maps);
+        let number = self.changes.checkpoints.load(Ordering::Relaxed);
+        *self.durable.lock().expect("no panic under the lock") = DurableMaps { number, maps };
+
         let before = std::mem::replace(&mut *self.exclusive(), chunks);
         before.values().for_each(|chunk| self.disk.slabs.end_names(chunk.remove()));
     }
@@ -363,6 +395,7 @@ impl ChunkStore {
             doubtful,
             pages,
             changes: Arc::clone(&self.changes),
+            durable: Arc::clone(&self.durable),
             number,
             maps,
         }
@@ -373,6 +406,7 @@ impl ChunkStore {
     pub fn destroy(&self) {
         self.replace(BTreeMap::new());
         self.unsynced().release();
+        self.changes.unmerged.clear(&self.disk.slabs);
     }
 
     /// Returns a chunk, or `None` if it does not exist.
@@ -428,6 +462,11 @@ impl ChunkStore {
         if chunk.is_empty() && chunk.map().history.bitmap.is_none() && is_current() {
             self.remove(chunk.id());
         }
+    }
+
+    /// All maps of a chunk, in order.
+    fn maps_of(&self, chunk: ChunkId) -> Vec<Arc<Chunk>> {
+        self.shared().range(MapId::all_of(chunk)).map(|(_, chunk)| Arc::clone(chunk)).collect()
     }
 
     /// All maps of a volume, in order.

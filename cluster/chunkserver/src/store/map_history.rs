@@ -1,20 +1,21 @@
-//! What a map has beside its slots: since when it is valid, when its eighths were changed, and its
-//! cover. Also the names of maps.
+//! What a map has beside its slots: since when it is valid, when its eighths were changed, its
+//! clone bitmap and its change bits. Also the names of maps.
 //!
 //! Called by [`super::chunk_map`] and [`super::chunk_store`]. Pure. Must not know slots: all of
-//! this is equal on all replicas.
+//! this is equal on all replicas, except that some may lack the change bits.
 //!
 //! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth |
-//! with flag 2: the clone bitmap, u8 0 (none), 1 (all), or 2 and 64 words u64. Without flag 1 all
-//! eras are 1.
+//! with flag 2: the clone bitmap, u8 0 (none), 1 (all), or 2 and 64 words u64 | with flag 4: the
+//! change bits, 64 words u64. Without flag 1 all eras are 1.
 
 use bytes::{Buf, BufMut};
 use spline_types::limits::EIGHTH_BYTES;
-use spline_types::{ChunkId, ChunkRange, CloneBitmap, Era};
+use spline_types::{ChangeBits, ChunkId, ChunkRange, CloneBitmap, Era};
 use std::fmt;
 
 const ERAS: u8 = 1;
 const BITMAP: u8 = 2;
+const CHANGE_BITS: u8 = 4;
 
 /// Names a map: the living one of a chunk, or one that is kept for snapshots. Those of a chunk are
 /// ordered by age.
@@ -31,7 +32,12 @@ impl MapId {
     /// The end of a map that has not ended.
     pub const LIVING: Era = Era::new(u64::MAX);
 
-    /// Whether only snapshots have this map. It then never changes.
+    /// The names that the maps of a chunk can have.
+    pub fn all_of(chunk: ChunkId) -> std::ops::RangeInclusive<Self> {
+        Self { chunk, until: Era::default() }..=chunk.into()
+    }
+
+    /// Whether only snapshots have this map. Its content then never changes.
     pub fn is_kept(self) -> bool {
         self.until != Self::LIVING
     }
@@ -69,17 +75,25 @@ pub struct History {
     pub changed: [Era; 8],
     /// `None` counts as covered everywhere. A map with a clone bitmap stays when it is empty.
     pub bitmap: Option<Box<CloneBitmap>>,
+    /// The blocks that were written or discarded since the chunk's previous map, if they are known.
+    pub change_bits: Option<Box<ChangeBits>>,
 }
 
 impl History {
     /// That of a volume that was never cut and is no clone.
-    pub const PLAIN: Self = Self { since: Era::FIRST, changed: [Era::FIRST; 8], bitmap: None };
+    pub const PLAIN: Self =
+        Self { since: Era::FIRST, changed: [Era::FIRST; 8], bitmap: None, change_bits: None };
 
     /// That of a chunk which is made in `era`. Without a layer it may have existed before, so all
     /// of it counts as changed.
     pub fn new(era: Era, layered: bool) -> Self {
         let changed = [if layered { Era::default() } else { era }; 8];
-        Self { since: era, changed, bitmap: layered.then(|| Box::new(CloneBitmap::NONE)) }
+        Self {
+            since: era,
+            changed,
+            bitmap: layered.then(|| Box::new(CloneBitmap::NONE)),
+            change_bits: None,
+        }
     }
 
     /// Whether it is [`History::PLAIN`].
@@ -111,6 +125,12 @@ impl History {
         changed
     }
 
+    /// Adds the changes of the previous map, which is dropped.
+    pub fn absorb(&mut self, previous: &Self) {
+        let both = self.change_bits.as_ref().zip(previous.change_bits.as_ref());
+        self.change_bits = both.map(|(own, previous)| Box::new(own.union(previous)));
+    }
+
     /// One bit for each eighth that was changed after a snapshot.
     pub fn changed_after(&self, base: Era) -> u8 {
         self.changed.iter().rev().fold(0, |bits, era| bits << 1 | u8::from(*era > base))
@@ -119,7 +139,11 @@ impl History {
     /// Appends the history.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let has_eras = self.since != Era::FIRST || self.changed != [Era::FIRST; 8];
-        out.put_u8((ERAS * u8::from(has_eras)) | (BITMAP * u8::from(self.bitmap.is_some())));
+        out.put_u8(
+            (ERAS * u8::from(has_eras))
+                | (BITMAP * u8::from(self.bitmap.is_some()))
+                | (CHANGE_BITS * u8::from(self.change_bits.is_some())),
+        );
         if has_eras {
             out.put_u64_le(self.since.get());
             self.changed.iter().for_each(|era| out.put_u64_le(era.get()));
@@ -134,6 +158,9 @@ impl History {
                 }
             }
         }
+        if let Some(bits) = &self.change_bits {
+            bits.0.iter().for_each(|word| out.put_u64_le(*word));
+        }
     }
 
     /// Takes a history from the front of `body`.
@@ -143,7 +170,7 @@ impl History {
     pub fn decode(body: &mut &[u8]) -> Result<Self, String> {
         let short = |_| "map is too short".to_owned();
         let flags = body.try_get_u8().map_err(short)?;
-        if flags & !(ERAS | BITMAP) != 0 {
+        if flags & !(ERAS | BITMAP | CHANGE_BITS) != 0 {
             return Err(format!(
                 "map has unknown content, upgrade this chunkserver: flags={flags}"
             ));
@@ -167,6 +194,13 @@ impl History {
                 }
             }));
         }
+        if flags & CHANGE_BITS != 0 {
+            let mut bits = ChangeBits::NONE;
+            for word in &mut bits.0 {
+                *word = body.try_get_u64_le().map_err(short)?;
+            }
+            history.change_bits = Some(Box::new(bits));
+        }
         Ok(history)
     }
 }
@@ -189,5 +223,17 @@ mod tests {
         );
         assert_eq!(History::decode(&mut &bytes[..]), Ok(history));
         assert!((0..bytes.len()).all(|end| History::decode(&mut &bytes[..end]).is_err()));
+    }
+
+    #[test]
+    fn golden_bytes_of_change_bits() {
+        let mut bits = ChangeBits::NONE;
+        bits.add(ChunkRange::new(9 * 4096, 1).expect("inside"));
+        let history = History { change_bits: Some(Box::new(bits)), ..History::PLAIN };
+        let mut bytes = Vec::new();
+        history.encode(&mut bytes);
+        assert_eq!(bytes, [&[4, 0, 2][..], &[0; 510]].concat());
+        assert_eq!(History::decode(&mut &bytes[..]), Ok(history));
+        assert!(History::decode(&mut &bytes[..512]).is_err());
     }
 }

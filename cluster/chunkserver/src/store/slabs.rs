@@ -97,6 +97,8 @@ pub struct Limits {
 pub struct Slabs {
     /// Counts bytes that were copied because a part of a shared slot was written.
     pub copied: Counter,
+    /// Counts writes that left the other blocks of their part in a base.
+    pub redirected: Counter,
     dir: PathBuf,
     /// Free slots that there should always be.
     spare: u64,
@@ -114,7 +116,8 @@ pub struct Slabs {
     changed: Condvar,
     /// Wakes the changes that wait for slots.
     refilled: Notify,
-    /// Slots that nothing uses, and that will be free after the next checkpoint.
+    /// Slots that nothing uses, and that will be free after the next checkpoint. A chunk that waits
+    /// for a merge counts as one.
     ending: AtomicU64,
     /// Slots that the log names.
     logged: AtomicU64,
@@ -234,6 +237,7 @@ impl Slabs {
 
         let slabs = Arc::new(Self {
             copied: Counter::default(),
+            redirected: Counter::default(),
             dir: dir.to_owned(),
             spare: u64::from(limits.spare_chunks.max(1) * STEP),
             limit,
@@ -274,6 +278,11 @@ impl Slabs {
         self.level.get()
     }
 
+    /// Whether maps may have split parts and change bits.
+    pub fn redirects(&self) -> bool {
+        self.level() >= Level::REDIRECTS
+    }
+
     /// Returns how many bytes all slabs could have on an empty disk.
     ///
     /// # Errors
@@ -291,7 +300,7 @@ impl Slabs {
         for (part, slot) in named {
             match table.get((slot.0 / STEP) as usize).and_then(Option::as_ref) {
                 Some(slab) => slab.add_name(slot),
-                None => map.lose(part),
+                None => map.lose(part, slot),
             }
         }
     }

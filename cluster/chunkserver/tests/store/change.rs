@@ -4,6 +4,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use spline_chunkserver::state_machine::command::Command;
+use spline_chunkserver::store::checksum::crc32c;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, FenceTag, Seq,
@@ -100,6 +101,14 @@ impl Change {
             rng.fill(&mut pattern);
             payload = pattern.repeat(length as usize / pattern.len() + 1);
             payload.truncate(length as usize);
+        }
+        // Then all versions of a block have the same checksum.
+        if unit >= BLOCK && rng.random() {
+            for (body, sum) in
+                payload.chunks_exact_mut(BLOCK as usize).filter_map(<[u8]>::split_last_chunk_mut)
+            {
+                *sum = crc32c(body).to_le_bytes();
+            }
         }
 
         Self {

@@ -1,6 +1,6 @@
 //! Snapshots and clones as a client sees them on one server: seals, refusals, damage, and space.
 
-use crate::change::{Change, chunk};
+use crate::change::{Change, chunk, window};
 use crate::replica::COPYSET;
 use crate::server::Server;
 use crate::{alone, runtime, until};
@@ -9,9 +9,10 @@ use spline_chunkserver::replica::copyset::{Copyset, Outcome};
 use spline_chunkserver::store::chunk::Proof;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
-    ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault, Invalid, View,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, Epoch, Era, Fault,
+    Invalid, Unavailable, View,
 };
-use spline_wire::clone_payloads::decode_changes;
+use spline_wire::clone_payloads::{decode_changes, decode_diff};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -85,6 +86,69 @@ fn no_late_write_gets_into_a_snapshot_that_was_read_or_compared() {
     });
 }
 
+/// The blocks of the window that may differ, and whether only eighths are known.
+async fn diff(copyset: &Copyset, of: u64, older: u64) -> Result<(Vec<u32>, bool), Fault> {
+    let answer =
+        ask(copyset, command(ChunkOp::Diff, snapshot(of), 0), &older.to_le_bytes()).await?;
+    let Some(chunk) = decode_diff(&answer).expect("decodes").pop() else {
+        return Ok((Vec::new(), false));
+    };
+    let first = window().offset() / BLOCK;
+    Ok(((0..64).filter(|block| chunk.blocks.has(first + block)).collect(), chunk.is_coarse))
+}
+
+#[test]
+fn a_diff_has_the_blocks_of_all_eras_between_and_eighths_after_a_rollback() {
+    with_a_server(async |_, copyset| {
+        let volume = chunk(0).volume;
+        for (number, block) in [(2, 0), (2, 1), (2, 2), (2, 40), (3, 1), (4, 2), (6, 3)] {
+            write(copyset, era(number), block * BLOCK, number as u8).await.expect("writes");
+        }
+        assert_eq!(diff(copyset, 2, 1).await, Ok((vec![0, 1, 2, 40], false)), "a new chunk");
+        assert_eq!(diff(copyset, 3, 2).await, Ok((vec![1], false)));
+        assert_eq!(diff(copyset, 5, 4).await, Ok((vec![], false)));
+
+        copyset.log_living(volume, Era::new(6), &[2, 4].map(Era::new)).await.expect("is logged");
+        assert_eq!(diff(copyset, 6, 2).await, Ok((vec![1, 2, 3], false)));
+        assert_eq!(diff(copyset, 4, 3).await, Err(GONE));
+
+        copyset
+            .roll_back(volume, Era::new(4), Epoch::new(2), Era::new(7))
+            .await
+            .expect("rolls back");
+        assert_eq!(diff(copyset, 7, 6).await, Ok((vec![0, 1, 2, 3], true)));
+    });
+}
+
+#[test]
+fn writes_to_a_full_disk_wait_for_the_merges_of_a_deleted_snapshot() {
+    with_a_server(async |server, copyset| {
+        let (store, volume) = (&copyset.shared().store, chunk(0).volume);
+        let slabs = &store.disk().slabs;
+        let to = |number, op, range| {
+            let chunk = ChunkId { volume, index: ChunkIndex::new(number) };
+            ChunkCommand { chunk, range, ..command(op, era(2), 0) }
+        };
+        let all = ChunkCommand { view: era(1), ..to(0, ChunkOp::WriteZeroes, ChunkRange::whole()) };
+        copyset.execute(all, Bytes::new()).await.expect("writes");
+        write(copyset, era(2), 0, 1).await.expect("takes the last room");
+        until("a full disk", async || slabs.full()).await;
+        copyset.group().save().await.expect("saves");
+        until("nothing to merge", async || !store.has_unmerged()).await;
+
+        // The dropped map frees nothing: all its slots are the living map's too.
+        let _of_another = server.state.freeing.lock().await;
+        copyset.log_living(volume, Era::new(2), &[]).await.expect("is logged");
+        let other = to(1, ChunkOp::WriteZeroes, ChunkRange::new(0, BLOCK).expect("inside"));
+        until("room", async || match copyset.execute(other, Bytes::new()).await {
+            Err(Fault::Unavailable(Unavailable::Overloaded)) => false,
+            outcome => outcome.map(|_| true).expect("is not refused"),
+        })
+        .await;
+        assert_eq!((store.disk().merges.get(), read(copyset, era(2), 0).await), (1, Ok(1)));
+    });
+}
+
 #[test]
 fn space_comes_back_in_an_idle_copyset_and_the_snapshot_is_gone() {
     with_a_server(async |_, copyset| {
@@ -142,6 +206,7 @@ fn a_full_disk_frees_a_deleted_snapshot_without_waiting_for_other_copysets() {
         write(copyset, era(2), 0, 1).await.expect("takes the last room");
         until("a full disk", async || slabs.full()).await;
         copyset.group().checkpoint().await.expect("saves");
+        until("nothing to merge", async || !copyset.shared().store.has_unmerged()).await;
         assert_eq!(write(copyset, era(2), PART, 2).await, Err(Fault::NoSpace));
         let _of_another = server.state.freeing.lock().await;
         copyset.log_living(chunk(0).volume, Era::new(2), &[]).await.expect("is logged");
@@ -173,7 +238,7 @@ fn requests_that_lack_a_layer_or_do_not_fit_are_refused() {
 }
 
 #[test]
-fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_repaired() {
+fn damage_in_a_shared_slot_is_found_and_repaired_for_each_map() {
     with_a_server(async |_, copyset| {
         let store = &copyset.shared().store;
         write(copyset, era(1), 0, 1).await.expect("writes");
@@ -188,24 +253,16 @@ fn damage_in_a_shared_slot_is_found_in_each_copy_and_can_be_repaired() {
             .write_all_at(&[9], slab.data_at(slot))
             .expect("flips");
         write(copyset, era(2), PART, 2).await.expect("shares the slot");
-        write(copyset, era(3), BLOCK, 3).await.expect("copies the slot");
+        write(copyset, era(3), BLOCK, 3).await.expect("makes it a base");
         let (block, maps) = (part as u32 * PART / BLOCK, store.keys());
         let is_damaged = |id: &_| {
             !crate::wait(store.get(*id).expect("exists").verify(block..block + 2))
                 .expect("reads")
                 .is_empty()
         };
-        for (repaired, damaged) in [(maps[0], [true; 3]), (maps[2], [false, false, true])] {
-            assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), damaged);
-            assert!(
-                store
-                    .get(repaired)
-                    .expect("exists")
-                    .repair(block, &vec![1; BLOCK as usize].into(), Proof::Checksum)
-                    .await
-                    .expect("repairs")
-            );
-        }
+        assert_eq!(maps.iter().map(is_damaged).collect::<Vec<_>>(), [true; 3]);
+        let (living, sound) = (store.get(maps[2]).expect("exists"), vec![1; BLOCK as usize].into());
+        assert!(living.repair(block, &sound, Proof::Checksum).await.expect("repairs"));
         for view in [snapshot(1), snapshot(2), era(3)] {
             assert_eq!(read(copyset, view, 0).await, Ok(1));
         }

@@ -1,5 +1,5 @@
 //! Three replicas get the same changes. Each logs, truncates, applies, keeps maps, makes
-//! checkpoints, purges, restarts and takes replica transfers at random times of its own. At the
+//! checkpoints, merges, purges, restarts and takes replica transfers at random times of its own. At the
 //! same entry they must have the same content and digests.
 
 use crate::change::{Change, Entry, chunk};
@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use spline_chunkserver::state_machine::command::Command;
 use spline_raft::StateMachine;
 use std::path::Path;
+use std::time::Duration;
 
 const STEPS: usize = 600;
 const KEPT_MAX: usize = 3;
@@ -23,6 +24,7 @@ pub(crate) struct Model {
     /// caught up.
     pub(crate) newest: [u64; 3],
     installed: usize,
+    pub(crate) merges: u64,
 }
 
 fn changes(rng: &mut StdRng) -> Vec<Change> {
@@ -32,7 +34,7 @@ fn changes(rng: &mut StdRng) -> Vec<Change> {
 impl Model {
     pub(crate) async fn open(dirs: [&Path; 3]) -> Self {
         let replicas = futures_util::future::join_all(dirs.map(Replica::open)).await;
-        Self { history: History::new(), replicas, newest: [0; 3], installed: 0 }
+        Self { history: History::new(), replicas, newest: [0; 3], installed: 0, merges: 0 }
     }
 
     pub(crate) async fn step(&mut self, rng: &mut StdRng) {
@@ -47,7 +49,7 @@ impl Model {
     /// A step that can also happen while a replica transfer is under way.
     async fn work(&mut self, who: usize, rng: &mut StdRng) {
         let replica = &mut self.replicas[who];
-        match rng.random_range(0..16) {
+        match rng.random_range(0..19) {
             0..3 => {
                 changes(rng).into_iter().for_each(|change| self.history.commit(change));
                 (0..rng.random_range(0..5)).for_each(|_| self.history.commit_with_eras(rng));
@@ -63,6 +65,12 @@ impl Model {
             13 | 14 => {
                 self.history.check_log(replica);
                 replica.purge(replica.checkpointed().saturating_sub(rng.random_range(0..3)));
+            }
+            15..18 => {
+                let store = &replica.shared.store;
+                let before = store.disk().merges.get();
+                store.merge_slots(Duration::ZERO).await.expect("merges");
+                self.merges += store.disk().merges.get() - before;
             }
             _ => {
                 let store = &replica.shared.store;
@@ -150,6 +158,21 @@ impl Model {
         for mut replica in self.replicas {
             replica.checkpoint().await.expect("is durable");
             replica.purge(last);
+            until("all merges", async || {
+                let obstacle =
+                    replica.shared.store.merge_slots(Duration::ZERO).await.expect("merges");
+                replica.checkpoint().await.expect("is durable");
+                obstacle.is_none() && !replica.shared.store.has_unmerged()
+            })
+            .await;
+            for map in replica.shared.store.keys().into_iter().filter(|map| !map.is_kept()) {
+                let store = &replica.shared.store;
+                let is_split = store.get(map).is_some_and(|chunk| chunk.map().has_splits());
+                assert!(
+                    !is_split || store.keys_of(map.chunk).len() > 1,
+                    "space_comes_back: map={map}"
+                );
+            }
             let needed: u64 = replica.shared.store.usage().iter().map(|(_, bytes)| bytes).sum();
             until("slots without a name to be free", async || {
                 replica.slabs().usage().used == needed
@@ -164,7 +187,7 @@ impl Model {
 #[test]
 fn three_replicas_have_equal_digests() {
     let (_alone, mut rng) = (alone(), seeded());
-    let (mut entries, mut installed) = (0, 0);
+    let (mut entries, mut installed, mut merges) = (0, 0, 0);
     for _ in 0..spline_harness::rounds::rounds(2) {
         let dirs = [(); 3].map(|()| Replica::directory());
         runtime().block_on(async {
@@ -173,10 +196,11 @@ fn three_replicas_have_equal_digests() {
                 model.step(&mut rng).await;
             }
             installed += model.installed;
+            merges += model.merges;
             entries += model.finish().await.last();
         });
     }
-    println!("entries={entries} snapshots={installed}");
+    println!("entries={entries} snapshots={installed} merges={merges}");
     assert!(installed > 0, "no raft snapshot was installed");
 }
 

@@ -55,11 +55,11 @@ pub(crate) fn open_disk(dir: &Path, queue: DiskQueue) -> (Arc<Disk>, Arc<Metrics
         Slabs::open(&dir.join("pool"), limits, ClusterLevel::new(slab_level()), Claim::default);
     let io =
         SlotIo::start(slabs.expect("the slabs open"), queue, 0).expect("the checksum log opens");
-    (Disk::new(io, metrics.checksum_errors.clone(), ClusterLevel::default()), metrics)
+    (Disk::new(io, metrics.checksum_errors.clone(), ClusterLevel::new(slab_level())), metrics)
 }
 
-/// Whether slabs are opened at the level before the checksum log. A log that exists is used all the
-/// same.
+/// Whether slabs are opened at a level before the checksum log and split parts. A log that exists
+/// is used all the same.
 pub(crate) static IS_BEFORE_CHECKSUM_LOG: AtomicBool = AtomicBool::new(false);
 
 fn slab_level() -> Level {
@@ -74,7 +74,7 @@ pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
     // With the same maps, the map file stays as the cut has left it.
     meta.maps.extend(map_file.maps.clone());
     let freshness = map_file.freshness.clone();
-    meta.record(&mut map_file, &freshness, dir, copyset, Level::FIRST).expect("saves");
+    meta.record(&mut map_file, &freshness, dir, copyset, slab_level()).expect("saves");
 }
 
 pub(crate) struct Server {

@@ -189,6 +189,7 @@ impl Volume {
         for era in &self.living {
             ensure!(self.reads(shared, Some(*era))?, "snapshot_never_changes: era={era}");
             self.unchanged_is_equal(shared, *era)?;
+            self.diffs_are_complete(shared, *era)?;
         }
 
         for id in shared.store.keys().into_iter().filter(|id| id.chunk.volume >= Self::first().id) {
@@ -223,6 +224,26 @@ impl Volume {
         Ok(bitmap == content.bitmap
             && data == content.data[LAYERED]
             && matches!(read(0)?, Ok(Outcome::Data(data)) if data.concat() == content.data[0]))
+    }
+
+    /// A block that differs from an older living snapshot is in the diff.
+    fn diffs_are_complete(&self, shared: &Shared, era: Era) -> anyhow::Result<()> {
+        let first = ChunkId { volume: self.id, index: ChunkIndex::default() };
+        for older in self.living.iter().filter(|older| **older < era) {
+            let diff = shared.store.diff(first, *older, era);
+            for number in 0..2 {
+                let listed = diff.iter().find(|chunk| chunk.index.get() as usize == number);
+                let [old, new] = [older, &era]
+                    .map(|era| self.snapshots[era].data[number].chunks(BLOCK as usize));
+                for (block, (old, new)) in CloneBitmap::blocks_of(window()).zip(old.zip(new)) {
+                    ensure!(
+                        old == new || listed.is_some_and(|chunk| chunk.blocks.has(block)),
+                        "unchanged_is_equal: era={era} older={older} chunk={number} block={block}"
+                    );
+                }
+            }
+        }
+        Ok(())
     }
 
     /// An incremental backup on any of the last bases has the snapshot's content.

@@ -164,7 +164,7 @@ struct Joined {
 impl Joined {
     fn new(op: ChunkOp) -> Self {
         let answer = match op {
-            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Bitmap | ChunkOp::Changes => {
+            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Bitmap | ChunkOp::Changes | ChunkOp::Diff => {
                 EngineAnswer::Data(Vec::new())
             }
             ChunkOp::Status => EngineAnswer::Extents(Vec::new()),

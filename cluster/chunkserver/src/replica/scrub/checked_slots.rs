@@ -3,7 +3,7 @@
 //! Called by [`super::Scrub`]. Pure. Must not know: how a block is checked.
 
 use crate::store::chunk::PIECE_BLOCKS;
-use crate::store::chunk_map::{Location, Map, PART_BLOCKS, PARTS, Parts, Slot, part_of};
+use crate::store::chunk_map::{Map, PART_BLOCKS, PARTS, Parts, Slot, part_of};
 use spline_types::ChunkId;
 use std::collections::HashMap;
 use std::ops::Range;
@@ -18,7 +18,7 @@ pub(super) struct CheckedSlots {
 
 impl CheckedSlots {
     /// Returns the blocks of a map that must be read, in runs within a piece, and how many of its
-    /// parts no map before had.
+    /// slots no map before had.
     pub(super) fn add(&mut self, chunk: ChunkId, map: &Map) -> (Vec<Range<u32>>, u64) {
         if self.chunk != Some(chunk) {
             *self = Self { chunk: Some(chunk), ..Self::default() };
@@ -27,16 +27,16 @@ impl CheckedSlots {
         let mut runs = Vec::<Range<u32>>::new();
         let mut new = 0;
         for part in 0..PARTS {
-            let before = match map.location(part) {
-                Location::Nowhere => continue,
-                Location::Lost => 0,
-                Location::At(slot) => {
+            let mut is_due = self.doubted.has(part) && map.blocks(part) != 0;
+            for placement in map.layout(part).placements() {
+                let before = placement.slot().map_or(0, |slot| {
                     let seen = self.blocks.entry(slot).or_default();
-                    std::mem::replace(seen, *seen | map.blocks(part))
-                }
-            };
-            new += u64::from(before == 0);
-            if map.blocks(part) & !before == 0 && !self.doubted.has(part) {
+                    std::mem::replace(seen, *seen | placement.blocks)
+                });
+                new += u64::from(before == 0);
+                is_due |= placement.blocks & !before != 0;
+            }
+            if !is_due {
                 continue;
             }
 
@@ -60,6 +60,7 @@ impl CheckedSlots {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::part_layout::{Layout, Placement};
 
     #[test]
     fn a_shared_slot_is_read_again_only_for_more_blocks_or_after_damage() {
@@ -71,5 +72,12 @@ mod tests {
         map.put(2, Slot(2), 3);
         seen.doubt(64);
         assert_eq!(seen.add(chunk, &map), (vec![0..16, 32..48, 64..80], 1));
+
+        // The base was read, but not the block that the next map has there.
+        let base = Placement::at(Slot(2), 7);
+        map.set(2, Layout::new(Placement::at(Slot(21), 4), base));
+        assert_eq!(seen.add(chunk, &map), (vec![32..48, 64..80], 1));
+        map.set(2, base.into());
+        assert_eq!(seen.add(chunk, &map), (vec![32..48, 64..80], 0));
     }
 }

@@ -30,6 +30,7 @@ use std::sync::Arc;
 
 /// Versions of a record.
 const VERSIONS: Versions = Versions::new(&[
+    (3, Level::REDIRECTS), // split parts, change bits
     (2, Level::SNAPSHOTS), // removed kept maps
     (1, Level::FIRST),     // changed and removed chunks
 ]);
@@ -39,8 +40,8 @@ const RECORD_STEP: usize = 4096;
 /// A shorter file is not replaced, because a new one costs another sync.
 const REPLACED_FROM: u64 = 32 << 10;
 /// A file with more bytes for each map is mostly out of date, as after a deletion of snapshots. A
-/// map takes 2.2 KiB at most.
-const BYTES_PER_MAP_MAX: u64 = 8 << 10;
+/// map takes 4.4 KiB at most.
+const BYTES_PER_MAP_MAX: u64 = 16 << 10;
 
 /// The part of a map file that a checkpoint names. The default is none, which has no chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -287,7 +288,7 @@ mod tests {
             file.store(&maps, &ChunkIndexes::new(), dir.path(), COPYSET, Level::FIRST)
         };
         assert!(store(1500)?.bytes > REPLACED_FROM);
-        assert_eq!(store(5)?, Prefix { number: 2, bytes: RECORD_STEP as u64 });
+        assert_eq!(store(2)?, Prefix { number: 2, bytes: RECORD_STEP as u64 });
         Ok(())
     }
 

@@ -10,7 +10,8 @@
 //!
 //! Version 2 has the era until which a map is kept in place of the 0. Before the checksum it has:
 //! the fence's eras | for each chunk, whether it has a recipe u8, and the
-//! [recipe](super::shared_slots). It is written only if there is any of these.
+//! [recipe](super::shared_slots). It is written only if there is any of these, and version 3 only
+//! if a recipe has a split part or change bits.
 //!
 //! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum
 //! u32)* | data of the blocks. Blocks that are not there are not sent.
@@ -32,6 +33,7 @@ use spline_types::{CopysetId, Era, Level, Versions};
 
 /// Versions of manifest and items.
 const VERSIONS: Versions = Versions::new(&[
+    (3, Level::REDIRECTS),    // recipes with split parts and change bits
     (ERAS, Level::SNAPSHOTS), // kept maps, recipes
     (1, Level::FIRST),        // pieces of 128 blocks
 ]);
@@ -92,9 +94,9 @@ impl Entry {
 impl Manifest {
     /// The first level that has everything in it.
     pub(super) fn level(&self) -> Level {
-        let is_plain =
-            self.fence.eras().is_empty() && self.chunks.iter().all(|entry| entry.recipe.is_none());
-        if is_plain { Level::FIRST } else { Level::SNAPSHOTS }
+        let of_fence = if self.fence.eras().is_empty() { Level::FIRST } else { Level::SNAPSHOTS };
+        let recipes = self.chunks.iter().filter_map(|entry| entry.recipe.as_ref());
+        recipes.map(Recipe::level).fold(of_fence, Level::max)
     }
 
     pub(super) fn encode(&self, copyset: CopysetId) -> Bytes {

@@ -31,7 +31,8 @@ use std::sync::Arc;
 
 /// Versions of the file.
 const VERSIONS: Versions = Versions::new(&[
-    (1, Level::FIRST), // maps
+    (2, Level::REDIRECTS), // maps as in version 4 of the checkpoint
+    (1, Level::FIRST),     // maps
 ]);
 const MAGIC: &[u8; 8] = b"SPLCSINC";
 /// Name of the file in the copyset's directory.

@@ -5,8 +5,8 @@
 //!
 //! A *plain* chunk, without eras and clone bitmap, is read as it is when its turn comes, because
 //! the log is applied again on top. For the others that is wrong: an entry may keep a map, or skip
-//! what is covered. Their slots get a name until they are sent, so that writes go to copies
-//! meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
+//! what is covered. Their slots get a name until they are sent, so that writes go to other
+//! slots meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
 //! it; the next one goes on.
 //!
 //! Blocks that do not match their checksums are repaired before they are sent, if that is possible.
@@ -136,13 +136,15 @@ fn capture(shared: &Shared, family: &[MapId]) -> ChunkCapture {
     {
         return ChunkCapture::Plain(key.chunk);
     }
+    // A merge must not come between a map and its names.
+    let _still = shared.store.still();
     let mut keys = Vec::new();
     let mut maps = Vec::<Arc<Map>>::new();
     let mut slots = Vec::new();
     for chunk in family.iter().filter_map(|key| shared.store.get(*key)) {
         let map = chunk.map();
-        let is_new = |(part, _): &(usize, Slot)| {
-            maps.last().is_none_or(|older| older.location(*part) != map.location(*part))
+        let is_new = |(part, slot): &(usize, Slot)| {
+            maps.last().is_none_or(|older| !older.layout(*part).names(*slot))
         };
         slots.extend(map.slots().filter(is_new).map(|(_, slot)| slot));
         keys.push(chunk.key());
@@ -206,7 +208,7 @@ impl Content {
 
 impl ChunkCapture {
     /// The maps to send.
-    fn into_contents(self) -> Vec<(MapId, Content, Option<Recipe>)> {
+    fn into_contents(self, may_split: bool) -> Vec<(MapId, Content, Option<Recipe>)> {
         match self {
             Self::Plain(id) => vec![(id.into(), Content::Plain(id), None)],
             Self::Exact { keys, maps, names } => {
@@ -217,7 +219,7 @@ impl ChunkCapture {
                         Some(recipe),
                     )
                 };
-                keys.into_iter().zip(take_apart(&maps)).map(content).collect()
+                keys.into_iter().zip(take_apart(&maps, may_split)).map(content).collect()
             }
         }
     }
@@ -233,7 +235,7 @@ async fn list(
     let mut entries = Vec::new();
     let mut contents = Vec::new();
     for captured in chunks {
-        for (id, content, recipe) in captured.into_contents() {
+        for (id, content, recipe) in captured.into_contents(shared.store.disk().slabs.redirects()) {
             let Summary { digest, pieces: digests } = match content.open(shared)? {
                 Some(chunk) => chunk.summary().await?,
                 None => Summary::default(),

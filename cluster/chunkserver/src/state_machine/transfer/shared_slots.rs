@@ -1,60 +1,119 @@
-//! Takes the maps of a chunk apart so that each slot is sent once, and puts them together again.
+//! Takes the maps of a chunk apart so that each block is sent once, and puts them together again.
 //!
-//! Called by both sides of a replica transfer. Pure. A slot belongs to the *share* of the oldest
-//! map that names it, with all blocks that any map has there. Shares travel like chunks. A map's
-//! *recipe* says in which share each of its parts is.
+//! Called by both sides of a replica transfer. Pure. The *share* of a map has those of its blocks
+//! whose place no older map uses, and no others: the receiver could mistake blocks of another map
+//! for ones that it has. Shares travel like chunks, and arrive with one slot for each part. A map's
+//! *recipe* says in which shares each of its parts is: in one, or in two if it will be split.
 //!
-//! Recipe, little-endian: history | count u32, (parts u16, blocks u16, how many maps back the share
-//! is u32)*.
+//! Recipe, little-endian: history | count u32, (parts u16, origin)*. Origin: blocks u16 | how many
+//! maps back the share is u32. If `parts` has bit 15, the origin of a base follows.
 
 use crate::state_machine::checkpoint::{put_count, take_count};
-use crate::store::chunk_map::{Location, Map, PARTS, Slot};
+use crate::store::chunk_map::{Map, PART_BLOCKS, PARTS, Slot};
 use crate::store::map_history::History;
+use crate::store::part_layout::{Layout, Placement};
 use bytes::{Buf, BufMut};
+use smallvec::SmallVec;
+use spline_types::Level;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Where a part comes from. The default is a part without data.
+/// Marks a run of parts that have a base.
+const HAS_BASE: u16 = 1 << 15;
+
+/// Where blocks of a part come from. The default is no blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Origin {
     blocks: u16,
     back: u32,
 }
 
+/// Where all blocks of a part come from. Those of the map's own share are in `top`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Origins {
+    top: Origin,
+    base: Origin,
+}
+
 /// How to make a map from shares.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Recipe {
     history: History,
-    /// So many parts in a row have this origin. Together they are all parts.
-    runs: Vec<(u16, Origin)>,
+    /// So many parts in a row have these origins. Together they are all parts.
+    runs: Vec<(u16, Origins)>,
+}
+
+/// For each block of a part's slots, the newest map whose share has it.
+#[derive(Default)]
+struct Owners(BTreeMap<Slot, [Option<u32>; PART_BLOCKS as usize]>);
+
+impl Owners {
+    /// Finds the origins of a part of the next map, and notes which blocks its share gets.
+    fn add(&mut self, number: u32, layout: Layout, may_split: bool) -> Origins {
+        let mut found = SmallVec::<[Origin; 2]>::new();
+        for placement in layout.placements() {
+            let owners = placement.slot().and_then(|slot| self.0.get(&slot));
+            for block in (0..PART_BLOCKS).filter(|block| placement.has(*block)) {
+                let owner = owners.and_then(|owners| owners[block as usize]);
+                let back = number - owner.unwrap_or(number);
+                match found.iter_mut().find(|origin| origin.back == back) {
+                    Some(origin) => origin.blocks |= 1 << block,
+                    None => found.push(Origin { blocks: 1 << block, back }),
+                }
+            }
+        }
+        found.sort_unstable_by_key(|origin| origin.back);
+
+        let origins = match found[..] {
+            [] => Origins::default(),
+            [top] => Origins { top, base: Origin::default() },
+            [top, base] if may_split => Origins { top, base },
+            // All blocks but those of the largest other share are sent again.
+            _ => {
+                let others = found.into_iter().filter(|origin| may_split && origin.back > 0);
+                let base =
+                    others.max_by_key(|origin| origin.blocks.count_ones()).unwrap_or_default();
+                Origins { top: Origin { blocks: layout.blocks() & !base.blocks, back: 0 }, base }
+            }
+        };
+
+        for placement in layout.only(origins.own_blocks()).placements() {
+            let Some(slot) = placement.slot() else { continue };
+            let owners = (0..).zip(self.0.entry(slot).or_default());
+            owners
+                .filter(|(block, _)| placement.has(*block))
+                .for_each(|(_, it)| *it = Some(number));
+        }
+        origins
+    }
+}
+
+impl Origins {
+    fn own_blocks(self) -> u16 {
+        if self.top.back == 0 { self.top.blocks } else { 0 }
+    }
+
+    fn is_split(self) -> bool {
+        self.base.blocks != 0
+    }
 }
 
 /// Returns share and recipe for each map of a chunk.
-pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
+pub(super) fn take_apart(family: &[Arc<Map>], may_split: bool) -> Vec<(Map, Recipe)> {
     let mut apart: Vec<_> = family
         .iter()
         .map(|map| (Map::default(), Recipe { history: map.history.clone(), runs: Vec::new() }))
         .collect();
 
-    let mut owners: Vec<(Location, usize)> = Vec::new();
     for part in 0..PARTS {
-        owners.clear();
-        for (number, map) in family.iter().enumerate() {
-            let (location, blocks) = (map.location(part), map.blocks(part));
-            let owner = owners
-                .iter()
-                .rfind(|(known, _)| *known == location)
-                .map_or(number, |(_, owner)| *owner);
-            if owner == number && matches!(location, Location::At(_)) {
-                owners.push((location, number));
-            }
-
-            let share = &mut apart[owner].0;
-            put(share, part, location, blocks | share.blocks(part));
-            let (origin, runs) =
-                (Origin { blocks, back: (number - owner) as u32 }, &mut apart[number].1.runs);
-            match runs.last_mut() {
-                Some((parts, last)) if *last == origin => *parts += 1,
-                _ => runs.push((1, origin)),
+        let mut owners = Owners::default();
+        for ((number, map), (share, recipe)) in (0..).zip(family).zip(&mut apart) {
+            let layout = map.layout(part);
+            let origins = owners.add(number, layout, may_split);
+            share.set(part, layout.only(origins.own_blocks()));
+            match recipe.runs.last_mut() {
+                Some((parts, last)) if *last == origins => *parts += 1,
+                _ => recipe.runs.push((1, origins)),
             }
         }
     }
@@ -62,69 +121,133 @@ pub(super) fn take_apart(family: &[Arc<Map>]) -> Vec<(Map, Recipe)> {
     apart
 }
 
-fn put(map: &mut Map, part: usize, location: Location, blocks: u16) {
-    match location {
-        Location::Nowhere => {}
-        Location::At(slot) => map.put(part, slot, blocks),
-        Location::Lost => {
-            map.put(part, Slot(0), blocks);
-            map.lose(part);
-        }
-    }
-}
-
 impl Recipe {
     /// Makes the map. `shares` ends with its own. `None` if they lack a block.
     pub(super) fn follow(&self, shares: &[Arc<Map>]) -> Option<Map> {
         let mut map = Map::default();
         map.history.clone_from(&self.history);
-        for (part, Origin { blocks, back }) in self.parts().filter(|(_, origin)| origin.blocks != 0)
-        {
-            let share = shares
-                .iter()
-                .nth_back(back as usize)
-                .filter(|share| share.blocks(part) & blocks == blocks)?;
-            put(&mut map, part, share.location(part), blocks);
+        for (part, Origins { top, base }) in self.parts() {
+            let find = |Origin { blocks, back }| -> Option<Placement> {
+                let share = shares.iter().nth_back(back as usize)?;
+                Some(share.layout(part).only(blocks).top()).filter(|found| found.blocks == blocks)
+            };
+            map.set(part, Layout::new(find(top)?, find(base)?));
         }
         Some(map)
     }
 
-    /// The parts that are not in the map's own share.
-    pub(super) fn borrowed(&self) -> impl Iterator<Item = usize> + '_ {
-        self.parts().filter(|(_, origin)| origin.back > 0).map(|(part, _)| part)
+    /// For each part, the blocks that are in the map's own share.
+    pub(super) fn own_blocks(&self) -> [u16; PARTS] {
+        let mut own = [0; PARTS];
+        self.parts().for_each(|(part, origins)| own[part] = origins.own_blocks());
+        own
     }
 
-    fn parts(&self) -> impl Iterator<Item = (usize, Origin)> + '_ {
+    /// The first level that has everything in it.
+    pub(super) fn level(&self) -> Level {
+        let has_splits = self.runs.iter().any(|(_, origins)| origins.is_split());
+        if has_splits || self.history.change_bits.is_some() {
+            Level::REDIRECTS
+        } else {
+            Level::SNAPSHOTS
+        }
+    }
+
+    fn parts(&self) -> impl Iterator<Item = (usize, Origins)> + '_ {
         self.runs
             .iter()
-            .flat_map(|(parts, origin)| std::iter::repeat_n(*origin, usize::from(*parts)))
+            .flat_map(|(parts, origins)| std::iter::repeat_n(*origins, usize::from(*parts)))
             .enumerate()
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.history.encode(out);
         put_count(out, self.runs.len());
-        for (parts, Origin { blocks, back }) in &self.runs {
-            out.put_u16_le(*parts);
-            out.put_u16_le(*blocks);
-            out.put_u32_le(*back);
+        for (parts, origins) in &self.runs {
+            out.put_u16_le(if origins.is_split() { parts | HAS_BASE } else { *parts });
+            for origin in
+                std::iter::once(origins.top).chain(origins.is_split().then_some(origins.base))
+            {
+                out.put_u16_le(origin.blocks);
+                out.put_u32_le(origin.back);
+            }
         }
     }
 
     /// Takes the recipe of a map whose chunk has so many `older` ones.
     pub(super) fn decode(body: &mut &[u8], older: usize) -> Result<Self, String> {
-        let history = History::decode(body)?;
-        let runs: Vec<_> = (0..take_count(body, 8)?)
-            .map(|_| {
-                (body.get_u16_le(), Origin { blocks: body.get_u16_le(), back: body.get_u32_le() })
+        let short = |_| "too short".to_owned();
+        let origin = |body: &mut &[u8]| {
+            Ok::<_, bytes::TryGetError>(Origin {
+                blocks: body.try_get_u16_le()?,
+                back: body.try_get_u32_le()?,
             })
-            .collect();
+        };
+
+        let history = History::decode(body)?;
+        let mut runs = Vec::new();
+        for _ in 0..take_count(body, 8)? {
+            let parts = body.try_get_u16_le().map_err(short)?;
+            let top = origin(body).map_err(short)?;
+            let base = if parts & HAS_BASE == 0 {
+                Origin::default()
+            } else {
+                origin(body).map_err(short)?
+            };
+            runs.push((parts & !HAS_BASE, Origins { top, base }));
+        }
+
         let parts: usize = runs.iter().map(|(parts, _)| usize::from(*parts)).sum();
-        if parts != PARTS || runs.iter().any(|(_, origin)| origin.back as usize > older) {
+        let fits = |Origins { top, base }| {
+            top.back.max(base.back) as usize <= older && top.blocks & base.blocks == 0
+        };
+        if parts != PARTS || !runs.iter().all(|(_, origins)| fits(*origins)) {
             return Err(format!(
                 "a recipe does not fit its chunk: parts={parts} older_maps={older}"
             ));
         }
         Ok(Self { history, runs })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Maps with one part. Each has these blocks in a slot, and all others in slot 0.
+    fn family(tops: &[(u32, u16)]) -> Vec<Arc<Map>> {
+        let map = |(slot, blocks): &(u32, u16)| {
+            let mut map = Map::default();
+            map.set(
+                0,
+                Layout::new(Placement::at(Slot(*slot), *blocks), Placement::at(Slot(0), 0xFF)),
+            );
+            Arc::new(map)
+        };
+        tops.iter().map(map).collect()
+    }
+
+    fn shares(family: &[Arc<Map>], may_split: bool) -> Vec<u16> {
+        take_apart(family, may_split).iter().map(|(share, _)| share.blocks(0)).collect()
+    }
+
+    #[test]
+    fn blocks_that_would_need_a_third_share_are_sent_again_and_then_borrowed() {
+        let family = family(&[(0, 0xFF), (0, 0x1FF), (0, 0x3FF), (0, 0x3FF), (1, 1)]);
+        assert_eq!(shares(&family, true), [0xFF, 0x100, 0x300, 0, 1]);
+        assert_eq!(shares(&family[..4], false), [0xFF, 0x1FF, 0x3FF, 0]);
+    }
+
+    #[test]
+    fn golden_bytes_of_a_split() {
+        let (_, recipe) = take_apart(&family(&[(0, 0xFF), (1, 3)]), true).remove(1);
+        let mut bytes = Vec::new();
+        recipe.encode(&mut bytes);
+        let split = [1, 0x80, 3, 0, 0, 0, 0, 0, 0xFC, 0, 1, 0, 0, 0];
+        assert_eq!(bytes, [&[0, 2, 0, 0, 0][..], &split, &[255, 0, 0, 0, 0, 0, 0, 0]].concat());
+        assert_eq!(recipe.level(), Level::REDIRECTS);
+        assert_eq!(Recipe::decode(&mut &bytes[..], 1), Ok(recipe));
+        assert!(Recipe::decode(&mut &bytes[..], 0).is_err());
+        assert!((0..bytes.len()).all(|end| Recipe::decode(&mut &bytes[..end], 1).is_err()));
     }
 }

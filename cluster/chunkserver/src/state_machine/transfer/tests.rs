@@ -8,14 +8,19 @@ use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
 use crate::store::chunk_map::{Map, Slot};
 use crate::store::map_history::History;
+use crate::store::slabs::Limits;
+use crate::store::slabs::tests::opened_at;
 use crate::store::slot_io::tests::{Running, wait};
 use proptest::collection::vec;
 use proptest::prelude::*;
+use spline_disk::DiskQueue;
 use spline_raft::{LogCommand, SnapshotSource, StateMachine};
+use spline_types::ClusterLevel;
 use spline_types::{
     ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View,
     VolumeId,
 };
+use std::time::Duration;
 use tempfile::TempDir;
 
 const COPYSET: CopysetId = CopysetId::new(4);
@@ -99,14 +104,20 @@ struct Replica {
 
 impl Replica {
     fn new() -> Self {
-        let dir = tempfile::tempdir().expect("tempdir");
-        Meta::default().save(dir.path(), COPYSET, Level::FIRST).expect("saves");
-        Self::open(Arc::new(dir))
+        Self::at(Level::SNAPSHOTS)
     }
 
-    fn open(dir: Arc<TempDir>) -> Self {
-        let running = Running::open(&dir.path().join("pool"), 0);
-        let disk = Disk::new(Arc::clone(&running.io), Default::default(), Default::default());
+    fn at(level: Level) -> Self {
+        let dir = tempfile::tempdir().expect("tempdir");
+        Meta::default().save(dir.path(), COPYSET, Level::FIRST).expect("saves");
+        Self::open(Arc::new(dir), level)
+    }
+
+    fn open(dir: Arc<TempDir>, level: Level) -> Self {
+        let limits = Limits { spare_chunks: 1, capacity: 0, files: 8 };
+        let running =
+            Running::on(opened_at(&dir.path().join("pool"), limits, level), DiskQueue::clone);
+        let disk = Disk::new(Arc::clone(&running.io), Default::default(), ClusterLevel::new(level));
         let found = ReplicaFiles::load(&disk, COPYSET, dir.path()).expect("loads");
         disk.slabs.serve(true);
         let (applied, metrics) =
@@ -116,9 +127,9 @@ impl Replica {
     }
 
     fn restart(self) -> Self {
-        let dir = Arc::clone(&self.dir);
+        let (dir, level) = (Arc::clone(&self.dir), self.machine.shared.level());
         drop(self);
-        Self::open(dir)
+        Self::open(dir, level)
     }
 
     async fn apply(&mut self, log: &Log) {
@@ -136,6 +147,11 @@ impl Replica {
     async fn save(&mut self) -> u64 {
         self.machine.begin_checkpoint().run(self.now()).await.expect("saves");
         self.machine.shared.store.disk().slabs.usage().used
+    }
+
+    async fn merge(&mut self) {
+        self.save().await;
+        self.machine.shared.store.merge_slots(Duration::ZERO).await.expect("merges");
     }
 
     /// As raft chooses.
@@ -202,16 +218,22 @@ proptest! {
     ))]
     #[test]
     fn a_copy_ends_as_the_log_says(
-        rounds in vec((events(), events(), 0..6usize, any::<[bool; 2]>()), 1..10),
+        rounds in vec((events(), events(), 0..6usize, any::<[bool; 4]>()), 1..10),
+        level in prop::sample::select(&[Level::POOLS, Level::REDIRECTS, Level::REDIRECTS][..]),
     ) {
         tokio::runtime::Runtime::new().expect("runtime").block_on(async {
             let (mut log, [mut model, mut from, mut to]) =
-                (Log::default(), [0; 3].map(|_| Replica::new()));
-            for (before, meanwhile, limit, [restarts, swaps]) in
-                rounds.into_iter().chain([(vec![], vec![], usize::MAX, [true; 2])])
+                (Log::default(), [0; 3].map(|_| Replica::at(level)));
+            for (before, meanwhile, limit, [restarts, swaps, from_merges, to_merges]) in
+                rounds.into_iter().chain([(vec![], vec![], usize::MAX, [true; 4])])
             {
                 before.into_iter().for_each(|(volume, event)| log.add(volume, event));
                 from.apply(&log).await;
+                for (replica, merges) in [(&mut from, from_merges), (&mut to, to_merges)] {
+                    if merges {
+                        replica.merge().await;
+                    }
+                }
                 let source = from.source().await;
                 meanwhile.into_iter().for_each(|(volume, event)| log.add(volume, event));
                 from.apply(&log).await;
@@ -228,11 +250,13 @@ proptest! {
                     to.apply(&log).await;
                     model.apply(&log).await;
                     assert_eq!(to.state(), model.state());
-                    assert_eq!(
-                        [to.save().await, from.save().await],
-                        [model.save().await; 2],
-                        "space"
-                    );
+                    let least = model.save().await;
+                    for replica in [&mut to, &mut from] {
+                        // With splits, replicas share slots in different ways.
+                        let stored = replica.machine.shared.store.usage().iter().map(|it| it.1).sum();
+                        let expected = if level < Level::REDIRECTS { least } else { stored };
+                        assert_eq!(replica.save().await, expected, "space");
+                    }
                     if swaps {
                         std::mem::swap(&mut from, &mut to);
                     }
@@ -295,6 +319,33 @@ async fn what_happens_during_a_copy_does_not_get_into_it() {
     assert_eq!(to.state(), then);
     to.apply(&log).await;
     assert_eq!((to.state(), to.save().await), (from.state(), from.save().await));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_with_other_layouts_keep_what_they_have_but_need_the_level() {
+    let (mut log, [mut from, mut to]) =
+        (Log::default(), [0; 2].map(|_| Replica::at(Level::REDIRECTS)));
+    let write = |nth: usize| Event::Change(ChunkOp::Write, BLOCKS[nth]);
+    for event in
+        [write(0), write(3), Event::Cut, write(1), Event::Cut, write(3), Event::Cut, write(2)]
+    {
+        log.add(1, event);
+    }
+    to.apply(&log).await;
+    from.apply(&log).await;
+    from.merge().await;
+    assert_eq!(from.machine.shared.store.disk().merges.get(), 1, "block 111 has joined block 110");
+
+    log.add(1, write(3));
+    from.apply(&log).await;
+    assert_eq!(to.receive(from.source().await, 9).await.ok(), Some(1), "only the newest piece");
+    assert_eq!(to.state(), from.state());
+
+    let mut behind = Replica::at(Level::POOLS);
+    let manifest = from.source().await.1.manifest().await.expect("lists");
+    assert_eq!(manifest[0], 3);
+    let refused = behind.machine.snapshot_sink().expect("has one").begin(manifest).await;
+    assert!(refused.is_err_and(|error| error.to_string().contains("level=6")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -371,7 +422,7 @@ fn golden_bytes_of_a_manifest_with_shared_slots() {
         changed: None,
         recipe: Some(recipe),
     };
-    let apart = shared_slots::take_apart(&[map.clone(), map].map(Arc::new));
+    let apart = shared_slots::take_apart(&[map.clone(), map].map(Arc::new), true);
     let chunks = [MapId { chunk, until: Era::new(5) }, chunk.into()]
         .into_iter()
         .zip(apart)

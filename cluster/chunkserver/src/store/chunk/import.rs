@@ -6,7 +6,7 @@
 //! them when their data is durable (`data_before_record`). So no lock is held meanwhile, imports
 //! may overlap, and one that is given up leaves nothing behind.
 
-use super::writes::in_line;
+use super::targets::in_line;
 use super::{BLOCK, Chunk};
 use crate::store::chunk_map::{PART_BLOCKS, Slot, part_of};
 use crate::store::{SlotIo, StoreError};
@@ -103,7 +103,7 @@ impl Chunk {
     /// Takes the slot that continues those of the chunk, if it is free. Any other would scatter the
     /// chunk, because imports that overlap do not see each other's choice.
     fn take_in_line(&self, part: usize) -> Option<Slot> {
-        let wanted = in_line(&self.shared(), part)?;
+        let wanted = in_line(&self.shared().map, part)?;
         let slot = self.io.slabs.take(Some(wanted), part)?;
         if slot != wanted {
             self.io.slabs.end_names([slot]);

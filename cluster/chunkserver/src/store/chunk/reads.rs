@@ -139,14 +139,17 @@ impl Chunk {
 
     /// Returns the blocks of a range that are there, in order.
     async fn load(&self, blocks: Range<u32>) -> Result<BlockRuns, StoreError> {
-        let (mut runs, releases) = {
+        let (mut runs, has_splits, releases) = {
             let state = self.shared();
-            (state.map.runs(blocks), self.releases.load(Ordering::SeqCst))
+            (state.map.runs(blocks), state.map.has_splits(), self.releases.load(Ordering::SeqCst))
         };
         runs.retain(|run| run.start != Start::Nowhere);
 
         if let [run] = &runs[..] {
             return self.load_run(run, releases).await;
+        }
+        if has_splits {
+            return Box::pin(self.load_splits(&runs, releases)).await;
         }
         Ok(try_join_all(runs.iter().map(|run| self.load_run(run, releases)))
             .await?
@@ -170,6 +173,38 @@ impl Chunk {
         Box::pin(self.load_again(blocks)).await
     }
 
+    /// Reads runs with at most one request for each slot.
+    async fn load_splits(&self, runs: &[Run], releases: u64) -> Result<BlockRuns, StoreError> {
+        let groups = in_line_groups(runs);
+        let loaded = try_join_all(groups.iter().map(|group| self.load_group(group, releases)));
+        let mut all: BlockRuns = loaded.await?.into_iter().flatten().collect();
+        all.sort_unstable_by_key(|loaded| loaded.first);
+        Ok(all)
+    }
+
+    /// Like [`Chunk::load_run`], across the gaps between runs.
+    async fn load_group(&self, runs: &[&Run], releases: u64) -> Result<BlockRuns, StoreError> {
+        let span = runs[0].blocks.start..runs[runs.len() - 1].blocks.end;
+        if let Start::At(slot, skip) = runs[0].start
+            && let Some((data, sums)) = self.io.read(Address::new(slot, skip), span.len()).await?
+        {
+            let cut = |Run { blocks, .. }: &&Run| {
+                let at = (blocks.start - span.start) as usize..(blocks.end - span.start) as usize;
+                let (data, sums) = (data.slice(at.start * BLOCK..at.end * BLOCK), &sums[at]);
+                let is_sound = self.matches(blocks.start, &data, sums);
+                BlockRun { first: blocks.start, data, sums: sums.into(), is_sound }
+            };
+            let all: BlockRuns = runs.iter().map(cut).collect();
+            if all.iter().all(|loaded| loaded.is_sound)
+                && self.releases.load(Ordering::SeqCst) == releases
+            {
+                return Ok(all);
+            }
+        }
+        let again = try_join_all(runs.iter().map(|run| self.load_again(&run.blocks)));
+        Ok(again.await?.into_iter().flatten().collect())
+    }
+
     async fn load_again(&self, blocks: &Range<u32>) -> Result<BlockRuns, StoreError> {
         let load = |part| async move {
             let blocks = within(part, blocks).0;
@@ -183,13 +218,13 @@ impl Chunk {
     }
 
     fn uncache(&self, blocks: &Range<u32>) {
-        if let Some(first) = self.address(blocks.start) {
-            self.io.forget(first, blocks.len());
+        for slot in self.layout(part_of(blocks.start)).slots() {
+            self.io.forget(Address::new(slot, blocks.start % PART_BLOCKS), blocks.len());
         }
     }
 
     fn address(&self, block: u32) -> Option<Address> {
-        let Location::At(slot) = self.shared().map.location(part_of(block)) else { return None };
+        let Location::At(slot) = self.shared().map.location(block) else { return None };
         Some(Address::new(slot, block % PART_BLOCKS))
     }
 
@@ -245,5 +280,45 @@ impl Chunk {
         }
         pieces.extend(zeros(end - at));
         Ok(pieces)
+    }
+}
+
+/// Groups runs that lie on the disk as in the chunk, less than a part apart.
+fn in_line_groups(runs: &[Run]) -> Vec<Vec<&Run>> {
+    let mut groups = Vec::<Vec<&Run>>::new();
+    for run in runs {
+        let goes_on = |group: &&mut Vec<&Run>| {
+            group.last().is_some_and(|last| {
+                run.blocks.start - last.blocks.end < PART_BLOCKS
+                    && last.start_of(run.blocks.start) == run.start
+            })
+        };
+        match groups.iter_mut().rev().find(goes_on) {
+            Some(group) => group.push(run),
+            None => groups.push(vec![run]),
+        }
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::chunk_map::{Map, Slot};
+    use crate::store::part_layout::{Layout, Placement};
+
+    #[test]
+    fn a_read_takes_at_most_one_request_for_each_slot() {
+        let mut map = Map::default();
+        for (part, top, mask) in [(0, 50, 0x5555), (1, 70, 0x0180), (3, 53, 1)] {
+            let base = Placement::at(Slot(part), u16::MAX);
+            map.set(part as usize, Layout::new(Placement::at(Slot(top), mask), base));
+        }
+
+        let mut runs = map.runs(0..4 * PART_BLOCKS);
+        runs.retain(|run| run.start != Start::Nowhere);
+        let span = |group: &Vec<&Run>| group[0].blocks.start..group[group.len() - 1].blocks.end;
+        let spans: Vec<_> = in_line_groups(&runs).iter().map(span).collect();
+        assert_eq!(spans, [0..15, 1..32, 23..25, 48..49, 49..64]);
     }
 }

@@ -3,27 +3,30 @@
 //! Called for replica transfers and by repairing. Must not know: the network, throttling.
 
 use super::{BLOCK, Chunk};
-use crate::store::chunk_map::{Location, Map, within};
-use crate::store::map_history::History;
+use crate::store::chunk_map::{Map, PARTS, within};
+use crate::store::part_layout::{Layout, Placement};
 use crate::store::{MapId, StoreError};
 use std::sync::Arc;
 
 impl Chunk {
-    /// Like [`Chunk::fork`], but the copy has no history, and lacks some parts.
-    pub fn excerpt(&self, key: MapId, without: impl Iterator<Item = usize>) -> Self {
+    /// Like [`Chunk::fork`], but the copy has no history, and only the `wanted` blocks of each part.
+    /// It lacks a part if these lie in two slots.
+    pub fn excerpt(&self, key: MapId, wanted: &[u16; PARTS]) -> Self {
         let state = self.shared();
-        let mut map = Map::clone(&state.map);
-        map.history = History::PLAIN;
-        for part in without {
-            map.clear(part, u16::MAX);
+        let mut map = Map::default();
+        for (part, blocks) in wanted.iter().enumerate() {
+            let layout = state.map.layout(part).only(*blocks);
+            if !layout.is_split() {
+                map.set(part, layout);
+            }
         }
         self.io.slabs.add_names(map.slots().map(|(_, slot)| slot));
         Self::new(key, Arc::new(map), &self.io, &self.changes)
     }
 
-    /// Like [`Chunk::restore_unknown`], for a part of which no block is known: if `other` has these
-    /// bytes there, its slot is shared. Returns how many blocks are sound again. The store must be
-    /// kept still.
+    /// Like [`Chunk::restore_unknown`], for the slots of a part in which no block is known: if
+    /// `other` has these bytes there, its slots are shared. Returns how many blocks are sound again.
+    /// The store must be kept still.
     ///
     /// # Errors
     /// `Missed`.
@@ -37,35 +40,63 @@ impl Chunk {
         let mut state = self.exclusive();
         let theirs = other.shared();
         let given = first..first + (bytes.len() / BLOCK) as u32;
-        let (Location::At(slot), (all, u16::MAX)) =
-            (theirs.map.location(part), within(part, &given))
-        else {
-            return Ok(0);
-        };
-        let bits = state.map.blocks(part);
-        if bits == 0 || bits & !theirs.map.blocks(part) != 0 {
-            return Ok(0);
-        }
-        for block in all.clone().filter(|block| state.map.has(*block)) {
-            if !self.is_unknown_in(&state, block)? || state.overlaid.contains(&block) {
-                return Ok(0);
+        let (all, u16::MAX) = within(part, &given) else { return Ok(0) };
+        let before = state.map.layout(part);
+        let mut bits = 0;
+        for placement in before.placements() {
+            let mut is_unknown = true;
+            for block in all.clone().filter(|block| placement.has(*block)) {
+                is_unknown &=
+                    self.is_unknown_in(&state, block)? && !state.overlaid.contains(&block);
             }
+            bits |= if is_unknown { placement.blocks } else { 0 };
         }
 
-        let stored = other.stored(&theirs.map, &all)?;
-        let is_equal =
-            stored.iter().filter(|(block, _)| state.map.has(*block)).all(|(block, stored)| {
-                let wanted = &bytes[(block - first) as usize * BLOCK..][..BLOCK];
-                stored.bytes.as_deref() == Some(wanted)
-                    && self.checksums(*block, wanted).eq([stored.sum])
-            });
+        let adopted = theirs.map.layout(part).only(bits);
+        let after =
+            joined(before, adopted).filter(|it| !it.is_split() || self.may_split(&state.map));
+        let Some(after) = after.filter(|_| bits != 0 && adopted.blocks() == bits) else {
+            return Ok(0);
+        };
+
+        let is_equal = other.stored_in(part, adopted)?.iter().all(|(block, stored)| {
+            let wanted = &bytes[(block - first) as usize * BLOCK..][..BLOCK];
+            stored.bytes.as_deref() == Some(wanted)
+                && self.checksums(*block, wanted).eq([stored.sum])
+        });
         if !is_equal {
             return Ok(0);
         }
 
-        self.io.slabs.add_names([slot]);
-        self.enter(&mut state, part, slot, bits, true);
-        state.doubtful.retain(|block| !all.contains(block));
+        self.io.slabs.add_names(after.slots().filter(|slot| !before.names(*slot)));
+        self.enter(&mut state, part, after);
+        state
+            .doubtful
+            .retain(|block| !all.contains(block) || !adopted.placements().any(|it| it.has(*block)));
         Ok(bits.count_ones() as usize)
     }
+}
+
+/// Returns the layout in which some blocks lie as `adopted` says, if two slots are enough.
+fn joined(before: Layout, adopted: Layout) -> Option<Layout> {
+    let known = before.only(!adopted.blocks());
+    if known == Layout::EMPTY {
+        return Some(adopted);
+    }
+    if known.is_split() {
+        return None;
+    }
+
+    // The other map may have some of the blocks in the slot that stays.
+    let mut kept = known.top();
+    let mut other = Placement::NONE;
+    for placement in adopted.placements() {
+        if placement.location == kept.location {
+            kept.blocks |= placement.blocks;
+        } else if std::mem::replace(&mut other, placement) != Placement::NONE {
+            return None;
+        }
+    }
+    let is_top = kept.location == before.top().location;
+    Some(if is_top { Layout::new(kept, other) } else { Layout::new(other, kept) })
 }

@@ -1,20 +1,19 @@
 //! Changes of a chunk's content.
 //!
 //! Called by [`super::super::chunk_store`]. A change first finds a slot for each part that it
-//! touches: the part's own, or a new one with a copy if anything else names the old one. Only then
-//! does it put its blocks into the write buffer and change the map. So a change that misses
-//! something has changed nothing. Must not know: which entry asked for the change.
+//! touches ([`super::targets`]). Only then does it put its blocks into the write buffer and change
+//! the map. So a change that misses something has changed nothing.
+//! Must not know: which entry asked for the change.
 
+use super::targets::{Target, base_after};
 use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
-use crate::store::chunk_map::{
-    Location, PART_BLOCKS, PARTS, Parts, Slot, part_of, parts_of, within,
-};
+use crate::store::chunk_map::{Location, PART_BLOCKS, Parts, Slot, part_of, parts_of, within};
 use crate::store::map_history::Moment;
+use crate::store::part_layout::{Layout, Placement};
 use crate::store::slot_io::{Address, Miss, Page, StoredBlock};
 use bytes::Bytes;
-use smallvec::SmallVec;
 use spline_types::ChunkRange;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use std::collections::BTreeSet;
@@ -40,14 +39,6 @@ enum Verdict {
     Damaged { is_marked: bool },
     /// It keeps this checksum: a later entry shows whether it is damaged.
     Doubtful(u32),
-}
-
-/// Where a change writes a part.
-struct Target {
-    part: usize,
-    slot: Slot,
-    /// If the slot is new, the part's other blocks, which it gets.
-    copy: Option<Vec<(u32, StoredBlock)>>,
 }
 
 impl Chunk {
@@ -79,7 +70,7 @@ impl Chunk {
         edges.iter().try_for_each(|edge| self.ensure_marked(&mut state, edge))?;
         let is_new = self.make_own(&mut state, &blocks_of(range))?;
         debug_assert!(
-            parts_of(&blocks_of(range)).all(|part| self.is_own(&state, part)),
+            parts_of(&blocks_of(range)).all(|part| self.own_slot(state.map.layout(part)).is_some()),
             "one_name_to_change: chunk={} range={range:?}",
             self.id
         );
@@ -102,13 +93,17 @@ impl Chunk {
         let state = self.shared();
         let blocks = blocks_of(range);
         let mut parts = parts_of(&blocks);
-        let is_copied = |part: &usize| match state.map.location(*part) {
-            Location::At(slot) => state.map.history.is_needed(now) || self.io.slabs.is_shared(slot),
-            Location::Nowhere | Location::Lost => false,
+        let is_kept = state.map.history.is_needed(now);
+        let may_split = self.may_split(&state.map) || (is_kept && self.io.slabs.redirects());
+        let copied = |part: usize| {
+            let (layout, written) = (state.map.layout(part), within(part, &blocks).1);
+            let is_copied = is_kept || self.own_slot(layout).is_none();
+            let others = !written & !base_after(layout, written, may_split).blocks;
+            let copied = if is_copied { layout.only(others) } else { Layout::EMPTY };
+            copied.placements().map(move |placement| self.stored_in(part, placement.into()))
         };
 
-        let copies = [parts.next(), parts.next_back()].into_iter().flatten().filter(is_copied);
-        let copies = copies.map(|part| self.other_blocks(&state, part, &blocks));
+        let copies = [parts.next(), parts.next_back()].into_iter().flatten().flat_map(copied);
         let merges = partial_blocks(range).map(|edge| self.stored(&state.map, &blocks_of(edge)));
         copies
             .chain(merges)
@@ -127,7 +122,8 @@ impl Chunk {
             (first..).zip(slots).zip(sums.chunks_exact(PART_BLOCKS as usize))
         {
             self.io.set_sums(Address::new(*slot, 0), sums);
-            self.enter(&mut state, part, *slot, u16::MAX, true);
+            self.enter(&mut state, part, Placement::at(*slot, u16::MAX).into());
+            self.note_written(&mut state, *slot);
         }
         let blocks = first as u32 * PART_BLOCKS..(first + slots.len()) as u32 * PART_BLOCKS;
         state.note_write(&blocks);
@@ -176,7 +172,9 @@ impl Chunk {
         for part in parts_of(&blocks) {
             if state.map.blocks(part) != 0 {
                 self.note_release();
-                self.io.slabs.end_names(Arc::make_mut(&mut state.map).clear(part, u16::MAX));
+                let layout = state.map.layout(part);
+                Arc::make_mut(&mut state.map).set(part, Layout::EMPTY);
+                self.io.slabs.end_names(layout.slots());
             }
         }
     }
@@ -208,7 +206,7 @@ impl Chunk {
     ) -> Result<bool, StoreError> {
         let put = || {
             let state = self.exclusive();
-            let Location::At(slot) = state.map.location(part_of(block)) else { return Ok(None) };
+            let Location::At(slot) = state.map.location(block) else { return Ok(None) };
             let (stored_sum, sum) = (
                 self.sums(&state.map, block..block + 1)?[0],
                 checksum::of_block(self.id, block, bytes),
@@ -252,8 +250,8 @@ impl Chunk {
         let state = self.exclusive();
         let mut pages = BTreeSet::new();
         for (block, sum, bytes) in self.restorable(&state, first, bytes)? {
-            if let Location::At(slot) = state.map.location(part_of(block))
-                && !self.io.slabs.is_shared(slot)
+            if let Some(slot) = self.own_slot(state.map.layout(part_of(block)))
+                && state.map.location(block) == Location::At(slot)
             {
                 self.io.put(state.address(block), &bytes, &[sum]);
                 pages.insert(Page::of(slot));
@@ -348,11 +346,11 @@ impl Chunk {
         Ok(MergedBlock { block, bytes: bytes.into(), verdict })
     }
 
-    /// Misses until it is durable that a block is damaged, if its bytes are about to change in
-    /// place.
+    /// Misses until it is durable that a block is damaged, if its bytes are about to be replaced in
+    /// the only map that has them.
     fn ensure_marked(&self, state: &mut State, merged: &MergedBlock) -> Result<(), StoreError> {
         if merged.verdict == (Verdict::Damaged { is_marked: false })
-            && let Location::At(slot) = state.map.location(part_of(merged.block))
+            && let Location::At(slot) = state.map.location(merged.block)
             && !self.io.slabs.is_shared(slot)
             && let Some(page) = self.mark_damaged(state, merged.block)
         {
@@ -369,83 +367,54 @@ impl Chunk {
         state: &mut State,
         blocks: &Range<u32>,
     ) -> Result<impl Fn(u32) -> bool + use<>, StoreError> {
-        let mut targets = SmallVec::new();
-        if let Err(error) = self.find_targets(state, blocks, &mut targets) {
-            self.io.slabs.end_names(
-                targets.iter().filter(|target| target.copy.is_some()).map(|target| target.slot),
-            );
-            return Err(error);
-        }
-
-        let new = Parts::from_iter(
-            targets.iter().filter(|target| target.copy.is_some()).map(|target| target.part),
-        );
-        for Target { part, slot, copy } in targets {
+        let mut new = Parts::default();
+        for Target { part, slot, base, copy } in self.targets(state, blocks)? {
+            let (before, written) = (state.map.layout(part), within(part, blocks).1);
             if let Some(copy) = copy {
-                self.copy(state.map.location(part), slot, copy);
+                new.add(part);
+                self.io.slabs.redirected.inc_by((base != Placement::NONE).into());
+                self.io.slabs.copied.inc_by((copy.len() * BLOCK) as u64);
+                self.copy(before.only(!written & !base.blocks), slot, copy);
             }
-            self.enter(
-                state,
-                part,
-                slot,
-                within(part, blocks).1 | state.map.blocks(part),
-                new.has(part),
-            );
+
+            let top = Placement::at(slot, written | (before.blocks() & !base.blocks));
+            self.enter(state, part, Layout::new(top, base));
+            self.note_written(state, slot);
         }
         Ok(move |block| new.has(part_of(block)))
     }
 
-    /// Whether a part has a slot that nothing else names.
-    fn is_own(&self, state: &State, part: usize) -> bool {
-        matches!(state.map.location(part), Location::At(slot) if !self.io.slabs.is_shared(slot))
-    }
-
-    fn find_targets(
+    /// Copies the blocks of a part that lie in one slot to another, for a merge. No map changes.
+    ///
+    /// # Errors
+    /// `Missed`, before anything is copied.
+    pub(in crate::store) fn copy_for_merge(
         &self,
-        state: &State,
-        blocks: &Range<u32>,
-        targets: &mut SmallVec<[Target; 1]>,
+        part: usize,
+        from: Placement,
+        to: Slot,
     ) -> Result<(), StoreError> {
-        for part in parts_of(blocks) {
-            let (slot, copy) = match state.map.location(part) {
-                Location::At(slot) if !self.io.slabs.is_shared(slot) => (Some(slot), None),
-                _ => {
-                    let copy = self.other_blocks(state, part, blocks)?;
-                    (self.io.slabs.take(wanted(state, targets.last(), part), part), Some(copy))
-                }
-            };
-            let needed =
-                || targets.iter().filter(|target| target.copy.is_some()).count() as u64 + 1;
-            let slot = slot.ok_or_else(|| StoreError::Missed(Miss::Slots(needed())))?;
-            targets.push(Target { part, slot, copy });
-        }
+        self.copy(from.into(), to, self.stored_in(part, from.into())?);
+        self.note_written(&mut self.exclusive(), to);
         Ok(())
     }
 
-    /// Returns the blocks of a part that are there and are not among `written`.
-    fn other_blocks(
-        &self,
-        state: &State,
-        part: usize,
-        written: &Range<u32>,
-    ) -> Result<Vec<(u32, StoredBlock)>, StoreError> {
-        if state.map.blocks(part) & !within(part, written).1 == 0 {
-            return Ok(Vec::new());
+    /// Names `to` instead of `from`, after [`Chunk::copy_for_merge`].
+    pub(in crate::store) fn follow_merge(&self, part: usize, from: Slot, to: Slot) {
+        let mut state = self.exclusive();
+        let before = state.map.layout(part);
+        if before.names(from) && !before.names(to) {
+            self.io.slabs.add_names([to]);
         }
-        // One read of the whole part costs less than one on each side.
-        let first = part as u32 * PART_BLOCKS;
-        let mut all = self.stored(&state.map, &(first..first + PART_BLOCKS))?;
-        all.retain(|(block, _)| !written.contains(block));
-        Ok(all)
+        // A read under way may still look for a block in `to` that the map had there earlier.
+        self.note_release();
+        self.enter(&mut state, part, before.moved(from, Location::At(to)));
     }
 
     /// Puts blocks into another slot, unchecked: a damaged one keeps its checksum, and so can still
     /// be repaired.
-    fn copy(&self, from: Location, to: Slot, blocks: Vec<(u32, StoredBlock)>) {
-        if let Location::At(from) = from {
-            self.io.slabs.copied.inc_by((blocks.len() * BLOCK) as u64);
-            self.io.forget(Address::new(from, 0), PART_BLOCKS as usize);
-        }
+    fn copy(&self, from: Layout, to: Slot, blocks: Vec<(u32, StoredBlock)>) {
+        from.slots().for_each(|slot| self.io.forget(Address::new(slot, 0), PART_BLOCKS as usize));
         for (block, StoredBlock { bytes, sum }) in blocks {
             // Where the disk can not read a block, zeros are written, which do not match its
             // checksum.
@@ -497,23 +466,18 @@ impl Chunk {
         }
     }
 
-    /// Puts a part into a slot that it may change. `is_new` says that it is another one than
-    /// before.
-    pub(super) fn enter(
-        &self,
-        state: &mut State,
-        part: usize,
-        slot: Slot,
-        bits: u16,
-        is_new: bool,
-    ) {
-        let before = state.map.location(part);
-        if is_new || state.map.blocks(part) != bits {
-            Arc::make_mut(&mut state.map).put(part, slot, bits);
+    /// Changes where a part lies. Slots that are new to it must have a name for it.
+    pub(super) fn enter(&self, state: &mut State, part: usize, layout: Layout) {
+        let before = state.map.layout(part);
+        if layout == before {
+            return;
         }
-        self.note_written(state, slot);
-        if let (true, Location::At(before)) = (is_new, before) {
-            self.leave(before);
+        state.summary = None;
+        Arc::make_mut(&mut state.map).set(part, layout);
+
+        before.slots().filter(|slot| !layout.names(*slot)).for_each(|slot| self.leave(slot));
+        if layout.is_split() && !layout.slots().eq(before.slots()) {
+            self.changes.unmerged.add(self.id, None, &self.io.slabs);
         }
     }
 
@@ -525,12 +489,8 @@ impl Chunk {
 
     /// Removes blocks of a part.
     fn clear(&self, state: &mut State, part: usize, blocks: u16) {
-        if state.map.blocks(part) & blocks == 0 {
-            return;
-        }
-        state.summary = None;
-        let left = Arc::make_mut(&mut state.map).clear(part, blocks);
-        left.into_iter().for_each(|slot| self.leave(slot));
+        let rest = state.map.layout(part).only(!blocks);
+        self.enter(state, part, rest);
     }
 
     /// Notes that the chunk does not need a slot any more. Its name ends after the next checkpoint.
@@ -541,27 +501,9 @@ impl Chunk {
     }
 }
 
-/// Where a part should lie: as far from its neighbour as in the chunk. `before` is the part that
-/// the same change writes before it.
-fn wanted(state: &State, before: Option<&Target>, part: usize) -> Option<Slot> {
-    if let Some(before) = before {
-        return Some(Slot(before.slot.0 + (part - before.part) as u32));
-    }
-    in_line(state, part)
-}
-
-/// The slot that is as far from that of the nearest part as in the chunk.
-pub(super) fn in_line(state: &State, part: usize) -> Option<Slot> {
-    let near = |other: usize| match state.map.location(other) {
-        Location::At(slot) => (slot.0 + part as u32).checked_sub(other as u32).map(Slot),
-        Location::Nowhere | Location::Lost => None,
-    };
-    (0..part).rev().chain(part + 1..PARTS).find_map(near)
-}
-
 impl State {
     fn address(&self, block: u32) -> Address {
-        let Location::At(slot) = self.map.location(part_of(block)) else {
+        let Location::At(slot) = self.map.location(block) else {
             unreachable!("the part was given a slot")
         };
         Address::new(slot, block % PART_BLOCKS)

@@ -9,7 +9,7 @@ use super::ChunkStore;
 use crate::store::StoreError;
 use crate::store::chunk::{Merge, partial_blocks};
 use crate::store::chunk_map::Slot;
-use crate::store::map_history::{History, Moment};
+use crate::store::map_history::Moment;
 use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Era, Fault, Invalid};
@@ -79,7 +79,7 @@ impl ChunkStore {
         let still = self.still();
         let chunk = self.get(id).unwrap_or_else(|| {
             let chunk = self.chunk(id, Arc::default());
-            chunk.set_history(History::new(change.now.era, is_layered));
+            chunk.set_history(self.new_history(id, change.now, is_layered));
             self.exclusive().insert(id.into(), Arc::clone(&chunk));
             chunk
         });

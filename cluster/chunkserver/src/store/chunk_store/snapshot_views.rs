@@ -7,7 +7,10 @@ use super::ChunkStore;
 use crate::store::chunk::Chunk;
 use crate::store::chunk_map::Map;
 use crate::store::map_history::MapId;
-use spline_types::{ChunkChanges, ChunkId, Era, View, VolumeId};
+use spline_types::limits::DIFF_CHUNKS;
+use spline_types::{
+    ChangeBits, ChunkChanges, ChunkDiff, ChunkId, ChunkIndex, CloneBitmap, Era, View, VolumeId,
+};
 use std::sync::Arc;
 
 /// A chunk as a view had it at one moment. The living map may be kept and then changed while it is
@@ -54,6 +57,22 @@ impl ChunkStore {
         self.chunks_of(volume).into_iter().filter_map(changes).collect()
     }
 
+    /// Compares [`DIFF_CHUNKS`] chunks from `first` on between two snapshots, which must both live.
+    pub fn diff(&self, first: ChunkId, older: Era, newer: Era) -> Vec<ChunkDiff> {
+        let last = ChunkIndex::new(first.index.get().saturating_add(DIFF_CHUNKS - 1));
+        let keys = *MapId::all_of(first).start()..=ChunkId { index: last, ..first }.into();
+        let mut chunks: Vec<_> = self.shared().range(keys).map(|(id, _)| id.chunk).collect();
+        chunks.dedup();
+
+        let diff = |id: ChunkId| {
+            let _still = self.still();
+            let maps = self.maps_of(id).into_iter().map(|chunk| (chunk.key(), chunk.map()));
+            let between = maps.filter(|(key, map)| key.until > older && map.history.since <= newer);
+            diff_of(&between.collect::<Vec<_>>(), older, newer)
+        };
+        chunks.into_iter().filter_map(diff).filter(|diff| diff.blocks != ChangeBits::NONE).collect()
+    }
+
     fn candidate(&self, id: ChunkId, view: View) -> Option<Arc<Chunk>> {
         if view.snapshot { self.first_after(id, view.era) } else { self.get(id) }
     }
@@ -64,4 +83,44 @@ impl ChunkStore {
         let later = MapId { chunk, until: snapshot.next()? }..=chunk.into();
         self.shared().range(later).next().map(|(_, chunk)| Arc::clone(chunk))
     }
+}
+
+/// Compares a chunk between two snapshots. `maps` are those from the older one's to the newer
+/// one's. Either snapshot may have none.
+fn diff_of(maps: &[(MapId, Arc<Map>)], older: Era, newer: Era) -> Option<ChunkDiff> {
+    let index = maps.first()?.0.chunk.index;
+    let old = maps.first().map(|(_, map)| &**map).filter(|map| map.history.since <= older);
+    let new = maps.last().filter(|(key, _)| key.until > newer).map(|(_, map)| &**map);
+    let possible = may_differ(old, new);
+
+    // A map differs from none wherever it has data, unless that was copied up.
+    let Some(new) = new.filter(|new| old.is_some() || new.history.bitmap.is_some()) else {
+        return Some(ChunkDiff { index, blocks: possible, is_coarse: false });
+    };
+    let written =
+        maps[usize::from(old.is_some())..].iter().try_fold(ChangeBits::NONE, |all, (_, map)| {
+            Some(all.union(map.history.change_bits.as_ref()?))
+        });
+
+    let is_coarse = written.is_none();
+    let written = written.unwrap_or_else(|| {
+        // The eighths of a chunk with a clone bitmap know nothing of a map that had none.
+        let is_remade =
+            old.is_some_and(|old| old.history.bitmap.is_none() && new.history.bitmap.is_some());
+        ChangeBits::of_eighths(if is_remade { u8::MAX } else { new.history.changed_after(older) })
+    });
+    Some(ChunkDiff { index, blocks: written.intersection(&possible), is_coarse })
+}
+
+/// All blocks but those that are holes in both maps, or show the layer in both.
+fn may_differ(old: Option<&Map>, new: Option<&Map>) -> ChangeBits {
+    let is_layered = new.is_some_and(|new| new.history.bitmap.is_some());
+    let absent = if is_layered { &CloneBitmap::NONE } else { &CloneBitmap::ALL };
+    let [before, after] = [old, new].map(|map| map.map_or(absent, |map| map.history.covered()));
+
+    let mut bits = ChangeBits(std::array::from_fn(|word| before.0[word] ^ after.0[word]));
+    for map in old.into_iter().chain(new) {
+        bits.0.iter_mut().zip(map.words()).for_each(|(word, data)| *word |= data);
+    }
+    bits
 }

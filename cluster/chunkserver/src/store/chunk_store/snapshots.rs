@@ -3,14 +3,15 @@
 //!
 //! Called by the state machine. Must not know: the log, which snapshots have names.
 //!
-//! A kept map names the same slots as the living one, so the next write of each part goes to a copy
-//! (`one_name_to_change`). The names of a dropped map end only after the next checkpoint. So a slot
+//! A kept map names the same slots as the living one, so the next write of each part goes to a new
+//! slot (`one_name_to_change`).
+//! The names of a dropped map end only after the next checkpoint. So a slot
 //! never changes while an entry that may be applied again needs it as it was.
 
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
 use crate::store::map_history::{History, MapId, Moment};
-use spline_types::{ChunkId, Era, VolumeId};
+use spline_types::{ChangeBits, ChunkId, Era, VolumeId};
 use std::sync::Arc;
 
 impl ChunkStore {
@@ -24,7 +25,22 @@ impl ChunkStore {
             let kept = self.fork(living, id);
             self.exclusive().insert(id, kept);
             self.disk.kept_maps.inc();
+            living.change_history(|history| history.change_bits = self.no_changes());
         }
+    }
+
+    /// Returns the history of a chunk that has no living map yet.
+    pub(super) fn new_history(&self, chunk: ChunkId, now: Moment, is_layered: bool) -> History {
+        // Without a layer, the map itself tells what was written. After a kept map, the changes
+        // would lack the discard that has ended it.
+        let has_bits = is_layered && now.snapshot >= Era::FIRST && self.keys_of(chunk).is_empty();
+        let change_bits = if has_bits { self.no_changes() } else { None };
+        History { change_bits, ..History::new(now.era, is_layered) }
+    }
+
+    /// The change bits with which a map begins.
+    fn no_changes(&self) -> Option<Box<ChangeBits>> {
+        self.disk.slabs.redirects().then(|| Box::new(ChangeBits::NONE))
     }
 
     /// Drops the kept maps of a volume that no snapshot needs. `newest_before` returns the newest
@@ -32,7 +48,13 @@ impl ChunkStore {
     pub fn drop_dead(&self, volume: VolumeId, newest_before: impl Fn(Era) -> Era) {
         for chunk in self.of_volume(volume) {
             let id = chunk.key();
-            if id.is_kept() && newest_before(id.until) < chunk.map().history.since {
+            let dead = chunk.map();
+            if id.is_kept() && newest_before(id.until) < dead.history.since {
+                let _still = self.still();
+                let next = self.first_after(id.chunk, id.until);
+                if let Some(next) = next.filter(|next| next.map().history.change_bits.is_some()) {
+                    next.change_history(|history| history.absorb(&dead.history));
+                }
                 self.remove(id);
                 self.disk.dropped_maps.inc();
             }

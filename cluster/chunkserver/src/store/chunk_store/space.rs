@@ -6,7 +6,7 @@
 
 use super::ChunkStore;
 use crate::store::chunk::partial_blocks;
-use crate::store::chunk_map::{Location, Map, PARTS, parts_of};
+use crate::store::chunk_map::{Location, Map, PARTS, Slot, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, CloneBitmap, Era, VolumeId};
@@ -55,7 +55,8 @@ impl ChunkStore {
         for chunks in all.chunk_by(|(one, _), (next, _)| one.chunk == next.chunk) {
             let id = chunks[0].0.chunk;
             let slots: u64 = if let [(_, only)] = chunks {
-                only.parts().into()
+                let map = only.map();
+                u64::from(map.taken()) + map.split_parts().len() as u64
             } else {
                 let maps: Vec<_> = chunks.iter().map(|(_, chunk)| chunk.map()).collect();
                 let is_same = |known: &SlotCount| {
@@ -83,13 +84,13 @@ impl ChunkStore {
         let mut need = SlotNeed::default();
         let mut write = |range| {
             for part in parts_of(&CloneBitmap::blocks_of(range)) {
-                match map.location(part) {
+                match map.layout(part).top().location {
                     Location::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
                     _ if map.history.is_needed(now) => need.lasting += 1,
-                    location @ Location::At(slot)
+                    Location::At(slot)
                         if !map.history.is_plain() && self.disk.slabs.is_shared(slot) =>
                     {
-                        if self.is_kept(id, part, location) {
+                        if self.is_kept(id, part, slot) {
                             need.lasting += 1;
                         } else {
                             need.passing += 1;
@@ -108,10 +109,10 @@ impl ChunkStore {
         need
     }
 
-    /// Whether a kept map has a part in this place.
-    fn is_kept(&self, chunk: ChunkId, part: usize, location: Location) -> bool {
+    /// Whether a kept map has blocks of a part in this slot.
+    fn is_kept(&self, chunk: ChunkId, part: usize, slot: Slot) -> bool {
         let kept = MapId { chunk, until: Era::default() }..chunk.into();
-        self.shared().range(kept).rev().any(|(_, kept)| kept.map().location(part) == location)
+        self.shared().range(kept).rev().any(|(_, kept)| kept.layout(part).names(slot))
     }
 }
 
@@ -119,11 +120,8 @@ fn count(maps: &[Arc<Map>]) -> SlotCount {
     let mut locations = Vec::new();
     let mut slots = 0;
     for part in 0..PARTS {
-        locations.extend(
-            maps.iter()
-                .map(|map| map.location(part))
-                .filter(|location| *location != Location::Nowhere),
-        );
+        let placements = maps.iter().flat_map(|map| map.layout(part).placements());
+        locations.extend(placements.map(|placement| placement.location));
         locations.sort_unstable();
         locations.dedup();
         slots += locations.len() as u64;

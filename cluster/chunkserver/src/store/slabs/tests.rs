@@ -10,8 +10,11 @@ const CHUNK: u64 = 16 * MIB;
 
 /// Opens the slabs in `dir`, of which nobody has claimed any slot yet.
 pub(crate) fn opened(dir: &Path, spare_chunks: u32, capacity: u64) -> Arc<Slabs> {
-    let limits = Limits { spare_chunks, capacity, files: 8 };
-    Slabs::open(dir, limits, ClusterLevel::default(), Claim::default).expect("opens")
+    opened_at(dir, Limits { spare_chunks, capacity, files: 8 }, Level::FIRST)
+}
+
+pub(crate) fn opened_at(dir: &Path, limits: Limits, level: Level) -> Arc<Slabs> {
+    Slabs::open(dir, limits, ClusterLevel::new(level), Claim::default).expect("opens")
 }
 
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {

@@ -18,7 +18,9 @@ use spline_chunkserver::store::slot_io::Page;
 use spline_types::{CopysetId, Fault, Unavailable};
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Each has a writer of its own.
@@ -164,6 +166,15 @@ async fn run(
             let sent = device.now();
             submit(&server, COPYSET, volume.step(rng)).await;
             versions.push(Version { acknowledged: device.now(), content: volume.clone(), sent });
+
+            let copyset = server.copyset(COPYSET);
+            if rng.random_ratio(1, 5) {
+                copyset.group().save().await.expect("makes a checkpoint");
+            }
+            if rng.random() {
+                copyset.shared().store.merge_slots(Duration::ZERO).await.expect("merges");
+                write_back(copyset.shared(), rng).await;
+            }
         }
         versions
     };
@@ -176,6 +187,9 @@ async fn run(
 
     let (versions, volumes, ()) = join3(writers, with_eras, checkpoints).await;
     assert!(server.metrics.written_once.get() > 0, "no large write went to slots");
+    let disk = Arc::clone(server.copyset(COPYSET).shared().store.disk());
+    println!("redirected={} merges={}", disk.slabs.redirected.get(), disk.merges.get());
+    drop(disk);
     server.stop().await;
     (versions, volumes)
 }
@@ -270,6 +284,7 @@ fn a_follower_keeps_what_it_has_acknowledged() {
                         write_back(&model.replicas[0].shared, &mut rng).await;
                     }
                 }
+                println!("merges={}", model.merges);
                 model.finish().await
             })
         });

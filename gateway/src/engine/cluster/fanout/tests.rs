@@ -56,7 +56,7 @@ impl Chunks for Memory {
         let chunk = chunks.entry(span.chunk).or_insert_with(|| vec![0; CHUNK_BYTES as usize]);
 
         Ok(match op {
-            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Bitmap | ChunkOp::Changes => {
+            ChunkOp::Read | ChunkOp::Peek | ChunkOp::Bitmap | ChunkOp::Changes | ChunkOp::Diff => {
                 SpanAnswer::Data(Bytes::copy_from_slice(&chunk[range]))
             }
             ChunkOp::Write => {

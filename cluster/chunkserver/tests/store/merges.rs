@@ -1,0 +1,265 @@
+//! Split parts and their merges, at moments that random runs seldom hit.
+
+use crate::change::{Change, Entry, chunk, window};
+use crate::replica::{COPYSET, Replica};
+use crate::server::IS_BEFORE_CHECKSUM_LOG;
+use crate::{alone, runtime, until};
+use spline_chunkserver::state_machine::checkpoint::FILE_NAME;
+use spline_chunkserver::state_machine::command::{Command, encode_eras};
+use spline_chunkserver::store::chunk::Proof;
+use spline_chunkserver::store::chunk_map::{Map, part_of};
+use spline_chunkserver::store::part_layout::Layout;
+use spline_chunkserver::store::{MapId, MergeObstacle, StoreError};
+use spline_types::Era;
+use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const HALF: u32 = BLOCK / 2;
+
+fn with_a_replica(test: impl AsyncFnOnce(Replica)) {
+    let (_alone, dir) = (alone(), Replica::directory());
+    runtime().block_on(async { test(Replica::open(dir.path()).await).await });
+}
+
+async fn apply(replica: &mut Replica, entry: Entry) {
+    replica.log(&[entry]).await;
+    replica.apply(replica.logged).await;
+}
+
+async fn write(replica: &mut Replica, era: u64, at: u32, length: u32, byte: u8) {
+    let change = Change::write(at, length, byte);
+    let mut command = change.command(COPYSET);
+    command.view.era = Era::new(era);
+    apply(replica, Entry { payload: change.payload, ..Command::Chunk(command).into() }).await;
+}
+
+/// Fills the first part with ones. The log does not name its slot.
+async fn fill(replica: &mut Replica, era: u64) {
+    for at in [0, PART / 2] {
+        write(replica, era, at, PART / 2, 1).await;
+    }
+}
+
+async fn keep_only(replica: &mut Replica, before: u64, eras: &[u64]) {
+    let list = Command::Living { volume: chunk(0).volume, before: Era::new(before) };
+    let eras: Vec<_> = eras.iter().copied().map(Era::new).collect();
+    apply(replica, Entry { payload: encode_eras(&eras), ..list.into() }).await;
+}
+
+/// Splits the first part in era 2. No other map names its base.
+async fn split_alone(replica: &mut Replica) {
+    fill(replica, 2).await;
+    let living = replica.shared.store.get(chunk(0)).expect("exists");
+    let held = replica.shared.store.fork(&living, living.key());
+    write(replica, 2, 0, BLOCK, 2).await;
+    replica.shared.store.drop_spare(&held);
+}
+
+async fn merge(replica: &Replica) -> Option<MergeObstacle> {
+    replica.shared.store.merge_slots(Duration::ZERO).await.expect("the disk works")
+}
+
+fn first_part() -> usize {
+    part_of(window().offset() / BLOCK)
+}
+
+fn layout(replica: &Replica) -> Layout {
+    replica.shared.store.get(chunk(0)).expect("exists").layout(first_part())
+}
+
+fn used(replica: &Replica) -> u64 {
+    replica.slabs().usage().used / u64::from(PART)
+}
+
+#[test]
+fn a_first_write_copies_nothing_and_later_ones_only_what_was_redirected() {
+    with_a_replica(async |mut replica| {
+        fill(&mut replica, 1).await;
+        // Era, blocks, and afterwards all blocks that were copied and those that are not in the base.
+        for (era, blocks, copied, mask) in
+            [(2, 0..1, 0, 0b1), (2, 1..3, 0, 0b111), (3, 3..4, 3, 0b1111), (4, 8..9, 18, u16::MAX)]
+        {
+            let length = blocks.len() as u32 * BLOCK;
+            write(&mut replica, era, blocks.start * BLOCK, length, era as u8).await;
+            let found = replica.slabs().copied.get() / u64::from(BLOCK);
+            assert_eq!((found, layout(&replica).top().blocks), (copied, mask), "era={era}");
+        }
+        let firsts = replica.read(0).expect("reads").into_iter().step_by(BLOCK as usize);
+        assert!(firsts.take(10).eq([2, 2, 2, 3, 1, 1, 1, 1, 4, 1]));
+    });
+}
+
+#[test]
+fn below_the_level_nothing_new_is_written() {
+    let (_alone, dir) = (alone(), Replica::directory());
+    IS_BEFORE_CHECKSUM_LOG.store(true, Ordering::Relaxed);
+    runtime().block_on(async {
+        let mut replica = Replica::open(dir.path()).await;
+        fill(&mut replica, 1).await;
+        write(&mut replica, 2, 0, BLOCK, 2).await;
+        replica.checkpoint().await.expect("is durable");
+
+        let map = replica.shared.store.get(chunk(0)).expect("exists").map();
+        assert!(!map.has_splits() && map.history.change_bits.is_none());
+        let version = |name, at: usize| std::fs::read(dir.path().join(name)).expect("reads")[at];
+        assert_eq!([version(FILE_NAME, 8), version("maps-1", 12)], [3, 2]);
+    });
+}
+
+#[test]
+fn a_merge_frees_its_slot_only_with_the_next_checkpoint() {
+    with_a_replica(async |mut replica| {
+        fill(&mut replica, 1).await;
+        write(&mut replica, 2, 0, BLOCK, 2).await;
+        keep_only(&mut replica, 2, &[]).await;
+        assert_eq!(merge(&replica).await, Some(MergeObstacle::SlotInUse), "by the dropped map");
+        replica.checkpoint().await.expect("is durable");
+
+        let content = replica.read(0).expect("reads");
+        for _ in 0..2 {
+            assert_eq!(replica.shared.store.usage()[0].1, 2 * u64::from(PART));
+            assert_eq!((merge(&replica).await, layout(&replica).is_split()), (None, false));
+            assert_eq!((used(&replica), replica.read(0).expect("reads")), (2, content.clone()));
+            replica = replica.restart().await;
+        }
+
+        merge(&replica).await;
+        replica.checkpoint().await.expect("is durable");
+        assert_eq!(used(&replica), 1);
+        assert_eq!(replica.restart().await.read(0).expect("reads"), content);
+    });
+}
+
+/// A merge of the second snapshot's block would replace the half that the first one needs when its
+/// entry is applied again.
+#[test]
+fn a_merge_leaves_the_blocks_of_a_checkpoint_alone_even_if_that_is_under_way() {
+    for is_under_way in [false, true] {
+        with_a_replica(async |mut replica| {
+            split_alone(&mut replica).await;
+            replica.begin_checkpoint();
+            if !is_under_way {
+                replica.checkpoint().await.expect("is durable");
+            }
+            write(&mut replica, 2, BLOCK, HALF, 2).await;
+            write(&mut replica, 3, BLOCK + HALF, HALF, 3).await;
+            write(&mut replica, 4, PART, BLOCK, 4).await;
+
+            let obstacle = merge(&replica).await;
+            if is_under_way {
+                replica.checkpoint().await.expect("is durable");
+            }
+            replica.shared.store.disk().io.flush().await.expect("is written");
+            let mut replica = replica.restart().await;
+            replica.apply(replica.logged).await;
+
+            let first = MapId { chunk: chunk(0), until: Era::new(3) };
+            let read = replica.shared.store.read(first, window()).await.expect("reads");
+            assert_eq!([BLOCK, BLOCK + HALF].map(|at| read[at as usize]), [2, 1]);
+            assert_eq!(obstacle, Some(MergeObstacle::Checkpoint));
+        });
+    }
+}
+
+#[test]
+fn a_merge_leaves_a_large_write_alone_as_long_as_the_log_has_it() {
+    with_a_replica(async |mut replica| {
+        write(&mut replica, 2, 0, PART, 1).await;
+        write(&mut replica, 2, 0, BLOCK, 2).await;
+        replica.checkpoint().await.expect("is durable");
+
+        let obstacle = merge(&replica).await;
+        replica.shared.store.disk().io.flush().await.expect("is written");
+        assert_eq!(replica.entries()[0].command.payload, vec![1; PART as usize]);
+        assert_eq!(obstacle, Some(MergeObstacle::SlotInUse));
+
+        replica.purge(2);
+        until("the merge", async || merge(&replica).await.is_none()).await;
+        assert!(!layout(&replica).is_split());
+    });
+}
+
+#[test]
+fn a_merge_for_the_newest_snapshot_alone_is_postponed() {
+    with_a_replica(async |mut replica| {
+        fill(&mut replica, 1).await;
+        for era in [2, 3] {
+            write(&mut replica, era, (era as u32) * BLOCK, BLOCK, 2).await;
+        }
+        keep_only(&mut replica, 3, &[2]).await;
+        replica.checkpoint().await.expect("is durable");
+
+        let store = &replica.shared.store;
+        let postponed = store.merge_slots(Duration::MAX).await.expect("the disk works");
+        assert_eq!((postponed, store.disk().merges.get()), (Some(MergeObstacle::Postponed), 0));
+        assert_eq!((merge(&replica).await, store.disk().merges.get()), (None, 1));
+    });
+}
+
+/// A leader that has not merged reserves nothing for the next write.
+#[test]
+fn the_living_map_keeps_a_slot_of_its_own() {
+    with_a_replica(async |mut replica| {
+        write(&mut replica, 1, 0, BLOCK, 1).await;
+        write(&mut replica, 2, BLOCK, BLOCK, 2).await;
+        replica.checkpoint().await.expect("is durable");
+        assert_eq!((merge(&replica).await, layout(&replica).is_split()), (None, true));
+    });
+}
+
+#[test]
+fn a_damaged_block_stays_damaged_in_a_merge_and_can_be_repaired() {
+    with_a_replica(async |mut replica| {
+        split_alone(&mut replica).await;
+        replica.checkpoint().await.expect("is durable");
+        for (nth, placement) in (0..).zip(layout(&replica).placements()) {
+            let slot = placement.slot().expect("is there");
+            let slab = replica.slabs().find(slot).expect("is there");
+            let file = std::fs::File::options().write(true).open(slab.path()).expect("opens");
+            file.write_all_at(&[9], slab.data_at(slot) + nth * u64::from(BLOCK)).expect("flips");
+        }
+
+        assert_eq!((merge(&replica).await, layout(&replica).is_split()), (None, false));
+        let living = replica.shared.store.get(chunk(0)).expect("exists");
+        for (nth, byte) in [(0, 2), (1, 1)] {
+            let block = window().offset() / BLOCK + nth;
+            assert!(
+                matches!(replica.read(0), Err(StoreError::Corrupt { block: it, .. }) if it == block)
+            );
+            let sound = vec![byte; BLOCK as usize].into();
+            assert!(living.repair(block, &sound, Proof::Checksum).await.expect("repairs"));
+        }
+        replica.read(0).expect("is sound");
+    });
+}
+
+#[test]
+fn a_lost_slot_of_a_split_takes_that_of_an_equal_map() {
+    with_a_replica(async |mut replica| {
+        fill(&mut replica, 1).await;
+        write(&mut replica, 2, 0, BLOCK, 2).await;
+        let (store, sound) = (&replica.shared.store, layout(&replica));
+        let (living, content) =
+            (store.get(chunk(0)).expect("exists"), replica.read(0).expect("reads"));
+        let (top, base) =
+            (sound.top().slot().expect("has one"), sound.base().slot().expect("has one"));
+
+        for (lost, blocks) in [(&[base][..], 15), (&[top], 1), (&[top, base], 16)] {
+            let mut map = Map::clone(&living.map());
+            lost.iter().for_each(|slot| map.lose(first_part(), *slot));
+            replica.slabs().add_names(map.slots().map(|(_, slot)| slot));
+            let damaged = store.chunk(chunk(0), Arc::new(map));
+
+            let (mut other, first) = (content.clone(), window().offset() / BLOCK);
+            other[..2 * BLOCK as usize].fill(7);
+            for (bytes, restored) in [(&other, 0), (&content, blocks)] {
+                let share = || damaged.share_equal(&living, first_part(), first, bytes);
+                assert_eq!(store.disk().io.retry(share).await.expect("compares"), restored);
+            }
+            assert_eq!(damaged.layout(first_part()), sound);
+        }
+    });
+}
