@@ -1,4 +1,4 @@
-//! Snapshots and rollbacks.
+//! Snapshots, their diffs, and rollbacks.
 
 use super::{Mds, Outcome, Page, Paging, Reply, created, label_changes, new_labels};
 use super::{optional, parsed, selectors};
@@ -6,10 +6,11 @@ use crate::extractors::{Json, Query, Target};
 use crate::problem::invalid;
 use axum::Extension;
 use serde::Deserialize;
-use spline_admin::snapshots::{Cut, DeletedSnapshot, Snapshot};
+use spline_admin::snapshots::{Cut, DeletedSnapshot, DiffPage, Snapshot};
 use spline_admin::volumes::Volume;
 use spline_types::VolumeName;
 use std::collections::BTreeMap;
+use std::num::NonZero;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -18,6 +19,7 @@ pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list_snapshots, create_snapshots))
         .routes(routes!(create_snapshot, label_snapshot, delete_snapshot))
+        .routes(routes!(diff_snapshots))
         .routes(routes!(roll_back))
 }
 
@@ -121,6 +123,29 @@ async fn delete_snapshot(
     Target(name): Target<VolumeName>,
 ) -> Reply<DeletedSnapshot> {
     Ok(Json(mds.delete_snapshot(name.as_str()).await?))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DiffQuery {
+    /// An older snapshot of the same volume: the part of its name after the `@`.
+    from: String,
+    /// The `next` of the page before.
+    after: Option<String>,
+    /// Most ranges.
+    #[param(value_type = Option<u32>, minimum = 1, maximum = 65536, default = 65536)]
+    limit: Option<NonZero<u32>>,
+}
+
+/// List the ranges in which a snapshot may differ from an older one
+#[utoipa::path(get, path = "/snapshots/{snapshot}/diff", params(DiffQuery),
+    responses((status = 200, description = "OK", body = DiffPage)))]
+async fn diff_snapshots(
+    Extension(mds): Mds,
+    Target(name): Target<VolumeName>,
+    Query(DiffQuery { from, after, limit }): Query<DiffQuery>,
+) -> Reply<DiffPage> {
+    Ok(Json(mds.diff_page(&name, &parsed(&from)?, after, limit.map(NonZero::get)).await?))
 }
 
 /// Roll a volume that is not open back. It is done when its `rollback` is `null`

@@ -2,6 +2,8 @@
 //!
 //! Called by `main`. Must not know generated types, or how a snapshot is cut.
 
+mod diff;
+
 use crate::flags::attributes::{LabelFlags, SelectorFlags};
 use crate::flags::value;
 use crate::mds_connection;
@@ -55,6 +57,12 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         labels: SelectorFlags,
     },
+    /// List the ranges in which a snapshot may differ from an older one, and their sum. No data is
+    /// read
+    #[command(after_help = "Examples:\n  \
+                            spline snapshot diff vm1@tuesday --from monday\n  \
+                            spline snapshot diff vm1@tuesday --from monday --json | jq .changed_bytes")]
+    Diff(diff::Diff),
     /// Set and remove labels of a snapshot
     #[command(after_help = "Example:\n  spline snapshot label vm1@monday checked=yes ticket-")]
     Label {
@@ -147,6 +155,7 @@ pub(crate) async fn run(
             found.sort_by(|a, b| a.volume.cmp(&b.volume));
             output.print(&found, |found| list(found, unix_ms()))
         }
+        SnapshotCommand::Diff(args) => diff::run(&client, args, output).await,
         SnapshotCommand::Label { name, changes } => {
             let snapshot = client.label_snapshot(&name, &changes).await?;
             output.print(&snapshot, |it| format!("{name}  labels: {}", labels(&it.labels)))

@@ -1,6 +1,6 @@
 //! `spline volume save`
 //!
-//! Reads only the eighths that may have changed, and passes on only the blocks that have. Must not
+//! Reads only the blocks that may have changed, and passes on only those that have. Must not
 //! know what kind of file takes them.
 
 use super::piece::length;
@@ -20,8 +20,10 @@ use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::io::Write;
 use std::path::Path;
 
-/// Eighths that are written at once. Two such batches are in memory, and for a diff a third.
-const BATCH_EIGHTHS: usize = 16;
+/// Bytes that are written at once. Two such batches are in memory, and for a diff a third.
+const BATCH_BYTES: u64 = 32 << 20;
+/// A smaller read counts as one of this size, so that the progress of scattered blocks shows.
+const READ_BYTES_MIN: u64 = 32 << 10;
 
 /// What the command prints.
 #[derive(Serialize)]
@@ -161,9 +163,12 @@ async fn copy(
     // would run into its time limit.
     loop {
         progress.show(done, Some(total));
-        let read = newer
-            .read_beside(older.as_ref(), parts.by_ref().take(BATCH_EIGHTHS))
-            .try_collect::<Vec<_>>();
+        let mut bytes = 0;
+        let next = std::iter::from_fn(|| {
+            let part = if bytes < BATCH_BYTES { parts.next() } else { None };
+            part.inspect(|part| bytes += length(part).max(READ_BYTES_MIN))
+        });
+        let read = newer.read_beside(older.as_ref(), next).try_collect::<Vec<_>>();
         let written = writing(path, move || {
             Ok(batch.iter().try_for_each(|piece| sink.write(piece)).map(|()| sink)?)
         });

@@ -2,6 +2,7 @@
 //!
 //! Called by `save` and `load`. Must not know files or their formats.
 
+use super::changed_blocks::ChangedBlocks;
 use super::piece::{Piece, length};
 use super::{Cluster, refusal, snapshot_of, unique};
 use anyhow::Context;
@@ -13,7 +14,7 @@ use spline_types::{ByteRange, ChunkIndex, VolumeName};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Eighths that are read at the same time: those of two chunks, which have different leaders.
+/// Reads at the same time: the eighths of two chunks, which have different leaders.
 const READS_AT_ONCE: usize = 16;
 const NO_LIST: &str = "can not ask where the volume has data, see spline cluster status";
 
@@ -83,8 +84,11 @@ impl<'a> Image<'a> {
     }
 
     /// Where it may differ from an older snapshot of its volume, or else from zeros.
-    pub(super) async fn changed_since(&self, older: Option<&Self>) -> anyhow::Result<Eighths> {
-        let Some(older) = older else { return Ok(self.filled.clone()) };
+    pub(super) async fn changed_since(
+        &self,
+        older: Option<&Self>,
+    ) -> anyhow::Result<ChangedBlocks> {
+        let Some(older) = older else { return Ok(ChangedBlocks::of(self.filled.clone())) };
         // A chunk that was discarded as a whole is in no list of changes.
         let mut all: BTreeMap<_, _> = older
             .filled
@@ -95,7 +99,15 @@ impl<'a> Image<'a> {
         for chunk in self.reader.changes(Some(older.reader.era())).await.context(NO_LIST)? {
             *all.entry(chunk.index).or_default() |= chunk.changed & chunk.filled;
         }
-        Ok(Eighths(all))
+
+        let mut changed = ChangedBlocks::of(Eighths(all));
+        while let Some(first) = changed.next_unknown(self.size())
+            && let Some(diff) =
+                self.reader.diff(older.reader.era(), first).await.context(NO_LIST)?
+        {
+            changed.narrow(first, diff);
+        }
+        Ok(changed)
     }
 
     /// Reads an eighth at most. The piece has data, even if all of it is zeros.

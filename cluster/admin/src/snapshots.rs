@@ -74,6 +74,30 @@ pub struct NewClone {
     pub existed: bool,
 }
 
+/// Bytes of a volume that may differ between two snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ToSchema)]
+pub struct ChangedRange {
+    /// Where they begin.
+    pub offset: u64,
+    /// How many they are.
+    pub length: u64,
+}
+
+/// A part of the list of ranges in which two snapshots may differ. Elsewhere they are equal.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct DiffPage {
+    /// In order. There may be none, although more follow.
+    pub items: Vec<ChangedRange>,
+    /// The sum of their lengths.
+    pub changed_bytes: u64,
+    /// Some of them are known only in steps of 2 MiB, and not of 4 KiB.
+    pub coarse: bool,
+    /// The size of the newer snapshot, bytes.
+    pub size_bytes: u64,
+    /// `after` for the next page; `null` if this is the last.
+    pub next: Option<String>,
+}
+
 impl MdsClient {
     /// Cuts snapshots at one point.
     pub async fn cut(
@@ -135,6 +159,34 @@ impl MdsClient {
             .await?;
         let next = reply.next.map(|next| (next.volume_id, next.era));
         Ok((reply.snapshots.into_iter().map(snapshot).collect(), next))
+    }
+
+    /// Some of the ranges in which a snapshot may differ from an older one of its volume.
+    pub async fn diff_page(
+        &self,
+        name: &VolumeName,
+        from: &SnapshotName,
+        after: Option<String>,
+        limit: Option<u32>,
+    ) -> Result<DiffPage> {
+        let request = pb::DiffRequest {
+            name: name.to_string(),
+            from: from.to_string(),
+            after: after.unwrap_or_default(),
+            limit: limit.unwrap_or_default(),
+        };
+        let reply = self
+            .look(request, |to, request| async { SnapshotsClient::new(to).diff(request).await })
+            .await?;
+
+        let range = |pb::ChangedRange { offset, length }| ChangedRange { offset, length };
+        Ok(DiffPage {
+            changed_bytes: reply.ranges.iter().map(|range| range.length).sum(),
+            items: reply.ranges.into_iter().map(range).collect(),
+            coarse: reply.coarse,
+            size_bytes: reply.size_bytes,
+            next: Some(reply.next).filter(|next| !next.is_empty()),
+        })
     }
 
     /// Renames a snapshot.

@@ -91,12 +91,12 @@ impl<N: Network> Followers<N> {
 
         let pause = match self.network.follow(&told).await {
             Ok(orders) => {
-                let orders: HashMap<_, _> =
-                    orders.into_iter().map(|order| (order.session, order)).collect();
-                for session in sessions {
-                    if orders
-                        .get(&session.eras.session)
-                        .is_some_and(|order| session.eras.obey(*order))
+                let by_id: HashMap<_, _> =
+                    sessions.iter().map(|it| (it.eras.session, it)).collect();
+                // In their order: releases come after the last cut.
+                for order in orders {
+                    if let Some(session) = by_id.get(&order.session)
+                        && session.eras.obey(order)
                     {
                         session.metrics.cuts.inc();
                     }

@@ -175,6 +175,8 @@ pub(crate) struct OpenedSnapshot {
     /// The snapshot itself, then those below it.
     pub(crate) layers: Arc<[Layer]>,
     pub(crate) key: Option<WrappedKey>,
+    /// Whether all chunkservers know requests for a diff.
+    pub(crate) has_diffs: bool,
 }
 
 /// The result of a renewal.

@@ -15,15 +15,17 @@ use crate::transport::{Network, Transport};
 use crate::volume::clone_layers::LayerRead;
 use crate::volume::{ChunkView, Session};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_keys::WrappedKey;
 use spline_types::geometry::chunk_ranges;
-use spline_types::limits::EIGHTH_BYTES;
+use spline_types::limits::{DIFF_CHUNKS, EIGHTH_BYTES};
 use spline_types::{
-    BlockOp, ByteRange, ChunkChanges, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Era,
-    Extent, Fault, Geometry, OnUnavailable, VolumeId, VolumeName,
+    BlockOp, ByteRange, ChunkChanges, ChunkDiff, ChunkId, ChunkIndex, ChunkOp, ChunkRange,
+    CopysetId, Era, Extent, Fault, Geometry, OnUnavailable, VolumeId, VolumeName,
 };
-use spline_wire::clone_payloads::decode_changes;
+use spline_wire::chunk_messages::DecodeError;
+use spline_wire::clone_payloads::{decode_changes, decode_diff};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +39,7 @@ const PARALLEL: usize = 16;
 pub struct SnapshotReader {
     lease: Lease,
     geometry: Geometry,
+    has_diffs: bool,
     /// Its first layer is the snapshot.
     session: Arc<Session<Transport>>,
     _renewing: Arc<RenewalTask>,
@@ -111,7 +114,13 @@ impl ClusterClient {
         let session = Arc::new(Session { key, ..session });
         let _renewing = Arc::new(RenewalTask::start(&session, lease.clone().renew(opened.lease)));
         self.learn_routes(copysets_of(&session.layers).collect()).await;
-        Ok(SnapshotReader { lease, geometry: opened.geometry, session, _renewing })
+        Ok(SnapshotReader {
+            lease,
+            geometry: opened.geometry,
+            has_diffs: opened.has_diffs,
+            session,
+            _renewing,
+        })
     }
 }
 
@@ -214,6 +223,34 @@ impl SnapshotReader {
         self.session.changes(since).await
     }
 
+    /// Compares [`DIFF_CHUNKS`] chunks from `first` on with an older snapshot of the volume, which
+    /// must live. The list is sorted. `None` if the cluster's level is too old.
+    ///
+    /// # Errors
+    /// As [`SnapshotReader::read`].
+    pub async fn diff(
+        &self,
+        older: Era,
+        first: ChunkIndex,
+    ) -> Result<Option<Vec<ChunkDiff>>, Fault> {
+        let Some(layer) = self.session.layers.first().filter(|_| self.has_diffs) else {
+            return Ok(None);
+        };
+        let indexes = (first.get()..first.get().saturating_add(DIFF_CHUNKS)).map(ChunkIndex::new);
+        let copysets: BTreeSet<_> =
+            indexes.filter_map(|index| layer.segments.copyset_of(index)).collect();
+
+        let ask = async |copyset| {
+            let body = self.session.compare(layer, ChunkOp::Diff, (copyset, first), older).await?;
+            let mut chunks = decode_diff(&body).map_err(|error| invalid_list(copyset, error))?;
+            chunks.retain(|chunk| layer.segments.copyset_of(chunk.index) == Some(copyset));
+            Ok::<_, Fault>(chunks)
+        };
+        let mut chunks = try_join_all(copysets.into_iter().map(ask)).await?.concat();
+        chunks.sort_unstable_by_key(|chunk| chunk.index);
+        Ok(Some(chunks))
+    }
+
     /// Fails waiting and later requests with `Fenced`. The lease runs out, so that another process
     /// can open the snapshot until then.
     pub fn leave(&self) {
@@ -280,23 +317,30 @@ impl<N: Network> Session<N> {
         (copyset, index): (CopysetId, ChunkIndex),
         base: Era,
     ) -> Result<Vec<ChunkChanges>, Fault> {
-        let chunk = ChunkId { volume: layer.volume, index };
-        let span = Span { copyset, chunk, op: ChunkOp::Changes, range: ChunkRange::whole() };
-        let payload = vec![Bytes::copy_from_slice(&base.get().to_le_bytes())];
-        let body = self
-            .call(
-                span,
-                ChunkView::snapshot(layer.era, false),
-                payload,
-                self.give_up_at(Instant::now()),
-            )
-            .await?;
-        let mut chunks = decode_changes(&body).map_err(|error| {
-            tracing::error!(%copyset, %error, "chunkserver returned an invalid list of changes");
-            Fault::Internal
-        })?;
+        let body = self.compare(layer, ChunkOp::Changes, (copyset, index), base).await?;
+        let mut chunks = decode_changes(&body).map_err(|error| invalid_list(copyset, error))?;
         // Reads find a chunk nowhere else.
         chunks.retain(|chunk| layer.segments.copyset_of(chunk.index) == Some(copyset));
         Ok(chunks)
     }
+
+    /// Asks a copyset how a layer compares with an older snapshot.
+    async fn compare(
+        &self,
+        layer: &Layer,
+        op: ChunkOp,
+        (copyset, index): (CopysetId, ChunkIndex),
+        base: Era,
+    ) -> Result<Bytes, Fault> {
+        let chunk = ChunkId { volume: layer.volume, index };
+        let span = Span { copyset, chunk, op, range: ChunkRange::whole() };
+        let payload = vec![Bytes::copy_from_slice(&base.get().to_le_bytes())];
+        let view = ChunkView::snapshot(layer.era, false);
+        self.call(span, view, payload, self.give_up_at(Instant::now())).await
+    }
+}
+
+fn invalid_list(copyset: CopysetId, error: DecodeError) -> Fault {
+    tracing::error!(%copyset, %error, "chunkserver returned an invalid list of changes");
+    Fault::Internal
 }

@@ -111,6 +111,7 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Keys/DeclarePlain", Role::Admin, "declare a found volume plain"),
     scoped("spline.mds.v1.Snapshots/List", Role::Reader, "list snapshots"),
     scoped("spline.mds.v1.Snapshots/Children", Role::Reader, "list clones"),
+    scoped("spline.mds.v1.Snapshots/Diff", Role::Reader, "list where snapshots differ"),
     scoped("spline.mds.v1.Snapshots/Create", Role::Admin, "create snapshots"),
     scoped("spline.mds.v1.Snapshots/Rename", Role::Admin, "rename a snapshot"),
     scoped("spline.mds.v1.Snapshots/Label", Role::Admin, "label a snapshot"),

@@ -35,7 +35,7 @@ const ESHUTDOWN: u32 = 108;
 static NEXT_STAMP: AtomicU64 = AtomicU64::new(1);
 
 /// Offset and length of a cell.
-fn range_of(cell: usize) -> (u64, u32) {
+pub fn range_of(cell: usize) -> (u64, u32) {
     let (offset, length) = match (cell % CHUNK_CELLS) as u64 {
         sector @ 0..6 => (sector * 512, 512),
         block @ 6..15 => ((block - 5) * (20 << 10), 4096),

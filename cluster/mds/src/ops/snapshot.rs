@@ -4,19 +4,23 @@
 //! readers is judged here; `apply` checks the rest. Must never know: generated types.
 //!
 //! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the
-//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `reader_leases` has the leases
-//! of those who read one. `cleanup` removes what nobody needs and gives orders to copysets.
+//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `diff` compares two with the
+//! `diff_client`, `reader_leases` has the leases of those who read one.
+//! `cleanup` removes what nobody needs and gives orders to copysets.
 //! [`crate::metrics::snapshots`] has the metrics.
 
 mod cleanup;
 mod clone;
 mod cut;
 mod cut_coordinator;
+mod diff;
+mod diff_client;
 mod list;
 mod reader_leases;
 
 pub(crate) use cut::Origin;
-pub(crate) use cut_coordinator::{Hold, SessionEra};
+pub(crate) use cut_coordinator::{Hold, Orders, SessionEra};
+pub(crate) use diff::{DiffPage, DiffQuery};
 pub(crate) use list::SnapshotInfo;
 pub(crate) use reader_leases::Reader;
 
@@ -49,6 +53,7 @@ pub(crate) struct Snapshots {
     /// Held from the choice of snapshots to garbage-collect until that is logged.
     collecting: Arc<tokio::sync::Mutex<()>>,
     unheld: Arc<Mutex<cleanup::Unheld>>,
+    diff_client: Arc<diff_client::DiffClient>,
 }
 
 impl Snapshots {
@@ -63,6 +68,7 @@ impl Snapshots {
             readers,
             collecting,
             unheld,
+            diff_client: Arc::default(),
         }
     }
 

@@ -3,13 +3,13 @@
 
 use super::snapshots::{id, snapshot};
 use super::{Service, keys, millis, name};
-use crate::ops::snapshot::{Hold, Reader, SessionEra, SnapshotInfo, if_found};
+use crate::ops::snapshot::{Hold, Orders, Reader, SessionEra, SnapshotInfo, if_found};
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Layer, Order, SnapshotId};
 use crate::state::refusal::Refusal;
 use crate::state::snapshots::LayerLocation;
 use spline_rpc::mds as pb;
-use spline_types::{CopysetId, Epoch, Era, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Epoch, Era, Level, SegmentIndex, VolumeId};
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -22,8 +22,10 @@ impl pb::eras_server::Eras for Service {
         let leadership = self.leadership().await?;
         self.serve("eras.follow", async {
             let sessions: Vec<_> = asked.sessions.iter().map(told).collect();
-            let orders = leadership.snapshots.follow(&sessions).await?;
-            Ok(pb::FollowErasReply { orders: orders.into_iter().map(session_order).collect() })
+            let Orders { first, releases } = leadership.snapshots.follow(&sessions).await?;
+            let [orders, releases] =
+                [first, releases].map(|all| all.into_iter().map(session_order).collect());
+            Ok(pb::FollowErasReply { orders, releases })
         })
         .await
     }
@@ -86,6 +88,7 @@ fn opened(
         layers: layers(state, state.chain(Some(&top))),
         lease_ms,
         wrapped_key: keys::text(keys::key_for(volume, knows_keys)?),
+        has_diffs: state.level() >= Level::REDIRECTS,
     })
 }
 

@@ -2,8 +2,8 @@
 //! orchestrators.
 
 use super::volumes::volume;
-use super::{Service, attributes, label_list, name, optional_name};
-use crate::ops::snapshot::{Origin, SnapshotInfo};
+use super::{Service, attributes, label_list, name, optional, optional_name, parsed};
+use crate::ops::snapshot::{DiffPage, DiffQuery, Origin, SnapshotInfo};
 use crate::state::record::snapshots::{SnapshotId, Stage};
 use crate::state::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
@@ -140,6 +140,34 @@ impl pb::snapshots_server::Snapshots for Service {
             let clones = leadership.snapshots.children(&name(&asked.name)?).await?;
             let names = clones.iter().map(ToString::to_string);
             Ok(pb::ChildrenReply { volumes: names.filter(|name| token::covers(name)).collect() })
+        })
+        .await
+    }
+
+    async fn diff(
+        &self,
+        request: Request<pb::DiffRequest>,
+    ) -> Result<Response<pb::DiffReply>, Status> {
+        let asked = request.into_inner();
+        let leadership = self.leadership().await?;
+        self.serve("snapshots.diff", async {
+            let query = DiffQuery {
+                name: name(&asked.name)?,
+                from: parsed(&asked.from)?,
+                after: optional(&asked.after)?,
+                limit: asked.limit as usize,
+            };
+            let DiffPage { ranges, is_coarse, next, size } =
+                leadership.snapshots.diff(&query).await?;
+            let ranges = ranges
+                .into_iter()
+                .map(|it| pb::ChangedRange { offset: it.start, length: it.end - it.start });
+            Ok(pb::DiffReply {
+                ranges: ranges.collect(),
+                coarse: is_coarse,
+                next: next.map(|next| next.to_string()).unwrap_or_default(),
+                size_bytes: size,
+            })
         })
         .await
     }

@@ -48,6 +48,7 @@ list_snapshots        viewer   403 GET /snapshots?volume=hidden
 create_snapshots      operator 403 POST /snapshots {"names":["a/own@t","hidden@t"]}
 create_snapshot       operator 403 PUT /snapshots/hidden@u
 label_snapshot        operator 403 PATCH /snapshots/hidden@s {"labels":{"a":"b"}}
+diff_snapshots        viewer   403 GET /snapshots/hidden@s/diff?from=r
 roll_back             operator 403 POST /snapshots/hidden@s/rollback
 delete_snapshot       operator 403 DELETE /snapshots/hidden@s
 list_nvme_exports     viewer   200 GET /nvme

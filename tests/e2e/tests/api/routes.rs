@@ -3,6 +3,8 @@
 use crate::{Fixture, column};
 use anyhow::ensure;
 use serde_json::json;
+use spline_harness::cluster::START_LIMIT;
+use spline_harness::nbd::{Connection, Kind};
 
 /// The names of a whole list, read in pages of two.
 fn paged(fixture: &Fixture, list: &str) -> anyhow::Result<String> {
@@ -57,8 +59,43 @@ fn routes_do_what_commands_do() -> anyhow::Result<()> {
     ] {
         assert_eq!(paged(&fixture, list)?, names, "{list}");
     }
+    diffs(&fixture)?;
     crate::nvme::exports(&fixture)?;
     refusals(&fixture)
+}
+
+fn diffs(fixture: &Fixture) -> anyhow::Result<()> {
+    fixture.spline("snapshot create d@a")?;
+    let export = fixture.cluster.export("d", false)?;
+    let mut client = Connection::open(&export.socket, "d", START_LIMIT)?;
+    for offset in [0, 8192, 20_480] {
+        client.succeed(Kind::Write, offset, 512, &[1; 512])?;
+    }
+    fixture.spline("snapshot create d@b")?;
+
+    let first = fixture.json("GET /snapshots/d@b/diff?from=a&limit=2")?;
+    let next =
+        format!("GET /snapshots/d@b/diff?from=a&after={}", first["next"].as_str().unwrap_or(""));
+    let last = fixture.json(&next)?;
+    let ranges = json!([first["items"][0], first["items"][1], last["items"][0]]);
+    assert_eq!(ranges, fixture.spline("snapshot diff d@b --from a")?["ranges"]);
+    assert_eq!(
+        json!([first["changed_bytes"], last["changed_bytes"], last["next"]]),
+        json!([8192, 4096, null])
+    );
+
+    for query in ["", "from=b", "from=a&limit=0", "from=a&limit=65537", "from=a&after=1"] {
+        let answer =
+            fixture.api.call(&fixture.admin, &format!("GET /snapshots/d@b/diff?{query}"))?;
+        ensure!(answer.status == 400, "{query}: {answer:?}");
+    }
+
+    // Another snapshot gets the name between two pages.
+    fixture.spline("snapshot rm d@b --yes")?;
+    fixture.spline("snapshot create d@b")?;
+    let answer = fixture.api.call(&fixture.admin, &next)?;
+    ensure!(answer.status == 409, "{answer:?}");
+    fixture.spline("snapshot purge d --yes").map(drop)
 }
 
 fn refusals(fixture: &Fixture) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use spline_harness::{Cluster, Export, nbd, ports, rounds, seed, wait_until};
 use spline_trust::{
     Authority, Credentials, HostDir, HostKey, POLICY_FILE, Policy, Refusal, Role, Token, Trust,
 };
-use spline_types::{ChunkOp, Fault, Unavailable};
+use spline_types::{ChunkOp, Fault, Invalid, Unavailable};
 use spline_wire::chunk_messages::Reply;
 use spline_wire::{Frame, Kind};
 
@@ -105,7 +105,9 @@ fn outsiders(fixture: &Fixture, server: Server, elsewhere: &Namespace) -> Result
         server.refuses("foreign", "of another cluster", || write(&fixture.trust("foreign")?))?;
         let other_role =
             if id != 0 && server.role == Role::Chunkserver { "gateway" } else { "chunkserver2" };
-        for host in ["mds", "admin", other_role] {
+        // A metadata server may ask a chunkserver for diffs.
+        let mds = (id != 0 || server.role != Role::Chunkserver).then_some("mds");
+        for host in mds.into_iter().chain(["admin", other_role]) {
             server.refuses("wrong_role", &format!("host {host} may not act as"), || {
                 write(&fixture.trust(host)?)
             })?;
@@ -168,13 +170,20 @@ fn wrong_requests(fixture: &Fixture) -> Result<()> {
     ensure!(result(&member, ChunkOp::Peek)? == Ok(()));
     ensure!(!raft(&member)?.contains("not known as a member"));
     let carried_out = || fixture.cluster.metric(0, "spline_chunkserver_requests_total");
-    let before = carried_out()?;
     let of_gateways =
         [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard].map(|op| (&member, op, "wrong_role"));
     let worker = (fixture.trust("worker")?, 0);
     let of_sessions = [ChunkOp::Read, ChunkOp::Write, ChunkOp::Discard, ChunkOp::Peek]
         .map(|op| (&worker, op, "wrong_role"));
-    for (who, op, reason) in of_gateways.into_iter().chain(of_sessions).chain([(
+    let mds = (fixture.trust("mds")?, 0);
+    let of_data = [ChunkOp::Read, ChunkOp::Write, ChunkOp::CopyUp, ChunkOp::Peek]
+        .map(|op| (&mds, op, "wrong_role"));
+    ensure!(
+        result(&mds, ChunkOp::Diff)? == Err(Fault::Invalid(Invalid::Flags)),
+        "it names no snapshot"
+    );
+    let before = carried_out()?;
+    for (who, op, reason) in of_gateways.into_iter().chain(of_sessions).chain(of_data).chain([(
         &outsider,
         ChunkOp::Peek,
         "foreign_group",
@@ -185,9 +194,12 @@ fn wrong_requests(fixture: &Fixture) -> Result<()> {
         })?;
     }
     ensure!(before > 0.0 && carried_out()? <= before, "a refused request has reached the replica");
-    for (who, reason) in
-        [(&gateway, "wrong_role"), (&worker, "wrong_role"), (&outsider, "foreign_group")]
-    {
+    for (who, reason) in [
+        (&gateway, "wrong_role"),
+        (&worker, "wrong_role"),
+        (&mds, "wrong_role"),
+        (&outsider, "foreign_group"),
+    ] {
         let said = raft(who)?;
         ensure!(said.contains("not known as a member"), "{said}");
         server.counts(DENIED, reason, || ask(who, beat(copyset, server.id)).map(drop))?;

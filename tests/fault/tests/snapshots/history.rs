@@ -204,6 +204,30 @@ impl Fixture {
         Ok(())
     }
 
+    /// Each cell that differs from an older snapshot of the volume must be in their diff.
+    fn check_diffs(&self, newer: &SavedContent) -> anyhow::Result<()> {
+        let is_older = |it: &&SavedContent| it.volume() == newer.volume() && it.cut < newer.cut;
+        for older in self.snapshots.iter().filter(is_older) {
+            let diff = self.spline(&["snapshot", "diff", &newer.name, "--from", &older.name])?;
+            let ranges = list(&diff["ranges"]);
+            for cell in (0..CELLS).filter(|cell| older.stamps[*cell] != newer.stamps[*cell]) {
+                let (offset, length) = stamp_load::range_of(cell);
+                let has_cell = |range: &serde_json::Value| {
+                    let [start, bytes] =
+                        ["offset", "length"].map(|it| range[it].as_u64().unwrap_or(0));
+                    start <= offset && offset + u64::from(length) <= start + bytes
+                };
+                ensure!(
+                    ranges.iter().any(has_cell),
+                    "a diff lacks a change: name={} from={} cell={cell}",
+                    newer.name,
+                    older.name
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Plans a cut of one disk or of both.
     fn plan(&mut self) -> anyhow::Result<(Cut, Command)> {
         let (name, disks) =
@@ -286,6 +310,7 @@ impl Fixture {
             let kept =
                 self.snapshots.swap_remove(self.random.random_range(0..self.snapshots.len()));
             self.check_unchanged(&kept)?;
+            self.check_diffs(&kept)?;
             self.spline(&["snapshot", "rm", &kept.name, "--yes"])?;
         }
         Ok(())

@@ -41,7 +41,7 @@ impl Mds {
                 .find(|pair| pair.1 == order.hold())
                 .map_or(Hold::None, |pair| pair.0),
         };
-        Ok(reply.orders.into_iter().map(order).collect())
+        Ok(reply.orders.into_iter().chain(reply.releases).map(order).collect())
     }
 
     pub(crate) async fn open_snapshot(
@@ -102,6 +102,7 @@ fn opened(reply: pb::OpenSnapshotReply) -> Result<OpenedSnapshot, String> {
         lease: Duration::from_millis(reply.lease_ms),
         layers,
         key: super::wrapped_key(&reply.wrapped_key)?,
+        has_diffs: reply.has_diffs,
     })
 }
 

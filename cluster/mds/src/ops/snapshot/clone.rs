@@ -1,6 +1,6 @@
 //! Makes clones of snapshots and of volumes.
 
-use super::{Origin, Reader, Snapshots};
+use super::Snapshots;
 use crate::clock::unix_ms;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{
@@ -71,16 +71,13 @@ impl Snapshots {
             return self.add_over(id, asked, attributes).await;
         }
         let name = &asked.parent.name;
-        let cut = self.cut(std::slice::from_ref(name), Origin::Hidden, false).await?;
-        let id = cut.ids.into_iter().find(|id| id.volume == asked.parent.id);
-        let id = id.ok_or_else(|| {
-            Refusal::conflict(format!(
+        let cut = self.cut_hidden(name).await?;
+        if cut.id.volume != asked.parent.id {
+            return Err(Refusal::conflict(format!(
                 "another volume got the name meanwhile, try again: name={name}"
-            ))
-        })?;
-        let added = self.add_over(id, asked, attributes).await;
-        self.release(id, Reader::Cutter);
-        added
+            )));
+        }
+        self.add_over(cut.id, asked, attributes).await
     }
 
     async fn add_over(

@@ -6,7 +6,7 @@
 //! it does after a change of the leader.
 
 use super::cut_coordinator::CutPermit;
-use super::{Hold, Reader, SessionEra, Snapshots, if_found, require_heard};
+use super::{Hold, Orders, Reader, SessionEra, Snapshots, if_found, require_heard};
 use crate::clock::unix_ms;
 use crate::ops::volume::no_such_volume;
 use crate::state::command::snapshots as commands;
@@ -51,6 +51,20 @@ pub(crate) struct Cut {
     pub ids: Vec<SnapshotId>,
     /// They were there before the call.
     pub existed: bool,
+}
+
+/// A snapshot without a name. It lives until this is dropped, or for a lease. By then its owner must
+/// be logged.
+pub(crate) struct HiddenCut<'a> {
+    snapshots: &'a Snapshots,
+    /// The snapshot.
+    pub id: SnapshotId,
+}
+
+impl Drop for HiddenCut<'_> {
+    fn drop(&mut self) {
+        self.snapshots.release(self.id, Reader::Cutter);
+    }
 }
 
 /// A volume, and the name for its snapshot.
@@ -126,6 +140,16 @@ impl Snapshots {
             }
             self.overcome(setback, force, until).await?;
         }
+    }
+
+    /// Cuts a snapshot for a clone or a task.
+    ///
+    /// # Errors
+    /// As [`Snapshots::cut`].
+    pub(crate) async fn cut_hidden(&self, volume: &VolumeName) -> Result<HiddenCut<'_>, Refusal> {
+        let cut = self.cut(std::slice::from_ref(volume), Origin::Hidden, false).await?;
+        let hidden = cut.ids.first().map(|id| HiddenCut { snapshots: self, id: *id });
+        hidden.ok_or_else(|| Refusal::internal(format!("the cut has no snapshot: name={volume}")))
     }
 
     /// Succeeds if another attempt is to be made.
@@ -276,7 +300,10 @@ impl Snapshots {
             listener.next(Instant::now() + LOOK_EVERY).await;
         }
 
-        match open.iter().find(|part| permit.answer(part.id.volume) != Some(hold)) {
+        // A gateway that has all sessions has released them already.
+        let is_reached =
+            |answer| answer == hold || (answer, hold) == (Hold::Released, Hold::Holding);
+        match open.iter().find(|part| !permit.answer(part.id.volume).is_some_and(is_reached)) {
             None => Ok(()),
             Some(part) => Err(Setback::Void(format!(
                 "a gateway did not hold its guest until the slowest one had cut: name={}",
@@ -289,7 +316,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `Unavailable` from an old copy.
-    pub(crate) async fn follow(&self, sessions: &[SessionEra]) -> Result<Vec<SessionEra>, Refusal> {
+    pub(crate) async fn follow(&self, sessions: &[SessionEra]) -> Result<Orders, Refusal> {
         self.context.ensure_newest()?;
         let until = Instant::now() + FOLLOW_LIMIT;
         let mut listener =
@@ -306,7 +333,7 @@ impl Snapshots {
                     .collect()
             });
             if !orders.is_empty() || listener.next(until).await.is_none() {
-                return Ok(orders);
+                return Ok(self.coordinator.with_releases(orders));
             }
         }
     }

@@ -7,7 +7,7 @@
 
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
 
@@ -42,11 +42,21 @@ pub(crate) struct SessionEra {
     pub hold: Hold,
 }
 
+/// The answer to one call of a gateway.
+pub(crate) struct Orders {
+    /// How sessions are to be.
+    pub first: Vec<SessionEra>,
+    /// How they are to be once all those orders are executed.
+    pub releases: Vec<SessionEra>,
+}
+
 #[derive(Default)]
 struct Entry {
     order: Option<SessionEra>,
     /// The furthest that the session has come in the era of the order. Reports may be late.
     answer: Option<Hold>,
+    /// All orders of its cut.
+    group: Arc<[SessionEra]>,
 }
 
 pub(super) struct CutCoordinator {
@@ -110,6 +120,26 @@ impl CutCoordinator {
             .then_some(order)
     }
 
+    /// Adds the releases of cuts that have no sessions but those of these orders. Their gateway
+    /// knows by itself when all have cut, so its guests wait for no round trip.
+    pub(super) fn with_releases(&self, first: Vec<SessionEra>) -> Orders {
+        let entries = self.entries();
+        let ordered: HashMap<_, _> = first.iter().map(|order| (order.volume, order)).collect();
+        let is_whole = |order: &&SessionEra| {
+            entries.get(&order.volume).is_some_and(|entry| {
+                entry.order == Some(**order)
+                    && entry.group.iter().all(|other| ordered.get(&other.volume) == Some(&other))
+            })
+        };
+
+        let held = first.iter().filter(|order| order.hold == Hold::Holding);
+        let releases = held
+            .filter(is_whole)
+            .map(|order| SessionEra { hold: Hold::Released, ..*order })
+            .collect();
+        Orders { first, releases }
+    }
+
     /// Hears of all changes about these volumes from now on.
     pub(super) fn listen(&self, volumes: BTreeSet<VolumeId>) -> Listener {
         Listener { news: self.news.subscribe(), volumes }
@@ -152,12 +182,17 @@ pub(super) struct CutPermit<'a> {
 impl CutPermit<'_> {
     /// Replaces the orders, all at once: a gateway gets those for all its volumes in one answer.
     pub(super) fn post(&self, orders: &[SessionEra]) {
+        let group: Arc<[_]> = orders.into();
         let mut entries = self.coordinator.entries();
         for volume in &self.volumes {
             let order = orders.iter().find(|order| order.volume == *volume).copied();
             let entry = entries.entry(*volume).or_default();
             let goes_on = entry.order.map(|old| old.era) == order.map(|new| new.era);
-            *entry = Entry { order, answer: entry.answer.filter(|_| goes_on) };
+            *entry = Entry {
+                order,
+                answer: entry.answer.filter(|_| goes_on),
+                group: Arc::clone(&group),
+            };
             self.coordinator.announce(*volume);
         }
     }

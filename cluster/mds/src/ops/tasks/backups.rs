@@ -2,7 +2,6 @@
 
 use super::Tasks;
 use super::store_queries::random_id;
-use crate::ops::snapshot::Origin;
 use crate::ops::soft_state::store_query::Question;
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
@@ -61,9 +60,13 @@ impl Tasks {
             return Ok(ordered);
         }
 
+        let cut;
         let snapshot = match snapshot {
             Some(snapshot) => snapshot,
-            None => self.cut_hidden(source).await?,
+            None => {
+                cut = self.snapshots.cut_hidden(source).await?;
+                cut.id
+            }
         };
         let backup = Backup { full: *full, ..self.new_backup(snapshot, store, spec.name)? };
         let own = backup.address.clone();
@@ -113,14 +116,6 @@ impl Tasks {
             }
             _ => Err(Refusal::internal(format!("the task makes no backup: task={task}"))),
         }
-    }
-
-    pub(super) async fn cut_hidden(&self, volume: &VolumeName) -> Result<SnapshotId, Refusal> {
-        let cut = self.snapshots.cut(std::slice::from_ref(volume), Origin::Hidden, false).await?;
-        cut.ids
-            .first()
-            .copied()
-            .ok_or_else(|| Refusal::internal(format!("the cut has no snapshot: name={volume}")))
     }
 
     pub(super) fn new_backup(

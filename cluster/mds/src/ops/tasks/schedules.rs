@@ -154,8 +154,8 @@ impl Tasks {
     async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
         let start = async {
             self.writable_store(store).await?;
-            let backup =
-                self.new_backup(self.cut_hidden(volume).await?, store, Some(&name_at(unix_ms())))?;
+            let cut = self.snapshots.cut_hidden(volume).await?;
+            let backup = self.new_backup(cut.id, store, Some(&name_at(unix_ms())))?;
             self.log(TaskCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
         };
         let details = [("source", volume.as_str()), ("store", store)];

@@ -69,6 +69,27 @@ async fn a_group_is_released_when_all_have_cut_and_ready_if_all_have_held() {
 }
 
 #[tokio::test]
+async fn a_gateway_with_all_sessions_of_a_group_gets_the_releases_with_the_orders() {
+    let lab = Lab::new(LONG).await;
+    let sessions = [lab.write("a").await, lab.write("b").await];
+    let follow = async |sessions: &[SessionEra]| {
+        let request = pb::FollowErasRequest { sessions: sessions.to_vec() };
+        lab.eras().follow(request).await.unwrap().into_inner()
+    };
+    let cut = lab.begin("a@s b@s", false);
+    lab.expect(sessions[1], 2, Hold::Holding).await;
+    assert_eq!(follow(&sessions[1..]).await.releases, [], "a may be on another host");
+
+    let reply = follow(&sessions).await;
+    let with =
+        |hold: Hold| [0, 1].map(|at| SessionEra { era: 2, hold: hold.into(), ..sessions[at] });
+    assert_eq!([&reply.orders, &reply.releases], [&with(Hold::Holding), &with(Hold::Released)]);
+    lab.serve(&reply.releases, cut).await.unwrap().unwrap();
+    assert_eq!(lab.list("", true).await, "a@s:1 b@s:1");
+    lab.mds.shutdown().await;
+}
+
+#[tokio::test]
 async fn cuts_of_one_volume_take_turns() {
     let lab = Lab::new(LONG).await;
     let sessions = [lab.write("a").await, lab.write("b").await];

@@ -7,7 +7,9 @@ use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
+use serde_json::Value;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::Kind;
 use spline_harness::{Ceph, rounds, seed, wait_until};
 use std::ops::Range;
 
@@ -155,8 +157,117 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
     it.sh.refuses("volume load diff vm1", 3, "deleted volume")
 }
 
+/// The offsets and lengths that `snapshot diff` lists, and whether they are coarse.
+fn listed(sh: &Shell, name: &str, from: &str) -> anyhow::Result<(Vec<[u64; 2]>, bool)> {
+    let diff = sh.json(&format!("snapshot diff {name} --from {from}"))?;
+    let numbers = |range: &Value| ["offset", "length"].map(|it| range[it].as_u64().unwrap_or(0));
+    let ranges: Vec<_> = diff["ranges"].as_array().into_iter().flatten().map(numbers).collect();
+    ensure!(
+        diff["changed_bytes"] == ranges.iter().map(|[_, length]| length).sum::<u64>(),
+        "{diff}"
+    );
+    Ok((ranges, diff["coarse"] == true))
+}
+
+#[test]
+fn diffs_name_the_written_blocks_of_volumes_and_clones() -> anyhow::Result<()> {
+    const FAR: u64 = 40 << 30;
+    const BORDER: u64 = 16 << 20;
+    let mut sh = Shell(volume_io::start()?);
+    sh.script("spline volume create vm1 50G")?;
+    volume_io::write(&sh.0, "vm1", BORDER - (1 << 20), &vec![1; 2 * MIB])?;
+    sh.script(
+        "spline snapshot create vm1@a; spline clone vm1@a vm2; spline snapshot create vm2@a",
+    )?;
+
+    for volume in ["vm1", "vm2"] {
+        let export = sh.0.export(volume, false)?;
+        let mut client = volume_io::connect(&export)?;
+        client.succeed(Kind::Write, BORDER - 512, 1024, &[2; 1024])?;
+        sh.json(&format!("snapshot create {volume}@gone"))?;
+        client.succeed(Kind::Trim, BORDER + 65_536, 8192, &[])?;
+        client.succeed(Kind::Write, FAR, 512, &[3; 512])?;
+        sh.script(&format!("spline snapshot create {volume}@b; spline snapshot rm {volume}@gone"))?;
+        client.close()?;
+        volume_io::close(&sh.0, export)?;
+    }
+
+    // Also from other leaders, which have read the change bits from their disks.
+    sh.0.restart_all()?;
+    sh.0.wait_until_led()?;
+    let written = vec![[BORDER - 4096, 8192], [BORDER + 65_536, 8192], [FAR, 4096]];
+    for volume in ["vm1", "vm2"] {
+        assert_eq!(listed(&sh, &format!("{volume}@b"), "a")?, (written.clone(), false), "{volume}");
+    }
+    assert!(
+        sh.script("spline snapshot diff vm1@b --from vm1@a")?
+            .contains("20 KiB of 50 GiB changed, in 3 ranges")
+    );
+
+    let reads = |sh: &Shell| sh.0.metric_of_all("spline_chunkserver_requests_total{op=\"read\"");
+    let before = reads(&sh);
+    assert_eq!(sh.json("volume save vm1@b a-b --from a")?["data_bytes"], 3 * 4096);
+    assert!((5.0..=8.0).contains(&(reads(&sh) - before)), "one for each run and snapshot");
+
+    sh.script("spline snapshot rollback vm1@a; spline snapshot create vm1@c")?;
+    let (ranges, is_coarse) = listed(&sh, "vm1@c", "b")?;
+    assert_eq!((ranges, is_coarse), (vec![[BORDER - (1 << 20), 2 << 20], [FAR, 4096]], true));
+
+    sh.refuses("snapshot diff vm1@a --from b", 2, "must be older")?;
+    sh.refuses("snapshot diff vm1@b --from vm2@a", 2, "one volume")?;
+    sh.refuses("snapshot diff vm1@b --from gone", 4, "vm1@gone")
+}
+
 mod system {
     use super::*;
+
+    #[test]
+    fn rbd_imports_a_chain_of_diffs() -> anyhow::Result<()> {
+        const SIZE: u64 = 18 << 20;
+        let (ceph, sh, seed) = (Ceph::start(1)?, Shell(volume_io::start()?), seed()?);
+        let script = |text: &str| {
+            sh.script(&format!("export CEPH_CONF='{}'; {text}", ceph.config().display()))
+        };
+        println!("seed={seed}");
+        script(&format!(
+            "head -c {SIZE} /dev/urandom | spline volume load - vm1; spline snapshot create vm1@0
+             rbd create new --size 1M --image-feature layering
+             spline volume save vm1@0 - --format rbd-diff | rbd import-diff - new"
+        ))?;
+
+        let (export, mut random) = (sh.0.export("vm1", false)?, StdRng::seed_from_u64(seed));
+        let mut client = volume_io::connect(&export)?;
+        for number in 1..=20 {
+            for change in 0..30 {
+                // Around the border of two chunks, so that the changes often meet.
+                let offset = (15 << 20) + random.random_range(0..4096) * 512;
+                let length = 512 << random.random_range(0..9);
+                match random.random_range(0..6) {
+                    0 => client.succeed(Kind::Trim, offset, length, &[])?,
+                    _ => client.succeed(
+                        Kind::Write,
+                        offset,
+                        length,
+                        &vec![random.random(); length as usize],
+                    )?,
+                };
+                if change == 15 {
+                    sh.json("snapshot create vm1@between")?;
+                }
+            }
+            let from = number - 1;
+            script(&format!(
+                "spline snapshot create vm1@{number}; spline snapshot rm vm1@between
+                 spline volume save vm1@{number} - --from {from} | rbd import-diff - new
+                 spline snapshot rm vm1@{from}"
+            ))?;
+        }
+
+        client.close()?;
+        volume_io::close(&sh.0, export)?;
+        script("rbd export new image")?;
+        compare(&sh, "vm1", "image")
+    }
 
     #[test]
     fn diffs_go_from_rbd_and_back() -> anyhow::Result<()> {
