@@ -6,7 +6,7 @@ use crate::kernel::clock::Clock;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId, ProcessId};
 use crate::operator::Step;
-use crate::plan::{Plan, any, draw, one_of, up_to};
+use crate::plan::{Plan, any, chance, draw, one_of, up_to};
 use crate::trace;
 use anyhow::anyhow;
 use prometheus_client::registry::Registry;
@@ -15,6 +15,7 @@ use spline_mds::{Mds, Source};
 use spline_types::Level;
 use spline_worker::Worker;
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -95,6 +96,22 @@ pub(crate) fn block_on<T>(main: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(2).build();
     // The process ends without waiting for its other tasks.
     Box::leak(Box::new(runtime.expect("a runtime"))).block_on(main)
+}
+
+/// Merges also between checkpoints and during a replay, and differently on each replica.
+async fn merge_at_random(server: &Chunkserver, pause: Duration) -> Infallible {
+    loop {
+        tokio::time::sleep(pause).await;
+        for (_, copyset) in server.copysets().all() {
+            let shared = copyset.shared();
+            if shared.store.has_unmerged() && chance(0.5) {
+                // The product's own merges meet the same failure.
+                drop(
+                    shared.stop.run_until_cancelled(shared.store.merge_slots(Duration::ZERO)).await,
+                );
+            }
+        }
+    }
 }
 
 /// Starts a thread of the simulation's own.
@@ -315,6 +332,7 @@ impl Cluster {
                 tokio::select! {
                     () = node.stop.notified() => server.shutdown().await,
                     why = server.failed() => return Err(anyhow!(why)),
+                    never = merge_at_random(&server, self.plan.step_pause_max / 4) => match never {},
                 }
             }
             Role::Worker | Role::Gateway => {

@@ -24,6 +24,8 @@ const PATHS: &[(&str, &str)] = &[
     ("path.abandoned_attempt", "spline_client_abandoned_attempts_total"),
     ("path.written_once", "spline_chunkserver_written_once_bytes_total"),
     ("path.copy_on_write", "spline_chunkserver_copied_on_write_bytes_total"),
+    ("path.redirect", "spline_chunkserver_redirected_writes_total"),
+    ("path.merge", "spline_chunkserver_merges_total"),
     ("path.seal", "spline_chunkserver_seals_total"),
     ("path.copy_up", "spline_chunkserver_requests_total{op=\"fill\",outcome=\"done\""),
     ("path.trash_expired", "spline_mds_trash_purged_total{cause=\"time\""),
@@ -48,6 +50,7 @@ pub(crate) const ORDERED_TRANSFER: (&str, &str) = ("path.ordered_transfer", "tra
 /// What the simulation counts itself, apart from faults and steps.
 const OWN: &[&str] = &[
     "check.checkpoint",
+    "check.diff",
     "check.logged_slot",
     "check.write_after_full_disk",
     "check.write_order",

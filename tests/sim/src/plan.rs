@@ -209,6 +209,7 @@ impl Plan {
             // By its number, so that all other seeds keep their plans.
             _ if seed % 10 == 5 => plan.with_trash(),
             _ if seed % 10 == 8 => plan.with_disasters(),
+            _ if seed % 10 == 4 => plan.with_merges(),
             _ if shares_machines && chance(0.7) => plan.with_local_reads(),
             0..20 => plan,
             20..25 => plan.focused(Focus::Members),
@@ -279,6 +280,35 @@ impl Plan {
             volume_steps: vec![Create, Snapshot, ReadSnapshot, DeleteSnapshot],
             server_steps: vec![PutBackCopy],
             ..plan
+        }
+    }
+
+    /// A run with many splits, merges and diffs, among crashes and followers that lag.
+    fn with_merges(self) -> Self {
+        use {Fault::*, Step::*};
+        let dense = self.focused(Focus::Crashes);
+        Self {
+            duration: dense.duration * 3,
+            chunkservers: one_of(&[3, 3, 4]),
+            metadata_servers: 1,
+            level: Level::newest().get(),
+            checkpoint_log: one_of(&["64K", "256K", "2M"]),
+            defeats_checksums: true,
+            stalls: one_of(&[0.0, 0.8]),
+            fault_time_max: Duration::from_millis(one_of(&[200, 2000])),
+            faults: vec![
+                Kill,
+                Kill,
+                PowerCut,
+                PowerCut,
+                Blackout,
+                SlowDisk,
+                StalledFile,
+                Isolation,
+            ],
+            volume_steps: [&[Snapshot; 4][..], &[DeleteSnapshot; 4], &[RollBack, Clone]].concat(),
+            server_steps: vec![Scrub, Drain],
+            ..dense
         }
     }
 

@@ -119,6 +119,12 @@ fn no_local_read_is_stale_after_a_takeover_or_a_failed_write() {
     reach(681, &["path.local_read", "step.FailWrites", "request.unavailable"]);
 }
 
+/// This seed has found no bug.
+#[test]
+fn snapshots_and_their_diffs_hold_among_splits_merges_and_crashes() {
+    reach(4, &["path.redirect", "path.merge", "check.diff", "path.replay"]);
+}
+
 mod soak {
     use super::*;
 

@@ -1,18 +1,18 @@
 //! The snapshots that exist, and the steps that make, read and use them.
 //!
 //! A snapshot's content is learned by its first read, and enters the history of its volume as a
-//! read at the time of the cut. Every later read must find the same.
+//! read at the time of the cut. Every later read must find the same, and a diff all that differs.
 
 use super::calls::Calls;
 use super::volumes::Volumes;
 use crate::history::{Kind, Moment, Operation};
 use crate::plan::{any, chance};
-use crate::sectors::Value;
+use crate::sectors::{self, Value};
 use crate::volume::{Volume, now};
-use crate::{guest, trace};
+use crate::{coverage, guest, trace};
 use prometheus_client::registry::Registry;
 use spline_gateway::OpenOptions;
-use spline_types::VolumeName;
+use spline_types::{Level, VolumeName};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -142,6 +142,38 @@ impl Snapshots {
     pub(super) async fn read_all(&mut self) {
         for at in 0..self.all.len() {
             self.read(at).await;
+            self.compare_with_older(at).await;
+        }
+    }
+
+    /// Checks `unchanged_is_equal` for a snapshot that was read, and each older one of its volume.
+    async fn compare_with_older(&self, at: usize) {
+        let Snapshot { name, volume, time, content: Some(new) } = &self.all[at] else { return };
+        if self.calls.cluster.level.get() < Level::REDIRECTS.get() {
+            return;
+        }
+
+        let is_older = |it: &&Snapshot| it.volume.name == volume.name && it.time.end < time.start;
+        for older in self.all.iter().filter(is_older) {
+            let (Some(old), Some((_, from))) = (&older.content, older.name.snapshot()) else {
+                continue;
+            };
+            let list = async || self.calls.mds.diff_page(name, &from, None, None).await;
+            let ranges =
+                self.calls.persist(&format!("compare {name} with {from}"), list).await.items;
+
+            let is_listed = |sector: &usize| {
+                let offset = sectors::range_of(&(*sector..sector + 1)).offset();
+                ranges.iter().any(|it| (it.offset..it.offset + it.length).contains(&offset))
+            };
+            let mut changed = (0..new.len()).filter(|sector| old[*sector] != new[*sector]);
+            if let Some(sector) = changed.find(|sector| !is_listed(sector)) {
+                trace::violation(
+                    "unchanged_is_equal",
+                    format!("{name} differs from {from} in sector {sector}"),
+                );
+            }
+            coverage::add("check.diff", 1);
         }
     }
 
@@ -163,6 +195,7 @@ impl Snapshots {
     pub(super) async fn delete_any(&mut self) -> bool {
         let Some(at) = any(0..self.all.len()) else { return false };
         self.read(at).await;
+        self.compare_with_older(at).await;
 
         let name = self.all.remove(at).name;
         let delete = async || self.calls.mds.delete_snapshot(name.as_str()).await;
