@@ -1,10 +1,13 @@
-//! Bytes that were written to the machine's disks, from /proc/diskstats
-//! (Documentation/admin-guide/iostats.rst, field 7).
+//! Bytes that the machine's disks have read and written, from /proc/diskstats
+//! (Documentation/admin-guide/iostats.rst, fields 3 and 7).
 
 use anyhow::Context;
 
 /// Bytes of a sector, whatever the disk's own are.
 const SECTOR: f64 = 512.0;
+/// The columns with the sectors that were read and written.
+const READ: usize = 5;
+const WRITTEN: usize = 9;
 
 /// Writes everything that waits in memory, and returns the bytes written to all whole disks so far.
 ///
@@ -12,18 +15,26 @@ const SECTOR: f64 = 512.0;
 /// If the kernel's list can not be parsed.
 pub(crate) fn to_disks() -> anyhow::Result<f64> {
     rustix::fs::sync();
-    sum(&std::fs::read_to_string("/proc/diskstats")?)
+    sum(&std::fs::read_to_string("/proc/diskstats")?, WRITTEN)
 }
 
-fn sum(list: &str) -> anyhow::Result<f64> {
+/// Returns the bytes read from all whole disks so far.
+///
+/// # Errors
+/// As [`to_disks`].
+pub(crate) fn from_disks() -> anyhow::Result<f64> {
+    sum(&std::fs::read_to_string("/proc/diskstats")?, READ)
+}
+
+fn sum(list: &str, column: usize) -> anyhow::Result<f64> {
     let mut sectors = 0.0;
     for line in list.lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let name = fields.get(2).context("a line without a name")?;
         // Partitions, loop devices and the like would count twice.
         if std::path::Path::new("/sys/block").join(name).join("device").exists() {
-            let written = fields.get(9).and_then(|field| field.parse::<f64>().ok());
-            sectors += written.with_context(|| format!("unexpected line: {line:?}"))?;
+            let moved = fields.get(column).and_then(|field| field.parse::<f64>().ok());
+            sectors += moved.with_context(|| format!("unexpected line: {line:?}"))?;
         }
     }
     Ok(sectors * SECTOR)
@@ -37,6 +48,6 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("makes");
         std::fs::write(file.path(), vec![7; 1 << 20]).expect("writes");
         assert!(super::to_disks().expect("reads") >= before);
-        assert!(super::sum("no list").is_err());
+        assert!(super::sum("no list", super::READ).is_err());
     }
 }

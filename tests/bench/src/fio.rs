@@ -90,8 +90,7 @@ pub fn run_on_image(
     span_bytes: u64,
     seconds: u32,
 ) -> anyhow::Result<Measurement> {
-    let mut command = image_command(config, image, workload, span_bytes);
-    figures_of(command.arg("--time_based").arg(format!("--runtime={seconds}")), workload)
+    run_on_image_for(config, image, workload, span_bytes, Length::Seconds(seconds))
 }
 
 /// Writes the first `span_bytes` of an image once.
@@ -125,8 +124,40 @@ pub(crate) enum Length {
     Seconds(u32),
     /// After as many bytes as the span has.
     Once,
+    /// After so many requests.
+    Requests(u32),
     /// After so many requests, with a pause after each.
     Paused { requests: u32, pause: Duration },
+}
+
+impl Length {
+    fn arguments(self) -> Vec<String> {
+        match self {
+            Self::Seconds(seconds) => vec!["--time_based".into(), format!("--runtime={seconds}")],
+            Self::Once => Vec::new(),
+            Self::Requests(requests) => vec![format!("--number_ios={requests}")],
+            Self::Paused { requests, pause } => {
+                vec![
+                    format!("--number_ios={requests}"),
+                    format!("--thinktime={}us", pause.as_micros()),
+                ]
+            }
+        }
+    }
+}
+
+/// As [`run_on_image`], for any length.
+pub(crate) fn run_on_image_for(
+    config: &str,
+    image: &str,
+    workload: &Workload,
+    span_bytes: u64,
+    length: Length,
+) -> anyhow::Result<Measurement> {
+    figures_of(
+        image_command(config, image, workload, span_bytes).args(length.arguments()),
+        workload,
+    )
 }
 
 /// Runs `workload` in all jobs at once, as threads of one process. The figures are of all together.
@@ -140,14 +171,7 @@ pub(crate) fn run_jobs(
     length: Length,
 ) -> anyhow::Result<Measurement> {
     ensure!(!jobs.is_empty(), "no volume is exported");
-    let end: Vec<String> = match length {
-        Length::Seconds(seconds) => vec!["--time_based".into(), format!("--runtime={seconds}")],
-        Length::Once => Vec::new(),
-        Length::Paused { requests, pause } => {
-            vec![format!("--number_ios={requests}"), format!("--thinktime={}us", pause.as_micros())]
-        }
-    };
-
+    let end = length.arguments();
     let mut command = fio();
     for job in jobs {
         add_job(&mut command, workload, span_bytes);

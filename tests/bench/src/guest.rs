@@ -50,7 +50,9 @@ pub(crate) fn run_many(
     let (time, is_once) = match length {
         Length::Seconds(seconds) => (Duration::from_secs(seconds.into()), false),
         Length::Once => (Duration::MAX, true),
-        Length::Paused { .. } => bail!("the driver of a guest makes no pauses"),
+        Length::Requests(_) | Length::Paused { .. } => {
+            bail!("the driver of a guest counts no requests")
+        }
     };
 
     let connected = Barrier::new(sockets.len());

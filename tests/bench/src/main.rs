@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 27] = [
+const PARTS: [&str; 29] = [
     "replicated",
     "hosts",
     "clones",
@@ -44,6 +44,8 @@ const PARTS: [&str; 27] = [
     "drain",
     "migration",
     "cuts",
+    "snapshots",
+    "diffs",
     "layers",
     "backups",
     "idle",
@@ -73,7 +75,8 @@ struct Args {
     /// sick disk, link or host, beside Ceph; needs root), upgrade (pauses of guests when the
     /// gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader
     /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
-    /// layers (writes after a snapshot and reads of a clone, beside Ceph), nbd-tls, backups,
+    /// snapshots (writes and reads after them, beside Ceph), diffs (bytes read for one),
+    /// layers (reads of a clone, beside Ceph), nbd-tls, backups,
     /// migration, moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a
     /// second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
@@ -89,10 +92,10 @@ struct Args {
     /// each. May be given several times
     #[arg(long = "peer", value_name = "NAME=FIO_ARGUMENTS")]
     peers: Vec<replicated::FioPeer>,
-    /// Leave Ceph out of the part replicated
+    /// Leave Ceph out of the parts replicated and snapshots
     #[arg(long)]
     no_ceph: bool,
-    /// Another build for the parts replicated, hosts and clones: a name, and the directory with its
+    /// Another build for the parts replicated, hosts, clones and snapshots: a name, and the directory with its
     /// programs. It gets a cluster of its own. May be given several times
     #[arg(long = "build", value_name = "NAME=DIR[,copysets=N]")]
     builds: Vec<Build>,
@@ -248,6 +251,8 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "drain" => drain::table(workload, span, rounds, watched),
         "migration" => migration::section(args.upgrades),
         "cuts" => snapshots::cuts(args.upgrades),
+        "snapshots" => replicated::snapshots::section(&builds, !args.no_ceph, workload, &run),
+        "diffs" => snapshots::diffs(),
         "layers" => replicated::layers::section(&own, &run),
         "backups" => snapshots::backups(),
         "idle" => idle::table(args.exports, workload),

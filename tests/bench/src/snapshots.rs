@@ -4,6 +4,7 @@
 //! [`crate::replicated`].
 
 use crate::cpu;
+use crate::diskstats;
 use crate::probe_guest::{Pattern, ProbeGuest};
 use crate::replicated::grow_logs;
 use crate::report::{median, percentile};
@@ -153,4 +154,61 @@ pub fn backups() -> anyhow::Result<String> {
         );
     }
     Ok(text)
+}
+
+/// Saves the diff of scattered blocks in a volume of 100 GiB. Returns a section of the report.
+///
+/// # Errors
+/// If a server does not start, or the diff is not saved.
+pub fn diffs() -> anyhow::Result<String> {
+    const SIZE: u64 = 100 * GIB;
+    const BLOCKS: u64 = 1000;
+    const BLOCK: u32 = 4096;
+    /// Only this much around each block has data, because the disk may not hold 300 GiB.
+    const FILLED: u32 = 1 << 20;
+
+    let cluster = start()?;
+    cluster.create_volume("bench", &SIZE.to_string())?;
+    let export = cluster.export("bench", false)?;
+    let mut client = Connection::open(&export.socket, "bench", START_LIMIT)?;
+    let mut random = StdRng::seed_from_u64(0x5eed);
+    let places =
+        Vec::from_iter((0..BLOCKS).map(|at| (at * SIZE / BLOCKS).next_multiple_of(FILLED.into())));
+    for (name, length) in [("bench@a", FILLED), ("bench@b", BLOCK)] {
+        let mut data = vec![0; length as usize];
+        for place in &places {
+            random.fill(&mut data[..]);
+            let offset =
+                place + u64::from(random.random_range(0..=(FILLED - length) / BLOCK) * BLOCK);
+            client.succeed(Kind::Write, offset, length, &data)?;
+        }
+        cluster.spline(&["snapshot", "create", name])?;
+    }
+
+    let begun = Instant::now();
+    let listed = cluster.spline(&["snapshot", "diff", "bench@b", "--from", "a"])?;
+    let listing = begun.elapsed().as_secs_f64();
+
+    let file = cluster.dir().join("diff").display().to_string();
+    let (read, sent) = (diskstats::from_disks()?, loopback_bytes()?);
+    let begun = Instant::now();
+    let saved = cluster.spline(&["volume", "save", "bench@b", &file, "--from", "a"])?;
+    let saving = begun.elapsed().as_secs_f64();
+
+    let changed = BLOCKS * u64::from(BLOCK);
+    ensure!(saved["data_bytes"] == changed && listed["changed_bytes"] == changed, "{saved}");
+    Ok(format!(
+        "\n## Diffs\n\n\
+         | changed | seconds to list | seconds to save | bytes read from disks / changed | bytes on \
+         the network / changed |\n\
+         |---|---:|---:|---:|---:|\n\
+         | {BLOCKS} scattered blocks of 4 KiB in 100 GiB | {listing:.2} | {saving:.2} | {:.2} | {:.2} |\n",
+        (diskstats::from_disks()? - read) / changed as f64,
+        (loopback_bytes()? - sent) / changed as f64,
+    ))
+}
+
+/// All bytes that the processes of this machine have sent one another, with their headers.
+fn loopback_bytes() -> anyhow::Result<f64> {
+    Ok(std::fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes")?.trim().parse()?)
 }

@@ -1,32 +1,17 @@
-//! Writes right after a snapshot, and reads of a clone that go through to its parent, on our
-//! cluster and on Ceph.
+//! Reads of a clone that go through to its parent, on our cluster and on Ceph.
 //!
 //! Called by `main`.
 
 use super::system::System;
 use super::volumes::Volumes;
-use super::{LONE_READS, Run, SMALL_READS, SMALL_WRITES};
+use super::{LONE_READS, Run, SMALL_READS};
 use crate::builds::Build;
 use crate::cpu;
 use crate::fio::{self, Length};
 use crate::report::{self, Series};
 use spline_harness::Export;
 
-/// Length of a run after a snapshot. In a longer one, most writes would find their part copied
-/// already.
-const AFTER_SECONDS: u32 = 2;
-
 impl System {
-    fn snapshot(&self, name: &str) -> anyhow::Result<()> {
-        match self {
-            Self::Ceph { cluster, .. } => cluster.rbd(&["snap", "create", name]).run().map(drop),
-            Self::Ours(volumes) => volumes.cluster.spline(&["snapshot", "create", name]).map(drop),
-            Self::Peer { .. } => {
-                anyhow::bail!("no snapshot can be made of {}", self.name())
-            }
-        }
-    }
-
     /// Makes the clone, and exports it if it is ours.
     fn make_clone(&self) -> anyhow::Result<Option<Export>> {
         self.snapshot("bench@parent")?;
@@ -58,14 +43,13 @@ pub fn section(build: &Build, run: &Run) -> anyhow::Result<String> {
         side.fill(run.span)?;
     }
 
-    let mut text = format!("\n## Snapshots and clones beside Ceph\n{}", report::HEAD);
-    let (writes, reads) = (&SMALL_WRITES, &SMALL_READS);
+    let mut text = format!("\n## A clone beside Ceph\n{}", report::HEAD);
 
     for side in &sides {
         let clone = side.make_clone()?;
         let pids =
             [side.pids(), clone.iter().filter_map(|export| export.nebd.id()).collect()].concat();
-        for workload in [reads, &LONE_READS] {
+        for workload in [&SMALL_READS, &LONE_READS] {
             let mut rows = ["volume", "clone"]
                 .map(|what| (format!("{}, {what}", side.name()), Series::default()));
             for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
@@ -83,24 +67,5 @@ pub fn section(build: &Build, run: &Run) -> anyhow::Result<String> {
         }
     }
 
-    let mut rows: Vec<_> =
-        sides.iter().map(|side| (side.name().to_owned(), Series::default())).collect();
-    for round in 0..run.rounds {
-        for at in (0..sides.len()).map(|step| (round + step) % sides.len()) {
-            // Neither is to pay for what the other has left in memory.
-            rustix::fs::sync();
-            sides[at].snapshot(&format!("bench@{round}"))?;
-            let before = cpu::seconds(&sides[at].pids())?;
-            let figures = sides[at].run(writes, run.span, Length::Seconds(AFTER_SECONDS))?;
-            rows[at].1.push(figures, cpu::seconds(&sides[at].pids())? - before);
-        }
-    }
-
-    Ok(text
-        + &report::rows(
-            &format!("{}, after a snapshot", writes.name),
-            "fio",
-            writes.block_bytes,
-            &rows,
-        ))
+    Ok(text)
 }

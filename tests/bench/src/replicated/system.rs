@@ -109,15 +109,41 @@ impl System {
         span: u64,
         length: Length,
     ) -> anyhow::Result<Measurement> {
-        match (self, length) {
-            (Self::Peer { jobs, .. }, _) => fio::run_jobs(jobs, workload, span, length),
-            (Self::Ours(volumes), _) => volumes.run(workload, span, length),
-            (Self::Ceph { config, .. }, Length::Seconds(seconds)) => {
-                fio::run_on_image(config, IMAGE, workload, span, seconds)
+        match self {
+            Self::Peer { jobs, .. } => fio::run_jobs(jobs, workload, span, length),
+            Self::Ours(volumes) => volumes.run(workload, span, length),
+            Self::Ceph { config, .. } => {
+                fio::run_on_image_for(config, IMAGE, workload, span, length)
             }
-            (Self::Ceph { .. }, _) => bail!("Ceph is only measured for a time: {length:?}"),
         }
         .with_context(|| format!("{} on {}", workload.name, self.name()))
+    }
+
+    /// Cuts `VOLUME@SNAPSHOT`.
+    pub(super) fn snapshot(&self, name: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Ceph { cluster, .. } => cluster.rbd(&["snap", "create", name]).run().map(drop),
+            Self::Ours(volumes) => volumes.cluster.spline(&["snapshot", "create", name]).map(drop),
+            Self::Peer { .. } => {
+                bail!("no snapshot can be made of {}", self.name())
+            }
+        }
+    }
+
+    pub(super) fn delete_snapshot(&self, name: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Ceph { cluster, .. } => cluster.rbd(&["snap", "rm", name]).run().map(drop),
+            Self::Ours(volumes) => volumes.cluster.spline(&["snapshot", "rm", name]).map(drop),
+            Self::Peer { .. } => bail!("{} has no snapshots", self.name()),
+        }
+    }
+
+    /// Whether each replica takes no more space than these bytes, as far as that is known.
+    pub(super) fn has_only(&self, bytes: u64) -> anyhow::Result<bool> {
+        let Self::Ours(volumes) = self else { return Ok(true) };
+        let used = |at| volumes.cluster.metric(at, "spline_chunkserver_used_bytes");
+        let all = (0..volumes.cluster.chunkservers.len()).map(used).sum::<anyhow::Result<f64>>()?;
+        Ok(all <= (REPLICAS as u64 * bytes) as f64)
     }
 
     /// What its leaders have sent to their followers so far, if it is ours.
