@@ -182,7 +182,7 @@ impl Window {
         let mut start = first_cursor(state, query)?;
         if let Some(after) = query.after {
             if after != (DiffCursor { offset: after.offset, ..start }) {
-                return Err(Refusal::conflict(format!(
+                return Err(Refusal::precondition(format!(
                     "the page before was of other snapshots, begin again: name={} from={}",
                     query.name, query.from
                 )));
