@@ -3,9 +3,10 @@
 //! Called by `volume`. The data passes through this process, by the cluster's client library. Must
 //! never know where chunks lie.
 //!
-//! `save` reads the `changed_blocks` of a `snapshot_image` and writes to a `sink`. `load` reads a `source`. `piece` is what
-//! they pass on, `rbd_diff` is rbd's format. `container_formats` knows what is not a raw disk,
-//! `archive` looks into it, and `container_advice` says what to run instead.
+//! `save` reads the `changed_blocks` of a `snapshot_image` and writes to a `sink`. `load` reads a
+//! `source`. `piece` is what they pass on, `rbd_diff` is rbd's format. `container_formats` knows
+//! what is not a raw disk, `archive` looks into it, and `container_advice` says what to run
+//! instead.
 
 mod archive;
 mod changed_blocks;

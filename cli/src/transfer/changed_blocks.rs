@@ -2,9 +2,8 @@
 //!
 //! Made by `snapshot_image`. Must not know how they are read.
 
-use super::snapshot_image::Eighths;
 use spline_types::geometry::locate;
-use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS};
+use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, EIGHTH_BYTES};
 use spline_types::{ChunkDiff, ChunkIndex};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,6 +13,32 @@ use std::ops::Range;
 const CHUNKS_MAX: usize = 1 << 18;
 /// An eighth with more runs of changed blocks is read in one piece, which is faster.
 const RUNS_MAX: usize = 32;
+
+/// Some eighths of a volume: a bit for each, by chunk.
+#[derive(Clone)]
+pub(super) struct Eighths(pub(super) BTreeMap<ChunkIndex, u8>);
+
+impl Eighths {
+    /// The parts of a range that lie in them, in order.
+    pub(super) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let chunks = self.0.range(locate(range.start).0..=locate(range.end.max(range.start)).0);
+        let starts = chunks.flat_map(|(index, bits)| {
+            let chunk = u64::from(index.get()) * u64::from(CHUNK_BYTES);
+            (0..u8::BITS)
+                .filter(move |bit| bits >> bit & 1 == 1)
+                .map(move |bit| chunk + u64::from(bit * EIGHTH_BYTES))
+        });
+        starts
+            .map(move |start| {
+                start.max(range.start)..range.end.min(start + u64::from(EIGHTH_BYTES))
+            })
+            .filter(|part| !part.is_empty())
+    }
+
+    pub(super) fn of(&self, chunk: ChunkIndex) -> u8 {
+        self.0.get(&chunk).copied().unwrap_or_default()
+    }
+}
 
 /// The parts of a volume that must be compared.
 pub(super) struct ChangedBlocks {

@@ -2,15 +2,13 @@
 //!
 //! Called by `save` and `load`. Must not know files or their formats.
 
-use super::changed_blocks::ChangedBlocks;
+use super::changed_blocks::{ChangedBlocks, Eighths};
 use super::piece::{Piece, length};
 use super::{Cluster, refusal, snapshot_of, unique};
 use anyhow::Context;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use spline_client::SnapshotReader;
-use spline_types::geometry::locate;
-use spline_types::limits::{CHUNK_BYTES, EIGHTH_BYTES};
-use spline_types::{ByteRange, ChunkIndex, VolumeName};
+use spline_types::{ByteRange, VolumeName};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -34,32 +32,6 @@ impl Cluster {
             format!("a temporary snapshot is left, run `spline snapshot rm {name}`")
         })?;
         reader.map_err(refusal)
-    }
-}
-
-/// Some eighths of a volume: a bit for each, by chunk.
-#[derive(Clone)]
-pub(super) struct Eighths(BTreeMap<ChunkIndex, u8>);
-
-impl Eighths {
-    /// The parts of a range that lie in them, in order.
-    pub(super) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        let chunks = self.0.range(locate(range.start).0..=locate(range.end.max(range.start)).0);
-        let starts = chunks.flat_map(|(index, bits)| {
-            let chunk = u64::from(index.get()) * u64::from(CHUNK_BYTES);
-            (0..u8::BITS)
-                .filter(move |bit| bits >> bit & 1 == 1)
-                .map(move |bit| chunk + u64::from(bit * EIGHTH_BYTES))
-        });
-        starts
-            .map(move |start| {
-                start.max(range.start)..range.end.min(start + u64::from(EIGHTH_BYTES))
-            })
-            .filter(|part| !part.is_empty())
-    }
-
-    fn of(&self, chunk: ChunkIndex) -> u8 {
-        self.0.get(&chunk).copied().unwrap_or_default()
     }
 }
 

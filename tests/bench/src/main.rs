@@ -95,8 +95,8 @@ struct Args {
     /// Leave Ceph out of the parts replicated and snapshots
     #[arg(long)]
     no_ceph: bool,
-    /// Another build for the parts replicated, hosts, clones and snapshots: a name, and the directory with its
-    /// programs. It gets a cluster of its own. May be given several times
+    /// Another build for the parts replicated, hosts, clones and snapshots: a name, and the
+    /// directory with its programs. It gets a cluster of its own. May be given several times
     #[arg(long = "build", value_name = "NAME=DIR[,copysets=N]")]
     builds: Vec<Build>,
     /// Number of copysets of this build's cluster in the parts replicated, hosts, clones, layers

@@ -12,13 +12,13 @@ use super::map_history::History;
 use super::part_layout::{Layout, Placement};
 use bytes::{Buf, BufMut};
 use smallvec::SmallVec;
-use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
+use spline_types::limits::{CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;
+
+pub use super::part_layout::{Location, PART_BLOCKS, Slot};
 
 /// Parts of a chunk.
 pub const PARTS: usize = (CHUNK_BYTES / CHUNK_PART_BYTES) as usize;
-/// Blocks of a part.
-pub const PART_BLOCKS: u32 = CHUNK_PART_BYTES / CHUNK_BLOCK_BYTES;
 const _: () = assert!(PART_BLOCKS == u16::BITS && PARTS == 256);
 
 /// The number of a part without a slot.
@@ -29,22 +29,6 @@ const LOST: u32 = u32::MAX - 1;
 pub const SLOTS_MAX: u32 = 0xFFFF_FF00;
 /// Marks the list of split parts. No history begins with this byte.
 const SPLITS: u8 = 0x40;
-
-/// 64 KiB of disk that hold a part of a chunk. Slots are numbered across all slabs of a data
-/// directory.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Slot(pub u32);
-
-/// Where blocks of a part lie.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Location {
-    /// It has no data.
-    Nowhere,
-    /// Its slab is missing, so all its blocks are damaged.
-    Lost,
-    /// In this slot.
-    At(Slot),
-}
 
 impl Location {
     fn of(number: u32) -> Self {

@@ -3,12 +3,30 @@
 //! Called by [`super::chunk_map`] and by all that change a map. Pure. Must not know how many names
 //! a slot has. The layout is local to a replica, so no entry's outcome may depend on it.
 
-use super::chunk_map::{Location, PART_BLOCKS, Slot};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;
 
+/// Blocks of a part.
+pub const PART_BLOCKS: u32 = CHUNK_PART_BYTES / CHUNK_BLOCK_BYTES;
 /// A write that would have to copy so many blocks copies the whole part. That takes hardly longer,
 /// and ends the split.
 const COPY_ALL_FROM: u32 = 4;
+
+/// 64 KiB of disk that hold a part of a chunk. Slots are numbered across all slabs of a data
+/// directory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Slot(pub u32);
+
+/// Where blocks of a part lie.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Location {
+    /// It has no data.
+    Nowhere,
+    /// Its slab is missing, so all its blocks are damaged.
+    Lost,
+    /// In this slot.
+    At(Slot),
+}
 
 /// Blocks of a part that lie in one slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -78,7 +78,8 @@ fn used(replica: &Replica) -> u64 {
 fn a_first_write_copies_nothing_and_later_ones_only_what_was_redirected() {
     with_a_replica(async |mut replica| {
         fill(&mut replica, 1).await;
-        // Era, blocks, and afterwards all blocks that were copied and those that are not in the base.
+        // Era, blocks, and afterwards all blocks that were copied and those that are not in the
+        // base.
         for (era, blocks, copied, mask) in
             [(2, 0..1, 0, 0b1), (2, 1..3, 0, 0b111), (3, 3..4, 3, 0b1111), (4, 8..9, 18, u16::MAX)]
         {

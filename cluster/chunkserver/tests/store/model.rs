@@ -1,6 +1,6 @@
 //! Three replicas get the same changes. Each logs, truncates, applies, keeps maps, makes
-//! checkpoints, merges, purges, restarts and takes replica transfers at random times of its own. At the
-//! same entry they must have the same content and digests.
+//! checkpoints, merges, purges, restarts and takes replica transfers at random times of its own. At
+//! the same entry they must have the same content and digests.
 
 use crate::change::{Change, Entry, chunk};
 use crate::history::{CHUNKS, History};

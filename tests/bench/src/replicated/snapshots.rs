@@ -30,8 +30,8 @@ const QUIET: Duration = Duration::from_secs(2);
 /// When the workload runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Case {
-    /// Right after a snapshot, for a fifth as many writes as there are parts. So nine in ten are the
-    /// first to their part.
+    /// Right after a snapshot, for a fifth as many writes as there are parts. So nine in ten are
+    /// the first to their part.
     First,
     /// Right after a snapshot, for a period.
     After,

@@ -5,8 +5,8 @@
 //!
 //! A *plain* chunk, without eras and clone bitmap, is read as it is when its turn comes, because
 //! the log is applied again on top. For the others that is wrong: an entry may keep a map, or skip
-//! what is covered. Their slots get a name until they are sent, so that writes go to other
-//! slots meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
+//! what is covered. Their slots get a name until they are sent, so that writes go to other slots
+//! meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
 //! it; the next one goes on.
 //!
 //! Blocks that do not match their checksums are repaired before they are sent, if that is possible.

@@ -9,8 +9,8 @@ use crate::store::{MapId, StoreError};
 use std::sync::Arc;
 
 impl Chunk {
-    /// Like [`Chunk::fork`], but the copy has no history, and only the `wanted` blocks of each part.
-    /// It lacks a part if these lie in two slots.
+    /// Like [`Chunk::fork`], but the copy has no history, and only the `wanted` blocks of each
+    /// part. It lacks a part if these lie in two slots.
     pub fn excerpt(&self, key: MapId, wanted: &[u16; PARTS]) -> Self {
         let state = self.shared();
         let mut map = Map::default();
@@ -25,8 +25,8 @@ impl Chunk {
     }
 
     /// Like [`Chunk::restore_unknown`], for the slots of a part in which no block is known: if
-    /// `other` has these bytes there, its slots are shared. Returns how many blocks are sound again.
-    /// The store must be kept still.
+    /// `other` has these bytes there, its slots are shared. Returns how many blocks are sound
+    /// again. The store must be kept still.
     ///
     /// # Errors
     /// `Missed`.

@@ -53,8 +53,8 @@ pub(crate) struct Cut {
     pub existed: bool,
 }
 
-/// A snapshot without a name. It lives until this is dropped, or for a lease. By then its owner must
-/// be logged.
+/// A snapshot without a name. It lives until this is dropped, or for a lease. By then its owner
+/// must be logged.
 pub(crate) struct HiddenCut<'a> {
     snapshots: &'a Snapshots,
     /// The snapshot.

@@ -213,7 +213,7 @@ fn diffs_name_the_written_blocks_of_volumes_and_clones() -> anyhow::Result<()> {
     let (ranges, is_coarse) = listed(&sh, "vm1@c", "b")?;
     assert_eq!((ranges, is_coarse), (vec![[BORDER - (1 << 20), 2 << 20], [FAR, 4096]], true));
 
-    sh.refuses("snapshot diff vm1@a --from b", 2, "must be older")?;
+    sh.refuses("snapshot diff vm1@a --from b", 1, "must be older")?;
     sh.refuses("snapshot diff vm1@b --from vm2@a", 2, "one volume")?;
     sh.refuses("snapshot diff vm1@b --from gone", 4, "vm1@gone")
 }
