@@ -195,7 +195,11 @@ impl Replica for Raft<TypeConfig, Adapter> {
             let builder =
                 self.with_state_machine(|machine| Box::pin(machine.get_snapshot_builder()));
             let built = builder.await.map_err(stopped)?.build_snapshot().await;
-            built.map(drop).map_err(|error| RaftError::Stopped(error.to_string()))
+            let Err(error) = built else { return Ok(()) };
+
+            // No checkpoint can follow a failed one, so this one stops the replica.
+            self.build_checkpoint().await?;
+            Err(RaftError::Stopped(error.to_string()))
         })
     }
 

@@ -306,7 +306,8 @@ impl Plan {
                 StalledFile,
                 Isolation,
             ],
-            volume_steps: [&[Snapshot; 4][..], &[DeleteSnapshot; 4], &[RollBack, Clone]].concat(),
+            volume_steps: [&[Snapshot; 4][..], &[DeleteSnapshot; 4], &[RollBack, Clone, Flatten]]
+                .concat(),
             server_steps: vec![Scrub, Drain],
             ..dense
         }

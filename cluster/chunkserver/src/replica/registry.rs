@@ -241,7 +241,8 @@ impl Copysets {
             }
         };
 
-        // With nothing left to save, no checkpoint begins while the directory changes hands.
+        // With nothing left to save, no checkpoint begins while the directory changes hands. The
+        // group's stop waits for one that only frees slots.
         old.group().checkpoint().await?;
         self.running.write().expect("no panic under the lock").remove(&id);
         old.shared().stop.cancel();

@@ -3,13 +3,14 @@
 //! Called by the state machine, for one entry at a time. Must not know: how checkpoints are made,
 //! raft snapshots.
 
-use super::{CopysetMachine, Shared, Work, patiently};
+use super::{CopysetMachine, SHORT_RETRY, Shared, Work, patiently};
 use crate::state_machine::blobs;
 use crate::state_machine::command::{Command, decode_eras, fits};
 use crate::state_machine::fence::FenceTable;
 use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, PartsInSlots};
 use crate::store::{Merge, MergeObstacle, StoreError};
+use spline_process::resource_shortage::Shortage;
 use spline_raft::{LogCommand, LogPosition};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, VolumeId,
@@ -50,14 +51,50 @@ impl CopysetMachine {
             _ => 0,
         };
         let slots = entry.iter().map(slots_max).sum::<usize>() as u64;
-        if !matches!(store.disk().slabs.until_free(slots).await, Err(StoreError::Short(_))) {
-            return false;
-        }
+        self.lacks(slots).await && Box::pin(self.merge_for(entry)).await
+    }
 
-        // Also while the log is applied again, or a full replica could never catch up. A failure is
-        // left to the entry.
-        let merged = Box::pin(store.merge_slots(Duration::ZERO)).await;
-        store.ending() > 0 || matches!(merged, Ok(Some(MergeObstacle::Checkpoint)))
+    async fn lacks(&self, slots: u64) -> bool {
+        let slabs = &self.shared.store.disk().slabs;
+        matches!(slabs.until_free(slots).await, Err(StoreError::Short(_)))
+    }
+
+    /// Merges for an entry that may lack slots, and returns whether a checkpoint would help. That
+    /// also happens while the log is applied again, or a full replica could never catch up.
+    async fn merge_for(&self, entry: &[(LogPosition, LogCommand)]) -> bool {
+        let Shared { store, starved, stop, .. } = &*self.shared;
+        let mut waiting = None;
+        let would_help = loop {
+            // A failure is left to the entry.
+            let obstacle = store.merge_slots(Duration::ZERO).await.ok().flatten();
+            if store.ending() > 0 || obstacle == Some(MergeObstacle::Checkpoint) {
+                break true;
+            }
+            if obstacle.is_none() || !self.lacks(self.slots_needed(entry)).await {
+                break false;
+            }
+
+            // A replica transfer then gives up the bases that it holds.
+            starved.store(true, Ordering::Release);
+            waiting.get_or_insert_with(|| store.disk().waits.enter(Shortage::Space));
+            if stop.run_until_cancelled(tokio::time::sleep(SHORT_RETRY)).await.is_none() {
+                break false;
+            }
+        };
+        starved.store(false, Ordering::Release);
+        would_help
+    }
+
+    /// The new slots that an entry's changes would take now.
+    fn slots_needed(&self, entry: &[(LogPosition, LogCommand)]) -> u64 {
+        let fence = self.shared.fence.read().expect("no panic under the lock");
+        let needed = |(_, logged): &(_, LogCommand)| {
+            let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { return 0 };
+            let now = fence.eras_of(command.chunk.volume).moment(command.view.era);
+            let need = self.shared.store.missing(&command, now);
+            need.lasting + need.passing
+        };
+        entry.iter().map(needed).sum()
     }
 
     pub(super) async fn apply_one(

@@ -63,6 +63,8 @@ pub struct Moment {
     pub era: Era,
     /// The newest living snapshot before that era; 0 if there is none.
     pub snapshot: Era,
+    /// The era that the volume's last rollback began; 0 if there was none.
+    pub rollback: Era,
 }
 
 /// The eras and the clone bitmap of a map.

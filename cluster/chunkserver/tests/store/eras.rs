@@ -120,6 +120,43 @@ fn a_diff_has_the_blocks_of_all_eras_between_and_eighths_after_a_rollback() {
     });
 }
 
+/// Snapshot 1 is of a clone, snapshot 2 of the flattened volume. The parent has nothing in the
+/// chunk.
+#[test]
+fn changes_are_not_forgotten_in_a_rollback_to_before_a_flatten() {
+    with_a_server(async |_, copyset| {
+        let volume = chunk(0).volume;
+        write(copyset, era(2), 0, 1).await.expect("writes");
+        copyset
+            .roll_back(volume, Era::new(1), Epoch::new(2), Era::new(3))
+            .await
+            .expect("rolls back");
+        let mut layered = command(ChunkOp::Write, View { layered: true, ..era(3) }, 40 * BLOCK);
+        layered.fence.epoch = Epoch::new(2);
+        copyset.execute(layered, vec![2; BLOCK as usize].into()).await.expect("writes");
+        assert_eq!(changes(copyset, 3, 2).await.map(|(changed, _)| changed & 1), Ok(1));
+
+        copyset
+            .roll_back(volume, Era::new(2), Epoch::new(3), Era::new(4))
+            .await
+            .expect("rolls back");
+        assert!(diff(copyset, 4, 3).await.is_ok_and(|(blocks, _)| blocks.contains(&0)));
+    });
+}
+
+#[test]
+fn a_failed_checkpoint_without_new_entries_stops_the_replica() {
+    with_a_server(async |_, copyset| {
+        write(copyset, era(1), 0, 1).await.expect("writes");
+        copyset.group().save().await.expect("saves");
+        let in_the_way = copyset.shared().dir.join("checkpoint.new");
+        std::fs::create_dir(&in_the_way).expect("creates");
+        copyset.group().save().await.expect_err("its last step fails");
+        tokio::time::timeout(crate::PATIENCE, copyset.group().stopped()).await.expect("stops");
+        std::fs::remove_dir(in_the_way).expect("removes");
+    });
+}
+
 #[test]
 fn writes_to_a_full_disk_wait_for_the_merges_of_a_deleted_snapshot() {
     with_a_server(async |server, copyset| {

@@ -1,17 +1,16 @@
 //! Split parts and their merges, at moments that random runs seldom hit.
 
 use crate::change::{Change, Entry, chunk, window};
-use crate::replica::{COPYSET, Replica};
-use crate::server::IS_BEFORE_CHECKSUM_LOG;
-use crate::{alone, runtime, until};
-use spline_chunkserver::state_machine::checkpoint::FILE_NAME;
+use crate::replica::{COPYSET, Replica, position};
+use crate::{PATIENCE, alone, runtime, until};
 use spline_chunkserver::state_machine::command::{Command, encode_eras};
 use spline_chunkserver::store::chunk::Proof;
 use spline_chunkserver::store::chunk_map::{Map, part_of};
 use spline_chunkserver::store::part_layout::Layout;
 use spline_chunkserver::store::{MapId, MergeObstacle, StoreError};
-use spline_types::Era;
+use spline_raft::StateMachine;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Era, Level, View};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,6 +33,19 @@ async fn write(replica: &mut Replica, era: u64, at: u32, length: u32, byte: u8) 
     let mut command = change.command(COPYSET);
     command.view.era = Era::new(era);
     apply(replica, Entry { payload: change.payload, ..Command::Chunk(command).into() }).await;
+}
+
+/// A change without data, from the start of a part of a chunk on.
+fn command(era: u64, number: usize, op: ChunkOp, part: u32, length: u32) -> ChunkCommand {
+    let range = ChunkRange::new(part * PART, length).expect("inside");
+    let view = View { era: Era::new(era), ..View::PLAIN };
+    ChunkCommand {
+        chunk: chunk(number),
+        op,
+        range,
+        view,
+        ..Change::write(0, 0, 0).command(COPYSET)
+    }
 }
 
 /// Fills the first part with ones. The log does not name its slot.
@@ -90,23 +102,6 @@ fn a_first_write_copies_nothing_and_later_ones_only_what_was_redirected() {
         }
         let firsts = replica.read(0).expect("reads").into_iter().step_by(BLOCK as usize);
         assert!(firsts.take(10).eq([2, 2, 2, 3, 1, 1, 1, 1, 4, 1]));
-    });
-}
-
-#[test]
-fn below_the_level_nothing_new_is_written() {
-    let (_alone, dir) = (alone(), Replica::directory());
-    IS_BEFORE_CHECKSUM_LOG.store(true, Ordering::Relaxed);
-    runtime().block_on(async {
-        let mut replica = Replica::open(dir.path()).await;
-        fill(&mut replica, 1).await;
-        write(&mut replica, 2, 0, BLOCK, 2).await;
-        replica.checkpoint().await.expect("is durable");
-
-        let map = replica.shared.store.get(chunk(0)).expect("exists").map();
-        assert!(!map.has_splits() && map.history.change_bits.is_none());
-        let version = |name, at: usize| std::fs::read(dir.path().join(name)).expect("reads")[at];
-        assert_eq!([version(FILE_NAME, 8), version("maps-1", 12)], [3, 2]);
     });
 }
 
@@ -197,6 +192,64 @@ fn a_merge_for_the_newest_snapshot_alone_is_postponed() {
         let postponed = store.merge_slots(Duration::MAX).await.expect("the disk works");
         assert_eq!((postponed, store.disk().merges.get()), (Some(MergeObstacle::Postponed), 0));
         assert_eq!((merge(&replica).await, store.disk().merges.get()), (None, 1));
+    });
+}
+
+#[test]
+fn a_merge_follows_a_write_that_leaves_the_base() {
+    with_a_replica(async |mut replica| {
+        fill(&mut replica, 1).await;
+        write(&mut replica, 1, PART, BLOCK, 1).await;
+        write(&mut replica, 2, 0, BLOCK, 2).await;
+        let (volume, epoch) =
+            (chunk(0).volume, Change::write(0, 0, 0).command(COPYSET).fence.epoch.next());
+        let epoch = epoch.expect("is small");
+        apply(
+            &mut replica,
+            Command::RollBack { volume, snapshot: Era::FIRST, epoch, era: Era::new(3) }.into(),
+        )
+        .await;
+        keep_only(&mut replica, 3, &[2]).await;
+        replica.checkpoint().await.expect("is durable");
+        assert_eq!((merge(&replica).await, used(&replica)), (None, 3), "both need block 0");
+
+        let mut command = command(3, 0, ChunkOp::Discard, first_part() as u32, PART);
+        command.fence.epoch = epoch;
+        apply(&mut replica, Command::Chunk(command).into()).await;
+        replica.checkpoint().await.expect("is durable");
+        merge(&replica).await;
+        assert_eq!(replica.shared.store.disk().merges.get(), 1);
+    });
+}
+
+/// No checkpoint can begin while an entry waits for a slot.
+#[test]
+fn an_entry_on_a_full_disk_gets_the_slots_that_a_transfer_has_held() {
+    with_a_replica(async |mut replica| {
+        let zeros = |number, part, length| {
+            Entry::from(Command::Chunk(command(2, number, ChunkOp::WriteZeroes, part, length)))
+        };
+        apply(&mut replica, zeros(0, 0, 256 * PART)).await;
+        let shared = Arc::clone(&replica.shared);
+        let living = shared.store.get(chunk(0)).expect("exists");
+        let held = shared.store.fork(&living, living.key());
+        replica.log(&Vec::from_iter((0..256).map(|part| zeros(0, part, BLOCK)))).await;
+        replica.apply(replica.logged).await;
+        replica.checkpoint().await.expect("is durable");
+
+        let Entry { command, payload, .. } = zeros(1, 0, BLOCK);
+        let batch = [(position(replica.applied + 1), command.encode(payload, Level::newest()))];
+        let give_up = async {
+            until("the entry to lack a slot", async || shared.starved.load(Ordering::Acquire))
+                .await;
+            shared.store.drop_spare(&held);
+        };
+        let both = futures_util::future::join(replica.machine.apply(&batch), give_up);
+        let (answers, ()) = tokio::time::timeout(PATIENCE, both).await.expect("does not hang");
+        assert!(answers.expect("applies").is_empty(), "it asks for a checkpoint");
+
+        replica.checkpoint().await.expect("is durable");
+        assert_eq!(replica.machine.apply(&batch).await.expect("applies").len(), 1);
     });
 }
 

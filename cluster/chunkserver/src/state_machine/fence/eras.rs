@@ -66,7 +66,8 @@ impl Eras {
     /// When a change happens that began in `era`.
     pub fn moment(&self, era: Era) -> Moment {
         let era = era.max(self.era);
-        Moment { era, snapshot: self.living.newest_before(era) }
+        let rollback = self.rolled_back.map(|(_, _, began)| began).unwrap_or_default();
+        Moment { era, snapshot: self.living.newest_before(era), rollback }
     }
 }
 

@@ -349,6 +349,28 @@ async fn replicas_with_other_layouts_keep_what_they_have_but_need_the_level() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn below_level_6_nothing_new_is_written() {
+    for (level, is_new, versions) in
+        [(Level::POOLS, false, [3, 2, 2]), (Level::REDIRECTS, true, [4, 3, 3])]
+    {
+        let (mut log, mut replica) = (Log::default(), Replica::at(level));
+        let write = |nth: usize| Event::Change(ChunkOp::Write, BLOCKS[nth]);
+        [write(0), Event::Cut, write(1)].into_iter().for_each(|event| log.add(1, event));
+        replica.apply(&log).await;
+        replica.save().await;
+
+        let store = &replica.machine.shared.store;
+        let map = store.get(store.present()[0]).expect("exists").map();
+        assert_eq!([map.has_splits(), map.history.change_bits.is_some()], [is_new; 2]);
+
+        let manifest = replica.source().await.1.manifest().await.expect("lists");
+        let byte =
+            |name, at: usize| std::fs::read(replica.dir.path().join(name)).expect("reads")[at];
+        assert_eq!([byte("checkpoint", 8), byte("maps-1", 12), manifest[0]], versions);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn equal_digests_alone_keep_no_piece() {
     let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
     for replica in [&mut to, &mut from] {

@@ -476,7 +476,11 @@ impl Chunk {
         Arc::make_mut(&mut state.map).set(part, layout);
 
         before.slots().filter(|slot| !layout.names(*slot)).for_each(|slot| self.leave(slot));
-        if layout.is_split() && !layout.slots().eq(before.slots()) {
+        // A kept map may be able to merge what this one has left.
+        if !state.map.history.is_plain()
+            && !layout.slots().eq(before.slots())
+            && before != Layout::EMPTY
+        {
             self.changes.unmerged.add(self.id, None, &self.io.slabs);
         }
     }

@@ -35,7 +35,14 @@ impl ChunkStore {
         // would lack the discard that has ended it.
         let has_bits = is_layered && now.snapshot >= Era::FIRST && self.keys_of(chunk).is_empty();
         let change_bits = if has_bits { self.no_changes() } else { None };
-        History { change_bits, ..History::new(now.era, is_layered) }
+
+        let history = History::new(now.era, is_layered);
+        // A rollback to before a flatten may have removed a map that had no clone bitmap.
+        History {
+            change_bits,
+            changed: history.changed.map(|era| era.max(now.rollback)),
+            ..history
+        }
     }
 
     /// The change bits with which a map begins.
