@@ -33,7 +33,7 @@ const WORDS: &[(&str, &str)] = &[
 /// Names with one meaning, each with the only file that declares it.
 const UNIQUE: &[(&str, &str)] = &[
     ("Turn", "proto/export/src/status.rs"),
-    ("Slot", "cluster/chunkserver/src/store/chunk_map.rs"),
+    ("Slot", "cluster/chunkserver/src/store/part_layout.rs"),
 ];
 
 /// Returns complaints about the names in one file. `path` is relative to the repository.

@@ -49,9 +49,9 @@ const ROWS: [(&str, Case, Workload); 5] = [
     ("split parts", Case::Split, LARGE_READS),
 ];
 
-/// The figures of a run.
+/// The result of a run.
 #[derive(Clone, Copy)]
-struct Figures {
+struct Measurement {
     iops: f64,
     /// Of all disks, for each request.
     read_kib: f64,
@@ -60,8 +60,8 @@ struct Figures {
 
 /// The figures of one round.
 struct Round {
-    without: Figures,
-    with: Figures,
+    without: Measurement,
+    with: Measurement,
 }
 
 /// Measures the rows that `wanted` names. Returns a section of the report.
@@ -155,7 +155,7 @@ fn round(system: &System, case: Case, workload: &Workload, seconds: u32) -> anyh
 }
 
 /// Also returns the number of the snapshot that is left.
-fn frequent(system: &System, workload: &Workload) -> anyhow::Result<(Figures, u32)> {
+fn frequent(system: &System, workload: &Workload) -> anyhow::Result<(Measurement, u32)> {
     let (ended, has_ended) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         let cutting = scope.spawn(move || {
@@ -177,12 +177,12 @@ fn frequent(system: &System, workload: &Workload) -> anyhow::Result<(Figures, u3
     })
 }
 
-fn measure(system: &System, workload: &Workload, length: Length) -> anyhow::Result<Figures> {
+fn measure(system: &System, workload: &Workload, length: Length) -> anyhow::Result<Measurement> {
     let (written, read) = (diskstats::to_disks()?, diskstats::from_disks()?);
     let run = system.run(workload, SPAN, length)?;
     let each = |bytes: f64| bytes / 1024.0 / run.requests;
     let written_kib = each(diskstats::to_disks()? - written);
-    Ok(Figures { iops: run.iops, written_kib, read_kib: each(diskstats::from_disks()? - read) })
+    Ok(Measurement { iops: run.iops, written_kib, read_kib: each(diskstats::from_disks()? - read) })
 }
 
 /// Waits until deleted snapshots take no space and cause no work any more.
