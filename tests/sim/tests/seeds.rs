@@ -131,7 +131,7 @@ mod soak {
     /// These seeds have found no bug. They have the steps that the others lack.
     #[test]
     fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
-        reach(839, &["step.RollBack", "step.Flatten", "step.BackUp"]);
-        reach(25, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
+        reach(2401, &["step.RollBack", "step.Flatten", "step.BackUp"]);
+        reach(437, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
     }
 }
