@@ -132,6 +132,6 @@ mod soak {
     #[test]
     fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
         reach(2401, &["step.RollBack", "step.Flatten", "step.BackUp"]);
-        reach(437, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
+        reach(1759, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
     }
 }
