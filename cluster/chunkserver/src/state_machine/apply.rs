@@ -16,6 +16,7 @@ use spline_types::{
     ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, VolumeId,
 };
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -85,16 +86,21 @@ impl CopysetMachine {
         would_help
     }
 
-    /// The new slots that an entry's changes would take now.
+    /// The new slots that an entry's changes would take now. With too high a count, an entry that
+    /// fits would wait.
     fn slots_needed(&self, entry: &[(LogPosition, LogCommand)]) -> u64 {
-        let fence = self.shared.fence.read().expect("no panic under the lock");
-        let needed = |(_, logged): &(_, LogCommand)| {
-            let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { return 0 };
-            let now = fence.eras_of(command.chunk.volume).moment(command.view.era);
-            let need = self.shared.store.missing(&command, now);
-            need.lasting + need.passing
-        };
-        entry.iter().map(needed).sum()
+        let mut fence = self.shared.fence.read().expect("no panic under the lock").clone();
+        let mut parts = BTreeSet::new();
+        for (_, logged) in entry {
+            let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { continue };
+            let Ok(now) = fence.admit(&command) else { continue };
+
+            let in_slots = placed(logged).map_or(0..0, |it| it.first..it.first + it.slots.len());
+            let missing = self.shared.store.missing(&command, now).parts;
+            let new = missing.iter().filter(|part| !in_slots.contains(part));
+            parts.extend(new.map(|part| (command.chunk, part, now.era)));
+        }
+        parts.len() as u64
     }
 
     pub(super) async fn apply_one(

@@ -217,6 +217,8 @@ impl Map {
         match (self.split_at(part), layout.is_split()) {
             (Ok(at), true) => self.splits[at] = split,
             (Err(at), true) => self.splits.insert(at, split),
+            // Its memory would stay for as long as the map does not change.
+            (Ok(_), false) if self.splits.len() == 1 => self.splits = Vec::new(),
             (Ok(at), false) => drop(self.splits.remove(at)),
             (Err(_), false) => {}
         }
@@ -478,6 +480,7 @@ mod tests {
         assert_eq!((map.taken(), map.slots().count()), (3, 4));
         [0, 1, 255].into_iter().for_each(|part| map.set(part, map.layout(part).only(0)));
         assert!(map.is_empty() && map == Map::default());
+        assert_eq!(map.splits.capacity(), 0);
     }
 
     #[test]

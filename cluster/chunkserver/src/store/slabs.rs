@@ -116,9 +116,10 @@ pub struct Slabs {
     changed: Condvar,
     /// Wakes the changes that wait for slots.
     refilled: Notify,
-    /// Slots that nothing uses, and that will be free after the next checkpoint. A chunk that waits
-    /// for a merge counts as one.
+    /// Slots that nothing uses, and that will be free after the next checkpoint.
     ending: AtomicU64,
+    /// Chunks in which a merge may free slots.
+    unmerged: AtomicU64,
     /// Slots that the log names.
     logged: AtomicU64,
     /// Whether a change was sent away because only checkpoints will make room for it.
@@ -251,6 +252,7 @@ impl Slabs {
             changed: Condvar::new(),
             refilled: Notify::new(),
             ending: AtomicU64::default(),
+            unmerged: AtomicU64::default(),
             logged: AtomicU64::default(),
             asked: AtomicBool::default(),
             failed: tokio::sync::watch::Sender::new(None),
@@ -425,6 +427,17 @@ impl Slabs {
     pub fn note_ending(&self, more: usize, fewer: usize) {
         self.ending.fetch_add(more as u64, Ordering::Relaxed);
         self.ending.fetch_sub(fewer as u64, Ordering::Relaxed);
+    }
+
+    /// Notes that so many more or fewer chunks wait for a merge.
+    pub(super) fn note_unmerged(&self, more: usize, fewer: usize) {
+        self.unmerged.fetch_add(more as u64, Ordering::Relaxed);
+        self.unmerged.fetch_sub(fewer as u64, Ordering::Relaxed);
+    }
+
+    /// Whether checkpoints or merges may free slots.
+    fn expects_room(&self) -> bool {
+        self.has_ending() || self.unmerged.load(Ordering::Relaxed) > 0
     }
 
     /// Whether checkpoints would free slots, or let the log end its names for some.

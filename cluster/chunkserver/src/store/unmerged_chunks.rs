@@ -1,7 +1,7 @@
 //! The chunks of a copyset in which a merge may have become possible.
 //!
 //! Told by [`super::chunk`] and [`super::chunk_store`]. Must not know: maps, what allows a merge.
-//! Each chunk counts as a slot that will be free, so writes to a full disk wait for the merges.
+//! The slabs know their number, so writes to a full disk wait for the merges.
 
 use super::Slabs;
 use spline_types::ChunkId;
@@ -25,7 +25,7 @@ impl UnmergedChunks {
     pub(super) fn add(&self, id: ChunkId, dropped_at: Option<Instant>, slabs: &Slabs) {
         let mut chunks = self.lock();
         let chunk = chunks.entry(id).or_insert_with(|| {
-            slabs.note_ending(1, 0);
+            slabs.note_unmerged(1, 0);
             UnmergedChunk { id, dropped_at, is_in_round: false }
         });
         *chunk =
@@ -48,12 +48,12 @@ impl UnmergedChunks {
         let mut chunks = self.lock();
         if chunks.get(&id).is_some_and(|chunk| chunk.is_in_round) {
             chunks.remove(&id);
-            slabs.note_ending(0, 1);
+            slabs.note_unmerged(0, 1);
         }
     }
 
     pub(super) fn clear(&self, slabs: &Slabs) {
-        slabs.note_ending(0, std::mem::take(&mut *self.lock()).len());
+        slabs.note_unmerged(0, std::mem::take(&mut *self.lock()).len());
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ChunkId, UnmergedChunk>> {

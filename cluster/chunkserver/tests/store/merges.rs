@@ -3,11 +3,12 @@
 use crate::change::{Change, Entry, chunk, window};
 use crate::replica::{COPYSET, Replica, position};
 use crate::{PATIENCE, alone, runtime, until};
+use bytes::Bytes;
 use spline_chunkserver::state_machine::command::{Command, encode_eras};
 use spline_chunkserver::store::chunk::Proof;
-use spline_chunkserver::store::chunk_map::{Map, part_of};
+use spline_chunkserver::store::chunk_map::{Map, PARTS, part_of};
 use spline_chunkserver::store::part_layout::Layout;
-use spline_chunkserver::store::{MapId, MergeObstacle, StoreError};
+use spline_chunkserver::store::{Chunk, MapId, MergeObstacle, StoreError};
 use spline_raft::StateMachine;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Era, Level, View};
@@ -68,6 +69,23 @@ async fn split_alone(replica: &mut Replica) {
     let held = replica.shared.store.fork(&living, living.key());
     write(replica, 2, 0, BLOCK, 2).await;
     replica.shared.store.drop_spare(&held);
+}
+
+fn zeros(number: usize, part: u32, length: u32) -> Entry {
+    Command::Chunk(command(2, number, ChunkOp::WriteZeroes, part, length)).into()
+}
+
+/// Splits parts until the disk has only `free` slots. Returns what holds their bases.
+async fn split_beside_transfer(replica: &mut Replica, free: u32) -> Arc<Chunk> {
+    let parts = PARTS as u32;
+    apply(replica, zeros(0, 0, parts * PART)).await;
+    let living = replica.shared.store.get(chunk(0)).expect("exists");
+    let held = replica.shared.store.fork(&living, living.key());
+
+    replica.log(&Vec::from_iter((free..parts).map(|part| zeros(0, part, BLOCK)))).await;
+    replica.apply(replica.logged).await;
+    replica.checkpoint().await.expect("is durable");
+    held
 }
 
 async fn merge(replica: &Replica) -> Option<MergeObstacle> {
@@ -226,16 +244,8 @@ fn a_merge_follows_a_write_that_leaves_the_base() {
 #[test]
 fn an_entry_on_a_full_disk_gets_the_slots_that_a_transfer_has_held() {
     with_a_replica(async |mut replica| {
-        let zeros = |number, part, length| {
-            Entry::from(Command::Chunk(command(2, number, ChunkOp::WriteZeroes, part, length)))
-        };
-        apply(&mut replica, zeros(0, 0, 256 * PART)).await;
+        let held = split_beside_transfer(&mut replica, 0).await;
         let shared = Arc::clone(&replica.shared);
-        let living = shared.store.get(chunk(0)).expect("exists");
-        let held = shared.store.fork(&living, living.key());
-        replica.log(&Vec::from_iter((0..256).map(|part| zeros(0, part, BLOCK)))).await;
-        replica.apply(replica.logged).await;
-        replica.checkpoint().await.expect("is durable");
 
         let Entry { command, payload, .. } = zeros(1, 0, BLOCK);
         let batch = [(position(replica.applied + 1), command.encode(payload, Level::newest()))];
@@ -250,6 +260,36 @@ fn an_entry_on_a_full_disk_gets_the_slots_that_a_transfer_has_held() {
 
         replica.checkpoint().await.expect("is durable");
         assert_eq!(replica.machine.apply(&batch).await.expect("applies").len(), 1);
+    });
+}
+
+#[test]
+fn an_entry_that_fits_waits_for_no_merge() {
+    with_a_replica(async |mut replica| {
+        let _held = split_beside_transfer(&mut replica, 1).await;
+
+        let fenced = command(2, 1, ChunkOp::WriteZeroes, 1, BLOCK);
+        let mut newer = command(2, 1, ChunkOp::WriteZeroes, 0, BLOCK);
+        newer.fence.epoch = fenced.fence.epoch.next().expect("is small");
+        let at = position(replica.applied + 1);
+        let encode = |it| (at, Command::Chunk(it).encode(Bytes::new(), Level::newest()));
+        let bundle = [newer, newer, fenced].map(encode);
+
+        let answers = tokio::time::timeout(PATIENCE, replica.machine.apply(&bundle)).await;
+        assert_eq!(answers.expect("does not hang").expect("applies").len(), bundle.len());
+    });
+}
+
+/// Such checkpoints would purge the log that the transfer's receiver needs.
+#[test]
+fn a_full_disk_asks_for_no_checkpoints_while_merges_wait_for_a_transfer() {
+    with_a_replica(async |mut replica| {
+        let _held = split_beside_transfer(&mut replica, 0).await;
+        assert_eq!(merge(&replica).await, Some(MergeObstacle::SlotInUse));
+
+        let slabs = &replica.shared.store.disk().slabs;
+        assert!(matches!(slabs.reserve(1), Err(StoreError::Busy)));
+        assert!(!slabs.needs_checkpoints());
     });
 }
 

@@ -76,14 +76,16 @@ impl Freeing {
         let (store, mut pause) = (&self.shared.store, MERGE_RETRY);
         let mut merged_at = 0;
         loop {
-            let _ = timeout(pause, self.shared.checkpointed.notified()).await;
-            if !store.has_unmerged() || !is_replayed(&self.shared, &self.group) {
+            let _ = timeout(pause, self.until_merges_are_due()).await;
+            // Without a quorum a replay may never end, and all writes to a full disk would wait.
+            let is_full = store.disk().slabs.full();
+            if !store.has_unmerged() || !(is_full || is_replayed(&self.shared, &self.group)) {
+                self.is_merge_waiting.store(false, Ordering::Relaxed);
                 pause = if store.has_unmerged() { MERGE_RETRY } else { LEFT_EVERY };
                 continue;
             }
 
             let (begun, ending) = (self.begun(), store.ending());
-            let is_full = store.disk().slabs.full();
             let postponement = if is_full { Duration::ZERO } else { MERGE_POSTPONEMENT };
             let obstacle = store.merge_slots(postponement).await.unwrap_or_else(|error| {
                 tracing::debug!(copyset = %self.shared.copyset, %error, "merges have to wait");
@@ -108,6 +110,18 @@ impl Freeing {
                 }
             }
         }
+    }
+
+    /// Ends after a checkpoint, or once writes to a full disk may be waiting for merges.
+    async fn until_merges_are_due(&self) {
+        let Shared { store, checkpointed, .. } = &*self.shared;
+        while store.has_unmerged() {
+            let has_checkpoint = timeout(MERGE_RETRY, checkpointed.notified()).await.is_ok();
+            if has_checkpoint || store.disk().slabs.full() {
+                return;
+            }
+        }
+        checkpointed.notified().await;
     }
 
     fn is_checkpoint_due(&self) -> bool {

@@ -6,7 +6,7 @@
 
 use super::ChunkStore;
 use crate::store::chunk::partial_blocks;
-use crate::store::chunk_map::{Location, Map, PARTS, Slot, parts_of};
+use crate::store::chunk_map::{Location, Map, PARTS, Parts, Slot, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, CloneBitmap, Era, VolumeId};
@@ -21,6 +21,8 @@ pub struct SlotNeed {
     /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy
     /// to a peer.
     pub passing: u64,
+    /// The parts of both kinds.
+    pub parts: Parts,
 }
 
 /// The slots of a chunk that has several maps. Each heartbeat asks, so they are counted again only
@@ -85,7 +87,8 @@ impl ChunkStore {
         let mut write = |range| {
             for part in parts_of(&CloneBitmap::blocks_of(range)) {
                 match map.layout(part).top().location {
-                    Location::Nowhere => need.lasting += u64::from(op != ChunkOp::Discard),
+                    Location::Nowhere if op == ChunkOp::Discard => continue,
+                    Location::Nowhere => need.lasting += 1,
                     _ if map.history.is_needed(now) => need.lasting += 1,
                     Location::At(slot)
                         if !map.history.is_plain() && self.disk.slabs.is_shared(slot) =>
@@ -96,8 +99,9 @@ impl ChunkStore {
                             need.passing += 1;
                         }
                     }
-                    Location::At(_) | Location::Lost => {}
+                    Location::At(_) | Location::Lost => continue,
                 }
+                need.parts.add(part);
             }
         };
 

@@ -31,10 +31,10 @@ impl Slabs {
     ///
     /// # Errors
     /// The reason, if there is no room for them. `Busy` if there may be room after other changes
-    /// were applied, or after a checkpoint.
+    /// were applied, or after a checkpoint or merge.
     pub fn reserve(self: &Arc<Self>, slots: u64) -> Result<Reservation, StoreError> {
         self.has_room_for(slots).map_err(|why| match why {
-            StoreError::Short(shortage) if shortage.is_room() && self.has_ending() => {
+            StoreError::Short(shortage) if shortage.is_room() && self.expects_room() => {
                 self.asked.store(true, Ordering::Relaxed);
                 StoreError::Busy
             }
