@@ -67,6 +67,13 @@ pub(super) async fn run(cluster: &Cluster, args: Save, output: Output) -> anyhow
             volume_of(source)
         ))
     );
+    if let Some((older, from)) = older.as_ref().zip(from.as_ref()) {
+        ensure!(
+            older.era() >= newer.oldest_base(),
+            "a diff from before a salvage would miss the lost ranges; keep the earlier files, and \
+             save {source} without --from: from={from}"
+        );
+    }
 
     let header =
         Header { from, to: source.snapshot().map(|(_, name)| name), size: newer.geometry().size };

@@ -177,6 +177,7 @@ pub(crate) struct OpenedSnapshot {
     pub(crate) key: Option<WrappedKey>,
     /// Whether all chunkservers know requests for a diff.
     pub(crate) has_diffs: bool,
+    pub(crate) oldest_base: Era,
 }
 
 /// The result of a renewal.

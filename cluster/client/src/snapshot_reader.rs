@@ -40,6 +40,7 @@ pub struct SnapshotReader {
     lease: Lease,
     geometry: Geometry,
     has_diffs: bool,
+    oldest_base: Era,
     /// Its first layer is the snapshot.
     session: Arc<Session<Transport>>,
     _renewing: Arc<RenewalTask>,
@@ -118,6 +119,7 @@ impl ClusterClient {
             lease,
             geometry: opened.geometry,
             has_diffs: opened.has_diffs,
+            oldest_base: opened.oldest_base,
             session,
             _renewing,
         })
@@ -155,6 +157,12 @@ impl SnapshotReader {
     /// The era at whose end it was cut.
     pub fn era(&self) -> Era {
         self.lease.snapshot.1
+    }
+
+    /// The era of the oldest snapshot that it can be compared with. A salvage may have lost data
+    /// of earlier snapshots.
+    pub fn oldest_base(&self) -> Era {
+        self.oldest_base
     }
 
     /// Its size and block size.

@@ -89,6 +89,7 @@ fn opened(
         lease_ms,
         wrapped_key: keys::text(keys::key_for(volume, knows_keys)?),
         has_diffs: state.level() >= Level::REDIRECTS,
+        oldest_base: state.oldest_base(id.volume).get(),
     })
 }
 

@@ -278,9 +278,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         }
         Work::Backup(backup) => WorkMessage::Backup(pb::BackupWork {
             backup: Some(address(&backup.address)),
-            oldest_base: (state.owner(backup.address.volume))
-                .and_then(|volume| volume.loss.as_ref())
-                .map_or(0, |loss| loss.era.get()),
+            oldest_base: state.oldest_base(backup.address.volume).get(),
             era: backup.era.get(),
             volume: backup.volume,
             name: backup.name,

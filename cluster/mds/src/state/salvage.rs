@@ -10,7 +10,7 @@ use super::refusal::Refusal;
 use super::row_key::Key;
 use super::{MetaState, RESTORE_GAP};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
-use spline_types::{ChunkserverId, CopysetId, Epoch, Level, PoolId, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, PoolId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl MetaState {
@@ -99,6 +99,13 @@ impl MetaState {
     /// The other volumes whose snapshots a volume, or one of its snapshots, reads through to.
     pub fn volumes_below<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = VolumeId> {
         self.chain(volume.lineage.layer.as_ref()).map(|layer| layer.id.volume)
+    }
+
+    /// The oldest snapshot of a volume from which its copysets know all changes. They know nothing
+    /// of what a salvage has lost.
+    pub fn oldest_base(&self, volume: VolumeId) -> Era {
+        let loss = self.owner(volume).and_then(|volume| volume.loss.as_ref());
+        loss.map(|loss| loss.era).unwrap_or_default()
     }
 
     /// All bytes of a volume that a loss concerns, in order.

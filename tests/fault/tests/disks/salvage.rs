@@ -241,6 +241,7 @@ fn copysets_without_a_replica_begin_empty() -> anyhow::Result<()> {
     Disk::create(&cluster, "old")?.close(&cluster)?;
     cluster.spline(&["snapshot", "create", "old@base"])?;
     cluster.spline(&["clone", "old@base", "copy"])?;
+    cluster.spline(&["snapshot", "create", "copy@base"])?;
     (0..3).try_for_each(|at| pull_disk(&mut cluster, at))?;
 
     let salvage = give_up(&cluster, &lost)?;
@@ -254,10 +255,29 @@ fn copysets_without_a_replica_begin_empty() -> anyhow::Result<()> {
 
     // Whether or not it has begun.
     cluster.chunkservers[newcomer].restart()?;
-    Disk::open(&cluster, "old")?.ensure_has(0)?;
+    let mut old = Disk::open(&cluster, "old")?;
+    old.ensure_has(0)?;
+    old.close(&cluster)?;
     let mut new = Disk::create(&cluster, "new")?;
     cluster.chunkservers[newcomer].restart()?;
-    new.ensure_has(1)
+    new.ensure_has(1)?;
+
+    ["old", "copy"].into_iter().try_for_each(|volume| ensure_diffs_begin_anew(&cluster, volume))
+}
+
+/// No copyset knows in what a later snapshot differs from the lost content of `@base`.
+fn ensure_diffs_begin_anew(cluster: &Cluster, volume: &str) -> anyhow::Result<()> {
+    let [after, last] = ["after", "last"].map(|name| format!("{volume}@{name}"));
+    cluster.spline(&["volume", "accept-loss", volume])?;
+    insist(cluster, &["snapshot", "create", &after])?;
+    insist(cluster, &["snapshot", "create", &last])?;
+
+    let file = cluster.dir().join(format!("{volume}.diff")).display().to_string();
+    for command in [&["snapshot", "diff", &last][..], &["volume", "save", &last, &file]] {
+        ensure_refused(cluster, &[command, &["--from", "base"]].concat(), "before a salvage")?;
+        cluster.spline(&[command, &["--from", "after"]].concat())?;
+    }
+    Ok(())
 }
 
 mod soak {

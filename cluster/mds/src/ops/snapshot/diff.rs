@@ -4,6 +4,7 @@
 //! remembered between two pages. A page covers at most [`DIFF_CHUNKS`] chunks (`bounded`).
 
 use super::Snapshots;
+use super::diff_client::UNREACHABLE;
 use crate::ops::address_book::{self, PeerAddress};
 use crate::state::MetaState;
 use crate::state::refusal::Refusal;
@@ -70,6 +71,12 @@ struct Window {
     stripes: BTreeMap<SegmentIndex, Vec<CopysetId>>,
 }
 
+/// Why an attempt at a page has failed.
+struct CopysetFault {
+    copyset: CopysetId,
+    fault: Fault,
+}
+
 impl fmt::Display for DiffCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}.{}", self.volume.get(), self.older.get(), self.newer.get(), self.offset)
@@ -93,7 +100,8 @@ impl Snapshots {
     /// Returns a page of the ranges in which a snapshot may differ from an older one.
     ///
     /// # Errors
-    /// `NotFound`; `Invalid`; `Precondition` for the level; `Unavailable` for a silent copyset.
+    /// `NotFound`; `Invalid`; `Precondition` for the level and after a salvage; `Unavailable` for a
+    /// silent copyset.
     pub(crate) async fn diff(&self, query: &DiffQuery) -> Result<DiffPage, Refusal> {
         if query.limit > RANGES_MAX {
             return Err(Refusal::invalid(format!(
@@ -104,63 +112,54 @@ impl Snapshots {
         self.context.may_decide().await?;
         let window = self.context.meta_log.read(|state| Window::of(state, query)).await??;
 
-        let until = tokio::time::Instant::now() + PAGE_LIMIT;
-        let _permit = tokio::time::timeout_at(until, self.diff_client.pages.acquire())
-            .await
-            .map_err(|_| Refusal::unavailable("too many diffs are listed at once, try again"))?;
+        let mut cause = Refusal::unavailable(
+            "too many diffs are listed at once, or chunkservers are slow to answer; try again",
+        );
+        let attempts = async {
+            loop {
+                match self.try_page(&window, query).await {
+                    Ok(page) => return Ok(page),
+                    Err(failure) if failure.is_passing() => cause = failure.refusal(query),
+                    Err(failure) => return Err(failure.refusal(query)),
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        };
+        tokio::time::timeout(PAGE_LIMIT, attempts).await.unwrap_or(Err(cause))
+    }
+
+    /// Makes one attempt. The permit ends with it, so that a copyset without a leader does not hold
+    /// up the diffs of other volumes.
+    async fn try_page(&self, window: &Window, query: &DiffQuery) -> Result<DiffPage, CopysetFault> {
+        let _permit = self.diff_client.pages.acquire().await;
         let copysets: BTreeSet<_> = window.stripes.values().flatten().copied().collect();
-        let ask = |copyset| self.diff_in(copyset, &window, query, until);
-        let answers = try_join_all(copysets.into_iter().map(ask)).await?;
+        let answers = try_join_all(copysets.into_iter().map(|it| self.diff_in(it, window))).await?;
 
         let mut chunks: Vec<_> = answers.into_iter().flatten().collect();
         chunks.sort_unstable_by_key(|chunk| chunk.index);
         Ok(window.page(&chunks, if query.limit == 0 { RANGES_MAX } else { query.limit }))
     }
 
+    /// Asks each member of a copyset at most once.
     async fn diff_in(
         &self,
         copyset: CopysetId,
         window: &Window,
-        query: &DiffQuery,
-        until: tokio::time::Instant,
-    ) -> Result<Vec<ChunkDiff>, Refusal> {
+    ) -> Result<Vec<ChunkDiff>, CopysetFault> {
         let cluster = self.context.meta_log.peek(|state| state.cluster().to_owned());
         let command = window.command(copyset);
-        let asking = async {
-            loop {
-                for server in self.members(copyset) {
-                    match self
-                        .diff_client
-                        .ask(&cluster, &server, &command, window.start.older)
-                        .await
-                    {
-                        Err(Fault::Unavailable(_)) => {}
-                        answer => return answer,
-                    }
+        for server in self.members(copyset) {
+            match self.diff_client.ask(&cluster, &server, &command, window.start.older).await {
+                Ok(mut chunks) => {
+                    // Reads find a chunk nowhere else.
+                    chunks.retain(|chunk| window.copyset_of(chunk) == Some(copyset));
+                    return Ok(chunks);
                 }
-                tokio::time::sleep(RETRY_PAUSE).await;
+                Err(Fault::Unavailable(_)) => {}
+                Err(fault) => return Err(CopysetFault { copyset, fault }),
             }
-        };
-
-        let DiffQuery { name, from, .. } = query;
-        match tokio::time::timeout_at(until, asking).await {
-            Ok(Ok(mut chunks)) => {
-                // Reads find a chunk nowhere else.
-                chunks.retain(|chunk| window.copyset_of(chunk) == Some(copyset));
-                Ok(chunks)
-            }
-            Ok(Err(Fault::Invalid(Invalid::Gone))) => Err(Refusal::not_found(format!(
-                "one of the snapshots was deleted meanwhile: name={name} from={from}"
-            ))),
-            Ok(Err(fault)) => Err(Refusal::internal(format!(
-                "a copyset can not compare the snapshots, see its leader's log: copyset={copyset} \
-                 fault={fault}"
-            ))),
-            Err(_) => Err(Refusal::unavailable(format!(
-                "a copyset does not answer the metadata server; see `spline cluster status`, and \
-                 whether that server may connect to chunkservers: copyset={copyset}"
-            ))),
         }
+        Err(CopysetFault { copyset, fault: UNREACHABLE })
     }
 
     /// The members of a copyset, its leader first.
@@ -174,6 +173,29 @@ impl Snapshots {
             members.sort_by_key(|server| Some(server.id) != leader);
             members
         })
+    }
+}
+
+impl CopysetFault {
+    fn is_passing(&self) -> bool {
+        matches!(self.fault, Fault::Unavailable(_))
+    }
+
+    fn refusal(self, DiffQuery { name, from, .. }: &DiffQuery) -> Refusal {
+        let Self { copyset, fault } = self;
+        match fault {
+            Fault::Invalid(Invalid::Gone) => Refusal::not_found(format!(
+                "one of the snapshots was deleted meanwhile: name={name} from={from}"
+            )),
+            Fault::Unavailable(_) => Refusal::unavailable(format!(
+                "a copyset does not answer the metadata server; see `spline cluster status`, and \
+                 whether that server may connect to chunkservers: copyset={copyset}"
+            )),
+            _ => Refusal::internal(format!(
+                "a copyset can not compare the snapshots, see its leader's log: copyset={copyset} \
+                 fault={fault}"
+            )),
+        }
     }
 }
 
@@ -268,6 +290,12 @@ fn first_cursor(state: &MetaState, query: &DiffQuery) -> Result<DiffCursor, Refu
         return Err(Refusal::invalid(format!(
             "the snapshot to compare with must be older than {name}, see `spline snapshot ls \
              {volume}`: from={from}"
+        )));
+    }
+    if older.era < state.oldest_base(newer.volume) {
+        return Err(Refusal::precondition(format!(
+            "a diff from before a salvage would miss the lost ranges, so all of {name} counts as \
+             changed: from={from}"
         )));
     }
     if state.level() < Level::REDIRECTS {

@@ -20,10 +20,10 @@ use tokio::time::{Instant, timeout_at};
 const PAGES_AT_ONCE: usize = 4;
 /// Longest wait for one chunkserver. There is time left to ask the others.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
-const UNREACHABLE: Fault = Fault::Unavailable(Unavailable::Unreachable);
+pub(super) const UNREACHABLE: Fault = Fault::Unavailable(Unavailable::Unreachable);
 
 pub(super) struct DiffClient {
-    /// One permit for each page.
+    /// One permit for each attempt at a page.
     pub(super) pages: Semaphore,
     callers: Mutex<HashMap<ChunkserverId, (PeerAddress, Caller)>>,
 }
