@@ -5,6 +5,7 @@ use crate::coverage::{self, Metrics};
 use crate::kernel::clock::Clock;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId, ProcessId};
+use crate::merge_audit::MergeAudit;
 use crate::operator::Step;
 use crate::plan::{Plan, any, chance, draw, one_of, up_to};
 use crate::trace;
@@ -99,17 +100,23 @@ pub(crate) fn block_on<T>(main: impl Future<Output = T>) -> T {
 }
 
 /// Merges also between checkpoints and during a replay, and differently on each replica.
-async fn merge_at_random(server: &Chunkserver, pause: Duration) -> Infallible {
+async fn merge_at_random(server: &Chunkserver, plan: &Plan) -> Infallible {
+    let mut audit = MergeAudit::default();
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(plan.step_pause_max / 4).await;
         for (_, copyset) in server.copysets().all() {
             let shared = copyset.shared();
             if shared.store.has_unmerged() && chance(0.5) {
+                let merges = shared.store.merge_slots(Duration::ZERO);
+                let merges = shared.stop.run_until_cancelled(merges);
                 // The product's own merges meet the same failure.
-                drop(
-                    shared.stop.run_until_cancelled(shared.store.merge_slots(Duration::ZERO)).await,
-                );
+                drop(if plan.audits_merges {
+                    audit.watch(&copyset, merges).await
+                } else {
+                    merges.await
+                });
             }
+            audit.check(shared);
         }
     }
 }
@@ -332,7 +339,7 @@ impl Cluster {
                 tokio::select! {
                     () = node.stop.notified() => server.shutdown().await,
                     why = server.failed() => return Err(anyhow!(why)),
-                    never = merge_at_random(&server, self.plan.step_pause_max / 4) => match never {},
+                    never = merge_at_random(&server, &self.plan) => match never {},
                 }
             }
             Role::Worker | Role::Gateway => {

@@ -52,6 +52,7 @@ const OWN: &[&str] = &[
     "check.checkpoint",
     "check.diff",
     "check.logged_slot",
+    "check.merge",
     "check.write_after_full_disk",
     "check.write_order",
     "request.read",

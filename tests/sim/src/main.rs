@@ -3,9 +3,9 @@
 //!
 //! `campaign` runs many seeds, each in a process of its own. For one seed, `run` draws a `plan`,
 //! starts the `cluster` on the `kernel`, and lets `guest`s, the `operator` and `faults` loose on
-//! it. `history` checks what was read, and `write_order` and `slot_audit` what the disks get.
-//! `coverage` counts what was reached, and `trace` tells what happened. `interposition` is the seam
-//! between the product and the kernel.
+//! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
+//! disks get. `coverage` counts what was reached, and `trace` tells what happened. `interposition`
+//! is the seam between the product and the kernel.
 
 mod allocator;
 mod campaign;
@@ -17,6 +17,7 @@ mod guest;
 mod history;
 mod interposition;
 mod kernel;
+mod merge_audit;
 mod operator;
 mod plan;
 mod run;

@@ -133,6 +133,8 @@ pub(crate) struct Plan {
     /// Requests begin and end at blocks. After a power cut the store can not tell damage from a
     /// torn write in a block that was partly written, so no run has all three.
     pub(crate) whole_blocks: bool,
+    /// Merges are compared with the checkpoints on the disk.
+    pub(crate) audits_merges: bool,
     /// Guests discard all their data at the end, unless there were snapshots.
     pub(crate) trims: bool,
     pub(crate) trash_time: Duration,
@@ -197,6 +199,7 @@ impl Plan {
             on_unavailable: OnUnavailable::Wait,
             defeats_checksums,
             whole_blocks,
+            audits_merges: false,
             trims: chance(0.1),
             trash_time: Duration::ZERO,
             has_two_classes: false,
@@ -294,6 +297,7 @@ impl Plan {
             level: Level::newest().get(),
             checkpoint_log: one_of(&["64K", "256K", "2M"]),
             defeats_checksums: true,
+            audits_merges: true,
             stalls: one_of(&[0.0, 0.8]),
             fault_time_max: Duration::from_millis(one_of(&[200, 2000])),
             faults: vec![
