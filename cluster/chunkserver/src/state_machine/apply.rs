@@ -95,10 +95,15 @@ impl CopysetMachine {
             let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { continue };
             let Ok(now) = fence.admit(&command) else { continue };
 
-            let in_slots = placed(logged).map_or(0..0, |it| it.first..it.first + it.slots.len());
-            let missing = self.shared.store.missing(&command, now).parts;
-            let new = missing.iter().filter(|part| !in_slots.contains(part));
-            parts.extend(new.map(|part| (command.chunk, part, now.era)));
+            let change = Change {
+                command: &command,
+                payload: &logged.payload,
+                placed: placed(logged),
+                now,
+                merge: Merge::Verified,
+            };
+            let new = self.shared.store.parts_without_slot(&change);
+            parts.extend(new.iter().map(|part| (command.chunk, part, now.era)));
         }
         parts.len() as u64
     }

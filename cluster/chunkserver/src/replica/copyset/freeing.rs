@@ -115,13 +115,11 @@ impl Freeing {
     /// Ends after a checkpoint, or once writes to a full disk may be waiting for merges.
     async fn until_merges_are_due(&self) {
         let Shared { store, checkpointed, .. } = &*self.shared;
-        while store.has_unmerged() {
-            let has_checkpoint = timeout(MERGE_RETRY, checkpointed.notified()).await.is_ok();
-            if has_checkpoint || store.disk().slabs.full() {
+        while timeout(MERGE_RETRY, checkpointed.notified()).await.is_err() {
+            if store.has_unmerged() && store.disk().slabs.full() {
                 return;
             }
         }
-        checkpointed.notified().await;
     }
 
     fn is_checkpoint_due(&self) -> bool {

@@ -8,7 +8,7 @@
 use super::ChunkStore;
 use crate::store::StoreError;
 use crate::store::chunk::{Merge, partial_blocks};
-use crate::store::chunk_map::Slot;
+use crate::store::chunk_map::{Parts, Slot};
 use crate::store::map_history::Moment;
 use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;
@@ -95,6 +95,30 @@ impl ChunkStore {
             chunk.bitmap(range);
         }
         Ok(Ok(()))
+    }
+
+    /// Returns the parts for which [`ChunkStore::apply`] would take a slot now.
+    pub(crate) fn parts_without_slot(&self, change: &Change<'_>) -> Parts {
+        let Change { command, payload, placed, now, .. } = *change;
+        let ranges = match (command.op, self.get(command.chunk)) {
+            (ChunkOp::CopyUp, _) if payload.is_empty() => Vec::new(),
+            (ChunkOp::CopyUp, Some(chunk)) => {
+                chunk.map().history.covered().gaps(command.range).collect()
+            }
+            _ => vec![command.range],
+        };
+
+        let mut parts = Parts::default();
+        for &range in &ranges {
+            let missing = self.missing(&ChunkCommand { range, ..*command }, now);
+            missing.parts.iter().for_each(|part| _ = parts.add(part));
+        }
+        if let Some(PartsInSlots { first, slots, .. }) =
+            placed.filter(|_| ranges == [command.range])
+        {
+            (first..first + slots.len()).for_each(|part| parts.remove(part));
+        }
+        parts
     }
 
     /// Changes the data in a part of the command's range.

@@ -5,11 +5,13 @@ use super::*;
 use crate::store::Slabs;
 use crate::store::chunk::Proof;
 use crate::store::chunk_map::Start;
+use crate::store::map_history::Moment;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::slot_io::tests::{Running, wait};
 use prometheus_client::metrics::counter::Counter;
 use proptest::prelude::*;
-use spline_types::{ChunkIndex, ClusterLevel};
+use spline_types::limits::CHUNK_PART_BYTES as PART;
+use spline_types::{ChunkCommand, ChunkIndex, ChunkOp, ClusterLevel, Epoch, FenceTag, Seq, View};
 use std::os::unix::fs::FileExt;
 
 /// Three parts of a chunk.
@@ -485,4 +487,34 @@ fn a_wrong_checksum_on_the_disk_is_found() {
 
     bench.crash(&maps);
     assert_eq!(wait(bench.store.get(id()).expect("exists").verify(0..2)).expect("reads"), [0]);
+}
+
+#[test]
+fn a_copy_up_needs_slots_for_its_gaps_unless_it_takes_those_of_the_log() {
+    let bench = Bench::new();
+    let command = ChunkCommand {
+        copyset: CopysetId::new(1),
+        chunk: id(),
+        op: ChunkOp::CopyUp,
+        range: range(0, 2 * PART),
+        fence: FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() },
+        view: View { layered: true, ..View::PLAIN },
+    };
+    let copy_up = Change {
+        command: &command,
+        payload: &vec![1; 2 * PART as usize].into(),
+        placed: Some(PartsInSlots { first: 0, slots: &[Slot(0), Slot(1)], sums: &[] }),
+        now: Moment { era: Era::FIRST, snapshot: Era::default(), rollback: Era::default() },
+        merge: Merge::Verified,
+    };
+    let needed =
+        |change: &Change<'_>| Vec::from_iter(bench.store.parts_without_slot(change).iter());
+    let zeros = Change { payload: &Bytes::new(), placed: None, ..copy_up };
+    assert_eq!(needed(&Change { placed: None, ..copy_up }), [0, 1]);
+    assert!(needed(&copy_up).is_empty() && needed(&zeros).is_empty());
+
+    let first_part = ChunkCommand { range: range(0, PART), ..command };
+    let covered = bench.store.apply(&Change { command: &first_part, ..zeros });
+    assert_eq!(covered.expect("needs no disk"), Ok(()));
+    assert_eq!(needed(&copy_up), [1]);
 }
