@@ -1,4 +1,4 @@
-# make demo         runs a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
+# make demo         runs a whole cluster in one process, with a volume exported over NBD and a file system, until Ctrl-C
 # make check        does the same, but writes, reads back, verifies and stops
 # make quick        checks formatting and the rules of the tree, and runs the unit tests
 # make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
@@ -36,7 +36,7 @@ NEXTEST = $(CARGO) nextest run --workspace --locked
 # The steps of make lint. `make test LINTS=` leaves them out.
 LINTS ?= rustfmt clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
-PARTS ?= cluster grey variants guests nvme kubernetes failover openstack upgrade older sim workflows
+PARTS ?= cluster grey variants guests files nvme kubernetes failover openstack upgrade older sim workflows
 PART_LIMIT ?= 30m
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
@@ -64,7 +64,8 @@ TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-u
 	tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm pip3:python3-pip shellcheck:shellcheck
 # Those that `make test-system`, `make nightly` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
-	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver
+	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver \
+	fusermount3:fuse3 sqlite3:sqlite3 setfacl:acl setfattr:attr git:git
 # Those that `make nightly` and `make soak` use besides: from Debian, and from conda-forge.
 NODE_TOOLS = containerd:containerd runc:runc /usr/lib/cni/ptp:containernetworking-plugins busybox:busybox-static pgrep:procps
 KUBERNETES_PROGRAMS = etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kubectl helm
@@ -80,13 +81,13 @@ PREFIX ?= /usr
 DEBUG_DIR = /usr/lib/debug$(PREFIX)/bin
 # The binaries to install.
 BIN_DIR ?= $(TARGET)/release
-BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api spline-nvme
+BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api spline-nvme spline-fileserver spline-mount
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
 	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service \
-	spline-api.service spline-nvme.service spline.target
+	spline-api.service spline-nvme.service spline-fileserver.service spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
 # which only root may read.
-CONFIGS = gateway.toml mds.toml api.toml nvme.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
+CONFIGS = gateway.toml mds.toml api.toml nvme.toml fileserver.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $(TARGET)/debian
 # The archive that `make image` writes.
@@ -104,7 +105,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
 
 demo: toolchain
-	$(CARGO) build --profile demo --locked -p spline -p spline-nebd
+	$(CARGO) build --profile demo --locked -p spline -p spline-nebd -p spline-mount
 	@echo "This build is only lightly optimised. For figures: make build && $(TARGET)/release/spline dev" >&2
 	@exec "$(TARGET)/demo/spline" dev $(DEV)
 
@@ -151,10 +152,10 @@ tests-default tests-system: tests-%:
 
 # Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
 NIGHTLY_PARTS = $(PARTS:%=nightly-%)
-NIGHTLY_TESTS = $(addprefix nightly-,cluster grey variants guests nvme kubernetes failover)
+NIGHTLY_TESTS = $(addprefix nightly-,cluster grey variants guests files nvme kubernetes failover)
 NEEDS_RELEASED = $(addprefix nightly-,cluster variants upgrade)
 # These run Spline in emulated guests, where a debug build is too slow.
-NEEDS_OPTIMISED = $(addprefix nightly-,guests nvme kubernetes failover)
+NEEDS_OPTIMISED = $(addprefix nightly-,guests files nvme kubernetes failover)
 nightly: root toolchain
 	@SPLINE_STEP_LIMIT=$(PART_LIMIT) .ci/steps --keep-going $@ \
 		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \
@@ -164,10 +165,12 @@ nightly: root toolchain
 optimised-programs: BINARIES += spline-csi
 optimised-programs: build
 
-nightly-tools: TOOLS += $(NODE_TOOLS) tshark:tshark
+nightly-tools: TOOLS += $(NODE_TOOLS) tshark:tshark /usr/include/sys/acl.h:libacl1-dev
 nightly-tools: guest-images prometheus nginx kubernetes-tools seaweedfs schemathesis
 	qemu/guest-image libvirt
 	SPLINE_GUEST_SUITE=trixie qemu/guest-image tools
+	command -v pjdfstest >/dev/null || $(CARGO) install --locked --debug --root "$(TOOLS_DIR)" pjdfstest@0.2.2
+	command -v fsx >/dev/null || CARGO_PROFILE_RELEASE_OPT_LEVEL=1 $(CARGO) install --locked --root "$(TOOLS_DIR)" fsx@0.3.2
 
 # .config/nextest.toml has a profile for each of these parts.
 $(NIGHTLY_TESTS): export SPLINE_ROUNDS = 1
@@ -247,7 +250,8 @@ upgrade: released test-programs
 broken: root toolchain system-tools
 	CARGO=$(CARGO) tests/broken-builds $(BREAKS)
 
-bench: TOOLS += perf:linux-perf fincore:util-linux-extra
+bench: TOOLS += perf:linux-perf fincore:util-linux-extra ceph-mds:ceph-mds ceph-fuse:ceph-fuse \
+	mfsmaster:moosefs-master mfschunkserver:moosefs-chunkserver mfsmount:moosefs-client
 bench: toolchain system-tools
 	$(CARGO) build --release --workspace --bins --locked
 	$(SEPARATE_DEBUG)
@@ -276,6 +280,8 @@ install: paths
 		install -m 755 "$(BIN_DIR)/$$name" "$(DESTDIR)$(PREFIX)/bin/.$$name.new" && \
 			mv -f "$(DESTDIR)$(PREFIX)/bin/.$$name.new" "$(DESTDIR)$(PREFIX)/bin/$$name" || exit 1; \
 	done
+	install -d "$(DESTDIR)$(PREFIX)/sbin"
+	ln -sfn ../bin/spline-mount "$(DESTDIR)$(PREFIX)/sbin/mount.spline"
 	for unit in $(UNITS); do \
 		sed 's,/usr/,$(PREFIX)/,' systemd/$$unit >"$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit" || exit 1; \
 	done
@@ -308,7 +314,7 @@ uninstall: paths
 	rm -f $(foreach name,$(BINARIES),"$(DESTDIR)$(PREFIX)/bin/$(name)" "$(DESTDIR)$(DEBUG_DIR)/$(name).debug") \
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
-		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
+		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules" "$(DESTDIR)$(PREFIX)/sbin/mount.spline"
 	share="$(DESTDIR)$(PREFIX)/share"; rm -f "$$share"/man/man1/spline.1 "$$share"/man/man1/spline-*.1 "$$share"/man/man8/spline-*.8; \
 	for name in $(BINARIES); do \
 		rm -f "$$share/bash-completion/completions/$$name" "$$share/zsh/site-functions/_$$name" \
