@@ -475,3 +475,45 @@ tests:
             exp_annotations:
               summary: "A metadata server lacks the key of the authority"
               runbook: monitoring.md#splineauthoritykeymissing
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="mounts_waiting"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineMountsWait, eval_time: 1m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineMountsWait
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a, kind: mounts_waiting}
+            exp_annotations:
+              summary: "Calls on a file system wait: mounts_waiting"
+              runbook: monitoring.md#splinemountswait
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="file_system_full"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineFileSystemFull, eval_time: 5m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineFileSystemFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, kind: file_system_full}
+            exp_annotations:
+              summary: "A file system is nearly full"
+              runbook: monitoring.md#splinefilesystemfull
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="no_file_server"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineFileServerDown, eval_time: 5m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineFileServerDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, kind: no_file_server}
+            exp_annotations:
+              summary: "A file server is missing: no_file_server"
+              runbook: monitoring.md#splinefileserverdown

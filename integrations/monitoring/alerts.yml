@@ -159,6 +159,7 @@ groups:
             spline_warning{kind!~"unavailable|no_copysets|full|nearly_full|last_replica|damaged|differing|down|degraded|old_copy"}
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
+            unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_server_down|no_file_server"}
           ) == 1
         for: 15m
         labels: {severity: warning}
@@ -259,3 +260,29 @@ groups:
         annotations:
           summary: "A metadata server lacks the key of the authority"
           runbook: monitoring.md#splineauthoritykeymissing
+
+  - name: spline-file-systems
+    rules:
+      - alert: SplineMountsWait
+        expr: max by (cluster, kind) (spline_warning{kind=~"file_system_unserved|mounts_waiting"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Calls on a file system wait: {{ $labels.kind }}"
+          runbook: monitoring.md#splinemountswait
+
+      - alert: SplineFileSystemFull
+        expr: max by (cluster, kind) (spline_warning{kind=~"file_system_full"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A file system is nearly full"
+          runbook: monitoring.md#splinefilesystemfull
+
+      - alert: SplineFileServerDown
+        expr: max by (cluster, kind) (spline_warning{kind=~"file_server_down|no_file_server"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A file server is missing: {{ $labels.kind }}"
+          runbook: monitoring.md#splinefileserverdown

@@ -24,6 +24,10 @@ scrape_configs:
     static_configs:
       - targets: ["host1:9720"]
         labels: {cluster: main}
+  - job_name: spline-fileserver
+    static_configs:
+      - targets: ["host1:9730", "host2:9730", "host3:9730"]
+        labels: {cluster: main}
   # Optional: only the alert SplineExportWithoutGateway needs it.
   - job_name: spline-nebd
     static_configs:
