@@ -56,7 +56,7 @@ RELEASED_SERVERS = spline-mds spline-chunkserver spline-gateway spline-nebd $(if
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
 FUZZ_TOOLCHAIN ?= nightly
-FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight nvme
+FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight nvme files
 # Programs that `make test` uses, each with its Debian package. None of these packages may enable a service.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
@@ -340,7 +340,7 @@ fuzz: toolchain fuzz-tools
 		$(CARGO) +$(FUZZ_TOOLCHAIN) fuzz run --fuzz-dir tests/fuzz $$target tests/fuzz/corpus/$$target tests/fuzz/seeds/$$target -- \
 			-max_total_time=$(FUZZ_SECONDS) -timeout=20 -print_final_stats=1 || exit 1; \
 	done
-	PROPTEST_CASES=$(CASES) $(CARGO) test --release --locked -p spline-link -p spline-wire -p spline-nebd -p spline-process
+	PROPTEST_CASES=$(CASES) $(CARGO) test --release --locked -p spline-link -p spline-wire -p spline-nebd -p spline-process -p spline-tree
 
 # libFuzzer needs a nightly compiler.
 fuzz-tools:
