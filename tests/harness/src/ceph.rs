@@ -102,7 +102,11 @@ osd data = {dir}/osd.$id
 
         let mut users = vec![
             ("mon.".to_owned(), vec!["mon", "allow *"]),
-            ("client.admin".into(), vec!["mon", "allow *", "osd", "allow *", "mgr", "allow *"]),
+            (
+                "client.admin".into(),
+                vec!["mon", "allow *", "osd", "allow *", "mgr", "allow *", "mds", "allow *"],
+            ),
+            ("mds.a".into(), vec!["mon", "allow profile mds", "osd", "allow *", "mds", "allow *"]),
             ("client.spline".into(), vec!["mon", "profile rbd", "osd", "profile rbd pool=rbd"]),
         ];
         users.extend(
@@ -157,6 +161,23 @@ osd data = {dir}/osd.$id
         let mut command = Command::new("timeout");
         command.arg(START_LIMIT.as_secs().to_string()).args(["rbd", "-c"]).arg(&config).arg("ls");
         tool::run(&mut command).map(drop)
+    }
+
+    /// Adds a CephFS with one metadata server, and waits until that is active.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn add_file_system(&mut self) -> anyhow::Result<()> {
+        for pool in ["metadata", "data"] {
+            self.ceph(&["osd", "pool", "create", pool, "16", "16"])?;
+        }
+        self.ceph(&["fs", "new", "files", "metadata", "data"])?;
+        self.spawn("mds", "ceph-mds", "a")?;
+
+        crate::wait_calmly("CephFS", START_LIMIT, || {
+            Ok(self.ceph(&["mds", "stat"])?.contains("up:active").then_some(()))
+        })
+        .with_context(|| self.log_tails())
     }
 
     fn spawn(&mut self, name: &str, binary: &str, id: &str) -> anyhow::Result<()> {

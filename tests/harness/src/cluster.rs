@@ -3,6 +3,7 @@
 
 mod api;
 mod encryption;
+pub(crate) mod file_servers;
 pub mod metadata;
 pub mod nvme;
 mod snapshots;
@@ -634,8 +635,15 @@ pub fn configured(dir: &Path, name: &str, binary: &str, text: &str) -> anyhow::R
     let has_keys = (!crate::network::ADDRESS.get().is_loopback()
         || dir.join("trust/host.pem").exists())
         && !text.contains("trust_dir")
-        && ["spline-mds", "spline-chunkserver", "spline-gateway", "spline-worker", "spline-nvme"]
-            .contains(&binary);
+        && [
+            "spline-mds",
+            "spline-chunkserver",
+            "spline-gateway",
+            "spline-worker",
+            "spline-nvme",
+            "spline-fileserver",
+        ]
+        .contains(&binary);
     let keys =
         if has_keys { format!("trust_dir = {:?}\n", dir.join("trust")) } else { String::new() };
     std::fs::write(&file, keys + text)?;

@@ -11,7 +11,8 @@
 //! a guest), [`storage_daemon`] (qemu-storage-daemon, for comparison), [`guest`] (a virtual
 //! machine, controlled by `qmp`), [`machine`] (a host with systemd), `host` (one of several
 //! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates),
-//! [`kubernetes`] (a control plane and nodes). They use `process`, [`binaries`] and [`ports`].
+//! [`kubernetes`] (a control plane and nodes), `mount` (a mounted file system). They use
+//! `process`, [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
 //! [`metrics`] reads metrics, `proxy` delays or cuts connections, `partition` cuts a server
@@ -35,6 +36,7 @@ pub mod loop_device;
 pub mod machine;
 pub mod metrics;
 pub mod migrating_guest;
+mod mount;
 pub mod moves;
 pub mod nbd;
 pub mod nbds;
@@ -59,6 +61,7 @@ pub mod wait;
 pub use api::Api;
 pub use browser::Browser;
 pub use ceph::Ceph;
+pub use cluster::file_servers::FileServer;
 pub use cluster::{Cluster, Shape};
 pub use dev::{DEV_LIMIT, Dev};
 pub use export::Export;
@@ -66,6 +69,7 @@ pub use guest::Guest;
 pub use host::Host;
 pub use kubernetes::Kubernetes;
 pub use machine::Machine;
+pub use mount::{Mount, MountPoint, MountProcess};
 pub use process::Process;
 pub use qmp::Qmp;
 pub use rig::Rig;

@@ -331,10 +331,7 @@ impl Process {
 
     /// The end of its log.
     pub fn log_tail(&self) -> String {
-        let text = std::fs::read(&self.log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
+        tail(&self.log)
     }
 
     /// Its whole log.
@@ -356,6 +353,14 @@ impl Drop for Process {
     }
 }
 
+/// The end of a log.
+pub(crate) fn tail(log: &Path) -> String {
+    let text = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
+}
+
 /// Copies a log to `SPLINE_LOG_DIR`, if that is set, before its directory is deleted.
 pub(crate) fn keep_log(log: &Path) {
     let Some(dir) = std::env::var_os("SPLINE_LOG_DIR") else { return };
@@ -364,4 +369,17 @@ pub(crate) fn keep_log(log: &Path) {
     // A process that never ran has no log.
     let _ = std::fs::create_dir_all(&dir)
         .and_then(|()| std::fs::copy(log, dir.join(log.file_name().unwrap_or_default())));
+}
+
+/// Sends a signal to a process that another has started.
+///
+/// # Errors
+/// If it has ended.
+pub fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
+    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("no process id")?, signal)?)
+}
+
+/// A file in `/proc`. Empty if the process has ended.
+pub(crate) fn proc_file(pid: u32, file: &str) -> String {
+    std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
 }

@@ -1,9 +1,11 @@
 //! Portals of NVMe over TCP for a [`Cluster`].
 
 use super::{Cluster, START_LIMIT, configured};
+use crate::process::proc_file;
+pub use crate::process::signal;
 use crate::{Process, ports, wait_until};
 use anyhow::Context;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -77,7 +79,7 @@ impl Portal {
     }
 
     fn child(&self, arguments: &str) -> anyhow::Result<u32> {
-        let has_them = |pid: &u32| read(*pid, "cmdline").contains(arguments);
+        let has_them = |pid: &u32| proc_file(*pid, "cmdline").contains(arguments);
         wait_until("a portal's nebd", START_LIMIT, || {
             Ok(self.children()?.into_iter().find(has_them))
         })
@@ -87,19 +89,6 @@ impl Portal {
         let parent = format!("\nPPid:\t{}\n", self.process.id().context("the portal has ended")?);
         let entries = std::fs::read_dir("/proc")?.flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        Ok(pids.filter(|pid| read(*pid, "status").contains(&parent)).collect())
+        Ok(pids.filter(|pid| proc_file(*pid, "status").contains(&parent)).collect())
     }
-}
-
-/// Sends a signal to a nebd of a portal.
-///
-/// # Errors
-/// If it has ended.
-pub fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
-    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("no process id")?, signal)?)
-}
-
-/// Empty if the process has ended.
-fn read(pid: u32, file: &str) -> String {
-    std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
 }

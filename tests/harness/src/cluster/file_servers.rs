@@ -1,0 +1,40 @@
+//! File servers for a [`Cluster`].
+
+use super::{Cluster, START_LIMIT, configured};
+use crate::{Process, ports, wait_until};
+use anyhow::Context;
+use std::net::{SocketAddr, TcpStream};
+
+/// A `spline-fileserver`.
+#[derive(Debug)]
+pub struct FileServer {
+    /// Its process.
+    pub process: Process,
+    /// Where mounts connect.
+    pub address: SocketAddr,
+    /// Where it shows its metrics.
+    pub metrics: SocketAddr,
+}
+
+impl Cluster {
+    /// Starts a file server, and waits until it listens.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn start_file_server(&self) -> anyhow::Result<FileServer> {
+        let addresses = ports::free(2)?;
+        let (address, metrics) = (addresses[0], addresses[1]);
+        let text = format!(
+            "mds = {:?}\nlisten = \"{address}\"\nmetrics_listen = \"{metrics}\"\n{}",
+            self.mds_servers.addresses(),
+            self.key_setting()
+        );
+        let name = format!("fileserver-{}", address.port());
+        let mut process = configured(self.dir(), &name, "spline-fileserver", &text)?;
+
+        process.start()?;
+        wait_until("a file server", START_LIMIT, || Ok(Some(TcpStream::connect(address)?)))
+            .with_context(|| process.log_tail())?;
+        Ok(FileServer { process, address, metrics })
+    }
+}
