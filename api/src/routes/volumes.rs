@@ -13,7 +13,7 @@ use spline_admin::tasks::Task;
 use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, Volume, VolumeSpec};
 use spline_admin::{Error, MdsClient};
 use spline_types::BlockSize;
-use spline_types::{ByteSize, LimitChanges, PoolName, VolumeLimits, VolumeName};
+use spline_types::{ByteSize, LimitChanges, PoolName, VolumeKind, VolumeLimits, VolumeName};
 use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -128,6 +128,7 @@ async fn create_volume(
             let changes = new.limits.map(NewLimits::changes).transpose()?;
             let limits = changes.map(|it| VolumeLimits::NONE.with(&it)).transpose();
             let spec = VolumeSpec {
+                kind: Some(VolumeKind::Block),
                 size: Some(size),
                 block_size: Some(block_size),
                 on_unavailable: Some(policy.unwrap_or_default()),

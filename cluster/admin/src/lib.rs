@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod connection;
 pub mod disks;
 mod error;
+pub mod file_systems;
 pub mod hosts;
 pub mod join;
 pub mod keys;

@@ -11,8 +11,8 @@ use spline_rpc::metadata_leader::Failure;
 use spline_types::volume_spec::ExistingVolume;
 pub use spline_types::volume_spec::{Attributes, VolumeSpec};
 use spline_types::{
-    BlockSize, ByteSize, LabelChange, LabelSelector, Labels, LimitChanges, PoolName, VolumeLimits,
-    VolumeName,
+    BlockSize, ByteSize, LabelChange, LabelSelector, Labels, LimitChanges, PoolName, VolumeKind,
+    VolumeLimits, VolumeName,
 };
 use tonic::Code;
 use utoipa::ToSchema;
@@ -79,6 +79,8 @@ pub struct Volume {
     pub health: String,
     /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.
     pub loss: String,
+    /// `block` or `filesystem`.
+    pub kind: String,
 }
 
 /// A move within the cluster that keeps the volume's name.
@@ -101,9 +103,15 @@ pub struct RunningMove {
 }
 
 impl Volume {
+    /// Whether it is a shared file system.
+    pub fn is_file_system(&self) -> bool {
+        self.kind == VolumeKind::FileSystem.as_str()
+    }
+
     /// The first property in which it is not what `spec` asks for.
     pub fn difference(&self, spec: &VolumeSpec) -> Option<&'static str> {
         spec.first_difference(&ExistingVolume {
+            kind: self.kind.parse().ok(),
             size: ByteSize(self.size_bytes),
             block_bytes: self.block_size,
             on_unavailable: self.on_unavailable.parse().ok(),
@@ -177,6 +185,12 @@ impl MdsClient {
         spec: &VolumeSpec,
         source: Option<&VolumeName>,
     ) -> Result<Volume> {
+        let kind = spec.kind.filter(|kind| *kind != VolumeKind::Block);
+        if kind.is_some() {
+            // Fails for an older server, which would create a block volume.
+            self.file_systems().await?;
+        }
+
         let (pool, labels, encrypt) = self.attributes(&spec.attributes).await?;
         let limits = spec.limits.unwrap_or(VolumeLimits::NONE);
         let request = pb::CreateVolumeRequest {
@@ -186,6 +200,7 @@ impl MdsClient {
             on_unavailable: spec.on_unavailable.unwrap_or_default().to_string(),
             move_source: source.map(ToString::to_string).unwrap_or_default(),
             limits: limits.to_string(),
+            kind: kind.map(|kind| kind.to_string()).unwrap_or_default(),
             pool,
             labels,
             encrypt,
@@ -415,6 +430,7 @@ pub(crate) fn volume(pb: pb::Volume) -> Volume {
         moving: pb.moving.map(running_move),
         health: if pb.health.is_empty() { "unknown".to_owned() } else { pb.health },
         loss: pb.loss,
+        kind: if pb.kind.is_empty() { VolumeKind::Block.to_string() } else { pb.kind },
         rollback: pb.rollback.map(rollback),
         session: pb.session.map(|s| Session {
             epoch: s.epoch,

@@ -5,7 +5,7 @@ use crate::format::Manifest;
 use crate::object_keys::{Key, Object, ROOT, ensure_name};
 use crate::store::each;
 use crate::{BackupId, BackupRef, Error, Family, Result, Store};
-use spline_types::{Era, Geometry, SegmentIndex, VolumeId};
+use spline_types::{Era, Geometry, SegmentIndex, VolumeId, VolumeKind};
 use std::collections::BTreeSet;
 
 /// What a backup says about itself.
@@ -31,6 +31,8 @@ pub struct Info {
     pub segments: Vec<SegmentIndex>,
     /// The key of an encrypted volume.
     pub wrapped_key: Option<String>,
+    /// The kind of the volume.
+    pub kind: VolumeKind,
 }
 
 impl Info {
@@ -46,6 +48,7 @@ impl Info {
             stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
             own_bytes: label.own_bytes,
             wrapped_key: label.wrapped_key,
+            kind: if label.file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
             segments: manifest.segments.keys().copied().collect(),
         }
     }

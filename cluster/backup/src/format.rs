@@ -130,6 +130,9 @@ pub(crate) struct Label {
     pub(crate) own_bytes: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) wrapped_key: Option<String>,
+    /// An older build restores it as a block volume, which loses nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) file_system: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
 use spline_types::limits::VOLUME_BACKUPS_MAX;
-use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex};
+use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex, VolumeKind};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::{Mutex, Semaphore};
 
@@ -59,6 +59,8 @@ pub struct Job {
     pub oldest_base: Era,
     /// The key of an encrypted volume.
     pub wrapped_key: Option<String>,
+    /// The kind of the volume.
+    pub kind: VolumeKind,
 }
 
 /// What an attempt did.
@@ -215,6 +217,7 @@ impl<S: Source> Upload<'_, S> {
             created: job.created,
             scheduled: job.scheduled,
             wrapped_key: job.wrapped_key.clone(),
+            file_system: job.kind == VolumeKind::FileSystem,
             own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
         };
         let segments =

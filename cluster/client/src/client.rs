@@ -208,6 +208,15 @@ impl ClusterClient {
         self.shared.network.mds.close(volume, epoch).await
     }
 
+    /// Records that the file system of a session has a superblock, so that it is never formatted
+    /// again. May be repeated.
+    ///
+    /// # Errors
+    /// `Refused` (`Fault::Fenced`: the session is over), `Unreachable`.
+    pub async fn mark_formatted(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
+        self.shared.network.mds.mark_formatted(volume, epoch).await
+    }
+
     /// Replaces what the volume of a session remembers of moves, if that is `previous`.
     ///
     /// # Errors

@@ -6,8 +6,8 @@ use crate::layer::Layer;
 use spline_keys::{KeyError, WrappedKey};
 use spline_rpc::cluster_id::OtherCluster;
 use spline_types::{
-    ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, MoveId, MoveRecord, OnUnavailable,
-    SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
+    AssignmentId, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, MoveId, MoveRecord,
+    OnUnavailable, SegmentIndex, Unavailable, VolumeId, VolumeKind, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use spline_wire::chunk_messages::EndedSessions;
@@ -112,6 +112,8 @@ pub struct SessionOptions {
     pub ignores_redirect: bool,
     /// The move whose source has led the caller to the volume.
     pub moved_by: Option<MoveId>,
+    /// The caller is the file server with this assignment. It takes the volume from any other.
+    pub assignment: Option<AssignmentId>,
 }
 
 /// A newly opened session.
@@ -156,6 +158,12 @@ pub struct OpenedSession {
     pub key: Option<UnlockedKey>,
     /// What it remembers of moves.
     pub move_record: MoveRecord,
+    /// What it holds.
+    pub kind: VolumeKind,
+    /// Of a file system. Each rollback raises it.
+    pub generation: u64,
+    /// It was created empty as a file system, and no server has reported it formatted.
+    pub may_format: bool,
 }
 
 /// The snapshot that is to be opened.
@@ -178,6 +186,7 @@ pub(crate) struct OpenedSnapshot {
     /// Whether all chunkservers know requests for a diff.
     pub(crate) has_diffs: bool,
     pub(crate) oldest_base: Era,
+    pub(crate) kind: VolumeKind,
 }
 
 /// The result of a renewal.

@@ -22,7 +22,7 @@ use spline_types::geometry::chunk_ranges;
 use spline_types::limits::{DIFF_CHUNKS, EIGHTH_BYTES};
 use spline_types::{
     BlockOp, ByteRange, ChunkChanges, ChunkDiff, ChunkId, ChunkIndex, ChunkOp, ChunkRange,
-    CopysetId, Era, Extent, Fault, Geometry, OnUnavailable, VolumeId, VolumeName,
+    CopysetId, Era, Extent, Fault, Geometry, OnUnavailable, VolumeId, VolumeKind, VolumeName,
 };
 use spline_wire::chunk_messages::DecodeError;
 use spline_wire::clone_payloads::{decode_changes, decode_diff};
@@ -41,6 +41,7 @@ pub struct SnapshotReader {
     geometry: Geometry,
     has_diffs: bool,
     oldest_base: Era,
+    kind: VolumeKind,
     /// Its first layer is the snapshot.
     session: Arc<Session<Transport>>,
     _renewing: Arc<RenewalTask>,
@@ -120,6 +121,7 @@ impl ClusterClient {
             geometry: opened.geometry,
             has_diffs: opened.has_diffs,
             oldest_base: opened.oldest_base,
+            kind: opened.kind,
             session,
             _renewing,
         })
@@ -149,6 +151,11 @@ impl Lease {
 }
 
 impl SnapshotReader {
+    /// The kind of its volume.
+    pub fn kind(&self) -> VolumeKind {
+        self.kind
+    }
+
     /// The volume from which the snapshot was cut.
     pub fn volume(&self) -> VolumeId {
         self.lease.snapshot.0

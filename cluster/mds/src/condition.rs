@@ -46,7 +46,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 65] = [
+    pub(crate) const KINDS: [&'static str; 71] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -112,10 +112,16 @@ impl Warning {
         "wrapping_key_missing",
         "move_stopped",
         "move_in_doubt",
+        "file_system_unserved",
+        "mounts_waiting",
+        "mounts_silent",
+        "file_system_full",
+        "file_server_down",
+        "no_file_server",
     ];
 
     /// The kinds with which guests wait or get errors, or data is lost or one failure from it.
-    const CRITICAL: [&'static str; 13] = [
+    const CRITICAL: [&'static str; 15] = [
         "no_copysets",
         "unavailable",
         "full",
@@ -129,6 +135,8 @@ impl Warning {
         "backup_damaged",
         "quorum_lost",
         "lost_data",
+        "file_system_unserved",
+        "mounts_waiting",
     ];
 
     /// `critical` or `warning`.

@@ -3,6 +3,7 @@
 //! Called by [`crate::storage::state_machine`] (applied commands), [`crate::service`] (requests)
 //! and [`crate::ops::chunkservers`] (gauges, on each tick).
 
+pub(crate) mod file_systems;
 pub(crate) mod heartbeats;
 pub(crate) mod hosts;
 pub(crate) mod pools;
@@ -88,6 +89,7 @@ pub(crate) struct Metrics {
     pub hosts: hosts::HostMetrics,
     /// Tasks, workers and schedules.
     pub tasks: tasks::TaskMetrics,
+    file_systems: file_systems::FileSystemMetrics,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -141,6 +143,8 @@ pub(crate) struct Levels {
     pub nvme_unserved: usize,
     /// NVMe portals that are up.
     pub nvme_portals: usize,
+    /// File systems, their servers and mounts.
+    pub file_systems: file_systems::FileSystemLevels,
     /// Replacements and transfers in progress.
     pub operators: usize,
     /// Number of chunkservers in each state.
@@ -167,6 +171,7 @@ impl Metrics {
             pools: pools::PoolMetrics::new(registry),
             tasks: tasks::TaskMetrics::new(registry),
             hosts: hosts::HostMetrics::new(registry),
+            file_systems: file_systems::FileSystemMetrics::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),
@@ -281,6 +286,7 @@ impl Metrics {
         self.nvme_exports.set(levels.nvme_exports as i64);
         self.nvme_unserved.set(levels.nvme_unserved as i64);
         self.nvme_portals.set(levels.nvme_portals as i64);
+        self.file_systems.set(&levels.file_systems);
         self.operators.set(levels.operators as i64);
         for (state, count) in &levels.chunkservers {
             self.chunkservers.get_or_create(&State { state }).set(*count as i64);

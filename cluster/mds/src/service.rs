@@ -13,6 +13,7 @@ mod backups;
 mod cluster;
 mod cuts_and_readers;
 mod disks;
+mod file_systems;
 mod gateways;
 mod hosts;
 mod keys;
@@ -141,6 +142,7 @@ impl Service {
             .max_decoding_message_size(REQUEST_BYTES_MAX);
         let nvme = pb::nvme_server::NvmeServer::new(self.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX);
+        let file_systems = pb::file_systems_server::FileSystemsServer::new(self.clone());
         let cluster = pb::cluster_server::ClusterServer::new(self)
             .max_decoding_message_size(REQUEST_BYTES_MAX);
 
@@ -168,6 +170,7 @@ impl Service {
             .add_service(layers.around(schedules))
             .add_service(layers.around(workers))
             .add_service(layers.around(nvme))
+            .add_service(layers.around(file_systems))
             .add_service(layers.around(cluster))
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod access;
 pub(crate) mod audit;
 pub mod command;
 mod copysets;
+mod file_systems;
 pub(crate) mod hosts;
 pub(crate) mod json_encoding;
 mod keys;
@@ -65,6 +66,8 @@ pub struct MetaState {
     tokens: tokens::Tokens,
     nvme: nvme::NvmeTable,
     moves: moves::MoveIndex,
+    /// Those of `volumes` that are file systems.
+    file_systems: BTreeSet<VolumeId>,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
     /// The deletions by copyset.
@@ -210,7 +213,17 @@ impl MetaState {
     }
 
     fn require_format(&self, needed: Level, what: &str) -> Result<(), Refusal> {
-        if self.format_level() >= needed {
+        self.ensure_reached(self.format_level(), needed, what)
+    }
+
+    /// Refuses `what` until all processes know it, and while the rows may be out of date.
+    fn require_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
+        self.require_recovered()?;
+        self.ensure_reached(self.level(), needed, what)
+    }
+
+    fn ensure_reached(&self, level: Level, needed: Level, what: &str) -> Result<(), Refusal> {
+        if level >= needed {
             Ok(())
         } else {
             Err(Refusal::precondition(format!(

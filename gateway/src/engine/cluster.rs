@@ -97,8 +97,14 @@ impl Cluster {
         let OpenOptions { force, resumes, .. } = options;
         let ignores_redirect = options.content == Content::Stale;
         let moved_by = if let Content::MovedBy(id) = options.content { Some(id) } else { None };
-        let session_options =
-            SessionOptions { force, resumes, known, newest: None, ignores_redirect, moved_by };
+        let session_options = SessionOptions {
+            force,
+            resumes,
+            known,
+            ignores_redirect,
+            moved_by,
+            ..SessionOptions::default()
+        };
         match options.mode {
             OpenMode::Alone => self.open_alone(name, session_options).await,
             OpenMode::Wait => {

@@ -39,6 +39,10 @@ id! {
     VolumeId(u64)
 }
 id! {
+    /// One decision of the metadata leader that a file server is to serve a file system.
+    AssignmentId(u64)
+}
+id! {
     /// A pool. Never reused. The default is the pool `default`.
     PoolId(u32)
 }

@@ -32,6 +32,8 @@ impl Level {
     pub const SALVAGE: Self = Self(6);
     /// Small writes after a snapshot are redirected, and changes are known by block.
     pub const REDIRECTS: Self = Self::SALVAGE;
+    /// A volume may be a shared file system.
+    pub const FILE_SYSTEMS: Self = Self::SALVAGE;
     /// This build's own.
     const OWN: Self = Self::SALVAGE;
 

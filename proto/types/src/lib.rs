@@ -35,8 +35,8 @@ pub use clone_bitmap::CloneBitmap;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
 pub use ids::{
-    ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, PoolId, ReplicaId, RequestId, SegmentIndex,
-    Seq, VolumeId,
+    AssignmentId, ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, PoolId, ReplicaId, RequestId,
+    SegmentIndex, Seq, VolumeId,
 };
 pub use labels::{LabelChange, LabelSelector, Labels};
 pub use level::{ClusterLevel, Level, Versions};
@@ -47,5 +47,5 @@ pub use range::{ByteRange, ChunkRange, Extent};
 pub use request::{BlockOp, BlockRequest, Completion};
 pub use size::ByteSize;
 pub use token_bucket::TokenBucket;
-pub use volume::{OnUnavailable, SnapshotName, VolumeName};
+pub use volume::{OnUnavailable, SnapshotName, VolumeKind, VolumeName};
 pub use volume_limits::{LimitChange, LimitChanges, VolumeLimits};

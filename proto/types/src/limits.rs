@@ -17,6 +17,8 @@ pub const CHUNK_BLOCKS: u32 = CHUNK_BYTES / CHUNK_BLOCK_BYTES;
 pub const CHUNK_PART_BYTES: u32 = 64 << 10;
 /// Smallest volume, bytes.
 pub const VOLUME_BYTES_MIN: u64 = 1 << 20;
+/// Smallest file system, bytes.
+pub const FILE_SYSTEM_BYTES_MIN: u64 = 1 << 30;
 /// Largest volume, bytes (64 TiB). Chunk indexes of such a volume fit in 32 bits with room to
 /// spare.
 pub const VOLUME_BYTES_MAX: u64 = 64 << 40;

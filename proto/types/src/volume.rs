@@ -1,5 +1,5 @@
-//! Properties of a volume that people set: its name, and what it does while the cluster is
-//! unavailable.
+//! Properties of a volume that people set: its name, its kind, and what it does while the cluster
+//! is unavailable.
 
 use crate::duration;
 use crate::limits::VOLUME_NAME_BYTES_MAX;
@@ -101,6 +101,45 @@ impl FromStr for SnapshotName {
 impl fmt::Display for SnapshotName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+/// What a volume holds, and so who may open it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum VolumeKind {
+    /// A disk, which gateways open.
+    #[default]
+    Block,
+    /// A shared file system, which only its file server opens.
+    FileSystem,
+}
+
+impl VolumeKind {
+    /// The kind as text.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Block => "block",
+            Self::FileSystem => "filesystem",
+        }
+    }
+}
+
+impl FromStr for VolumeKind {
+    type Err = String;
+
+    /// Older builds name no kind, so the empty text means `block`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "" | "block" => Ok(Self::Block),
+            "filesystem" => Ok(Self::FileSystem),
+            _ => Err(format!("not a kind of volume: value={text:.64}; use block or filesystem")),
+        }
+    }
+}
+
+impl fmt::Display for VolumeKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
     }
 }
 

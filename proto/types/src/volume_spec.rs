@@ -1,12 +1,16 @@
 //! The description of a new volume, and the one rule for "it exists, and is the same". Whoever
 //! repeats a request to create a volume asks [`VolumeSpec::first_difference`].
 
-use crate::{BlockSize, ByteSize, LabelChange, Labels, OnUnavailable, PoolName, VolumeLimits};
+use crate::{
+    BlockSize, ByteSize, LabelChange, Labels, OnUnavailable, PoolName, VolumeKind, VolumeLimits,
+};
 
 /// What a caller asks for. What is missing gets its default in a new volume, and fits any volume
 /// that exists.
 #[derive(Clone, Debug, Default)]
 pub struct VolumeSpec {
+    /// By default a block volume.
+    pub kind: Option<VolumeKind>,
     /// An empty volume needs one.
     pub size: Option<ByteSize>,
     /// By default 512 bytes.
@@ -33,6 +37,8 @@ pub struct Attributes {
 /// A volume that exists.
 #[derive(Clone, Copy, Debug)]
 pub struct ExistingVolume<'a> {
+    /// `None` if this build does not know its kind.
+    pub kind: Option<VolumeKind>,
     /// Its size.
     pub size: ByteSize,
     /// Its block size, bytes.
@@ -60,6 +66,7 @@ impl VolumeSpec {
         let Attributes { pool, labels, encrypt } = &self.attributes;
         let labelled = LabelChange::apply(labels, found.labels.clone());
         let differences = [
+            ("kind", self.kind.is_some_and(|it| Some(it) != found.kind)),
             ("size", self.size.is_some_and(|it| it != found.size)),
             ("block size", self.block_size.is_some_and(|it| it.bytes() != found.block_bytes)),
             ("pool", pool.as_ref().is_some_and(|it| it.as_str() != found.pool)),
@@ -84,6 +91,7 @@ mod tests {
         let label = |text| vec![LabelChange::setting(text).expect("a label")];
         let labels = LabelChange::apply(&label("env=prod"), Labels::new()).expect("fits");
         let found = ExistingVolume {
+            kind: Some(VolumeKind::Block),
             size: ByteSize(4096),
             block_bytes: 512,
             on_unavailable: Some(OnUnavailable::Wait),
@@ -99,6 +107,7 @@ mod tests {
         };
 
         assert_eq!(difference(&|_| {}), None);
+        assert_eq!(difference(&|it| it.kind = Some(VolumeKind::FileSystem)), Some("kind"));
         assert_eq!(difference(&|it| it.attributes.labels = label("env=prod")), None);
         assert_eq!(difference(&|it| it.attributes.labels = label("env=test")), Some("labels"));
         assert_eq!(difference(&|it| it.size = Some(ByteSize(8192))), Some("size"));

@@ -59,6 +59,7 @@ fn version_1_is_golden() {
         era: Era::new(7),
         label: Label {
             wrapped_key: None,
+            file_system: false,
             volume_name: "vm1".into(),
             snapshot_name: "a".into(),
             created: 5,
@@ -77,6 +78,15 @@ fn version_2_is_version_1_with_a_key() {
     manifest.label.wrapped_key = Some("k".into());
     assert_eq!(format::encode_manifest(MANIFEST, &manifest), bytes(MANIFEST_2));
     assert_eq!(format::decode_manifest(MANIFEST, &bytes(MANIFEST_2)), Ok(manifest));
+}
+
+#[test]
+fn the_label_of_a_file_system_is_golden() {
+    let mut manifest = format::decode_manifest(MANIFEST, &bytes(MANIFEST_1)).unwrap();
+    manifest.label.file_system = true;
+    let encoded = format::encode_manifest(MANIFEST, &manifest);
+    assert!(String::from_utf8_lossy(&encoded).contains(r#""own_bytes":4,"file_system":true}"#));
+    assert_eq!(format::decode_manifest(MANIFEST, &encoded), Ok(manifest));
 }
 
 #[test]

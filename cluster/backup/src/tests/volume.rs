@@ -70,6 +70,7 @@ impl Volume {
         let (backup, era) = (self.backup(), Era::new(self.era));
         Job {
             wrapped_key: None,
+            kind: Default::default(),
             backup,
             attempt,
             era,

@@ -29,8 +29,8 @@ use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level, MoveRecord,
-    OnUnavailable, SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
+    AssignmentId, BlockSize, ChunkserverId, CopysetId, Epoch, Era, Fault, Geometry, Level,
+    MoveRecord, OnUnavailable, SegmentIndex, Unavailable, VolumeId, VolumeLimits, VolumeName,
 };
 use spline_wire::Party;
 use std::collections::HashMap;
@@ -168,7 +168,15 @@ impl Mds {
         gateway: &str,
         options: SessionOptions,
     ) -> pb::OpenSessionRequest {
-        let SessionOptions { force, resumes, known, newest, ignores_redirect, moved_by } = options;
+        let SessionOptions {
+            force,
+            resumes,
+            known,
+            newest,
+            ignores_redirect,
+            moved_by,
+            assignment,
+        } = options;
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
             volume: volume.as_str().into(),
@@ -184,6 +192,7 @@ impl Mds {
             unlocked: Some(0),
             ignores_redirect,
             moved_by: moved_by.map(|id| id.0),
+            assignment: assignment.map(AssignmentId::get),
         }
     }
 
@@ -282,6 +291,8 @@ impl Mds {
                 block_size: session.geometry.block_size.bytes(),
                 on_unavailable: session.on_unavailable.to_string(),
                 limits: session.limits.to_string(),
+                kind: session.kind.to_string(),
+                generation: session.generation,
                 ..Default::default()
             }),
             epoch: session.epoch.get(),
@@ -312,6 +323,17 @@ impl Mds {
         .await?;
         self.given_back.store(true, Ordering::Release);
         Ok(())
+    }
+
+    pub(crate) async fn mark_formatted(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+    ) -> Result<(), MetaError> {
+        let send = |channel, request| async move {
+            pb::file_systems_client::FileSystemsClient::new(channel).mark_formatted(request).await
+        };
+        self.ask("mark_formatted", session_ref(volume, epoch), send).await.map(drop)
     }
 
     pub(crate) async fn record_move(
@@ -549,6 +571,9 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         layers: eras::layers_of(reply.layers)?,
         key: None,
         move_record: reply.move_record.parse()?,
+        kind: volume.kind.parse()?,
+        generation: volume.generation,
+        may_format: volume.may_format,
     })
 }
 

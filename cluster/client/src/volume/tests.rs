@@ -411,6 +411,9 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let volume = cluster.session(&OpenedSession {
         identity: Default::default(),
         key: None,
+        kind: Default::default(),
+        generation: 0,
+        may_format: false,
         move_record: Default::default(),
         name: "disk".to_owned(),
         history: 0,

@@ -2,11 +2,12 @@
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
-//! reports of hosts, portals, gateways.
+//! reports of hosts, portals, gateways, placements of file systems.
 
 use crate::clock::CheckedClock;
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::ops::soft_state::file_placements::FilePlacements;
 use crate::ops::soft_state::gateway_registry::GatewayRegistry;
 use crate::ops::soft_state::host_reports::Reports;
 use crate::ops::soft_state::leases::Leases;
@@ -24,7 +25,8 @@ use tokio::sync::Notify;
 /// How often a call that waits for chunkservers checks whether it has waited long enough.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// A leadership counts the rounds of gateways from its start time, shifted by so many bits.
+/// A leadership counts the rounds of gateways, and assignments of file systems, from its start
+/// time, shifted by so many bits.
 const ROUND_BITS: u32 = 20;
 
 /// Whether this server's data is the newest. That outlasts a leadership.
@@ -70,6 +72,9 @@ pub(crate) struct Context {
     gateways: Mutex<GatewayRegistry>,
     /// Notified when gateways should poll again.
     pub gateway_news: Notify,
+    file_placements: Mutex<FilePlacements>,
+    /// Notified when the orders of a file server may have changed.
+    pub file_server_news: Notify,
     /// Notified of each report.
     reported: Notify,
     freshness: Arc<Freshness>,
@@ -91,6 +96,7 @@ impl Context {
             topology.set_outdated();
         }
         let topology = Mutex::new(topology);
+        let first_number = crate::clock::unix_ms() << ROUND_BITS;
         Self {
             waiters: Mutex::new(Waiters::new(config.lease)),
             meta_log,
@@ -104,8 +110,10 @@ impl Context {
             worker_registry: Mutex::new(WorkerRegistry::new(now)),
             reports: Mutex::new(Reports::new(now)),
             portals: Mutex::new(PortalRegistry::new(now)),
-            gateways: Mutex::new(GatewayRegistry::new(crate::clock::unix_ms() << ROUND_BITS, now)),
+            gateways: Mutex::new(GatewayRegistry::new(first_number, now)),
             gateway_news: Notify::new(),
+            file_placements: Mutex::new(FilePlacements::new(first_number, now)),
+            file_server_news: Notify::new(),
             freshness,
         }
     }
@@ -230,6 +238,11 @@ impl Context {
     /// Locks what is known of gateways.
     pub(crate) fn gateways(&self) -> MutexGuard<'_, GatewayRegistry> {
         self.gateways.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks what is known of file systems and their servers.
+    pub(crate) fn file_placements(&self) -> MutexGuard<'_, FilePlacements> {
+        self.file_placements.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases of waiting gateways.

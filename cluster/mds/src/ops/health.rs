@@ -8,12 +8,14 @@
 //! warnings of that, with the help of `phrases`; [`rebuild_estimate`] reckons the time that copies
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
-//! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data.
+//! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data,
+//! `file_system_warnings` of file systems.
 //! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
 
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
+mod file_system_warnings;
 mod gateway_warnings;
 mod loss_warnings;
 mod nvme_warnings;

@@ -21,7 +21,8 @@ use crate::state::record::{Gateway, Segment, Volume};
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::state::snapshots::LayerLocation;
 use spline_types::{
-    CopysetId, Epoch, MoveId, MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
+    AssignmentId, CopysetId, Epoch, MoveId, MoveRecord, SegmentIndex, VolumeId, VolumeLimits,
+    VolumeName,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,6 +73,8 @@ pub(crate) enum Caller {
     Resumes { epoch: Epoch, known: Option<VolumeId> },
     /// An operator who has a move forgotten.
     Forgets,
+    /// A file server. Its assignment is checked when it opens.
+    FileServer,
 }
 
 /// The result of a renewal for one session.
@@ -122,6 +125,23 @@ impl Sessions {
             }
         })
         .await
+    }
+
+    /// Opens a session for a file server, whoever has the volume. A server that is deposed after
+    /// the check loses to its successor, because the command compares the epoch.
+    ///
+    /// # Errors
+    /// `Fenced` if the assignment has ended; `NotFound`.
+    pub(crate) async fn open_assigned(
+        &self,
+        name: &VolumeName,
+        server: &Gateway,
+        assignment: AssignmentId,
+    ) -> Result<OpenedSession, Refusal> {
+        let check = |_: &MetaState, volume: &Volume| {
+            self.context.file_placements().ensure_assigned(volume, &server.id, assignment)
+        };
+        self.begin(name, server, None, false, check).await
     }
 
     /// The row of a volume that `check` has accepted. After a restore, its segments are counted
@@ -220,7 +240,7 @@ impl Sessions {
             let Some(volume) = volume.filter(|_| !state.is_recovering()) else { return Ok(()) };
 
             match caller {
-                Caller::Forgets => Ok(()),
+                Caller::Forgets | Caller::FileServer => Ok(()),
                 Caller::Resumes { epoch, .. } => restored::may_resume(state, volume, epoch),
                 Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
                     // Its source has led it here, so the move has switched.

@@ -25,6 +25,7 @@ pub(crate) use list::SnapshotInfo;
 pub(crate) use reader_leases::Reader;
 
 use crate::ops::context::Context;
+use crate::ops::file_systems;
 use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, Volumes};
 use crate::state::MetaState;
@@ -140,6 +141,7 @@ impl Snapshots {
     ) -> Result<VolumeInfo, Refusal> {
         self.may_change("a rollback").await?;
         let id = self.id_of(name).await?;
+        file_systems::await_closed(&self.context, |state| state.volume(id.volume)).await;
         let info = if_found(self.volumes.get_by_id(id.volume).await)?.ok_or_else(|| {
             Refusal::not_found(format!(
                 "the snapshot's volume was deleted, clone the snapshot instead: name={name}"
@@ -226,7 +228,7 @@ fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), 
     if volume.session.is_none() && restored::is_unheard(state, volume) && !force {
         Err(Refusal::in_use(format!(
             "the restored metadata does not know whether a gateway still writes to the volume: \
-             export it once, or use --force if none does: name={}",
+             export or mount it once, or use --force if none does: name={}",
             volume.name
         )))
     } else {

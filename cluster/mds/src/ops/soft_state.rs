@@ -3,6 +3,8 @@
 //! [`Context`](crate::ops::context::Context) holds these types, and the operations use them. Must
 //! never know: the operations, generated types.
 
+pub(crate) mod file_placements;
+pub(crate) mod file_servers;
 mod found_pools;
 pub(crate) mod gateway_location;
 pub(crate) mod gateway_registry;

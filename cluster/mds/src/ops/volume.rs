@@ -5,6 +5,7 @@
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::file_systems;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::health::Scene;
 use crate::ops::health::volume_health::{RecentSurvey, VolumeHealth, VolumeSurvey};
@@ -16,6 +17,7 @@ use crate::state::command::Command;
 use crate::state::command::pools::{AttributeCommand, TrashCommand};
 use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
 use crate::state::record::Volume;
+use crate::state::record::file_systems::FileSystem;
 use crate::state::record::keys::{Encryption, KnownKey};
 use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::PendingOrder;
@@ -25,7 +27,8 @@ use spline_types::ByteSize;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::volume_spec::{self, ExistingVolume, VolumeSpec};
 use spline_types::{
-    BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeName,
+    BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeKind,
+    VolumeName,
 };
 use std::cell::LazyCell;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -87,11 +90,12 @@ impl AskedAttributes {
         Ok(attributes)
     }
 
-    /// As [`Self::resolve`], for a clone or a restore of a source with this key.
+    /// As [`Self::resolve`], for a clone or a restore of a source with this kind and key.
     pub(crate) fn of_copy(
         &self,
         state: &MetaState,
         usual: PoolId,
+        kind: VolumeKind,
         key: Option<&WrappedKey>,
     ) -> Result<Attributes, Refusal> {
         if self.encrypt && key.is_none() {
@@ -101,7 +105,11 @@ impl AskedAttributes {
             ));
         }
         let encryption = key.map(|key| state.adopt_key(key)).transpose()?.into();
-        Ok(Attributes { encryption, ..self.resolve(state, usual)? })
+        let file_system = FileSystem::default().for_kind(kind);
+        if file_system.is_some() {
+            state.require_file_systems()?;
+        }
+        Ok(Attributes { encryption, file_system, ..self.resolve(state, usual)? })
     }
 
     /// In what a volume that an earlier call may have made differs from this request.
@@ -115,6 +123,7 @@ impl AskedAttributes {
         let attributes = volume_spec::Attributes { pool, labels, encrypt };
         let spec = VolumeSpec { size: size.map(ByteSize), attributes, ..VolumeSpec::default() };
         spec.first_difference(&ExistingVolume {
+            kind: Some(volume.kind()),
             size: ByteSize(volume.size),
             block_bytes: volume.block_size.bytes(),
             on_unavailable: Some(volume.on_unavailable),
@@ -206,6 +215,7 @@ impl Volumes {
             self.may_limit().await?;
         }
         self.context.meta_log.read(check_count).await??;
+        self.context.meta_log.peek(|state| state.ensure_kind_fits(&new))?;
         require_unreserved(&self.context, &name, move_source).await?;
 
         let command = if provisional {
@@ -302,6 +312,7 @@ impl Volumes {
         // An NVMe host pauses while its portals show different sizes.
         let export = self.context.meta_log.peek(|state| state.nvme().get(volume.id).cloned());
         self.context.portals().wake(export.iter().flat_map(|it| it.addresses()));
+        self.context.file_server_news.notify_waiters();
         self.get(name).await
     }
 
@@ -363,6 +374,25 @@ impl Volumes {
         self.get_by_id(volume.id).await
     }
 
+    /// Makes a closed volume a file system, unless it is one.
+    ///
+    /// # Errors
+    /// `InUse` while it is open; `Invalid` for its size or settings; `Precondition` for the level.
+    pub(crate) async fn adopt(&self, name: &VolumeName) -> Result<VolumeInfo, Refusal> {
+        self.context.may_decide().await?;
+        self.context.meta_log.read(MetaState::require_file_systems).await??;
+        let info = self.get(name).await?;
+        if info.volume.is_file_system() {
+            return Ok(info);
+        }
+
+        self.permit(&info, Operation::Adopt, false)?;
+        let command = AttributeCommand::AdoptFileSystem(info.volume.id, info.volume.epoch);
+        self.context.meta_log.propose(Command::Attributes(command)).await?;
+        tracing::info!(%name, "volume is now a file system");
+        self.get_by_id(info.volume.id).await
+    }
+
     /// Refuses while the cluster may have gateways that do not keep limits.
     async fn may_limit(&self) -> Result<(), Refusal> {
         let level = self.context.meta_log.read(MetaState::level).await?;
@@ -391,6 +421,7 @@ impl Volumes {
     ) -> Result<VolumeInfo, Refusal> {
         check_name(&new_name)?;
         self.context.may_decide().await?;
+        file_systems::await_closed(&self.context, |state| state.volume_named(name)).await;
         let info = self.get(name).await?;
         self.permit(&info, Operation::Rename, force)?;
         require_unreserved(&self.context, &new_name, None).await?;
@@ -423,6 +454,7 @@ impl Volumes {
         purge: bool,
     ) -> Result<Option<u64>, Refusal> {
         self.context.may_decide().await?;
+        file_systems::await_closed(&self.context, |state| state.volume_named(name)).await;
         let info = self.get(name).await?;
         self.permit(&info, Operation::Delete, force)?;
 
@@ -568,6 +600,16 @@ fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
         (&info.volume.name, &session.gateway.id, info.lease_left.as_millis());
     match (info.lease_left.is_zero(), force) {
         (true, true) => Ok(()),
+        (false, _) if info.volume.is_file_system() => Err(Refusal::in_use(format!(
+            "the file system is in use; spline fs info {name} shows its mounts: umount them, or \
+             run spline fs evict {name} HOST if a host is gone for good: name={name} \
+             server={gateway}"
+        ))),
+        (true, false) if info.volume.is_file_system() => Err(Refusal::in_use(format!(
+            "the file system is in use, and its server does not report; start a file server and \
+             umount what spline fs info {name} shows, or use --force if no mount is needed any \
+             more: name={name} server={gateway}"
+        ))),
         (false, _) => Err(Refusal::in_use(format!(
             "volume is in use, end its exports there first: name={name} gateway={gateway} \
              lease_left_ms={left}"

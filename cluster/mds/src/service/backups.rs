@@ -211,13 +211,18 @@ pub(super) fn location(store: pb::BackupStore) -> Location {
 
 pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
     let volume = VolumeId::new(backup.volume_id);
-    // One whose key is not understood must not be restored as a plain one.
-    let (key, backup) = match super::optional(&backup.wrapped_key) {
-        Ok(key) => (key, backup),
-        Err(_) => (None, pb::VolumeBackup { block_size: 0, unreadable: true, ..backup }),
+    // One whose key or kind is not understood must not be restored as a plain block volume.
+    let (key, kind, backup) = match (super::optional(&backup.wrapped_key), backup.kind.parse()) {
+        (Ok(key), Ok(kind)) => (key, kind, backup),
+        _ => (
+            None,
+            Default::default(),
+            pb::VolumeBackup { block_size: 0, unreadable: true, ..backup },
+        ),
     };
     StoredBackup {
         key,
+        kind,
         address: Address { store: backup.store, cluster: backup.cluster, volume, id: backup.id },
         era: Era::new(backup.era),
         size: backup.size_bytes,
@@ -239,6 +244,7 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
 fn message(backup: StoredBackup) -> pb::VolumeBackup {
     let Address { store, cluster, volume, id } = backup.address;
     pb::VolumeBackup {
+        kind: backup.kind.to_string(),
         wrapped_key: String::new(),
         key: backup.key.map(|key| key.name.to_string()).unwrap_or_default(),
         id,

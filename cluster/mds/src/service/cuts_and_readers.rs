@@ -88,6 +88,7 @@ fn opened(
         layers: layers(state, state.chain(Some(&top))),
         lease_ms,
         wrapped_key: keys::text(keys::key_for(volume, knows_keys)?),
+        kind: volume.kind().to_string(),
         has_diffs: state.level() >= Level::REDIRECTS,
         oldest_base: state.oldest_base(id.volume).get(),
     })

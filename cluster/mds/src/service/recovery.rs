@@ -20,7 +20,9 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
-use spline_types::{BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
+use spline_types::{
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId, VolumeKind,
+};
 use tonic::{Request, Response, Status};
 
 /// Most bytes of a request: the catalogue of 100,000 open volumes with the longest names.
@@ -130,8 +132,9 @@ impl pb::recovery_server::Recovery for Service {
             let mut asked = request.into_inner();
             // Servers of an older build would apply the claim without these.
             if !leadership.context.meta_log.peek(MetaState::has_named_moves) {
-                if asked.identity != 0 {
-                    // Only a higher level has such moves, and the chunkservers will tell that.
+                let kind = asked.volume.as_ref().map(|volume| volume.kind.as_str());
+                if asked.identity != 0 || kind == Some(VolumeKind::FileSystem.as_str()) {
+                    // Only a higher level has those, and the chunkservers will tell that.
                     return Err(Refusal::unavailable("the cluster's level is not known yet"));
                 }
                 (asked.identity, asked.move_record) = Default::default();
@@ -244,7 +247,9 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         })
     };
 
+    let kind: VolumeKind = super::parsed(&volume.kind)?;
     let recovery_report = RecoveryReport {
+        generation: (kind == VolumeKind::FileSystem).then_some(volume.generation),
         key: super::optional(&asked.wrapped_key)?,
         identity: VolumeId::new(asked.identity),
         move_record: super::parsed(&asked.move_record)?,

@@ -6,13 +6,14 @@ use super::{Service, keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::session::{Caller, OpenedSession, Renewal};
 use crate::service::cuts_and_readers::segment;
+use crate::state::access::{Operation, only_for_mounts};
 use crate::state::record::{Gateway, Volume};
 use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
 use spline_keys::KeyId;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::unreached_in;
-use spline_types::{Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};
+use spline_types::{AssignmentId, Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -37,7 +38,15 @@ impl pb::sessions_server::Sessions for Service {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.open", async {
             let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
+            let assignment = asked.assignment.map(AssignmentId::new);
             let opener = Opener::of(&leadership, asked)?;
+            if let Some(assignment) = assignment {
+                let opener = Opener { caller: Caller::FileServer, ..opener };
+                let open =
+                    leadership.sessions.open_assigned(&opener.name, &opener.gateway, assignment);
+                return opener.answer(&leadership, open, Level::FIRST).await;
+            }
+
             let Opener { name, gateway, resumes, known, .. } = &opener;
             let open = leadership.sessions.open(name, gateway, force, *resumes, *known, newest);
             opener.answer(&leadership, open, Level::FIRST).await
@@ -241,6 +250,10 @@ impl Opener {
 
     /// The answer to a caller that may not use this volume as it has asked.
     fn instead_of(&self, volume: &Volume) -> Result<Option<pb::OpenSessionReply>, Refusal> {
+        if volume.is_file_system() && !matches!(self.caller, Caller::FileServer) {
+            return Err(only_for_mounts(volume, Operation::Open));
+        }
+
         let record = &volume.attributes.move_record;
         if record.redirect.is_some() && !self.ignores_redirect {
             let (moved_id, move_record) = (volume.identity().get(), record.to_string());

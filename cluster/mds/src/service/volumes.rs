@@ -1,7 +1,7 @@
 //! The service `Volumes`: create, list, change and delete volumes. For the command line and
 //! orchestrators.
 
-use super::{Service, attributes, label_list, name, optional, optional_name};
+use super::{Service, attributes, label_list, name, optional, optional_name, parsed};
 use crate::clock::unix_ms;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::MoveStage;
@@ -9,6 +9,7 @@ use crate::ops::volume::VolumeInfo;
 use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::snapshots::{NewVolume, SnapshotDisposal};
+use crate::state::record::file_systems::FileSystem;
 use crate::state::record::keys::Encryption;
 use crate::state::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
@@ -40,10 +41,11 @@ impl pb::volumes_server::Volumes for Service {
                 attributes(&asked.pool, &asked.labels, asked.encrypt)?,
                 optional_name(&asked.final_name)?,
             );
-            let attributes = leadership.context.meta_log.peek(|state| {
+            let mut attributes = leadership.context.meta_log.peek(|state| {
                 final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
                 wanted.of_empty(state)
             })?;
+            attributes.file_system = FileSystem::EMPTY.for_kind(parsed(&asked.kind)?);
 
             let now_ms = unix_ms();
             let new =
@@ -191,6 +193,9 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
     pb::Volume {
         id: volume.id.get(),
         name: volume.name.to_string(),
+        kind: volume.kind().to_string(),
+        generation: volume.file_system().generation,
+        may_format: volume.file_system().may_format,
         size_bytes: volume.size,
         block_size: volume.block_size.bytes(),
         created_unix_ms: volume.created_ms,

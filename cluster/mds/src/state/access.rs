@@ -31,6 +31,8 @@ pub(crate) enum Operation {
     /// A move writes to it, and wipes it first.
     FillByMove,
     Delete,
+    /// It becomes a file system.
+    Adopt,
 }
 
 /// A volume may be in several states at once.
@@ -56,6 +58,10 @@ pub(crate) enum State {
     Loading,
     /// A salvage has made it read-only.
     Lost,
+    /// Only its file server opens it.
+    FileSystem,
+    /// It is a file system without a superblock.
+    Unformatted,
     /// A gateway has it open, or waits for it.
     Open,
 }
@@ -67,26 +73,34 @@ impl Operation {
     pub(crate) const fn refused_in(self) -> &'static [State] {
         use State::*;
         match self {
-            Self::Open => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme],
-            Self::OpenAsOwner => &[InTrash, MoveInDoubt, OldCopy],
-            Self::ExportOverNvme =>
-                &[InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, Open],
+            Self::Open => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, FileSystem],
+            Self::OpenAsOwner => &[InTrash, MoveInDoubt, OldCopy, FileSystem],
+            Self::ExportOverNvme => &[
+                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, FileSystem,
+                Open,
+            ],
             Self::Resize => &[InTrash, MoveInDoubt, OldCopy, Moved, Moving],
             Self::Rename => &[InTrash, MoveInDoubt, ExportedOverNvme, Moving, MoveSource, Open],
             Self::Configure => &[InTrash, OldCopy, Moved],
-            Self::Snapshot => &[InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, RollingBack],
+            Self::Snapshot =>
+                &[InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, RollingBack, Unformatted],
             Self::RollBack => &[
                 InTrash, MoveInDoubt, OldCopy, RollingBack, Protected, ExportedOverNvme, Moved,
                 Unfinished, Moving, Open,
             ],
-            Self::Move => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving],
+            Self::Move => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving, FileSystem],
             Self::MoveKeepingName => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, RollingBack,
-                Loading, Lost,
+                Loading, Lost, FileSystem,
             ],
-            Self::FillByMove => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving],
+            Self::FillByMove =>
+                &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving, FileSystem],
             Self::Delete =>
                 &[InTrash, MoveInDoubt, Protected, ExportedOverNvme, Moving, MoveSource, Open],
+            Self::Adopt => &[
+                InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moved, Unfinished, Moving,
+                MoveSource, Loading, Open,
+            ],
         }
     }
 
@@ -101,7 +115,8 @@ impl Operation {
             Self::Snapshot => &[Moved, Unfinished, RollingBack],
             Self::RollBack => &[RollingBack, Protected, ExportedOverNvme, Moved, Unfinished],
             Self::Delete => &[Protected, ExportedOverNvme],
-            Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName => &[],
+            Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName
+            | Self::Adopt => &[],
         }
     }
 
@@ -117,6 +132,7 @@ impl Operation {
             Self::RollBack => "rolled back",
             Self::Move | Self::MoveKeepingName | Self::FillByMove => "moved",
             Self::Delete => "deleted",
+            Self::Adopt => "made a file system",
         }
     }
 }
@@ -234,9 +250,27 @@ impl MetaState {
                      name={name}"
                 ))
             }),
+            State::FileSystem => {
+                volume.is_file_system().then(|| only_for_mounts(volume, operation))
+            }
+            State::Unformatted => volume.file_system().may_format.then(|| {
+                Refusal::precondition(format!(
+                    "the file system has never been opened, and can not be {done}; mount it, or \
+                     run spline fs info {name} first: name={name}"
+                ))
+            }),
             State::Open => None,
         }
     }
+}
+
+/// The refusal of what only block volumes can do. An export gives up on its kind at once.
+pub(crate) fn only_for_mounts(Volume { name, .. }: &Volume, operation: Operation) -> Refusal {
+    Refusal::invalid(format!(
+        "the volume is a file system, and can not be {} as a block volume; to use or copy its \
+         files, run spline fs mount {name} DIR: name={name}",
+        operation.done()
+    ))
 }
 
 fn stale(volume: &Volume) -> Option<Refusal> {

@@ -181,16 +181,7 @@ impl MetaState {
 
     /// Refuses `what` unless [`Self::has_named_moves`], or while the rows may be out of date.
     pub(crate) fn require_named_moves(&self, what: &str) -> Result<(), Refusal> {
-        self.require_recovered()?;
-        if self.has_named_moves() {
-            return Ok(());
-        }
-        Err(Refusal::precondition(format!(
-            "{what} needs a newer level of the cluster: when all servers and gateways run this \
-             build, run `spline cluster upgrade`, then try again: level={} needed={}",
-            self.level(),
-            Level::SALVAGE
-        )))
+        self.require_level(Level::SALVAGE, what)
     }
 
     pub(super) fn change_moves(&mut self, command: &MoveCommand) -> Outcome {

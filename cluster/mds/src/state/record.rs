@@ -4,6 +4,7 @@
 //! format of the tables, see [`crate::storage::tables::FORMATS`].
 
 pub(crate) mod audit;
+pub(crate) mod file_systems;
 pub(crate) mod keys;
 pub(crate) mod members;
 pub(crate) mod moves;

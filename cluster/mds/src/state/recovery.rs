@@ -8,6 +8,7 @@
 mod eras;
 mod layers;
 
+use super::record::file_systems::FileSystem;
 use super::record::keys::Encryption;
 use super::record::pools::Attributes;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
@@ -263,6 +264,10 @@ impl MetaState {
             volume.attributes.encryption = told.key.clone().into();
         }
 
+        if let Some(generation) = told.generation {
+            volume.attributes.file_system = Some(FileSystem { generation, may_format: false });
+        }
+
         let is_nameless = volume.name == self.found_name(volume.id)?;
         volume.size = if is_nameless { told.size } else { volume.size.max(told.size) };
         (volume.block_size, volume.on_unavailable) = (told.block_size, told.on_unavailable);
@@ -331,6 +336,8 @@ impl MetaState {
             holders.retain(|(copyset, _)| self.copysets.contains_key(&CopysetId::new(*copyset)));
             let Some(segment) = merged(self.segment(id, index), &holders) else { continue };
             self.put_segment(id, index, segment);
+            // It may have been formatted and filled after the backup.
+            volume.forbid_formatting();
             let last =
                 holders.iter().filter_map(|(_, chunks)| chunks.checked_ilog2()).max().unwrap_or(0);
             if start + u64::from(last) * u64::from(CHUNK_BYTES) >= volume.size {

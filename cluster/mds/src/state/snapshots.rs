@@ -155,6 +155,7 @@ impl MetaState {
         } else {
             self.count_promise(&volume, true);
             self.moves.add(&volume);
+            self.file_systems.extend(volume.is_file_system().then_some(volume.id));
             self.names.insert(volume.name.clone(), volume.id);
             self.volumes.insert(volume.id, volume);
         }
@@ -168,6 +169,7 @@ impl MetaState {
         if !volume.lineage.deleted && volume.trashed.is_none() {
             self.count_promise(&volume, false);
             self.moves.remove(&volume);
+            self.file_systems.remove(&id);
             self.names.remove(&volume.name);
         }
         self.snapshots.index(&volume, false);

@@ -4,6 +4,7 @@ use super::MetaState;
 use super::access::Operation;
 use super::command::pools::AttributeCommand;
 use super::command::snapshots::NewVolume;
+use super::file_systems::ensure_servable;
 use super::moves::COPY_EPOCH_GAP;
 use super::record::salvage::{Stamp, Stamps};
 use super::record::snapshots::Lineage;
@@ -43,6 +44,7 @@ impl MetaState {
         self.ensure_name_is_free(name)?;
         self.pools.get_mut(attributes.pool)?;
         self.may_store(attributes)?;
+        self.ensure_kind_fits(new)?;
         self.may_promise(name, size, None)?;
 
         let id = VolumeId::new(self.counters.last_volume + 1);
@@ -109,7 +111,12 @@ impl MetaState {
     }
 
     pub(super) fn set_limits(&mut self, id: VolumeId, changes: &LimitChanges) -> Outcome {
-        let limits = self.existing(id)?.limits.with(changes).map_err(Refusal::invalid)?;
+        let volume = self.existing(id)?;
+        let limits = volume.limits.with(changes).map_err(Refusal::invalid)?;
+        if volume.is_file_system() {
+            ensure_servable(&volume.name, volume.size, volume.on_unavailable, limits)?;
+        }
+
         self.volume_mut(id)?.limits = limits;
         Ok(Answer::Done)
     }
@@ -126,6 +133,8 @@ impl MetaState {
                 self.volume_mut(*id)?.attributes.protected = *protected
             }
             AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
+            AttributeCommand::AdoptFileSystem(id, epoch) => self.adopt_file_system(*id, *epoch)?,
+            AttributeCommand::MarkFormatted(id, epoch) => self.mark_formatted(*id, *epoch)?,
             AttributeCommand::RecordMove { volume, epoch, previous, record } => {
                 self.record_move(*volume, *epoch, previous, record)?
             }

@@ -1,7 +1,8 @@
 //! Snapshots and clones. The tests play gateways and one chunkserver. `cuts` has the cases of the
-//! cut, `takeovers` those of migrations.
+//! cut, `takeovers` those of migrations, `file_systems` those with file servers.
 
 mod cuts;
+mod file_systems;
 mod takeovers;
 
 use super::{GIB, LIMIT, config, leads};
@@ -24,6 +25,7 @@ const SHORT: Duration = Duration::from_millis(100);
 
 struct Lab {
     mds: Mds,
+    registry: Registry,
     channel: Channel,
     dir: tempfile::TempDir,
 }
@@ -31,13 +33,14 @@ struct Lab {
 impl Lab {
     async fn start(dir: tempfile::TempDir, lease: Duration) -> Self {
         let config = Config { lease, replicas: 1, copysets: 1, ..config(dir.path()) };
-        let mds = Mds::start(config, &mut Registry::default()).await.unwrap();
+        let mut registry = Registry::default();
+        let mds = Mds::start(config, &mut registry).await.unwrap();
         let channel = Channel::from_shared(format!("http://{}", mds.address()))
             .unwrap()
             .connect()
             .await
             .unwrap();
-        Self { mds, channel, dir }
+        Self { mds, registry, channel, dir }
     }
 
     /// A cluster at the newest level, with volumes `a` and `b`.

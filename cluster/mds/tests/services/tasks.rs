@@ -533,3 +533,16 @@ async fn an_archived_backup_is_made_anew_and_restored_only_if_no_copy_is_sound()
     let answers = [found(), listing(&[backup(1)]), found()];
     assert!(!lab.answering(lab.restore("q", true), answers).await.unwrap().archived);
 }
+
+#[tokio::test]
+async fn a_restore_has_the_kind_of_its_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let lab = Lab::new(dir.path()).await;
+    let found = |kind: &str| listing(&[pb::VolumeBackup { kind: kind.into(), ..backup(1) }]);
+    let unknown = lab.answering(lab.restore("r", true), [found("tape")]).await;
+    refused(unknown, Code::FailedPrecondition, "restore another");
+
+    let restored = lab.answering(lab.restore("r", true), ["filesystem"; 2].map(found)).await;
+    let volume = restored.unwrap().volume.unwrap();
+    assert_eq!((volume.kind.as_str(), volume.may_format), ("filesystem", false));
+}

@@ -158,6 +158,7 @@ impl Attempt {
             backup,
             attempt: self.number,
             era,
+            kind: snapshot.kind(),
             wrapped_key: key.map(|key| key.to_string()),
             volume_name: work.volume,
             snapshot_name: work.name,

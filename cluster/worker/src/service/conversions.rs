@@ -51,6 +51,7 @@ pub(super) fn listed(store: &str, listed: ListedBackup) -> pb::VolumeBackup {
             scheduled: info.scheduled,
             stored_bytes: info.stored_bytes,
             own_bytes: info.own_bytes,
+            kind: info.kind.to_string(),
             wrapped_key: info.wrapped_key.unwrap_or_default(),
             ..Default::default()
         },

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{ClusterClient, MetaError, SnapshotReader};
 use spline_link::Identity;
-use spline_types::{BlockOp, BlockRequest, Epoch, Era, Fault, Geometry, VolumeId, VolumeName};
+use spline_types::{
+    BlockOp, BlockRequest, Epoch, Era, Fault, Geometry, VolumeId, VolumeKind, VolumeName,
+};
 use std::future::ready;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -43,6 +45,14 @@ pub(super) async fn open(
         }
         error => refused(error),
     })?;
+    if reader.kind() == VolumeKind::FileSystem {
+        reader.close().await;
+        return Err(OpenError::NotFound(format!(
+            "the snapshot is of a file system, and can not be exported as a block volume; run \
+             spline clone {name} NEW, then spline fs mount NEW DIR: volume={name}"
+        )));
+    }
+
     let identity = identity_of(&reader)
         .ok_or_else(|| OpenError::Internal(format!("snapshot without an era: volume={name}")))?;
     let status = watch::Sender::new(EngineStatus { size: reader.geometry().size, lost: false });

@@ -104,6 +104,7 @@ fn opened(reply: pb::OpenSnapshotReply) -> Result<OpenedSnapshot, String> {
         key: super::wrapped_key(&reply.wrapped_key)?,
         has_diffs: reply.has_diffs,
         oldest_base: Era::new(reply.oldest_base),
+        kind: reply.kind.parse()?,
     })
 }
 

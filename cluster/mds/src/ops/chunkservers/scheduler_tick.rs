@@ -4,6 +4,7 @@
 
 use super::Cluster;
 use crate::clock::unix_ms;
+use crate::ops::file_systems;
 use crate::scheduler::change_progress::Memory;
 use crate::scheduler::topology::ServerState;
 use crate::scheduler::{self, Limits, Operator, View};
@@ -37,6 +38,7 @@ impl Plans {
 impl Cluster {
     /// Runs the schedulers once and starts the operators that they plan. Also sets the gauges.
     pub(crate) async fn tick(&self) {
+        self.context.meta_log.peek(|state| drop(file_systems::decide(&self.context, state, None)));
         self.watch(Instant::now());
         if self.context.ensure_newest().is_err()
             || self.context.meta_log.peek(MetaState::is_recovering)

@@ -9,6 +9,7 @@ use crate::clock::unix_ms;
 use crate::condition::Condition;
 use crate::metrics::Levels;
 use crate::metrics::pools::PoolLevels;
+use crate::ops::file_systems;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
 use crate::ops::health::copyset_survey::{Health, PAUSE_PER_COPYSET, Share, Survey};
 use crate::ops::health::rebuild_estimate::Goal;
@@ -133,6 +134,7 @@ impl Cluster {
                 nvme_exports: state.nvme().iter().count(),
                 nvme_unserved: if portals.is_starting(now) { 0 } else { unserved.count() },
                 nvme_portals: portals.staying(now).count(),
+                file_systems: file_systems::levels(state, &self.context.file_placements()),
                 operators: survey.changing + transfers,
                 chunkservers: [ServerState::Up, ServerState::Down, ServerState::Gone]
                     .map(|wanted| (wanted.name(), servers_in(wanted)))
@@ -250,6 +252,7 @@ impl Cluster {
         condition.warn_of_exports(scene.state, &self.context.portals(), scene.now);
         condition.warn_of_keys(&self.context, scene.state, scene.now);
         condition.warn_of_moves(&self.context, scene.state, scene.now);
+        condition.warn_of_file_systems(scene.state, &self.context.file_placements());
         self.context.recovery.amend(scene.state, condition)
     }
 

@@ -143,7 +143,7 @@ impl Condition {
     ) {
         let mut silent = BTreeMap::<_, (Duration, Vec<_>)>::new();
         for (id, epoch, time) in leases.lapsed(now) {
-            let volume = state.volume(id).filter(|volume| volume.epoch == epoch);
+            let volume = state.volume(id).filter(|it| it.epoch == epoch && !it.is_file_system());
             let Some((volume, session)) = volume.and_then(|it| Some((it, it.session.as_ref()?)))
             else {
                 continue;

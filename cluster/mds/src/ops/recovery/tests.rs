@@ -65,6 +65,7 @@ fn leader(copyset: u32, data: &[Data]) -> Holdings {
 /// A gateway that has a volume of 3 GiB open, whose segment 1 lies in these copysets.
 fn recovery_report(volume: u64, epoch: u64, name: &str, stripe: &[u32]) -> Step {
     let recovery_report = Some(RecoveryReport {
+        generation: None,
         identity: Default::default(),
         move_record: Default::default(),
         key: None,

@@ -65,7 +65,8 @@ impl Snapshots {
     async fn add_clone(&self, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
         let attributes = self.context.meta_log.peek(|state| {
             check_count(state)?;
-            asked.attributes.of_copy(state, asked.parent.attributes.pool, asked.parent.key()?)
+            let parent = &asked.parent;
+            asked.attributes.of_copy(state, parent.attributes.pool, parent.kind(), parent.key()?)
         })?;
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked, attributes).await;

@@ -8,6 +8,7 @@
 use super::cut_coordinator::CutPermit;
 use super::{Hold, Orders, Reader, SessionEra, Snapshots, if_found, require_heard};
 use crate::clock::unix_ms;
+use crate::ops::file_systems;
 use crate::ops::volume::no_such_volume;
 use crate::state::command::snapshots as commands;
 use crate::state::command::snapshots::{Part, SnapshotCommand};
@@ -159,6 +160,10 @@ impl Snapshots {
             Setback::Silent(_) => "silent",
             Setback::Refused(_) => "refused",
         });
+        if let Setback::Silent(parts) = &setback {
+            self.context.meta_log.peek(|state| ensure_no_file_system(state, parts))?;
+        }
+
         match setback {
             Setback::Refused(refusal) => Err(refusal),
             Setback::Void(_) if Instant::now() < until => Ok(()),
@@ -240,6 +245,10 @@ impl Snapshots {
         Attempt { cut, open }: Attempt,
         force: bool,
     ) -> Result<(), Setback> {
+        for part in &open {
+            file_systems::await_served(&self.context, part.id.volume, part.epoch).await?;
+        }
+
         let now = || Instant::now().into_std();
         let is_dead = |part: &&Part| {
             force && self.context.leases().left(part.id.volume, part.epoch, now()).is_zero()
@@ -337,6 +346,13 @@ impl Snapshots {
             }
         }
     }
+}
+
+/// Not even force takes the session of a silent file server: mounts would later replay changes that
+/// it had answered before the cut.
+fn ensure_no_file_system(state: &MetaState, silent: &[Part]) -> Result<(), Refusal> {
+    let mut volumes = silent.iter().filter_map(|part| state.volume(part.id.volume));
+    volumes.find(|it| it.is_file_system()).map(file_systems::unserved).map_or(Ok(()), Err)
 }
 
 /// Checks that it is of use to wait for the gateway of a part.

@@ -137,6 +137,7 @@ pub(crate) struct StoredBackup {
     pub(crate) damaged_objects: u64,
     pub(crate) unreadable: bool,
     pub(crate) archived: bool,
+    pub(crate) kind: spline_types::VolumeKind,
     pub(crate) key: Option<spline_keys::WrappedKey>,
 }
 

@@ -54,7 +54,7 @@ impl Tasks {
             let backup = self.existing(store, id).await?;
             let attributes = self.context.meta_log.peek(|state| {
                 check_count(state)?;
-                asked.of_copy(state, PoolId::DEFAULT, backup.key.as_ref())
+                asked.of_copy(state, PoolId::DEFAULT, backup.kind, backup.key.as_ref())
             })?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(

@@ -37,7 +37,7 @@ macro_rules! actions {
 
 const ACTIONS: &[Action] = actions! {
     "Volumes/Create" => "volume.create",
-        CreateVolumeRequest { name, size_bytes, limits, pool, encrypt };
+        CreateVolumeRequest { name, size_bytes, limits, pool, encrypt, kind };
     "Volumes/Resize" => "volume.resize", ResizeVolumeRequest { name, size_bytes };
     "Volumes/Rename" => "volume.rename", RenameVolumeRequest { name, new_name, force };
     "Volumes/SetLimits" => "volume.limit", SetLimitsRequest { name, changes };
@@ -62,6 +62,7 @@ const ACTIONS: &[Action] = actions! {
     "Nvme/Allow" => "nvme.allow", AllowNvmeRequest { volume, host, networks };
     "Nvme/Deny" => "nvme.deny", DenyNvmeRequest { volume, host };
     "Nvme/Remove" => "nvme.remove", RemoveNvmeRequest { volume, force };
+    "FileSystems/Adopt" => "fs.adopt", AdoptFileSystemRequest { name };
     "Sessions/Open" => "volume.force_open", OpenSessionRequest { volume, gateway } if force;
     "Sessions/TakeOver" => "volume.take_over", OpenSessionRequest { volume, gateway };
     "Snapshots/Create" => "snapshot.create", CreateSnapshotsRequest { force, names };

@@ -7,31 +7,35 @@ use crate::state::command::pools::{AttributeCommand, TrashCommand};
 use crate::state::command::snapshots::{SnapshotCommand, SnapshotDisposal};
 use crate::state::command::{Command, Outcome};
 use crate::state::moves::lab::{Lab, SIZE};
+use crate::state::record::file_systems::FileSystem;
 use crate::state::record::snapshots::{Layer, SnapshotId};
+use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
 use spline_types::{CopysetId, Level, SegmentIndex};
 
 /// `+` is allowed and `-` refused. `6` is refused too, but `apply` takes it below level 6.
 const EXPECTED: &str = "
-    state            Open OpenAsOwner ExportOverNvme Resize Rename Configure Snapshot RollBack Move MoveKeepingName FillByMove Delete
-    Plain            +    +           +              +      +      +         +        +        +    +               +          +
-    Restoring        +    +           +              +      +      +         +        +        +    +               +          +
-    Open             +    +           6              +      6      +         +        6        +    +               +          6
-    InTrash          -    -           -              -      -      -         -        -        -    -               -          -
-    MoveInDoubt      -    -           6              6      6      +         6        6        6    -               6          6
-    CopyInDoubt      -    -           -              6      6      +         -        -        6    -               6          6
-    OldCopy          -    -           -              -      +      -         -        -        -    -               -          +
-    Protected        +    +           +              +      +      +         +        -        +    +               +          -
-    ExportedOverNvme -    +           +              +      -      +         +        -        -    +               -          -
-    Moved            +    +           -              -      +      -         -        -        +    -               +          +
-    Unfinished       +    +           -              +      +      +         -        -        +    -               +          +
-    Moving           +    +           +              -      -      +         +        -        -    -               -          -
-    MoveSource       +    +           6              +      6      +         +        +        +    -               +          6
-    RollingBack      +    +           +              +      +      +         -        -        +    -               +          +
-    Loading          +    +           -              +      +      +         +        +        +    -               +          +
-    Lost             +    +           +              +      +      +         +        +        +    -               +          +
+    state            Open OpenAsOwner ExportOverNvme Resize Rename Configure Snapshot RollBack Move MoveKeepingName FillByMove Delete Adopt
+    Plain            +    +           +              +      +      +         +        +        +    +               +          +      +
+    Restoring        +    +           +              +      +      +         +        +        +    +               +          +      +
+    Open             +    +           6              +      6      +         +        6        +    +               +          6      -
+    InTrash          -    -           -              -      -      -         -        -        -    -               -          -      -
+    MoveInDoubt      -    -           6              6      6      +         6        6        6    -               6          6      -
+    CopyInDoubt      -    -           -              6      6      +         -        -        6    -               6          6      -
+    OldCopy          -    -           -              -      +      -         -        -        -    -               -          +      -
+    Protected        +    +           +              +      +      +         +        -        +    +               +          -      +
+    ExportedOverNvme -    +           +              +      -      +         +        -        -    +               -          -      -
+    Moved            +    +           -              -      +      -         -        -        +    -               +          +      -
+    Unfinished       +    +           -              +      +      +         -        -        +    -               +          +      -
+    Moving           +    +           +              -      -      +         +        -        -    -               -          -      -
+    MoveSource       +    +           6              +      6      +         +        +        +    -               +          6      -
+    RollingBack      +    +           +              +      +      +         -        -        +    -               +          +      +
+    Loading          +    +           -              +      +      +         +        +        +    -               +          +      -
+    Lost             +    +           +              +      +      +         +        +        +    -               +          +      +
+    FileSystem       -    -           -              +      +      +         +        +        -    -               -          +      +
+    Unformatted      -    -           -              +      +      +         -        +        -    -               -          +      +
 ";
 
-const OPERATIONS: [Operation; 12] = [
+const OPERATIONS: [Operation; 13] = [
     Operation::Open,
     Operation::OpenAsOwner,
     Operation::ExportOverNvme,
@@ -44,6 +48,7 @@ const OPERATIONS: [Operation; 12] = [
     Operation::MoveKeepingName,
     Operation::FillByMove,
     Operation::Delete,
+    Operation::Adopt,
 ];
 const REDIRECT: &str = "1 to=b id=8 since=1 epoch=1 next=1 block_size=512 volatile_cache=false \
                         rotational=false discard_bytes=0";
@@ -119,6 +124,10 @@ fn enter(lab: &mut Lab, state: &str) -> Volume {
         }
         "Loading" => lab.0.change_volume(id, |row| row.lineage.provisional = true),
         "Lost" => lab.0.change_volume(id, |row| row.loss = Some(Default::default())),
+        "FileSystem" | "Unformatted" => lab.0.change_volume(id, |row| {
+            let may_format = state == "Unformatted";
+            row.attributes.file_system = Some(FileSystem { generation: 0, may_format });
+        }),
         other => panic!("no such state: {other}"),
     }
     lab.0.owner(id).expect("exists").clone()
@@ -133,6 +142,10 @@ fn apply(lab: &mut Lab, row: &Volume, operation: Operation) -> Option<Outcome> {
         Operation::Move => return Some(lab.record(row, REDIRECT)),
         Operation::FillByMove => return Some(lab.record(row, "1 from=c id=9 complete=false")),
         Operation::MoveKeepingName => return Some(lab.begin(row)),
+        Operation::Adopt => {
+            lab.0.change_volume(volume, |row| row.size = FILE_SYSTEM_BYTES_MIN);
+            Command::Attributes(AttributeCommand::AdoptFileSystem(volume, epoch))
+        }
         Operation::ExportOverNvme => nvme_export(row),
         Operation::Resize => Command::ResizeVolume { volume, size: 2 * SIZE },
         Operation::Rename => {
@@ -180,7 +193,9 @@ fn check(state: &str, operation: Operation, cell: &str) {
         assert_eq!(applied.is_ok(), permitted.is_ok(), "{pair}: {applied:?}");
     }
 
-    if !["Moving", "OldCopy"].contains(&state) && operation != Operation::MoveKeepingName {
+    if !["Moving", "OldCopy", "FileSystem", "Unformatted"].contains(&state)
+        && ![Operation::MoveKeepingName, Operation::Adopt].contains(&operation)
+    {
         let mut older = Lab::at(Level::POOLS);
         let volume = enter(&mut older, state);
         if let Some(applied) = apply(&mut older, &volume, operation) {

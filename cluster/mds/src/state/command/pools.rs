@@ -106,6 +106,11 @@ pub enum AttributeCommand {
     Protect(#[serde(with = "id")] VolumeId, bool),
     /// Sets the quota of a prefix. One without limits is removed.
     SetQuota(String, Quota),
+    /// Makes a volume a file system, if it was not opened since this epoch. This command and the
+    /// next are not written before version 9.
+    AdoptFileSystem(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch),
+    /// The file server with this session has written or found a superblock.
+    MarkFormatted(#[serde(with = "id")] VolumeId, #[serde(with = "id")] Epoch),
     /// Replaces what a volume remembers of moves.
     RecordMove {
         /// The volume.

@@ -129,12 +129,15 @@ pub struct RecoveryReport {
     #[serde(default, with = "optional_text", skip_serializing_if = "Option::is_none")]
     pub key: Option<spline_keys::WrappedKey>,
     /// Its identity, if a move has made that differ from its id; otherwise 0. This field and the
-    /// next are not set before version 9.
+    /// following are not set before version 9.
     #[serde(default, with = "id", skip_serializing_if = "crate::state::record::is_zero")]
     pub identity: VolumeId,
     /// What it remembers of moves.
     #[serde(default, with = "text", skip_serializing_if = "crate::state::record::is_zero")]
     pub move_record: spline_types::MoveRecord,
+    /// Set if it is a file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
 }
 
 fn is_uncut(era: &Era) -> bool {

@@ -198,6 +198,7 @@ fn a_gateway_tells_restored_metadata_of_the_switch() {
 
         lab.0.begin_recovery(1);
         let report = RecoveryReport {
+            generation: None,
             name: name("db"),
             size: SIZE,
             block_size: BlockSize::B512,

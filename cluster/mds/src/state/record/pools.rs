@@ -102,6 +102,9 @@ pub struct Attributes {
     /// It was opened while its move was in doubt, which its epoch does not show any more.
     #[serde(skip_serializing_if = "Not::not")]
     pub move_in_doubt: bool,
+    /// `None` for a block volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_system: Option<super::file_systems::FileSystem>,
 }
 
 /// How a volume has come into the trash.

@@ -63,6 +63,7 @@ impl MetaState {
             Some(Rollback { snapshot, epoch, era }) => {
                 // It may have brought the layer back, and may have reached only some copysets.
                 self.change_volume(id, |volume| {
+                    volume.raise_generation(epoch);
                     volume.lineage.layered = volume.lineage.layer.is_some()
                 });
                 self.order(id, Order::RollBack { snapshot, epoch, era });

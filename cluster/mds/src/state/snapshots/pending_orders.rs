@@ -129,6 +129,7 @@ impl MetaState {
         // (`no_late_duplicate`).
         (volume.epoch, volume.session, volume.run) = (epoch, None, None);
         (volume.lineage.era, volume.lineage.layered) = (era, true);
+        volume.raise_generation(epoch);
         self.put_volume(volume);
         self.task_table.void_flatten(to.volume);
         if self.snapshots.get(to).is_none_or(|row| !row.layered) {

@@ -15,7 +15,7 @@ impl Lab {
     }
 
     /// Reports a session until it gets an order, which must be this one.
-    async fn expect(&self, session: SessionEra, era: u64, hold: Hold) -> SessionEra {
+    pub(super) async fn expect(&self, session: SessionEra, era: u64, hold: Hold) -> SessionEra {
         let wanted = SessionEra { era, hold: hold.into(), ..session };
         until(async || {
             self.follow(session).await.inspect(|order| assert_eq!(*order, wanted)).is_some()
@@ -25,7 +25,11 @@ impl Lab {
     }
 
     /// Plays a good gateway for each session until the work is done.
-    async fn serve<T>(&self, sessions: &[SessionEra], work: impl Future<Output = T>) -> T {
+    pub(super) async fn serve<T>(
+        &self,
+        sessions: &[SessionEra],
+        work: impl Future<Output = T>,
+    ) -> T {
         let gateway = async |mut session| loop {
             session = self.follow(session).await.unwrap_or(session);
         };

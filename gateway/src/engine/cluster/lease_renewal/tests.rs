@@ -15,6 +15,9 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
     let opened = OpenedSession {
         identity: Default::default(),
         key: None,
+        kind: Default::default(),
+        generation: 0,
+        may_format: false,
         move_record: Default::default(),
         name: "disk".to_owned(),
         history: 0,

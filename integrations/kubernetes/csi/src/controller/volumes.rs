@@ -11,7 +11,7 @@ use spline_admin::volumes::{Filter, SnapshotDisposal, Volume};
 use spline_admin::{Error, MdsClient};
 use spline_rpc::csi as pb;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
-use spline_types::{ByteSize, LabelChange, PoolName, VolumeLimits, VolumeName};
+use spline_types::{ByteSize, LabelChange, PoolName, VolumeKind, VolumeLimits, VolumeName};
 use tonic::{Code, Status};
 
 /// The size of a volume if the caller names none.
@@ -87,6 +87,7 @@ impl Volumes {
         let limits = limits.map_err(Status::invalid_argument)?;
 
         let spec = VolumeSpec {
+            kind: Some(VolumeKind::Block),
             size: Some(size),
             block_size: *block_size,
             on_unavailable: Some(*on_unavailable),
@@ -156,6 +157,12 @@ impl Volumes {
         volume: &Provisioned,
         parameters: &Parameters,
     ) -> Result<(), Status> {
+        if volume.row.is_file_system() {
+            return Err(Status::invalid_argument(format!(
+                "the source is a shared file system, choose a block volume: name={name}"
+            )));
+        }
+
         if volume.row.labels.contains_key(SOURCE_LABEL) && !parameters.limits.is_empty() {
             self.mds.set_limits(name, &parameters.limits).await.map_err(of_cluster)?;
         }
@@ -318,7 +325,11 @@ fn ensure_same(
     } else if row.labels.get(SOURCE_LABEL).map(String::as_str) != source {
         Some("source")
     } else {
-        row.difference(&VolumeSpec { attributes, ..VolumeSpec::default() })
+        row.difference(&VolumeSpec {
+            kind: Some(VolumeKind::Block),
+            attributes,
+            ..VolumeSpec::default()
+        })
     };
 
     if let Some(what) = difference {

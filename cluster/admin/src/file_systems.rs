@@ -1,0 +1,113 @@
+//! The calls on shared file systems. They are created, resized and deleted as volumes.
+
+use crate::MdsClient;
+use crate::error::{Error, Result};
+use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::volumes::{Volume, volume};
+use serde::Serialize;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::file_systems_client::FileSystemsClient;
+use spline_types::VolumeName;
+
+/// The file systems of a cluster, and its file servers.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct FileSystems {
+    /// By name.
+    pub file_systems: Vec<FileSystem>,
+    /// By address. Each is `up` or `down`.
+    pub servers: Vec<FileServer>,
+}
+
+/// A file system, as the metadata leader sees it.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct FileSystem {
+    /// The name of its volume.
+    pub name: String,
+    /// The id of its volume.
+    pub volume_id: u64,
+    /// The size of its volume.
+    pub size_bytes: u64,
+    /// The pool of its volume.
+    pub pool: String,
+    /// `closed`, `waiting` (for a server), `opening`, `grace` or `serving`.
+    pub state: String,
+    /// The address of its server; empty if it has none.
+    pub server: String,
+    /// Why it is not served. Otherwise empty.
+    pub obstacle: String,
+    /// False until a new file system is first opened.
+    pub formatted: bool,
+    /// Missing if it has not been open under this leader.
+    pub usage: Option<FileSystemUsage>,
+    /// The mounts that its server has on record.
+    pub mounts: u32,
+    /// Those of them from which the server hears nothing.
+    pub silent_mounts: u32,
+    /// Mounts that reach no server.
+    pub waiting_mounts: Vec<WaitingMount>,
+}
+
+plain_message!(FileSystemUsage { used_bytes: u64, total_bytes: u64, files: u64 });
+plain_message!(FileServer { address: String, state: String, file_systems: u32, version: String });
+plain_message!(WaitingMount { host: String, path: String, seconds: u64 });
+
+impl From<pb::FileSystem> for FileSystem {
+    fn from(told: pb::FileSystem) -> Self {
+        Self {
+            name: told.name,
+            volume_id: told.volume_id,
+            size_bytes: told.size_bytes,
+            pool: told.pool,
+            state: told.state,
+            server: told.server,
+            obstacle: told.obstacle,
+            formatted: told.formatted,
+            usage: told.usage.map(Into::into),
+            mounts: told.mounts,
+            silent_mounts: told.silent_mounts,
+            waiting_mounts: plain_list(told.waiting_mounts),
+        }
+    }
+}
+
+impl MdsClient {
+    /// All file systems and file servers.
+    pub async fn file_systems(&self) -> Result<FileSystems> {
+        let (mut all, mut next) = (FileSystems::default(), Some(String::new()));
+        while let Some(after) = next {
+            let page = self.file_system_page(String::new(), after).await?;
+            all.file_systems.extend(page.file_systems.into_iter().map(FileSystem::from));
+            all.servers = plain_list(page.servers);
+            next = page.next;
+        }
+        Ok(all)
+    }
+
+    /// One file system. A block volume is refused.
+    pub async fn file_system(&self, name: &VolumeName) -> Result<FileSystem> {
+        let mut page = self.file_system_page(name.to_string(), String::new()).await?;
+        let found = page.file_systems.pop().map(Into::into);
+        found.ok_or_else(|| Error::NotFound(format!("no such file system: name={name}")))
+    }
+
+    async fn file_system_page(
+        &self,
+        name: String,
+        after: String,
+    ) -> Result<pb::ListFileSystemsReply> {
+        self.look(pb::ListFileSystemsRequest { name, after }, |to, request| async {
+            FileSystemsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
+        })
+        .await
+    }
+
+    /// Makes a closed volume a file system. The caller has checked its superblock.
+    pub async fn adopt_file_system(&self, name: &VolumeName) -> Result<Volume> {
+        let request = pb::AdoptFileSystemRequest { name: name.to_string() };
+        self.ensure(request, |to, request| async {
+            FileSystemsClient::new(to).adopt(request).await
+        })
+        .await
+        .map(volume)
+    }
+}

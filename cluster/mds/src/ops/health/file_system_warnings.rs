@@ -1,0 +1,91 @@
+//! Warnings about file systems, their mounts and their servers.
+
+use super::phrases::{LINES_MAX, and_more, span};
+use crate::condition::Condition;
+use crate::ops::soft_state::file_placements::{FilePlacements, FileSystemStatus};
+use crate::state::MetaState;
+use spline_rpc::activity_reporter::WAIT_MIN;
+use spline_types::VolumeName;
+
+/// A file system that is used so far is reported.
+const FULL_PERCENT: u64 = 95;
+
+/// Returns the text of a warning, if that is due.
+type Check = fn(&VolumeName, &FileSystemStatus) -> Option<String>;
+
+const CHECKS: [(&str, Check); 4] = [
+    ("file_system_unserved", unserved),
+    ("mounts_waiting", waiting_mounts),
+    ("mounts_silent", silent_mounts),
+    ("file_system_full", nearly_full),
+];
+
+impl Condition {
+    /// Adds nothing in a cluster without file systems.
+    pub(crate) fn warn_of_file_systems(&mut self, state: &MetaState, placements: &FilePlacements) {
+        let all = Vec::from_iter(state.file_systems().map(|it| (&it.name, placements.status(it))));
+        if all.is_empty() || placements.servers.is_starting() || state.is_recovering() {
+            return;
+        }
+
+        for (kind, check) in CHECKS {
+            let due = all.iter().filter_map(|(name, status)| Some((name, check(name, status)?)));
+            for (name, text) in due.take(LINES_MAX) {
+                self.warn_about(kind, name.to_string(), text);
+            }
+        }
+
+        let mut down = placements.servers.down();
+        if placements.servers.up().next().is_none() {
+            let text = "no file server runs, so no file system can be mounted: start \
+                        spline-fileserver on a host of the cluster";
+            self.warn_about("no_file_server", String::new(), text.to_owned());
+        } else if let Some(first) = down.next() {
+            let text = format!(
+                "these file servers are down; start spline-fileserver on their hosts: {}",
+                and_more(first, down.count())
+            );
+            self.warn_about("file_server_down", first.to_owned(), text);
+        }
+    }
+}
+
+fn unserved(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {
+    Some(format!("mounts of file system {name} must wait: {}", status.obstacle.as_ref()?))
+}
+
+fn waiting_mounts(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {
+    let late = status.waiting.iter().filter(|mount| mount.waited >= WAIT_MIN);
+    let longest = late.clone().max_by_key(|mount| mount.waited)?;
+    let remedy = match &status.server {
+        Some(server) => format!("check that their hosts reach {server}"),
+        None => "see spline fs ls".to_owned(),
+    };
+    Some(format!(
+        "mounts of file system {name} have waited {} for a file server; {remedy}: {}",
+        span(longest.waited),
+        and_more(&format!("{}:{}", longest.host, longest.path), late.count() - 1)
+    ))
+}
+
+fn silent_mounts(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {
+    (status.silent_mounts > 0).then(|| {
+        format!(
+            "file system {name} hears nothing from {} of its mounts: see spline fs info {name}, \
+             and run spline fs evict {name} HOST if a host is gone for good",
+            status.silent_mounts
+        )
+    })
+}
+
+fn nearly_full(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {
+    // The usage of a closed one does not show a later resize or rollback.
+    let usage = status.usage.filter(|_| status.server.is_some())?;
+    let percent = usage.used_bytes.saturating_mul(100).checked_div(usage.total_bytes)?;
+    (percent >= FULL_PERCENT).then(|| {
+        format!(
+            "file system {name} is {percent} % full: delete files, or run spline volume resize \
+             {name} +SIZE"
+        )
+    })
+}

@@ -1,0 +1,152 @@
+//! The file servers that poll this leader, and their last reports.
+//!
+//! Called by [`super::file_placements`], which passes the time. Must never know: assignments that
+//! nobody has reported, the log, the network.
+
+use crate::state::refusal::Refusal;
+use spline_types::{AssignmentId, Epoch, VolumeId};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A server that misses three polls is down. A new leader waits as long for the first one.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// A leader that has not looked for so long has stalled, since it does twice a second.
+const STALL_MIN: Duration = Duration::from_millis(1500);
+/// For so long the status shows a server that is down.
+const REMEMBERED_FOR: Duration = Duration::from_mins(10);
+/// Most file servers (`bounded`): one on each host of the largest cluster.
+const SERVERS_MAX: usize = 4096;
+
+/// The state of a file system.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    #[default]
+    Closed,
+    /// It needs a server, and has none. Never in a report.
+    Waiting,
+    Opening,
+    /// Its server waits for mounts to replay their changes.
+    Grace,
+    Serving,
+}
+
+impl Stage {
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Closed, Self::Waiting, Self::Opening, Self::Grace, Self::Serving];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Closed => "closed",
+            Self::Waiting => "waiting",
+            Self::Opening => "opening",
+            Self::Grace => "grace",
+            Self::Serving => "serving",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    pub used_bytes: u64,
+    pub total_bytes: u64,
+    pub files: u64,
+}
+
+/// What a server says of one file system.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub assignment: AssignmentId,
+    pub epoch: Epoch,
+    pub stage: Stage,
+    pub obstacle: Option<String>,
+    pub usage: Option<Usage>,
+    pub mounts: u32,
+    pub silent_mounts: u32,
+}
+
+/// What a server says in one poll.
+#[derive(Debug)]
+pub(crate) struct Heartbeat {
+    pub version: String,
+    pub is_leaving: bool,
+    pub reports: BTreeMap<VolumeId, Report>,
+}
+
+#[derive(Debug)]
+struct Server {
+    last: Heartbeat,
+    heard_at: Instant,
+}
+
+/// The servers by address, as of the last [`FileServers::advance`].
+#[derive(Debug)]
+pub(crate) struct FileServers {
+    servers: BTreeMap<String, Server>,
+    started_at: Instant,
+    now: Instant,
+}
+
+impl FileServers {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { servers: BTreeMap::new(), started_at: now, now }
+    }
+
+    /// Lets time pass. A stall of this leader does not count as the silence of servers.
+    pub(super) fn advance(&mut self, now: Instant) {
+        let passed = now.saturating_duration_since(self.now);
+        if passed >= STALL_MIN {
+            self.started_at += passed;
+            self.servers.values_mut().for_each(|server| server.heard_at += passed);
+        }
+
+        self.now += passed;
+        self.servers.retain(|_, server| now < server.heard_at + REMEMBERED_FOR);
+    }
+
+    pub(crate) fn hear(
+        &mut self,
+        address: &str,
+        last: Heartbeat,
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        self.advance(now);
+        if self.servers.len() >= SERVERS_MAX && !self.servers.contains_key(address) {
+            return Err(Refusal::no_space(format!(
+                "the cluster has too many file servers, stop some: limit={SERVERS_MAX}"
+            )));
+        }
+
+        self.servers.insert(address.to_owned(), Server { last, heard_at: now });
+        Ok(())
+    }
+
+    /// Whether servers may run that have not found this leader yet.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.now < self.started_at + SILENCE_MAX
+    }
+
+    /// Whether a server is up, or may be.
+    pub(crate) fn is_live(&self, address: &str) -> bool {
+        self.servers.get(address).map_or(self.is_starting(), |server| {
+            !server.last.is_leaving && self.now < server.heard_at + SILENCE_MAX
+        })
+    }
+
+    /// The servers that have polled and not left, each with its last heartbeat.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&str, &Heartbeat)> {
+        let all = self.servers.iter().map(|(address, server)| (address.as_str(), &server.last));
+        all.filter(|(_, last)| !last.is_leaving)
+    }
+
+    pub(crate) fn up(&self) -> impl Iterator<Item = &str> {
+        self.all().map(|(address, _)| address).filter(|address| self.is_live(address))
+    }
+
+    pub(crate) fn down(&self) -> impl Iterator<Item = &str> {
+        self.all().map(|(address, _)| address).filter(|address| !self.is_live(address))
+    }
+
+    pub(super) fn report(&self, address: &str, volume: VolumeId) -> Option<&Report> {
+        self.servers.get(address)?.last.reports.get(&volume)
+    }
+}

@@ -1,0 +1,224 @@
+//! The service `FileSystems`: for operators, mounts and file servers.
+
+use super::cluster::legible;
+use super::volumes::volume;
+use super::{Service, name, optional, optional_name};
+use crate::ops::file_systems::{self, Order, Target};
+use crate::ops::health::is_unspecified;
+use crate::ops::session::GATEWAY_BYTES_MAX;
+use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
+use crate::ops::soft_state::file_servers::{Heartbeat, Report, Stage, Usage};
+use crate::state::MetaState;
+use crate::state::record::Volume;
+use crate::state::refusal::Refusal;
+use spline_rpc::{mds as pb, token};
+use spline_types::{AssignmentId, Epoch, Level, VolumeId, VolumeName};
+use std::num::NonZeroU16;
+use std::time::{Duration, Instant};
+use tonic::{Request, Response, Status};
+
+/// File systems in one answer.
+const PAGE_LENGTH: usize = 200;
+
+#[tonic::async_trait]
+impl pb::file_systems_server::FileSystems for Service {
+    async fn list(
+        &self,
+        request: Request<pb::ListFileSystemsRequest>,
+    ) -> Result<Response<pb::ListFileSystemsReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.list", async {
+            let (only, after) =
+                (optional_name(&asked.name)?.map(Target::Named), optional(&asked.after)?);
+            let list = |state: &MetaState| {
+                let page = match &only {
+                    Some(target) => vec![target.find(state)?],
+                    None => page(state, after.as_ref())?,
+                };
+                let placements = file_systems::decide(&leadership.context, state, None);
+                Ok(pb::ListFileSystemsReply {
+                    file_systems: page
+                        .iter()
+                        .map(|it| file_system(state, &placements, it))
+                        .collect(),
+                    next: page.get(PAGE_LENGTH - 1).map(|last| last.name.to_string()),
+                    // Their loads would tell of other prefixes.
+                    servers: if token::is_scoped() { Vec::new() } else { servers(&placements) },
+                })
+            };
+            leadership.context.meta_log.read(list).await?
+        })
+        .await
+    }
+
+    async fn adopt(
+        &self,
+        request: Request<pb::AdoptFileSystemRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.adopt", async {
+            Ok(volume(&leadership.volumes.adopt(&name(&asked.name)?).await?))
+        })
+        .await
+    }
+
+    async fn locate(
+        &self,
+        request: Request<pb::LocateFileSystemRequest>,
+    ) -> Result<Response<pb::LocateFileSystemReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.locate", async {
+            let target = match asked.volume_id {
+                0 => Target::Named(name(&asked.name)?),
+                id => Target::Known(VolumeId::new(id)),
+            };
+            let waiting = asked.waiting.map(|mount| WaitingMount {
+                host: legible(mount.host),
+                path: legible(mount.path),
+                waited: Duration::from_secs(mount.seconds),
+                heard_at: Instant::now(),
+            });
+
+            let found = file_systems::locate(&leadership.context, &target, waiting).await?;
+            Ok(pb::LocateFileSystemReply {
+                address: found.server,
+                volume_id: found.volume.get(),
+                name: found.name.to_string(),
+            })
+        })
+        .await
+    }
+
+    async fn poll(
+        &self,
+        request: Request<pb::FileServerPollRequest>,
+    ) -> Result<Response<pb::FileServerPollReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.poll", async {
+            let context = &leadership.context;
+            ensure_address(&asked.address)?;
+            let level = context.meta_log.peek(MetaState::level);
+            Level::new(asked.newest_level)
+                .ensure_enough_for(level)
+                .map_err(Refusal::precondition)?;
+
+            let reports = asked.reports.iter().map(|it| (VolumeId::new(it.volume_id), report(it)));
+            let heartbeat = Heartbeat {
+                version: legible(asked.version),
+                is_leaving: asked.leaving,
+                reports: reports.collect(),
+            };
+            let orders =
+                file_systems::poll(context, &asked.address, heartbeat, asked.known_version).await?;
+            Ok(pb::FileServerPollReply {
+                version: orders.version,
+                orders: orders.all.iter().map(order).collect(),
+            })
+        })
+        .await
+    }
+
+    async fn mark_formatted(
+        &self,
+        request: Request<pb::SessionRef>,
+    ) -> Result<Response<pb::MarkFormattedReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.mark_formatted", async {
+            let (id, epoch) = (VolumeId::new(asked.volume_id), Epoch::new(asked.epoch));
+            file_systems::mark_formatted(&leadership.context, id, epoch).await?;
+            Ok(pb::MarkFormattedReply {})
+        })
+        .await
+    }
+}
+
+/// Refuses what mounts could not connect to.
+fn ensure_address(address: &str) -> Result<(), Refusal> {
+    let is_valid = address.len() <= GATEWAY_BYTES_MAX
+        && address.bytes().all(|byte| byte.is_ascii_graphic())
+        && address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<NonZeroU16>().is_ok());
+    if is_valid && !is_unspecified(address) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "mounts can not reach this file server, set advertise to its HOST:PORT: address={}",
+        legible(address.to_owned())
+    )))
+}
+
+fn page<'a>(state: &'a MetaState, after: Option<&VolumeName>) -> Result<Vec<&'a Volume>, Refusal> {
+    state.require_recovered()?;
+    let is_listed = |it: &&Volume| it.is_file_system() && token::covers(it.name.as_str());
+    Ok(state.volumes_after(after).filter(is_listed).take(PAGE_LENGTH).collect())
+}
+
+fn report(told: &pb::FileSystemReport) -> Report {
+    let pb::FileSystemReport { used_bytes, total_bytes, files, mounts, silent_mounts, .. } = *told;
+    Report {
+        assignment: AssignmentId::new(told.assignment),
+        epoch: Epoch::new(told.epoch),
+        stage: match told.state() {
+            pb::FileSystemState::Opening => Stage::Opening,
+            pb::FileSystemState::Grace => Stage::Grace,
+            pb::FileSystemState::Serving => Stage::Serving,
+            pb::FileSystemState::Closed => Stage::Closed,
+        },
+        obstacle: (!told.obstacle.is_empty()).then(|| legible(told.obstacle.clone())),
+        usage: (total_bytes > 0).then_some(Usage { used_bytes, total_bytes, files }),
+        mounts,
+        silent_mounts,
+    }
+}
+
+fn order(order: &Order) -> pb::FileSystemOrder {
+    pb::FileSystemOrder {
+        volume_id: order.volume.get(),
+        name: order.name.to_string(),
+        assignment: order.assignment.get(),
+        generation: order.generation,
+        may_format: order.may_format,
+        size_bytes: order.size,
+    }
+}
+
+fn file_system(state: &MetaState, placements: &FilePlacements, row: &Volume) -> pb::FileSystem {
+    let status = placements.status(row);
+    let usage = |Usage { used_bytes, total_bytes, files }| pb::FileSystemUsage {
+        used_bytes,
+        total_bytes,
+        files,
+    };
+    let mount = |it: WaitingMount| pb::WaitingMount {
+        host: it.host,
+        path: it.path,
+        seconds: it.waited.as_secs(),
+    };
+
+    pb::FileSystem {
+        name: row.name.to_string(),
+        volume_id: row.id.get(),
+        size_bytes: row.size,
+        pool: state.pools().get(row.attributes.pool).name.to_string(),
+        state: status.stage.name().to_owned(),
+        server: status.server.unwrap_or_default(),
+        obstacle: status.obstacle.unwrap_or_default(),
+        formatted: !row.file_system().may_format,
+        usage: status.usage.map(usage),
+        mounts: status.mounts,
+        silent_mounts: status.silent_mounts,
+        waiting_mounts: status.waiting.into_iter().map(mount).collect(),
+    }
+}
+
+fn servers(placements: &FilePlacements) -> Vec<pb::FileServer> {
+    let loads = placements.loads();
+    let all = placements.servers.all().map(|(address, last)| pb::FileServer {
+        address: address.to_owned(),
+        state: if placements.servers.is_live(address) { "up" } else { "down" }.to_owned(),
+        file_systems: loads.get(address).copied().unwrap_or(0),
+        version: last.version.clone(),
+    });
+    all.collect()
+}
