@@ -7,6 +7,7 @@ use anyhow::{Error, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 use spline_backup::Keys;
 use spline_process::config::{address, rate, size};
+use spline_rpc::listen_address;
 use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
 use std::collections::BTreeMap;
@@ -101,14 +102,7 @@ impl Config {
             ("metrics_listen", self.metrics_listen),
         ])
         .map_err(Error::msg)?;
-        if let Some(told) = self.advertise.or(self.listen) {
-            ensure!(
-                !told.ip().to_canonical().is_unspecified()
-                    && self.advertise.is_none_or(|told| told.port() != 0),
-                "advertise: others can not connect to this address, name one of this host with \
-                 its port: value={told}"
-            );
-        }
+        listen_address::ensure_reachable(self.listen, self.advertise).map_err(Error::msg)?;
 
         ensure!(tasks <= TASKS_MAX, "tasks: write a number from 0 to {TASKS_MAX}: value={tasks}");
         ensure!(

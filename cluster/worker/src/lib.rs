@@ -23,6 +23,7 @@ use anyhow::Context;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use spline_client::{ClientConfig, ClusterClient};
+use spline_rpc::listen_address;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -61,10 +62,9 @@ impl Worker {
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
 
-        let has_joined = spline_trust::current().credentials().is_some();
         let listen = match config.listen {
             Some(listen) => listen,
-            None => listener::usual_address(has_joined, &config.mds, config.advertise).await,
+            None => listen_address::usual(&config.mds, config.advertise, listener::PORT).await,
         };
         let socket = TcpListener::bind(listen).await;
         let socket = socket.with_context(|| format!("can not listen: listen={listen}"))?;

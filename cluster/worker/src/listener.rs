@@ -11,16 +11,13 @@ use spline_trust::{Role, Stream};
 use spline_types::{Fault, Invalid, Level};
 use spline_wire::chunk_messages::{Reply, decode_request};
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 /// The usual port.
-const PORT: u16 = 6720;
-/// Longest wait for the address of a metadata server's name.
-const LOOKUP_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const PORT: u16 = 6720;
 /// Most connections at once: enough for the gateways of a large cluster.
 const CONNECTIONS: usize = 4096;
 /// Most requests of one connection at once: those of 16 busy volumes. Beyond that the peer waits.
@@ -118,62 +115,4 @@ async fn answer(shared: &Shared, meta: &[u8]) -> Result<Bytes, Fault> {
         .count(command.op.name(), result.as_ref().map_or_else(|fault| fault.name(), |_| "ok"));
     shared.metrics.request_seconds.observe(begun.elapsed().as_secs_f64());
     result
-}
-
-/// Where to listen if the configuration does not say. On a host that has joined, the address from
-/// which it calls the metadata servers. Otherwise loopback: without a certificate, nothing may be
-/// offered to the network unasked.
-pub(crate) async fn usual_address(
-    has_joined: bool,
-    mds: &[String],
-    advertise: Option<SocketAddr>,
-) -> SocketAddr {
-    let ip = match advertise {
-        _ if !has_joined => None,
-        // It may be that of a router or a proxy.
-        Some(advertise) => Some(any(advertise.ip())).filter(|_| !advertise.ip().is_loopback()),
-        None => towards(mds).await,
-    };
-    (ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), PORT).into()
-}
-
-async fn towards(mds: &[String]) -> Option<IpAddr> {
-    for server in mds {
-        let found = tokio::time::timeout(LOOKUP_LIMIT, tokio::net::lookup_host(server)).await;
-        let mut sources = found.ok().and_then(Result::ok).into_iter().flatten().filter_map(source);
-        if let Some(ip) = sources.find(|ip| !ip.is_loopback()) {
-            return Some(ip);
-        }
-    }
-    None
-}
-
-/// This host's address on the route to `to`. Nothing is sent.
-fn source(to: SocketAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind((any(to.ip()), 0)).ok()?;
-    socket.connect(to).ok()?;
-    Some(socket.local_addr().ok()?.ip().to_canonical())
-}
-
-/// All addresses of the same family.
-fn any(like: IpAddr) -> IpAddr {
-    if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn only_a_host_that_has_joined_listens_to_others() {
-        let at = async |has_joined, advertise: &str| {
-            usual_address(has_joined, &["127.0.0.1:6700".into()], advertise.parse().ok())
-                .await
-                .to_string()
-        };
-        assert_eq!(at(false, "192.0.2.1:6720").await, "127.0.0.1:6720");
-        assert_eq!(at(true, "192.0.2.1:6720").await, "0.0.0.0:6720");
-        assert_eq!(at(true, "127.0.0.1:1").await, "127.0.0.1:6720");
-        assert_eq!(at(true, "").await, "127.0.0.1:6720", "the cluster is on this machine");
-    }
 }

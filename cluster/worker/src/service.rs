@@ -48,8 +48,7 @@ pub(crate) async fn run(shared: Arc<Shared>, tasks: u32, stop: CancellationToken
     }
 }
 
-/// Follows the cluster's policy, and runs `listener` once there is one: a worker has no file from
-/// which it would know whom to refuse.
+/// Follows the cluster's policy, and runs `listener` once there is one.
 pub(crate) async fn under_policy(
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -58,11 +57,7 @@ pub(crate) async fn under_policy(
     let leader = shared.client.metadata_leader();
     let cluster = Box::new(move || shared.mds.cluster().cloned());
     let process = policy_follower::Process { name: "worker", listen: Some(address), cluster };
-    // The calls for work fail too then, and the log says why.
-    while policy_follower::follow_once(&leader, &process).await.is_err() {
-        tokio::time::sleep(mds_client::PAUSE).await;
-    }
-    tokio::join!(policy_follower::follow(leader, process), listener);
+    policy_follower::follow_and_serve(leader, process, listener).await;
 }
 
 async fn serve(shared: &Arc<Shared>, work: &mut Work, tasks: u32) {

@@ -19,6 +19,7 @@ pub mod channel;
 pub mod cluster_id;
 pub mod fault;
 pub mod guard;
+pub mod listen_address;
 mod log_position;
 pub mod metadata_leader;
 pub mod metadata_relay;

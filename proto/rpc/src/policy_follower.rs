@@ -19,6 +19,8 @@ use tonic::Code;
 
 /// Time between two reports. A revocation takes as long to arrive.
 const EVERY: Duration = Duration::from_secs(1);
+/// Pause between tries for the first policy: less than an election takes.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// Longest wait for an answer. A renewal is synced on a majority.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 
@@ -46,6 +48,20 @@ pub async fn follow(leader: Arc<Leader>, process: Process) {
         }
         tokio::time::sleep(EVERY).await;
     }
+}
+
+/// As [`follow`], and runs `listener` once there is a policy. For a server without a file from
+/// which it would know whom to refuse.
+pub async fn follow_and_serve(
+    leader: Arc<Leader>,
+    process: Process,
+    listener: impl Future<Output = ()>,
+) {
+    // The process's other calls fail too then, and the log says why.
+    while follow_once(&leader, &process).await.is_err() {
+        tokio::time::sleep(FIRST_PAUSE).await;
+    }
+    tokio::join!(follow(leader, process), listener);
 }
 
 /// Gets the policy once, before a process serves. A cluster that has none changes nothing.
