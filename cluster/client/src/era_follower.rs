@@ -1,14 +1,17 @@
 //! Waits at the metadata server for cuts. One call names all sessions; it is answered when there is
 //! an order, or after a second. The next call tells that the order was executed. A new session
-//! has calls of its own until that call names it, so no cut waits for a second.
+//! has calls of its own until that call names it, so no cut waits for a second. So has a session
+//! that prepares its cuts, all the time: it must not delay the cuts of others.
 //!
-//! Called by `volume_client`. Must never know: leases. A lost session learns so from its renewal.
+//! Called by `volume_client` and `volume_writer`. Must never know: leases. A lost session learns so
+//! from its renewal.
 
-use crate::eras::SessionEra;
+use crate::eras::{Eras, SessionEra};
 use crate::mds_types::MetaError;
 use crate::transport::Network;
 use crate::volume::Session;
 use std::collections::HashMap;
+use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -23,6 +26,8 @@ const AWAY_PAUSE: Duration = Duration::from_millis(200);
 /// The same after a refusal. An older build knows no eras, but may be upgraded at any time, and a
 /// cut waits for five seconds.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+/// Longest preparation of a cut. The metadata server has given that cut up by then.
+const PREPARE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The sessions of one client that follow eras.
 pub(crate) struct Followers<N> {
@@ -62,7 +67,7 @@ impl<N: Network> Followers<N> {
 
     async fn follow_all(self: Arc<Self>) {
         while let Some(sessions) = self.next_round() {
-            self.call(&sessions).await;
+            self.call(&sessions, obey).await;
         }
     }
 
@@ -78,12 +83,44 @@ impl<N: Network> Followers<N> {
     async fn follow_new(self: Arc<Self>, session: Arc<Session<N>>, round: u64) {
         let _permit = self.newcomers.acquire().await;
         while self.table().round == round && !session.fence.is_shut() {
-            self.call(std::slice::from_ref(&session)).await;
+            self.call(std::slice::from_ref(&session), obey).await;
         }
     }
 
-    /// Makes one call and executes its orders. Returns when the next one is due.
-    async fn call(&self, sessions: &[Arc<Session<N>>]) {
+    /// Follows for one session until it is fenced. See `VolumeWriter::follow_eras`.
+    pub(crate) async fn follow_prepared<G: Send + 'static, F: Future<Output = Option<G>>>(
+        &self,
+        session: &Arc<Session<N>>,
+        prepare: impl Fn() -> F,
+    ) {
+        let prepare = &prepare;
+        let execute = |eras: Arc<Eras>, order: SessionEra| async move {
+            if order.era <= eras.now() {
+                return eras.obey(order);
+            }
+            let Ok(Some(guard)) = tokio::time::timeout(PREPARE_LIMIT, prepare()).await else {
+                return false;
+            };
+
+            let is_cut = eras.obey(order);
+            tokio::spawn(async move {
+                eras.released().await;
+                drop(guard);
+            });
+            is_cut
+        };
+
+        let sessions = std::slice::from_ref(session);
+        while session.fence.or_fenced(self.call(sessions, execute)).await.is_ok() {}
+    }
+
+    /// Makes one call and executes its orders. `execute` tells whether an order was a cut. Returns
+    /// when the next call is due.
+    async fn call<F: Future<Output = bool>>(
+        &self,
+        sessions: &[Arc<Session<N>>],
+        execute: impl Fn(Arc<Eras>, SessionEra) -> F,
+    ) {
         let reports =
             || sessions.iter().map(|session| session.eras.report()).collect::<Vec<SessionEra>>();
         let begun = Instant::now();
@@ -96,7 +133,7 @@ impl<N: Network> Followers<N> {
                 // In their order: releases come after the last cut.
                 for order in orders {
                     if let Some(session) = by_id.get(&order.session)
-                        && session.eras.obey(order)
+                        && execute(Arc::clone(&session.eras), order).await
                     {
                         session.metrics.cuts.inc();
                     }
@@ -116,4 +153,8 @@ impl<N: Network> Followers<N> {
 
         tokio::time::sleep_until(begun + pause).await;
     }
+}
+
+fn obey(eras: Arc<Eras>, order: SessionEra) -> Ready<bool> {
+    ready(eras.obey(order))
 }

@@ -15,14 +15,15 @@
 //! `attempt` (fence tag) → `transport` → `retry` (judges the outcome). `fencing` fences older
 //! sessions, before the first span or in the background. `mds_types` has the types for calls to the
 //! metadata server, `config` the settings, `metrics` counts. `recovery_report` keeps what restored
-//! metadata must be told. `waiting_requests` shows a caller which copysets hold it up.
+//! metadata must be told. `waiting_requests` shows a caller which copysets hold it up, and
+//! `wait_report` tells the metadata server.
 //!
 //! `local_reads` decides which reads go to a follower on this host. `parent_cache` keeps what the
 //! clones of one snapshot read.
 //!
 //! `era_follower` brings the orders by which `eras` cuts a session. `volume::clone_layers` reads
 //! through to each `layer` below a clone.
-//! `snapshot_reader`, `flatten` and `volume_writer` serve the worker and the command line too;
+//! `snapshot_reader`, `flatten` and `volume_writer` serve worker, file server and command line;
 //! `lease_renewal` keeps their leases. `takeover_waiter` reads a volume whose session another
 //! gateway has. `encryption` lies between `range_lock` and all below; `keyring` has its keys.
 
@@ -55,6 +56,7 @@ mod unsynced_changes;
 mod volume;
 mod volume_client;
 mod volume_writer;
+mod wait_report;
 mod waiting_requests;
 
 pub use client::ClusterClient;
@@ -71,5 +73,5 @@ pub use span::{Span, SpanAnswer};
 pub use spline_wire::chunk_messages::EndedSessions;
 pub use takeover_waiter::Waiter;
 pub use volume_client::VolumeClient;
-pub use volume_writer::VolumeWriter;
+pub use volume_writer::{FileSystemSession, VolumeWriter};
 pub use waiting_requests::{SilentServer, VolumeWait, Waits};

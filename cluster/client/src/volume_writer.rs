@@ -1,32 +1,37 @@
-//! A session for a program that writes a volume without a gateway. It fences older sessions,
-//! renews its lease and follows eras by itself.
+//! A session for a program that writes a volume without a gateway. It fences older sessions and
+//! renews its lease by itself.
 //!
-//! Called by the command line. Must never know where the data comes from.
+//! Called by the command line and the file server. Must never know where the data comes from.
 
 use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
 use crate::lease_renewal::{RenewalTask, renewal_period};
-use crate::mds_types::{MetaError, SessionOptions};
+use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use crate::span::Span;
 use crate::volume_client::VolumeClient;
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{
-    BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Fault, Geometry,
-    Invalid, SegmentIndex, Unavailable, VolumeId, VolumeName,
+    BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault,
+    Geometry, Invalid, OnUnavailable, SegmentIndex, Unavailable, VolumeId, VolumeName,
 };
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::OnceCell;
 
 /// Longest wait for the copysets to fence a session that was not closed. Several elections take
 /// less.
 const FENCE_LIMIT: Duration = Duration::from_secs(30);
+/// The same for a file server, which then reports why it waits, and tries again.
+const FILE_SYSTEM_FENCE_LIMIT: Duration = Duration::from_secs(5);
 /// Spans of one call that run at the same time (`bounded`).
 const PARALLEL: usize = 16;
+
+/// The copysets of a segment's chunks. Empty until its allocation has succeeded.
+type Segment = Arc<OnceCell<Arc<[CopysetId]>>>;
 
 /// The only writer of a volume. If it is dropped without [`VolumeWriter::close`], its lease runs
 /// out.
@@ -36,9 +41,19 @@ pub struct VolumeWriter {
     geometry: Geometry,
     /// A larger size than at the opening, or 0.
     grown: AtomicU64,
-    /// Locked during an allocation.
-    segments: Mutex<HashMap<SegmentIndex, Arc<[CopysetId]>>>,
+    segments: Mutex<HashMap<SegmentIndex, Segment>>,
     _renewing: RenewalTask,
+}
+
+/// The session of a file server.
+#[derive(Debug)]
+pub struct FileSystemSession {
+    /// Its volume can be cut only during [`VolumeWriter::follow_eras`].
+    pub writer: VolumeWriter,
+    /// See [`OpenedSession::generation`].
+    pub generation: u64,
+    /// See [`OpenedSession::may_format`].
+    pub may_format: bool,
 }
 
 impl ClusterClient {
@@ -53,43 +68,70 @@ impl ClusterClient {
         holder: &str,
     ) -> Result<VolumeWriter, MetaError> {
         let opened = self.open_session(name, holder, SessionOptions::default()).await?;
-        let client = self.session(&opened);
+        let writer = VolumeWriter::new(self, &opened, holder);
 
-        let _renewing = RenewalTask::start(
-            &client.session,
-            renew(client.clone(), holder.to_owned(), opened.lease),
-        );
-
-        if !opened.given_back
-            && let Err(why) = client.fence_off_older(FENCE_LIMIT).await
-        {
-            let (fault, what) = match why {
-                NotFenced::Lost => (Fault::Fenced, "a gateway has opened the volume meanwhile"),
-                NotFenced::Silent(_) => (
-                    Fault::Unavailable(Unavailable::Unreachable),
-                    "the volume's last session must be shut out, but copysets do not answer; see \
-                     spline cluster status --copysets",
-                ),
-            };
-            let address = self.config().mds.join(",");
-            let message = format!("{what}: volume={name}");
-            return Err(MetaError::Refused { address, fault, message });
+        if !opened.given_back {
+            let fenced = writer.client.fence_off_older(FENCE_LIMIT).await;
+            fenced.map_err(|why| self.not_fenced(name, &why))?;
         }
-
         if let Err(message) = opened.move_record.ensure_valid(name) {
-            self.close_session(opened.volume, opened.epoch).await?;
-            let address = self.config().mds.join(",");
-            return Err(MetaError::Refused { address, fault: Fault::ReadOnly, message });
+            writer.close().await?;
+            return Err(self.refusal(Fault::ReadOnly, message));
         }
 
-        client.follow_eras();
-        Ok(VolumeWriter {
-            client,
-            geometry: opened.geometry,
-            grown: AtomicU64::new(0),
-            segments: Mutex::new(opened.segments),
-            _renewing,
+        writer.client.follow_eras();
+        Ok(writer)
+    }
+
+    /// Opens a volume for a file server, and fences all older sessions. Requests wait for the
+    /// cluster, whatever the volume's policy is.
+    ///
+    /// # Errors
+    /// As [`ClusterClient::open_session`]; `Refused` with `Fault::ReadOnly` after a salvage.
+    pub async fn open_file_system(
+        &self,
+        name: &VolumeName,
+        holder: &str,
+        options: SessionOptions,
+    ) -> Result<FileSystemSession, MetaError> {
+        let opened = self.open_session(name, holder, options).await?;
+        let opened = OpenedSession { on_unavailable: OnUnavailable::Wait, ..opened };
+        let writer = VolumeWriter::new(self, &opened, holder);
+
+        // What an older server still reads from a clone's layers is no staler than its own cache,
+        // which the grace period allows for. So there is no wait for that.
+        let fenced = writer.client.fence_off_source(FILE_SYSTEM_FENCE_LIMIT).await;
+        fenced.map_err(|why| self.not_fenced(name, &why))?;
+
+        if opened.read_only {
+            writer.close().await?;
+            let message = format!(
+                "a salvage may have lost data of this file system, so it is not served until the \
+                 loss is accepted; see spline volume losses {name}"
+            );
+            return Err(self.refusal(Fault::ReadOnly, message));
+        }
+        Ok(FileSystemSession {
+            writer,
+            generation: opened.generation,
+            may_format: opened.may_format,
         })
+    }
+
+    fn not_fenced(&self, name: &VolumeName, why: &NotFenced) -> MetaError {
+        let (fault, what) = match why {
+            NotFenced::Lost => (Fault::Fenced, "a gateway has opened the volume meanwhile"),
+            NotFenced::Silent(_) => (
+                Fault::Unavailable(Unavailable::Unreachable),
+                "the volume's last session must be shut out, but copysets do not answer; see \
+                 spline cluster status --copysets",
+            ),
+        };
+        self.refusal(fault, format!("{what}: volume={name}"))
+    }
+
+    fn refusal(&self, fault: Fault, message: String) -> MetaError {
+        MetaError::Refused { address: self.config().mds.join(","), fault, message }
     }
 }
 
@@ -109,6 +151,25 @@ async fn renew(client: VolumeClient, holder: String, lease: Duration) {
 }
 
 impl VolumeWriter {
+    fn new(cluster: &ClusterClient, opened: &OpenedSession, holder: &str) -> Self {
+        let client = cluster.session(opened);
+        let renewals = renew(client.clone(), holder.to_owned(), opened.lease);
+        let segments = (opened.segments.iter())
+            .map(|(index, copysets)| (*index, Arc::new(OnceCell::from(Arc::clone(copysets)))));
+        Self {
+            _renewing: RenewalTask::start(&client.session, renewals),
+            client,
+            geometry: opened.geometry,
+            grown: AtomicU64::new(0),
+            segments: Mutex::new(segments.collect()),
+        }
+    }
+
+    /// The session's number.
+    pub fn epoch(&self) -> Epoch {
+        self.client.epoch
+    }
+
     /// The volume.
     pub fn volume(&self) -> VolumeId {
         self.client.volume
@@ -122,9 +183,31 @@ impl VolumeWriter {
         }
     }
 
-    /// Takes note that the caller has resized the volume.
+    /// Takes note that the volume was resized.
     pub fn grown_to(&self, size: u64) {
         self.grown.fetch_max(size, Ordering::Relaxed);
+    }
+
+    /// Reads 32 MiB at most.
+    ///
+    /// # Errors
+    /// As [`VolumeWriter::write`].
+    pub async fn read(&self, range: ByteRange) -> Result<Bytes, Fault> {
+        self.geometry().check(BlockOp::Read, range)?;
+        let spans =
+            stream::iter(chunk_ranges(range)).map(|(index, range)| self.read_chunk(index, range));
+        let parts: Vec<Bytes> = spans.buffered(PARALLEL).try_collect().await?;
+        Ok(match &parts[..] {
+            [whole] => whole.clone(),
+            parts => parts.concat().into(),
+        })
+    }
+
+    async fn read_chunk(&self, index: ChunkIndex, range: ChunkRange) -> Result<Bytes, Fault> {
+        match self.span(ChunkOp::Read, index, range).await? {
+            Some(span) => self.client.execute(span, Vec::new()).await?.into_data(),
+            None => Ok(vec![0; range.length() as usize].into()),
+        }
     }
 
     /// Writes 32 MiB at most, durably.
@@ -170,18 +253,55 @@ impl VolumeWriter {
         range: ChunkRange,
         data: Option<Bytes>,
     ) -> Result<(), Fault> {
-        let (segment, position) = segment_of(index);
-        let mut segments = self.segments.lock().await;
-        if data.is_some() && !segments.contains_key(&segment) {
-            segments.insert(segment, self.client.allocate_segment(segment).await?);
-        }
-        let Some(copysets) = segments.get(&segment) else { return Ok(()) };
-        let copyset = *copysets.get(position as usize).ok_or(Fault::Internal)?;
-        drop(segments);
         let op = if data.is_some() { ChunkOp::Write } else { ChunkOp::Discard };
-        let span =
-            Span { copyset, chunk: ChunkId { volume: self.client.volume, index }, op, range };
+        let Some(span) = self.span(op, index, range).await? else { return Ok(()) };
         self.client.execute(span, Vec::from_iter(data)).await.map(drop)
+    }
+
+    /// `None` if the chunk's segment is not allocated. A write allocates it.
+    async fn span(
+        &self,
+        op: ChunkOp,
+        index: ChunkIndex,
+        range: ChunkRange,
+    ) -> Result<Option<Span>, Fault> {
+        let (segment, position) = segment_of(index);
+        let copysets = Arc::clone(self.segments().entry(segment).or_default());
+        if op == ChunkOp::Write {
+            copysets.get_or_try_init(|| self.client.allocate_segment(segment)).await?;
+        }
+
+        let Some(copysets) = copysets.get() else { return Ok(None) };
+        let copyset = *copysets.get(position as usize).ok_or(Fault::Internal)?;
+        Ok(Some(Span { copyset, chunk: ChunkId { volume: self.client.volume, index }, op, range }))
+    }
+
+    // An entry is either complete or absent, so a poisoned lock is usable.
+    fn segments(&self) -> MutexGuard<'_, HashMap<SegmentIndex, Segment>> {
+        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`VolumeClient::prove`].
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn prove(&self) -> Result<(), Fault> {
+        self.client.prove().await
+    }
+
+    /// Lets the metadata server cut the volume of a [`FileSystemSession`], until the session ends.
+    /// `prepare` is called before each cut. Its guard is kept until the era has risen and all other
+    /// volumes of the cut are cut too. Without a guard in time, there is no cut.
+    pub async fn follow_eras<G: Send + 'static, F: Future<Output = Option<G>>>(
+        &self,
+        prepare: impl Fn() -> F,
+    ) {
+        self.client.cluster.followers().follow_prepared(&self.client.session, prepare).await;
+    }
+
+    /// Fails waiting and later requests with `Fenced`, and lets the lease run out.
+    pub fn leave(&self) {
+        self.client.fence();
     }
 
     /// Gives the volume back. Waiting and later requests fail with `Fenced`.
@@ -189,7 +309,7 @@ impl VolumeWriter {
     /// # Errors
     /// As [`ClusterClient::close_session`]. What was written is durable all the same.
     pub async fn close(&self) -> Result<(), MetaError> {
-        self.client.fence();
+        self.leave();
         self.client.cluster.close_session(self.client.volume, self.client.epoch).await
     }
 }

@@ -105,3 +105,31 @@ async fn a_hold_that_ran_out_or_began_late_never_counts() {
         assert_eq!((eras.report(), eras.released().await), (state(1, era, told), None));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_prepared_cut_waits_for_its_guard_and_keeps_it_until_the_release() {
+    let cluster = Arc::<Simulated>::default();
+    let followers = Followers::new(cluster.clone());
+    let [prepared, other] = [1, 2].map(|id| cluster.session(id, &[]));
+    followers.add(&other);
+    let guards = Arc::new(tokio::sync::Semaphore::new(0));
+    let prepare = || guards.clone().acquire_owned().map(Result::ok);
+
+    let steps = async {
+        cluster.orders.send_replace(vec![state(1, 2, Hold::Holding), state(2, 2, Hold::None)]);
+        sleep(MOMENT).await;
+        assert_eq!(other.eras.now(), Era::new(2));
+        sleep(Duration::from_secs(12)).await;
+        assert_eq!(prepared.eras.now(), Era::FIRST);
+
+        guards.add_permits(1);
+        sleep(MOMENT).await;
+        assert_eq!((prepared.eras.now(), guards.available_permits()), (Era::new(2), 0));
+
+        cluster.orders.send_replace(vec![state(1, 2, Hold::Released)]);
+        sleep(MOMENT).await;
+        assert_eq!(guards.available_permits(), 1);
+        prepared.fence.shut();
+    };
+    tokio::join!(followers.follow_prepared(&prepared, prepare), steps);
+}
