@@ -1,0 +1,161 @@
+//! Asks the metadata servers which file server has a file system.
+//!
+//! Called by mounts and by the command line. Generated types stop here. Must never know what is
+//! said to that server.
+
+use spline_rpc::cluster_id::ClusterId;
+use spline_rpc::fault::cause_of;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::file_systems_client::FileSystemsClient;
+use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Code;
+
+/// Longest wait for one metadata server. The calls of a mount wait meanwhile.
+const CALL_LIMIT: Duration = Duration::from_secs(1);
+/// The same for the first call, which nobody repeats: long enough for an election.
+const FIND_LIMIT: Duration = Duration::from_secs(5);
+
+/// A file system, whatever its name becomes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Target {
+    /// The id of its cluster.
+    pub cluster: String,
+    /// The id of its volume.
+    pub volume: u64,
+}
+
+/// A mount that has no server, for the cluster's status.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Waiting {
+    /// The name of its host.
+    pub host: String,
+    /// Its mount point.
+    pub path: String,
+    /// For how long it has had none.
+    pub waited: Duration,
+}
+
+/// Why there is no address.
+#[derive(thiserror::Error, Clone, PartialEq, Eq, Debug)]
+pub enum LocateError {
+    /// There is no such volume.
+    #[error("{0}")]
+    NotFound(String),
+    /// The name is invalid, the volume is no file system, or this host may not use it.
+    #[error("{0}")]
+    Refused(String),
+    /// The metadata server is of an older build.
+    #[error(
+        "file systems need a newer metadata server: upgrade all servers, then run `spline cluster \
+         upgrade`: mds={0}"
+    )]
+    Unsupported(String),
+    /// No file server can serve it now.
+    #[error("{0}")]
+    Unserved(String),
+    /// No metadata server of its cluster answers.
+    #[error("no metadata server answers; check that it runs and that the address is right: {0}")]
+    Unreachable(String),
+}
+
+impl LocateError {
+    /// Whether waiting does not help.
+    pub fn is_permanent(&self) -> bool {
+        matches!(self, Self::NotFound(_) | Self::Refused(_) | Self::Unsupported(_))
+    }
+
+    /// Whether the volume does not exist.
+    pub fn is_gone(&self) -> bool {
+        matches!(self, Self::NotFound(_))
+    }
+}
+
+impl From<Failure> for LocateError {
+    fn from(failure: Failure) -> Self {
+        let Failure::Refused { address, status } = failure else {
+            return Self::Unreachable(failure.to_string());
+        };
+        let cause = cause_of(&status);
+        match status.code() {
+            Code::NotFound => Self::NotFound(cause),
+            Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
+                Self::Refused(cause)
+            }
+            Code::Unimplemented => Self::Unsupported(address),
+            _ => Self::Unserved(cause),
+        }
+    }
+}
+
+/// Finds the server of one file system. Clones share their connections.
+#[derive(Clone, Debug)]
+pub struct Locator {
+    leader: Arc<Leader>,
+    target: Target,
+}
+
+impl Locator {
+    /// Looks a file system up by its name.
+    ///
+    /// # Errors
+    /// Also if no file server can serve it now.
+    pub async fn find(mds: Vec<String>, name: &str) -> Result<Self, LocateError> {
+        let request = pb::LocateFileSystemRequest { name: name.to_owned(), ..Default::default() };
+        let answer = ask(&Leader::new(mds.clone(), FIND_LIMIT), None, request).await?;
+
+        let cluster = answer.cluster.map(|id| id.to_string()).unwrap_or_default();
+        Ok(Self::new(mds, Target { cluster, volume: answer.message.volume_id }))
+    }
+
+    /// For a file system that was found before. Makes no call.
+    pub fn new(mds: Vec<String>, target: Target) -> Self {
+        Self { leader: Arc::new(Leader::new(mds, CALL_LIMIT)), target }
+    }
+
+    /// The file system.
+    pub fn target(&self) -> Target {
+        self.target.clone()
+    }
+
+    /// The way to the metadata servers, for other calls.
+    pub fn leader(&self) -> Arc<Leader> {
+        Arc::clone(&self.leader)
+    }
+
+    /// The address of its server, which is assigned now if there is none. If that server refuses
+    /// the connection, ask again.
+    ///
+    /// # Errors
+    /// Why there is none. Answers of another cluster are ignored.
+    pub async fn locate(&self, waiting: Option<Waiting>) -> Result<SocketAddr, LocateError> {
+        let request = pb::LocateFileSystemRequest {
+            volume_id: self.target.volume,
+            waiting: waiting.map(|Waiting { host, path, waited }| pb::WaitingMount {
+                host,
+                path,
+                seconds: waited.as_secs(),
+            }),
+            ..Default::default()
+        };
+        let cluster = self.target.cluster.parse().ok();
+        let address = ask(&self.leader, cluster.as_ref(), request).await?.message.address;
+
+        address.parse().map_err(|_| {
+            LocateError::Unserved(format!(
+                "the file server has told an invalid address, set its `advertise`: value={address}"
+            ))
+        })
+    }
+}
+
+async fn ask(
+    leader: &Leader,
+    cluster: Option<&ClusterId>,
+    request: pb::LocateFileSystemRequest,
+) -> Result<Answer<pb::LocateFileSystemReply>, Failure> {
+    let send = |to, request| async move { FileSystemsClient::new(to).locate(request).await };
+    leader.ask(Call { cluster, repeat: Repeat::Harmless }, request, send).await
+}

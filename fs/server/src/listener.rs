@@ -1,0 +1,96 @@
+//! Accepts the connections of mounts and operators, and passes each to its file system.
+//!
+//! Must not know what follows the preamble. Invariants: `bounded` (callers without the role take no
+//! room from those with it), `guest_cannot_crash_us`.
+
+use crate::file_system::FileSystem;
+use crate::service::Assignments;
+use spline_files::{Preamble, VERSIONS};
+use spline_trust::{Acceptor, PeerKind, Refusal, Role, Stream};
+use spline_types::{Level, VolumeId};
+use spline_wire::Identity;
+use spline_wire::access::REJECTIONS_MAX;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+/// The usual port.
+pub(crate) const PORT: u16 = 6730;
+/// Most connections that wait to be passed on: the mounts of several large file systems.
+const ARRIVALS_MAX: usize = 4096;
+/// How long a caller may take for its preamble, and for its greeting.
+const GREETING_LIMIT: Duration = Duration::from_secs(5);
+
+/// Serves until it is dropped.
+pub(crate) async fn run(assignments: Assignments, listener: TcpListener) {
+    let mut acceptor = Acceptor::new(listener, spline_trust::current());
+    let (mut arrivals, mut rejections) = (JoinSet::new(), JoinSet::new());
+    loop {
+        let (stream, peer) = tokio::select! {
+            Some(_) = arrivals.join_next() => continue,
+            Some(_) = rejections.join_next() => continue,
+            accepted = acceptor.accept(), if arrivals.len() < ARRIVALS_MAX => accepted,
+        };
+        if peer.may_act_as(Role::Gateway) {
+            arrivals.spawn(pass_on(assignments.clone(), stream));
+            continue;
+        }
+
+        count_rejection(&stream);
+        if rejections.len() < REJECTIONS_MAX {
+            rejections.spawn(reject(stream));
+        }
+    }
+}
+
+async fn pass_on(assignments: Assignments, mut stream: Stream) {
+    let Some(preamble) = read_preamble(&mut stream).await else { return };
+    match find(&assignments, preamble).await {
+        Ok(file_system) => file_system.admit(stream),
+        Err(reason) => refuse(stream, reason).await,
+    }
+}
+
+async fn find(assignments: &Assignments, preamble: Preamble) -> Result<FileSystem, String> {
+    let Preamble { version, volume } = preamble;
+    if !VERSIONS.contains(&version) {
+        return Err(format!(
+            "the file server does not know the mount's protocol, upgrade the older of the two: \
+             version={version} known={VERSIONS:?}"
+        ));
+    }
+    assignments.wait_until_open(VolumeId::new(volume)).await
+}
+
+fn count_rejection(stream: &Stream) {
+    let refusal = match stream.peer().kind {
+        PeerKind::Local(_) => Refusal::LocalUser,
+        PeerKind::Certified(_) => Refusal::WrongRole,
+        PeerKind::Nobody if stream.is_tls() => Refusal::NoHost,
+        // The acceptor has counted it.
+        PeerKind::Nobody | PeerKind::Plain => return,
+    };
+    spline_trust::current().refuse(refusal, stream.peer().address);
+}
+
+async fn reject(mut stream: Stream) {
+    if read_preamble(&mut stream).await.is_some() {
+        let reason = stream.peer().why_not(Role::Gateway);
+        refuse(stream, reason).await;
+    }
+}
+
+async fn read_preamble(stream: &mut Stream) -> Option<Preamble> {
+    let mut bytes = [0; Preamble::BYTES];
+    tokio::time::timeout(GREETING_LIMIT, stream.read_exact(&mut bytes)).await.ok()?.ok()?;
+    Preamble::decode(&bytes)
+}
+
+/// Tells the caller the reason, which logs it.
+async fn refuse(stream: Stream, reason: String) {
+    tracing::debug!(peer = %stream.peer().address, reason, "connection refused");
+    let (anybody, judge) = (Identity::default(), |_: &Identity| Err::<(), _>(reason));
+    // It always fails.
+    let _ = spline_wire::accept_if(stream, &anybody, Level::FIRST, GREETING_LIMIT, judge).await;
+}

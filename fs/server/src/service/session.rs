@@ -1,0 +1,194 @@
+//! One assignment from its order to its end: opens the volume, formats a new one, runs the file
+//! system on it, and gives the volume back.
+//!
+//! After a failure the assignment ends with an obstacle. The metadata server then tries other
+//! servers, and after a pause this one again. Must never know what mounts ask.
+
+use super::assignments::{Assignment, Phase};
+use crate::file_system::{End, FileSystem, Opening, State, Status};
+use crate::metrics::Metrics;
+use crate::storage;
+use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions, VolumeWriter};
+use spline_files::Origin;
+use spline_types::{AssignmentId, Fault, VolumeName};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Pause before the metadata server is asked again: less than an election takes.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Longest wait for the last commit. Without it, mounts replay their changes to the next server.
+/// The file system itself waits longer, so `End::Stopped` in time means that it has committed.
+const COMMIT_LIMIT: Duration = Duration::from_secs(2);
+/// Longest wait for the metadata server to close a session while this server stops.
+const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+
+pub(super) struct Session {
+    pub(super) assignment: Assignment,
+    pub(super) client: ClusterClient,
+    pub(super) holder: String,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+impl Session {
+    pub(super) async fn run(self) {
+        let end = match self.while_assigned(self.open()).await {
+            Ok(opened) => self.run_on(opened).await,
+            Err(end) => end,
+        };
+
+        let name = self.name();
+        match &end {
+            End::Idle | End::Stopped => tracing::info!(name, "file system is closed"),
+            End::Fenced => tracing::warn!(name, "file system was taken from this server"),
+            End::Failed(error) => tracing::error!(name, error, "file system can not be served"),
+        }
+        let obstacle = if let End::Failed(why) = end { Some(why) } else { None };
+        self.assignment.enter(Phase::Closed { obstacle });
+    }
+
+    fn name(&self) -> String {
+        self.assignment.order.borrow().name.clone()
+    }
+
+    async fn open(&self) -> Result<FileSystemSession, End> {
+        let name = self.name().parse::<VolumeName>().map_err(failed)?;
+        let assignment = Some(AssignmentId::new(self.assignment.order.borrow().assignment));
+        let options = SessionOptions { assignment, ..SessionOptions::default() };
+        self.persist(|| self.client.open_file_system(&name, &self.holder, options)).await
+    }
+
+    async fn run_on(&self, opened: FileSystemSession) -> End {
+        let FileSystemSession { writer, generation, may_format } = opened;
+        let writer = Arc::new(writer);
+        let origin = Origin { volume: writer.volume().get(), generation };
+
+        let (end, state) = match self.while_assigned(self.start(&writer, origin, may_format)).await
+        {
+            Ok(file_system) => {
+                (self.serve(&writer, &file_system).await, file_system.status().borrow().state)
+            }
+            Err(end) => (end, State::Opening),
+        };
+
+        // A closed volume is cut without asking, so the session stays if mounts may have changes to
+        // replay. But a file system that does not open needs a check or a rollback.
+        writer.leave();
+        if let (End::Idle, _) | (End::Stopped, State::Serving) | (End::Failed(_), State::Opening) =
+            (&end, state)
+        {
+            self.close(&writer).await;
+        }
+        end
+    }
+
+    async fn start(
+        &self,
+        writer: &Arc<VolumeWriter>,
+        origin: Origin,
+        may_format: bool,
+    ) -> Result<FileSystem, End> {
+        if may_format {
+            if !storage::is_formatted(writer.clone()).await.map_err(failed)? {
+                storage::format(writer.clone(), origin).await.map_err(failed)?;
+            }
+            self.persist(|| self.client.mark_formatted(writer.volume(), writer.epoch())).await?;
+        }
+
+        let opening = Opening {
+            name: self.name(),
+            cluster: self.client.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
+            origin,
+            metrics: Arc::clone(&self.metrics),
+        };
+        FileSystem::start(writer.clone(), opening)
+            .map_err(|error| failed(format!("can not start the file system's thread: {error}")))
+    }
+
+    async fn serve(&self, writer: &VolumeWriter, file_system: &FileSystem) -> End {
+        let stop = async {
+            self.assignment.follow(|order| writer.grown_to(order.size_bytes)).await;
+            file_system.stop();
+            tokio::time::sleep(COMMIT_LIMIT).await;
+        };
+        tokio::select! {
+            biased;
+            end = file_system.ended() => end,
+            end = self.report_changes(writer, file_system) => end,
+            () = writer.follow_eras(|| file_system.hold()) => {
+                // Its mounts look for the new server as soon as their connections end.
+                file_system.stop();
+                End::Fenced
+            }
+            () = stop => End::Fenced,
+        }
+    }
+
+    /// Cuts wait for the state, and rollbacks for the last mount, so these are reported at once.
+    async fn report_changes(&self, writer: &VolumeWriter, file_system: &FileSystem) -> End {
+        let urgent = |status: &Status| (status.state, status.mounts);
+        let mut status = file_system.status();
+        loop {
+            let reported = urgent(&status.borrow());
+            let open = Phase::Open { file_system: file_system.clone(), epoch: writer.epoch() };
+            self.assignment.enter(open);
+            if status.wait_for(|status| urgent(status) != reported).await.is_err() {
+                return file_system.ended().await;
+            }
+        }
+    }
+
+    async fn close(&self, writer: &VolumeWriter) {
+        // New connections wait until it is closed, and their mounts then get a new assignment.
+        self.assignment.enter(Phase::Opening { obstacle: None });
+        let mut close = std::pin::pin!(self.persist(|| writer.close()));
+        let closed = match self.while_assigned(&mut close).await {
+            Err(End::Stopped) => timeout(CLOSE_LIMIT, close).await.unwrap_or(Err(End::Stopped)),
+            closed => closed,
+        };
+        if closed.is_err() {
+            tracing::warn!(name = self.name(), "session can not be closed, its lease will run out");
+        }
+    }
+
+    async fn while_assigned<T>(
+        &self,
+        work: impl Future<Output = Result<T, End>>,
+    ) -> Result<T, End> {
+        tokio::select! {
+            biased;
+            done = work => done,
+            () = self.assignment.follow(|_| {}) => Err(End::Stopped),
+        }
+    }
+
+    /// Repeats a call while the cluster is unavailable, and reports that as the obstacle.
+    async fn persist<T, F>(&self, call: impl Fn() -> F) -> Result<T, End>
+    where
+        F: Future<Output = Result<T, MetaError>>,
+    {
+        let mut obstacle = None;
+        loop {
+            let error = match call().await {
+                Ok(answer) => return Ok(answer),
+                // Another server may have the key.
+                Err(error @ MetaError::Key(_)) => return Err(failed(error)),
+                Err(error) => error,
+            };
+            match error.fault() {
+                Fault::Unavailable(_) => {}
+                _ => return Err(failed(error)),
+            }
+
+            if obstacle.replace(error.to_string()) != obstacle {
+                tracing::warn!(name = self.name(), %error, "file system waits for the cluster");
+                self.assignment.enter(Phase::Opening { obstacle: obstacle.clone() });
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+fn failed(error: impl ToString) -> End {
+    End::Failed(error.to_string())
+}
