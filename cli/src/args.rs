@@ -14,7 +14,7 @@ use crate::commands::volume::VolumeCommand;
 use crate::flags::Global;
 use clap::{Parser, Subcommand};
 
-/// Replicated volumes as block devices
+/// Replicated volumes as block devices and shared file systems
 #[derive(Parser, Debug)]
 #[command(
     name = "spline",
@@ -47,6 +47,16 @@ pub(crate) enum Command {
     /// Create, list, resize, limit, label, rename, delete, save and load volumes
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(VolumeCommand),
+    /// Create, mount and check file systems that many hosts share. The commands of volumes resize,
+    /// snapshot, back up and delete them
+    #[command(
+        subcommand,
+        after_help = format!(
+            "Example:\n  spline fs create shared 100G\n\n{}",
+            crate::ui::exit_status::HELP
+        )
+    )]
+    Fs(crate::commands::fs::FsCommand),
     /// List, restore and purge deleted volumes
     #[command(
         subcommand,
@@ -158,8 +168,8 @@ pub(crate) enum Command {
     /// Limit the size and the number of volumes whose names have a prefix
     #[command(subcommand, after_help = "Example:\n  spline quota set team-a/ --size 10T")]
     Quota(crate::commands::quota::QuotaCommand),
-    /// Found a cluster, and start this host's metadata server, gateway, worker and console. May be
-    /// repeated, and then goes on where it was interrupted. Needs root
+    /// Found a cluster, and start this host's metadata server, gateway, file server, worker and
+    /// console. May be repeated, and then goes on where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \
                             spline init host2 host3\n  \
                             spline init --address 10.0.0.1 --dry-run\n  \
@@ -219,7 +229,8 @@ pub(crate) enum Command {
     /// Show the busiest volumes and the slowest disks of the cluster, every second, until q is
     /// pressed
     Top(crate::commands::top::Top),
-    /// Run a whole cluster in one process, with one volume exported over NBD, until Ctrl-C
+    /// Run a whole cluster in one process, with a volume exported over NBD and a file system, until
+    /// Ctrl-C
     #[command(after_help = "Examples:\n  \
                             spline dev                 data stays in ./.dev\n  \
                             spline dev --check         write, read back, verify through NBD, then \

@@ -11,6 +11,7 @@ pub(crate) mod df;
 pub(crate) mod disk;
 pub(crate) mod doctor;
 pub(crate) mod export;
+pub(crate) mod fs;
 pub(crate) mod gateway;
 pub(crate) mod host;
 pub(crate) mod init;

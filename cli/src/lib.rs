@@ -1,7 +1,7 @@
 //! `spline`: the command line, and a whole cluster in one process to try Spline (`spline dev`).
 //!
 //! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an
-//! export, the libraries of the other processes (for `dev` only), the cluster's client (for
+//! export, the libraries of the other processes (for `dev` and `fs`), the cluster's client (for
 //! `transfer` only). Must never know: the data plane's protocols, raft, formats on disk.
 //!
 //! A command passes `args` → `commands` → `setup` (this host's configs and units), `exports`
@@ -123,6 +123,7 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
             block_on(commands::authority::run(command, &mds()?, output))
         }
         args::Command::Volume(command) => block_on(commands::volume::run(command, &mds()?, output)),
+        args::Command::Fs(command) => block_on(commands::fs::run(command, &cli.global, output)),
         args::Command::Trash(command) => block_on(commands::trash::run(command, &mds()?, output)),
         args::Command::Pool(command) => block_on(commands::pool::run(command, &mds()?, output)),
         args::Command::Key(command) => block_on(commands::key::run(command, &mds()?, output)),

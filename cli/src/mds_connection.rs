@@ -46,6 +46,29 @@ pub(crate) async fn connect_as(global: &Global, output: Output) -> anyhow::Resul
     Ok(connect(&crate::mds_addresses::prepare(global)?, output).await?)
 }
 
+/// Lets this process connect to chunkservers and file servers, or says why it may not.
+pub(crate) async fn prepare_data_path(mds: &MdsClient) -> anyhow::Result<()> {
+    let host = spline_trust::current().host();
+    anyhow::ensure!(
+        crate::mds_addresses::relay().is_none_or(|relay| mds.addresses() != [relay]),
+        "the gateway passes no data on: {}",
+        if host.is_some() {
+            "name a metadata server that runs in --mds"
+        } else {
+            "use sudo, to connect with this host's key"
+        }
+    );
+    if let Some(host) = host {
+        anyhow::ensure!(
+            host.has(spline_trust::Role::Gateway),
+            "this needs a host with the role gateway, see spline host ls: host={}",
+            host.name
+        );
+        mds.follow_policy().await?;
+    }
+    Ok(())
+}
+
 /// The cluster that this host's gateway belongs to. A gateway that is away, or has opened no volume
 /// yet, does not know it.
 async fn cluster_of_gateway() -> Option<ClusterId> {

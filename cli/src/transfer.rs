@@ -131,29 +131,9 @@ pub(crate) async fn run(
     mds: MdsClient,
     output: Output,
 ) -> anyhow::Result<()> {
-    let host = spline_trust::current().host();
-    anyhow::ensure!(
-        crate::mds_addresses::relay().is_none_or(|relay| mds.addresses() != [relay]),
-        "the gateway passes no data on: {}",
-        if host.is_some() {
-            "name a metadata server that runs in --mds"
-        } else {
-            "use sudo, to connect with this host's key"
-        }
-    );
-    if let Some(host) = host {
-        anyhow::ensure!(
-            host.has(spline_trust::Role::Gateway),
-            "this needs a host with the role gateway, see spline host ls: host={}",
-            host.name
-        );
-        mds.follow_policy().await?;
-    }
     let (TransferCommand::Save(Save { keys, .. }) | TransferCommand::Load(Load { keys, .. })) =
         &command;
-    let key_dir = keys.key_dir.clone();
-    let config = ClientConfig { mds: mds.addresses().to_vec(), key_dir, ..ClientConfig::default() };
-    let cluster = Cluster { mds, data: ClusterClient::new(config, &mut Default::default()) };
+    let cluster = Cluster::connect(mds, keys).await?;
     match command {
         TransferCommand::Save(args) => save::run(&cluster, args, output).await,
         TransferCommand::Load(args) => load::run(&cluster, args, output).await,
@@ -200,9 +180,19 @@ pub(crate) fn ensure_raw_move(source: &VolumeName, destination: &VolumeName) -> 
 }
 
 /// The ways to a cluster's metadata and to its data.
-struct Cluster {
-    mds: MdsClient,
+pub(crate) struct Cluster {
+    pub(crate) mds: MdsClient,
     data: ClusterClient,
+}
+
+impl Cluster {
+    pub(crate) async fn connect(mds: MdsClient, keys: &KeyDirFlag) -> anyhow::Result<Self> {
+        crate::mds_connection::prepare_data_path(&mds).await?;
+        let key_dir = keys.key_dir.clone();
+        let config =
+            ClientConfig { mds: mds.addresses().to_vec(), key_dir, ..ClientConfig::default() };
+        Ok(Self { mds, data: ClusterClient::new(config, &mut Default::default()) })
+    }
 }
 
 /// A part of a name that no other run of a command uses. It is short enough to follow the longest

@@ -70,7 +70,9 @@ pub(crate) async fn run(
             crate::volume_names::warn_of_pool(&client, &cloned.volume, output).await;
             output.print(&cloned, |cloned| {
                 let since = if cloned.existed { ", exists already" } else { "" };
-                format!("{name}  {}  clone of {source}{since}", ByteSize(cloned.volume.size_bytes))
+                let (size, hint) =
+                    (ByteSize(cloned.volume.size_bytes), super::fs::mount_hint(&cloned.volume));
+                format!("{name}  {size}  clone of {source}{since}{hint}")
             })
         }
         CloneCommand::Children { name } => {

@@ -1,5 +1,5 @@
-//! `spline dev`: metadata server, three chunkservers, a gateway, a worker and the console in this
-//! process, and a nebd process per export.
+//! `spline dev`: metadata server, three chunkservers, a gateway, a worker, a file server and the
+//! console in this process, and a nebd process per export.
 //!
 //! Called by `main`. Modules in the order of a start: [`directory`] (the directory and what is
 //! remembered) → [`servers`] (what runs in this process) → [`exports`] (nebd processes, kept alive)
@@ -35,6 +35,8 @@ use tokio::net::UnixStream;
 
 /// The volume that the first start creates. It uses disk space only for data that is written.
 const FIRST_VOLUME: (&str, ByteSize) = ("disk0", ByteSize(10 << 30));
+/// The file system that it creates.
+const FILE_SYSTEM: (&str, ByteSize) = ("shared", ByteSize(10 << 30));
 /// The volume that `--check` writes to. It has no other data.
 const CHECK_VOLUME: (&str, ByteSize) = ("check", ByteSize(1 << 30));
 /// The wrapping key for encrypted volumes.
@@ -102,8 +104,20 @@ fn serve(
         read_back_check::run(dir, &spec, &address, left, output)
     } else {
         let console = runtime.block_on(console_link(dir, servers));
+        let file_system = runtime
+            .block_on(ready_file_system(dir))
+            .inspect_err(|error| tracing::warn!(%error, "no file system is offered"))
+            .ok();
         output.print(
-            &instructions::facts(dir, servers, &spec, next_volume, console, began.elapsed()),
+            &instructions::facts(
+                dir,
+                servers,
+                &spec,
+                next_volume,
+                console,
+                file_system,
+                began.elapsed(),
+            ),
             instructions::human,
         )?;
         runtime.block_on(until_stopped(stop, servers))
@@ -117,6 +131,20 @@ async fn console_link(dir: &DevDir, servers: &Servers) -> Option<String> {
     let mds = mds_connection::connect_to_any(&[dir.state().mds.to_string()]).await.ok()?;
     let link = super::console::link(&mds, servers.api_url(), LINK_SECONDS).await;
     link.inspect_err(|error| tracing::warn!(%error, "no link to the console")).ok().map(|it| it.url)
+}
+
+/// Creates the file system if it does not exist, and returns its name.
+///
+/// # Errors
+/// If the cluster is of an older level, or a block volume has the name.
+async fn ready_file_system(dir: &DevDir) -> anyhow::Result<String> {
+    let mds = mds_connection::connect_to_any(&[dir.state().mds.to_string()]).await?;
+    let (name, size) = FILE_SYSTEM;
+    let name: VolumeName = name.parse().map_err(anyhow::Error::msg)?;
+    if mds.find(&name).await?.is_none() {
+        mds.create(&name, &super::fs::spec(size)).await?;
+    }
+    Ok(mds.file_system(&name).await?.name)
 }
 
 /// Waits for Ctrl-C.

@@ -33,8 +33,8 @@ pub(crate) struct Join {
     // Scripts may append it to a line of `host add` that has it.
     #[arg(long, overrides_with = "again")]
     again: bool,
-    /// Also configure and start what the host's roles say: gateway, metadata server, worker. May be
-    /// repeated, and then goes on where it was interrupted
+    /// Also configure and start what the host's roles say: gateway, file server, metadata server,
+    /// worker. May be repeated, and then goes on where it was interrupted
     #[arg(long)]
     start: bool,
     /// Show the steps of --start, but change nothing and keep the token
@@ -141,7 +141,8 @@ async fn join_and_start(
         own = joined.map(|joined| joined.credentials);
     }
     let Some(host) = own.as_ref().map(Credentials::host) else {
-        let what = "enable and start what the token's roles say: gateway, metadata server, worker";
+        let what = "enable and start what the token's roles say: gateway, file server, metadata \
+                    server, worker";
         steps.take(what.into(), async { Ok(()) }).await?;
         return steps.finish(serde_json::json!({}), "");
     };

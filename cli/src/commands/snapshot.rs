@@ -102,8 +102,8 @@ pub(crate) enum SnapshotCommand {
         /// Its new name, with or without VOLUME@
         new_name: String,
     },
-    /// Give a volume the content of one of its snapshots. The volume must not be exported. Its size
-    /// and its newer snapshots stay
+    /// Give a volume the content of one of its snapshots. The volume must not be exported or
+    /// mounted. Its size and its newer snapshots stay
     #[command(after_help = "Example:\n  spline snapshot rollback vm1@monday")]
     Rollback(RollBack),
     /// Make snapshots of a volume regularly, and delete the old ones of these; or show such

@@ -97,7 +97,8 @@ pub(crate) async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Re
         tokio::time::sleep(ASK_EVERY).await;
         activity = ask(&mds, args, LIMIT).await?;
     }
-    output.print(&activity, view::page)
+    let file_systems = super::fs::summary(&mds).await;
+    output.print(&activity, |activity| view::page(activity, &file_systems))
 }
 
 /// Refreshes the screen until the user quits. Keys work also while a call waits.
@@ -105,19 +106,25 @@ async fn watch(mds: &MdsClient, mut args: Top, mut activity: Activity) -> anyhow
     let mut terminal = Terminal::open().context("can not use the terminal, try --once")?;
     let mut heard = Instant::now();
     let mut failure = None;
+    let mut file_systems = String::new();
     let after = |pause, args| async move {
         tokio::time::sleep(pause).await;
-        ask(mds, args, Terminal::size().rows).await
+        let activity = ask(mds, args, Terminal::size().rows).await?;
+        anyhow::Ok((activity, super::fs::summary(mds).await))
     };
     let mut next = std::pin::pin!(after(Duration::ZERO, args));
 
     loop {
         let trouble = view::trouble(heard.elapsed(), failure.as_ref());
-        terminal.draw(&view::screen(&activity, args, trouble, Terminal::size()))?;
+        let notes = file_systems.clone() + &trouble.unwrap_or_default();
+        terminal.draw(&view::screen(&activity, args, &notes, Terminal::size()))?;
         tokio::select! {
             answer = &mut next => {
                 match answer {
-                    Ok(answer) => (activity, heard, failure) = (answer, Instant::now(), None),
+                    Ok(answer) => {
+                        (activity, file_systems) = answer;
+                        (heard, failure) = (Instant::now(), None);
+                    }
                     Err(error) => failure = Some(error),
                 }
                 next.set(after(OFTEN, args));

@@ -64,6 +64,7 @@ pub(crate) async fn run(
             let limits = VolumeLimits::NONE.with(&changes).map_err(WrongUsage)?;
             let size = size.or(size_flag).context(NO_SIZE)?;
             let spec = VolumeSpec {
+                kind: None,
                 size: Some(size),
                 block_size: Some(block_size),
                 on_unavailable: Some(on_unavailable),
@@ -126,7 +127,7 @@ fn changes_of(command: &VolumeCommand) -> Result<LimitChanges, WrongUsage> {
 }
 
 /// Says so if a volume could not be filled even in an empty pool.
-async fn warn_of_size(client: &MdsClient, volume: &Volume, output: Output) {
+pub(super) async fn warn_of_size(client: &MdsClient, volume: &Volume, output: Output) {
     // The volume is there, so a failure only costs the warning.
     let pools = client.pools().await.unwrap_or_default();
     if let Some(pool) = pools.iter().find(|pool| pool.name == volume.pool && pool.complete)
@@ -192,6 +193,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
     let mut rows = vec![
         ("name", volume.name.clone()),
         ("id", volume.id.to_string()),
+        ("kind", volume.kind.clone()),
         ("size", format!("{} ({} bytes)", ByteSize(volume.size_bytes), volume.size_bytes)),
         ("stored", format!("{} in {segments}", ByteSize(volume.bytes_stored))),
         ("pool", volume.pool.clone()),
@@ -304,7 +306,7 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = crate::flags::value::volume)]
         name: VolumeName,
     },
-    /// Enlarge a volume; guests see the new size at once or when they reconnect
+    /// Enlarge a volume or a file system; guests see the new size at once or when they reconnect
     #[command(after_help = "Examples:\n  \
                             spline volume resize disk0 20G\n  \
                             spline volume resize disk0 +10G")]
@@ -357,7 +359,7 @@ pub(crate) enum VolumeCommand {
         #[arg(required = true, value_name = "CHANGE", value_delimiter = ',')]
         changes: Vec<LabelChange>,
     },
-    /// Rename a volume; it must not be exported
+    /// Rename a volume; it must not be exported or mounted
     #[command(after_help = "Example:\n  spline volume rename disk0 web-1")]
     Rename {
         /// The volume's name
@@ -436,6 +438,7 @@ mod tests {
             limits: Limits::read("iops=500"),
             pool: "fast".into(),
             health: "healthy".into(),
+            kind: "block".into(),
             ..Volume::default()
         }
     }
@@ -454,11 +457,11 @@ mod tests {
         let mut pages = list::Pages::default();
         let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
         let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  \
-                        SNAPSHOTS  PARENT  POOL  HEALTH   LABELS\n\
+                        SNAPSHOTS  PARENT  POOL  HEALTH   LABELS  KIND\n\
                         a-longer-name  10 GiB  1.5 MiB   4096  wait            -                \
-                        2  a@b     fast  healthy  -\n\
+                        2  a@b     fast  healthy  -       block\n\
                         disk0          10 GiB  1.5 MiB   4096  wait            -                \
-                        0  -       fast  healthy  -\n";
+                        0  -       fast  healthy  -       block\n";
         assert_eq!(text, expected);
     }
 

@@ -163,7 +163,7 @@ impl NebdSpec {
     /// # Errors
     /// If the binary is not found or can not be started.
     pub(crate) fn spawn(&self, reach: Exposure) -> anyhow::Result<NebdProcess> {
-        let binary = binary()?;
+        let binary = binary("spline-nebd")?;
         let log = self.open_log()?;
         let log_start = log.metadata()?.len();
 
@@ -266,20 +266,19 @@ impl NebdSpec {
     }
 }
 
-/// `spline-nebd` beside this binary, else in `PATH`.
-fn binary() -> anyhow::Result<PathBuf> {
-    const NAME: &str = "spline-nebd";
+/// The program `name` beside this binary, else in `PATH`.
+pub(crate) fn binary(name: &str) -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("can not find the path of this program")?;
-    let beside = own.with_file_name(NAME);
+    let beside = own.with_file_name(name);
     if beside.is_file() {
         return Ok(beside);
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    match std::env::split_paths(&path).map(|dir| dir.join(NAME)).find(|file| file.is_file()) {
+    match std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file()) {
         // Made absolute, because nebd starts in another directory.
         Some(found) => Ok(std::path::absolute(found)?),
         None => {
-            bail!("{NAME} is neither beside this program nor in PATH: looked={}", beside.display())
+            bail!("{name} is neither beside this program nor in PATH: looked={}", beside.display())
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The services that a host runs for its roles: metadata server, gateway and worker.
+//! The services that a host runs for its roles: metadata server, gateway, file server, worker.
 //!
 //! Settings that somebody has written are never changed; missing ones are added.
 
@@ -17,10 +17,14 @@ pub(crate) const TARGET: &str = "spline.target";
 pub(crate) const MDS: &str = "spline-mds.service";
 pub(crate) const GATEWAY: &str = "spline-gateway.service";
 pub(crate) const WORKER: &str = "spline-worker.service";
+pub(crate) const FILE_SERVER: &str = "spline-fileserver.service";
 pub(crate) const API: &str = "spline-api.service";
 /// Role and unit of the cluster's clients, and how each reads its settings again.
-const CLIENTS: [(Role, &str, &str); 2] =
-    [(Role::Gateway, GATEWAY, "reload"), (Role::Worker, WORKER, "restart")];
+const CLIENTS: [(Role, &str, &str); 3] = [
+    (Role::Gateway, GATEWAY, "reload"),
+    (Role::Worker, WORKER, "restart"),
+    (Role::Gateway, FILE_SERVER, "restart"),
+];
 /// Has a file for each service that must do so, which outlasts an interrupted command.
 const MARK_DIR: &str = "/run/spline-setup";
 
@@ -157,7 +161,7 @@ fn mark_of(unit: &str) -> PathBuf {
     Path::new(MARK_DIR).join(format!("{unit}.stale"))
 }
 
-/// Before a host joins. A gateway or worker that runs then does not learn the metadata servers.
+/// Before a host joins. A client that runs then does not learn the metadata servers.
 pub(crate) async fn mark_running_clients(steps: &mut Steps) -> anyhow::Result<()> {
     for (_, unit, _) in CLIENTS {
         if program::is_active(unit).await? {
@@ -167,7 +171,7 @@ pub(crate) async fn mark_running_clients(steps: &mut Steps) -> anyhow::Result<()
     Ok(())
 }
 
-/// Starts gateway and worker as far as the host has their roles; both without a `host`.
+/// Starts the clients as far as the host has their roles; all without a `host`.
 pub(crate) async fn start_clients(host: Option<&Host>, steps: &mut Steps) -> anyhow::Result<()> {
     for (role, unit, again) in CLIENTS {
         if host.is_some_and(|host| !host.has(role)) {

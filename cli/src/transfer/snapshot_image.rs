@@ -20,7 +20,7 @@ impl Cluster {
     /// Opens a snapshot. For a volume it cuts one and deletes it at once, so that it lives only as
     /// long as its reader, however this process ends. Takes a limited time, and must not be dropped
     /// halfway.
-    pub(super) async fn open(&self, name: &VolumeName) -> anyhow::Result<SnapshotReader> {
+    pub(crate) async fn open(&self, name: &VolumeName) -> anyhow::Result<SnapshotReader> {
         if name.snapshot().is_some() {
             return self.data.open_snapshot(name).await.map_err(refusal);
         }

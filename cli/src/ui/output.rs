@@ -123,6 +123,11 @@ pub(crate) fn counted(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
+/// The text, or a dash.
+pub(crate) fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.to_owned()
+}
+
 /// Items separated by commas, or a dash.
 pub(crate) fn list(items: &[impl ToString]) -> String {
     let all: Vec<_> = items.iter().map(ToString::to_string).collect();

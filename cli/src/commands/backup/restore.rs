@@ -113,14 +113,15 @@ pub(super) async fn run(
     }
 
     let state = if restored.existed { "exists already" } else { "can be used" };
-    output.print(&restored, |restored| match restored.task {
+    let text = match restored.task {
         _ if restored.volume.layers == 0 && restored.existed => {
             format!("{name} exists already, and was not touched; it was made from backup {id}")
         }
         _ if restored.volume.layers == 0 => format!("restored {name} from backup {id}"),
         Some(task) => format!("{name} {state}; task {task} copies its data from backup {id}"),
         None => format!("{name} {state}; it reads from backup {id} until `spline flatten {name}`"),
-    })
+    };
+    output.print(&restored, |it| text + &crate::commands::fs::mount_hint(&it.volume))
 }
 
 pub(super) fn warn_of_store(restored: &RestoredVolume, id: &str, output: Output) {

@@ -4,7 +4,7 @@
 
 use super::NotServing;
 use crate::mds_connection;
-use crate::ui::output::{Output, ago, table};
+use crate::ui::output::{Output, ago, or_dash, table};
 use anyhow::ensure;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
 use spline_types::ByteSize;
@@ -28,7 +28,14 @@ pub(super) async fn run(
         None => mds_connection::connect(mds, output).await?.status().await?,
         Some(seconds) => healthy(mds, Duration::from_secs(seconds.into()), output).await?,
     };
-    output.print(&status, |status| human(status, copysets))?;
+
+    let mut text = human(&status, copysets);
+    if !output.json
+        && let Ok(client) = mds_connection::connect_to_any(mds).await
+    {
+        text = format!("{text}\n{}", crate::commands::fs::summary(&client).await);
+    }
+    output.print(&status, |_| text.trim_end().to_owned())?;
     ensure!(serves(&status), NotServing);
     Ok(())
 }
@@ -189,10 +196,6 @@ fn pools(status: &ClusterStatus) -> String {
         format!("pool {name}: {healthy} of {all} copysets healthy, {unavailable} unavailable\n")
     };
     pools.iter().filter(|_| pools.len() > 1).map(line).collect()
-}
-
-fn or_dash(text: &str) -> String {
-    if text.is_empty() { "-" } else { text }.to_owned()
 }
 
 /// Everything that is special about a chunkserver, or `up`.

@@ -22,6 +22,8 @@ pub(crate) struct ConnectionInfo {
     pub(crate) volume: String,
     /// A free name for another volume.
     pub(crate) next_volume: String,
+    /// The file system; none in a cluster of an older level.
+    pub(crate) file_system: Option<String>,
     /// Where the metadata server listens.
     pub(crate) mds: SocketAddr,
     /// Link socket of the gateway.
@@ -36,7 +38,7 @@ pub(crate) struct ConnectionInfo {
     pub(crate) api: String,
     /// A link that logs in to the console, once; none in a cluster of an older level.
     pub(crate) console: Option<String>,
-    /// Metrics pages: metadata server, chunkservers, gateway, worker, API.
+    /// Metrics pages: metadata server, chunkservers, gateway, worker, API, file server.
     pub(crate) metrics: Vec<String>,
     /// Directory of everything.
     pub(crate) dir: PathBuf,
@@ -51,6 +53,7 @@ pub(crate) fn facts(
     spec: &NebdSpec,
     next_volume: String,
     console: Option<String>,
+    file_system: Option<String>,
     took: Duration,
 ) -> ConnectionInfo {
     let state = dir.state();
@@ -58,6 +61,7 @@ pub(crate) fn facts(
         uri: spec.address(),
         volume: spec.volume.clone(),
         next_volume,
+        file_system,
         mds: state.mds,
         gateway: spec.gateway.clone(),
         gateway_admin: state.gateway,
@@ -90,6 +94,10 @@ pub(crate) fn human(facts: &ConnectionInfo) -> String {
         // The directory's path leaves no room for a socket.
         Err(_) => " --tcp 127.0.0.1:0",
     };
+    let mount = facts.file_system.as_ref().map_or_else(String::new, |name| {
+        let at = quoted(&facts.dir.join("mnt").to_string_lossy());
+        format!("  mkdir -p {at} && {spline} fs mount {name} {at}\n")
+    });
     let (seconds, dir) = (facts.ready_ms as f64 / 1000.0, facts.dir.display());
     let metrics = facts.metrics.join(" ");
     format!(
@@ -109,7 +117,7 @@ Paste into another terminal (nbdcopy, qemu-img and fio overwrite the volume):
          SPLINE_RUNTIME_DIR={runtime_dir} SPLINE_KEY_DIR={key_dir} SPLINE_API={api}
   {spline} volume ls; {spline} cluster status; {spline} gateway status; {spline} nbd ls
   {spline} volume create {next_volume} 20G && {spline} nbd export {next_volume}{address}
-
+{mount}
 Console: {console}
 Metrics: {metrics}
 Ctrl-C stops it; the next start finds the data.

@@ -1,5 +1,5 @@
 //! The servers that `spline dev` runs in its own process: metadata server, chunkservers, gateway,
-//! worker, console.
+//! worker, console, file server.
 //!
 //! Called by `dev`. Knows their configs. Must not know what they do.
 
@@ -12,6 +12,7 @@ use serde_json::json;
 use spline_admin::MdsClient;
 use spline_api::Api;
 use spline_chunkserver::Chunkserver;
+use spline_fileserver::FileServer;
 use spline_gateway::Gateway;
 use spline_mds::Mds;
 use spline_process::metrics::{self, Endpoint};
@@ -37,6 +38,7 @@ pub(crate) struct Servers {
     gateway: Gateway,
     worker: Worker,
     api: Api,
+    file_server: FileServer,
     metrics: Vec<Endpoint>,
 }
 
@@ -47,10 +49,10 @@ impl Servers {
     /// Which part could not be started, and why.
     pub(crate) async fn start(dir: &DevDir, copysets: u32) -> anyhow::Result<Self> {
         let state = dir.state();
-        // The state file names no ports of worker and console: earlier builds would refuse it.
+        // The state file names no ports of the last three parts: earlier builds would refuse it.
         let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut pages = Pages {
-            addresses: state.metrics.into_iter().chain([anywhere; 2]),
+            addresses: state.metrics.into_iter().chain([anywhere; 3]),
             endpoints: Vec::new(),
         };
 
@@ -104,7 +106,14 @@ impl Servers {
             .await
             .context("can not start the console")?;
         pages.serve(registry)?;
-        Ok(Self { mds, chunkservers, gateway, worker, api, metrics: pages.endpoints })
+
+        let mut registry = Registry::default();
+        let settings = json!({ "listen": anywhere, "mds": [state.mds], "key_dir": dir.key_dir() });
+        let file_server = FileServer::start(config(settings)?, &mut registry)
+            .await
+            .context("can not start the file server")?;
+        pages.serve(registry)?;
+        Ok(Self { mds, chunkservers, gateway, worker, api, file_server, metrics: pages.endpoints })
     }
 
     /// Where the API and the console are.
@@ -137,6 +146,7 @@ impl Servers {
     /// Stops all parts, from the guest's side down.
     pub(crate) async fn shutdown(self) {
         self.api.shutdown().await;
+        self.file_server.shutdown().await;
         self.gateway.shutdown().await;
         self.worker.shutdown().await;
         for chunkserver in self.chunkservers {

@@ -12,7 +12,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-const QUESTIONS: [&str; 9] = [
+const QUESTIONS: [&str; 10] = [
     "version",
     "cluster status",
     "cluster set",
@@ -20,6 +20,7 @@ const QUESTIONS: [&str; 9] = [
     "host ls",
     "disk ls",
     "task ls",
+    "fs ls",
     "gateway status",
     "export ls",
 ];
@@ -82,7 +83,7 @@ async fn collect(dir: &Path, findings: &Findings, global: &Global) -> anyhow::Re
         record(&dir.join(file), &Vec::from_iter(line.split(' '))).await?;
     }
 
-    for kind in ["mds", "gateway", "worker", "api", "chunkserver", "nebd"] {
+    for kind in ["mds", "gateway", "worker", "fileserver", "api", "chunkserver", "nebd"] {
         let place = Path::new(CONFIG_DIR).join(kind);
         let several = fs::read_dir(&place).into_iter().flatten().flatten().map(|it| it.path());
         let configs = several.chain([place.with_extension("toml")]);

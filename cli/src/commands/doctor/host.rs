@@ -26,8 +26,10 @@ pub(super) async fn check(findings: &mut Findings) {
 }
 
 async fn check_services(findings: &mut Findings) -> anyhow::Result<()> {
-    let mut units =
-        Vec::from([services::MDS, services::GATEWAY, services::WORKER].map(String::from));
+    let mut units = Vec::from(
+        [services::MDS, services::GATEWAY, services::WORKER, services::FILE_SERVER]
+            .map(String::from),
+    );
     // The check of mounts reports a config that can not be read.
     let all = disks::all().unwrap_or_default();
     units.extend(all.iter().flat_map(|disk| disk.chunkservers.keys()).map(disks::Instance::unit));

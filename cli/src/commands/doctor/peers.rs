@@ -84,9 +84,13 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
     let disks =
         status.chunkservers.into_iter().filter(|it| it.state != "gone" && !it.address.is_empty());
     all.extend(disks.map(|it| server(format!("chunkserver {}", it.id), it.address, it.version)));
-    // A cluster of an early level has no workers, and refuses the call.
+    // A cluster of an early level has no workers or file servers, and refuses the calls.
     let workers = client.tasks(false).await.map(|tasks| tasks.workers).unwrap_or_default();
     all.extend(workers.into_iter().map(|it| server("a worker".into(), it.address, it.version)));
+    let file_servers = client.file_systems().await.unwrap_or_default().servers;
+    all.extend(
+        file_servers.into_iter().map(|it| server("a file server".into(), it.address, it.version)),
+    );
     Ok((all, status.warnings))
 }
 

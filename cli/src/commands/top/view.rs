@@ -17,23 +17,19 @@ const NAMED_MAX: usize = 3;
 const METRICS_WIDTH: usize = 62;
 const NAME_WIDTH_MIN: usize = 12;
 
-/// A single round.
-pub(super) fn page(activity: &Activity) -> String {
+/// A single round. `notes` are lines that follow the totals.
+pub(super) fn page(activity: &Activity, notes: &str) -> String {
     let text =
-        [head(activity), volumes(&activity.volumes, usize::MAX), disks(&activity.disks)].join("\n");
+        [head(activity) + notes, volumes(&activity.volumes, usize::MAX), disks(&activity.disks)]
+            .join("\n");
     text.lines().map(|line| legible(line, usize::MAX) + "\n").collect()
 }
 
 /// One line for each row of the screen. Volumes and disks each get half of the room, and what the
 /// others leave.
-pub(super) fn screen(
-    activity: &Activity,
-    args: Top,
-    trouble: Option<String>,
-    size: Size,
-) -> Vec<String> {
+pub(super) fn screen(activity: &Activity, args: Top, notes: &str, size: Size) -> Vec<String> {
     let (rows, columns) = (usize::from(size.rows), usize::from(size.columns));
-    let head = head(activity) + &trouble.unwrap_or_default();
+    let head = head(activity) + notes;
     // Each table has an empty line and a header. The keys have the last line.
     let room = rows.saturating_sub(head.lines().count() + 5);
     let of_disks =
@@ -190,7 +186,7 @@ mod tests {
             disks: vec![Disk::default(); disks],
             ..Activity::default()
         };
-        screen(&activity, ARGS, None, Size { rows, columns })
+        screen(&activity, ARGS, "", Size { rows, columns })
     }
 
     #[test]

@@ -8,7 +8,7 @@ use spline_admin::MdsClient;
 use spline_admin::volumes::{Filter, Volume};
 use spline_types::ByteSize;
 
-const TITLES: [&str; 11] = [
+const TITLES: [&str; 12] = [
     "name",
     "size",
     "stored",
@@ -20,6 +20,7 @@ const TITLES: [&str; 11] = [
     "pool",
     "health",
     "labels",
+    "kind",
 ];
 /// Columns that are aligned to the right.
 const RIGHT: [usize; 4] = [1, 2, 3, 6];
@@ -84,6 +85,7 @@ fn row(volume: &Volume) -> Vec<String> {
         volume.pool.clone(),
         health(volume),
         labels(&volume.labels),
+        volume.kind.clone(),
     ]
 }
 

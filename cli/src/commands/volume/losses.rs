@@ -18,8 +18,13 @@ pub(super) async fn accept(
     name: &VolumeName,
     output: Output,
 ) -> anyhow::Result<()> {
+    let next = if client.get(name).await.is_ok_and(|volume| volume.is_file_system()) {
+        format!("before you use it, run spline fs check {name}")
+    } else {
+        "restart its exports, and check its file systems first".to_owned()
+    };
     output.print(&client.accept_volume_loss(name).await?, |_| {
-        format!("{name} can be written; restart its exports, and check its file systems first")
+        format!("{name} can be written; {next}")
     })
 }
 

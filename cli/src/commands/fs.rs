@@ -1,0 +1,199 @@
+//! `spline fs …`
+//!
+//! Called by `main`. Must not know how a file system is stored, or FUSE.
+
+mod check;
+mod info;
+mod list;
+mod mount;
+mod server;
+
+use crate::flags::attributes::AttributeFlags;
+use crate::flags::{Global, KeyDirFlag, value};
+use crate::mds_connection;
+use crate::transfer::Cluster;
+use crate::ui::exit_status::{self, Refusal};
+use crate::ui::output::{Output, counted};
+use crate::ui::progress::ProgressFlags;
+use crate::ui::shell_quoting::quoted;
+use crate::volume_names::warn_of_pool;
+use anyhow::{Context, bail, ensure};
+use spline_admin::MdsClient;
+use spline_admin::volumes::{Volume, VolumeSpec};
+use spline_types::{ByteSize, VolumeKind, VolumeName};
+
+/// Commands on shared file systems.
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum FsCommand {
+    /// Create a file system; it uses disk space only for data that is written
+    #[command(after_help = "Example:\n  spline fs create shared 100G --pool fast")]
+    Create {
+        /// Its name, which is that of its volume
+        #[arg(value_parser = value::new_volume)]
+        name: VolumeName,
+        /// Its size, at least 1G. spline volume resize enlarges it
+        #[arg(required_unless_present = "size_flag")]
+        size: Option<ByteSize>,
+        /// The same as SIZE
+        #[arg(long = "size", short = 's', value_name = "SIZE", conflicts_with = "size")]
+        size_flag: Option<ByteSize>,
+        #[command(flatten)]
+        attributes: AttributeFlags,
+    },
+    /// List the file systems and the file servers
+    #[command(after_help = "Example:\n  spline fs ls")]
+    Ls,
+    /// Show the server, usage, mounts and locks of a file system
+    #[command(after_help = "Example:\n  spline fs info shared")]
+    Info {
+        /// The file system
+        #[arg(value_parser = value::volume)]
+        name: VolumeName,
+    },
+    /// Mount a file system on this host, until umount. Needs root, or fusermount3
+    #[command(after_help = "Example:\n  spline fs mount shared /mnt/shared\n\n\
+                            In /etc/fstab:\n  shared /mnt/shared spline _netdev 0 0")]
+    Mount(mount::MountFlags),
+    /// Take the locks and open files from the mounts of a host that is down
+    #[command(after_help = format!("Example:\n  spline fs evict shared host3\n\n{}", exit_status::HELP))]
+    Evict {
+        /// The file system
+        #[arg(value_parser = value::volume)]
+        name: VolumeName,
+        /// The host, as spline fs info shows it
+        host: String,
+        /// Do it even if a mount is connected. Its programs get errors, and may lose unsynced
+        /// changes
+        #[arg(long)]
+        force: bool,
+    },
+    /// Check the metadata of a file system, also while it is mounted. Repairs nothing. The exit
+    /// status is 1 if there is a problem
+    #[command(after_help = "Examples:\n  spline fs check shared\n  spline fs check shared@monday")]
+    Check {
+        /// NAME@SNAPSHOT, or a file system as it is now
+        name: VolumeName,
+        #[command(flatten)]
+        keys: KeyDirFlag,
+        #[command(flatten)]
+        progress: ProgressFlags,
+    },
+    /// Make a block volume a file system again if it holds one, as after spline volume load
+    #[command(after_help = "Example:\n  spline fs adopt shared")]
+    Adopt {
+        /// The volume; it must not be exported
+        #[arg(value_parser = value::volume)]
+        name: VolumeName,
+        #[command(flatten)]
+        keys: KeyDirFlag,
+    },
+}
+
+/// Executes one command on file systems.
+///
+/// # Errors
+/// What a server says, or that it does not answer.
+pub(crate) async fn run(command: FsCommand, global: &Global, output: Output) -> anyhow::Result<()> {
+    let client = mds_connection::connect_as(global, output).await?;
+    match command {
+        FsCommand::Create { name, size, size_flag, attributes } => {
+            let size = size.or(size_flag).context("name a size, such as 100G")?;
+            let spec = VolumeSpec { attributes: attributes.get(), ..spec(size) };
+            create(&client, &name, &spec, output).await
+        }
+        FsCommand::Ls => output.print(&client.file_systems().await?, list::human),
+        FsCommand::Info { name } => info::run(&client, &name, output).await,
+        FsCommand::Mount(flags) => mount::run(&client, flags, global, output).await,
+        FsCommand::Evict { name, host, force } => evict(&client, &name, &host, force, output).await,
+        FsCommand::Check { name, keys, progress } => {
+            check::run(&Cluster::connect(client, &keys).await?, &name, progress, output).await
+        }
+        FsCommand::Adopt { name, keys } => {
+            adopt(&Cluster::connect(client, &keys).await?, &name, output).await
+        }
+    }
+}
+
+/// What makes a new volume a file system.
+pub(super) fn spec(size: ByteSize) -> VolumeSpec {
+    VolumeSpec { kind: Some(VolumeKind::FileSystem), ..VolumeSpec::of_size(size) }
+}
+
+/// The line about file systems in the status and in `top`, if there are any.
+pub(super) async fn summary(client: &MdsClient) -> String {
+    // An older metadata server refuses the call.
+    list::summary(&client.file_systems().await.unwrap_or_default())
+}
+
+/// A further line about a new volume, if that is a file system.
+pub(super) fn mount_hint(volume: &Volume) -> String {
+    if !volume.is_file_system() {
+        return String::new();
+    }
+    format!("\nmount it with: spline fs mount {} DIR", quoted(&volume.name))
+}
+
+fn describe(volume: &Volume) -> String {
+    format!("{}  {}{}", volume.name, ByteSize(volume.size_bytes), mount_hint(volume))
+}
+
+async fn create(
+    client: &MdsClient,
+    name: &VolumeName,
+    spec: &VolumeSpec,
+    output: Output,
+) -> anyhow::Result<()> {
+    let volume = client.create(name, spec).await?;
+    warn_of_pool(client, &volume, output).await;
+    super::volume::warn_of_size(client, &volume, output).await;
+
+    // Its first server formats it. Until then it can have no snapshot.
+    if let Err(error) = server::info(client, name).await {
+        output.warn(&format!(
+            "it is created, but will be formatted only when it is mounted: {error:#}"
+        ));
+    }
+    output.print(&volume, describe)
+}
+
+async fn evict(
+    client: &MdsClient,
+    name: &VolumeName,
+    host: &str,
+    force: bool,
+    output: Output,
+) -> anyhow::Result<()> {
+    client.file_system(name).await?;
+    let mut mounts = server::info(client, name).await?.mounts;
+    mounts.retain(|mount| mount.host == host);
+    ensure!(
+        !mounts.is_empty(),
+        Refusal::NotFound(format!(
+            "this host has no mount, see spline fs info {name}: host={host}"
+        ))
+    );
+    if !force && let Some(mount) = mounts.iter().find(|mount| mount.is_connected) {
+        bail!(Refusal::InUse(format!(
+            "a mount of this host is connected, and its programs would get errors; unmount it \
+             there, or add --force: host={host} path={:?}",
+            mount.path
+        )));
+    }
+
+    let count = server::evict(client, name, host).await?;
+    let json = serde_json::json!({ "name": name.as_str(), "host": host, "evicted": count });
+    output.print(&json, |_| format!("evicted {} of {host}", counted(count.into(), "mount")))
+}
+
+async fn adopt(cluster: &Cluster, name: &VolumeName, output: Output) -> anyhow::Result<()> {
+    let mut volume = cluster.mds.get(name).await?;
+    if !volume.is_file_system() {
+        ensure!(
+            check::read_snapshot(cluster, name, spline_fileserver::has_superblock).await?,
+            "the volume holds no file system of Spline, and stays as it is; spline fs create makes \
+             a new one: volume={name}"
+        );
+        volume = cluster.mds.adopt_file_system(name).await?;
+    }
+    output.print(&volume, describe)
+}
