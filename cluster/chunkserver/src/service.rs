@@ -191,6 +191,7 @@ impl Service {
                 }
                 Kind::ChunkReply
                 | Kind::Relay
+                | Kind::File
                 | Kind::RaftReply
                 | Kind::Ping
                 | Kind::Pong

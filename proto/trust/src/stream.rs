@@ -44,6 +44,7 @@ use crate::stream_canceller::{KillSwitch, Side};
 use buffered_tls::BufferedTls;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -120,6 +121,25 @@ impl Stream {
         });
         std::future::poll_fn(|cx| self.switch.guard(Side::Read, cx, |cx| peeking.as_mut().poll(cx)))
             .await
+    }
+
+    /// Lets the current runtime poll the socket, in place of the runtime that has accepted it. That
+    /// saves a change of threads for each message.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn into_current_runtime(mut self) -> io::Result<Self> {
+        match self.transport {
+            Transport::Plain(tcp) => {
+                self.transport = Transport::Plain(TcpStream::from_std(tcp.into_std()?)?);
+            }
+            Transport::Tls(ref mut tls) => {
+                if let Some(tcp) = tls.tcp_mut() {
+                    *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+                }
+            }
+        }
+        Ok(self)
     }
 
     /// Halves for two tasks. Those of a plain stream share no lock. Shut the writing half down to

@@ -46,6 +46,8 @@ pub enum Kind {
     Refusal = 8,
     /// Asks for a [relay](crate::relay), grants it, and carries its bytes. From version 5 on.
     Relay = 9,
+    /// A message to or from a file server, in the payload. From version 7 on.
+    File = 10,
 }
 
 impl Kind {
@@ -61,6 +63,7 @@ impl Kind {
             7 => Self::Greeting,
             8 => Self::Refusal,
             9 => Self::Relay,
+            10 => Self::File,
             _ => return None,
         })
     }
@@ -85,6 +88,11 @@ impl Frame {
     /// A frame that belongs to no call, and has no meta.
     pub(crate) fn of(kind: Kind, payload: Bytes) -> Self {
         Self { kind, request: 0, meta: Bytes::new(), payload: vec![payload] }
+    }
+
+    /// A frame with a message to or from a file server.
+    pub fn of_file(payload: Vec<Bytes>) -> Self {
+        Self { kind: Kind::File, request: 0, meta: Bytes::new(), payload }
     }
 
     /// Bytes of the payload.

@@ -106,6 +106,13 @@ impl BufferedTls {
         }
     }
 
+    pub(super) fn tcp_mut(&mut self) -> Option<&mut TcpStream> {
+        match &mut self.tls.get_mut().0.carrier {
+            Carrier::Tcp(tcp) => Some(tcp),
+            Carrier::Relayed(_) => None,
+        }
+    }
+
     pub(super) async fn peek(&mut self) -> io::Result<Option<u8>> {
         match self.tls.fill_buf().await {
             Ok(bytes) => Ok(bytes.first().copied()),

@@ -1,0 +1,46 @@
+//! Why a call fails. The tags are Linux's numbers on x86-64 and Arm.
+
+use crate::codec::Codec;
+use crate::coded;
+
+coded! {
+    /// The closed list of errors that programs get.
+    #[derive(Copy)]
+    pub enum Errno {
+        NotPermitted = 1,
+        NotFound = 2,
+        Interrupted = 4,
+        Io = 5,
+        /// There is no data or hole behind an offset.
+        PastEnd = 6,
+        ValueTooLong = 7,
+        BadHandle = 9,
+        /// Another owner has the lock.
+        Again = 11,
+        AccessDenied = 13,
+        Exists = 17,
+        NotDirectory = 20,
+        IsDirectory = 21,
+        Invalid = 22,
+        TooManyHandles = 23,
+        FileTooLarge = 27,
+        NoSpace = 28,
+        TooManyLinks = 31,
+        Range = 34,
+        NameTooLong = 36,
+        TooManyLocks = 37,
+        NotEmpty = 39,
+        Loop = 40,
+        NoXattr = 61,
+        Unsupported = 95,
+        /// The inode is gone. Linux then looks its path up again, once.
+        Stale = 116,
+    }
+}
+
+impl Errno {
+    /// The number for the kernel.
+    pub fn number(self) -> i32 {
+        self.to_bytes()[0].into()
+    }
+}

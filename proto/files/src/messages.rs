@@ -1,0 +1,203 @@
+//! What a mount and a file server say to one another.
+
+use crate::coded;
+use crate::errno::Errno;
+use crate::inode::{Attributes, Ino, Time, User};
+use crate::operations::{Change, Link, Lock, Query, Usage, Value};
+use std::ops::RangeInclusive;
+
+/// The versions of the messages that this build speaks.
+///
+/// 1. The first, of level 6.
+pub const VERSIONS: RangeInclusive<u32> = 1..=1;
+
+/// The first bytes of a connection, before those of `spline-wire`. They let the listener pass the
+/// connection to the thread of its file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Preamble {
+    /// That of the messages.
+    pub version: u32,
+    /// The id of the file system's volume.
+    pub volume: u64,
+}
+
+impl Preamble {
+    /// Its length: magic | version u32 | volume u64, little-endian.
+    pub const BYTES: usize = 16;
+    const MAGIC: &[u8; 4] = b"SPFS";
+
+    /// Its bytes.
+    pub fn encode(self) -> Vec<u8> {
+        [&Self::MAGIC[..], &self.version.to_le_bytes(), &self.volume.to_le_bytes()].concat()
+    }
+
+    /// `None` if the peer speaks another protocol.
+    pub fn decode(bytes: &[u8; Self::BYTES]) -> Option<Self> {
+        let (version, volume) = bytes.strip_prefix(Self::MAGIC)?.split_first_chunk()?;
+        let volume = u64::from_le_bytes(volume.try_into().ok()?);
+        Some(Self { version: u32::from_le_bytes(*version), volume })
+    }
+}
+
+coded! {
+    /// One registration of a mount. Random; an evicted mount takes a new id.
+    pub struct MountId(pub u64);
+}
+
+coded! {
+    /// Orders the changes of a mount. The numbers rise, with gaps.
+    pub struct ChangeNumber(pub u64);
+}
+
+coded! {
+    /// Tells a file system from its clones, and from itself before a rollback.
+    #[derive(Copy, Default)]
+    pub struct Origin {
+        pub volume: u64,
+        pub generation: u64,
+    }
+}
+
+coded! {
+    /// What a cache lease is for.
+    #[derive(Hash)]
+    pub enum Subject {
+        Inode(ino: Ino) = 1,
+        Name(link: Link) = 2,
+    }
+}
+
+coded! {
+    /// A message to a file server. A mount begins with `Hello`, an operator with `Info` or `Evict`.
+    pub enum ToServer {
+        Hello(hello: Hello) = 1,
+        /// A change that an earlier server has answered with success. It gets no answer.
+        Replay(request: ChangeRequest) = 2,
+        /// Follows the replays and the unanswered requests, also if there were none.
+        Replayed = 3,
+        /// The id of its answer is its number.
+        Change(request: ChangeRequest) = 4,
+        Query { id: u64, query: Query } = 5,
+        Invalidated { id: u64 } = 6,
+        /// Those of the `Orphans` that are open.
+        OpenOrphans { round: u64, open: Vec<Ino> } = 7,
+        Heartbeat { open_files: u32, waiting_locks: u32 } = 8,
+        /// Answered by `Evicted`, when all changes are durable.
+        Unmount = 9,
+        Info = 10,
+        Evict { host: String } = 11,
+    }
+}
+
+coded! {
+    /// A message from a file server.
+    pub enum ToMount {
+        /// The mount's changes are durable up to this number, and no later change has taken effect.
+        Welcome { origin: Origin, durable: ChangeNumber } = 1,
+        /// The server does not know the mount's id any more.
+        Evicted = 2,
+        /// The file system has gone back to an older state, so inode numbers mean other files.
+        Stale = 3,
+        Refused { reason: String } = 4,
+        Answer(answer: Answer) = 5,
+        Durable(number: ChangeNumber) = 6,
+        Invalidate { id: u64, subjects: Vec<Subject> } = 7,
+        Orphans { round: u64, orphans: Vec<Ino> } = 8,
+        /// A lock that was refused may be free now.
+        Unlocked(ino: Ino) = 9,
+        Heartbeat = 10,
+        Info(info: Info) = 11,
+        EvictedMounts(count: u32) = 12,
+    }
+}
+
+coded! {
+    /// Registers a mount, or continues it.
+    pub struct Hello {
+        pub mount: MountId,
+        /// No server has welcomed this id yet.
+        pub is_new: bool,
+        /// That of the first welcome.
+        pub origin: Option<Origin>,
+        /// The last change that was answered with success, unless that is known to be durable.
+        pub answered: ChangeNumber,
+        /// A change that is known to be durable.
+        pub durable: ChangeNumber,
+        pub host: String,
+        pub path: String,
+        /// Gets the root directory, if this is the first mount ever.
+        pub user: User,
+    }
+}
+
+coded! {
+    /// A change with all that decides its result.
+    pub struct ChangeRequest {
+        pub number: ChangeNumber,
+        /// The mount has the answers up to this number.
+        pub received: ChangeNumber,
+        pub time: Time,
+        /// The answer waits for the commit.
+        pub is_synchronous: bool,
+        pub change: Change,
+    }
+}
+
+coded! {
+    /// The answer to a change or a query.
+    pub struct Answer {
+        pub id: u64,
+        pub result: Result<Value, Errno>,
+        /// Those of the value, in its order, and all that the request has changed.
+        pub inodes: Vec<LeasedInode>,
+        /// How long the leases of this answer last at least, counted from the request.
+        pub lease_milliseconds: u32,
+        /// Whether the names that were looked up, made or listed have a lease.
+        pub has_name_lease: bool,
+        /// Writes must wait for their answers, so that `write` itself can report `ENOSPC`.
+        pub is_space_low: bool,
+    }
+}
+
+coded! {
+    /// Attributes in an answer.
+    #[derive(Copy)]
+    pub struct LeasedInode {
+        pub attributes: Attributes,
+        pub has_lease: bool,
+    }
+}
+
+coded! {
+    /// A file system, for operators.
+    pub struct Info {
+        pub usage: Usage,
+        pub mounts: Vec<MountInfo>,
+        /// The first thousand.
+        pub locks: Vec<LockInfo>,
+        pub lock_count: u64,
+    }
+}
+
+coded! {
+    /// A mount, for operators.
+    pub struct MountInfo {
+        pub id: MountId,
+        pub host: String,
+        pub path: String,
+        pub is_connected: bool,
+        pub silent_seconds: u64,
+        pub open_files: u32,
+        pub waiting_locks: u32,
+    }
+}
+
+coded! {
+    /// A lock with its place.
+    #[derive(Copy)]
+    pub struct LockInfo {
+        pub ino: Ino,
+        pub mount: MountId,
+        pub lock: Lock,
+    }
+}
