@@ -1,0 +1,281 @@
+//! One open file system. It has a thread that owns its rows and connections, and that blocks for
+//! pages which are not cached. Must never know the metadata servers.
+//!
+//! The tasks of that thread share one [`engine`]. Each [`connection`] brings requests, which
+//! [`requests`] executes. The [`committer`] makes them durable, the [`cleaner`] frees space, and
+//! the [`ticker`] keeps time.
+
+mod cleaner;
+mod committer;
+mod connection;
+mod engine;
+mod requests;
+mod shared;
+mod ticker;
+
+use crate::metrics::Metrics;
+use crate::storage::{self, StorageError, VolumeIo};
+use crate::volume::Volume;
+use engine::Engine;
+use shared::Shared;
+use spline_files::limits::MOUNTS_MAX;
+use spline_files::{Origin, Usage};
+use spline_trust::Stream;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Most connections: each mount may have an old and a new one.
+const CONNECTIONS_MAX: usize = 2 * MOUNTS_MAX;
+/// Longest wait for the last commit. Mounts replay what it lacks.
+const STOP_LIMIT: Duration = Duration::from_secs(3);
+/// How long a file system stays open for its first connection, and after its last.
+const FIRST_CONNECTION_LIMIT: Duration = Duration::from_secs(5);
+const IDLE_LIMIT: Duration = Duration::from_millis(500);
+
+/// What a file system is opened as.
+#[derive(Clone, Debug)]
+pub struct Opening {
+    /// For logs.
+    pub name: String,
+    /// The cluster's id, which mounts must name.
+    pub cluster: String,
+    /// If the file system has had another, its mounts and locks are dropped.
+    pub origin: Origin,
+    /// Where it counts.
+    pub metrics: Arc<Metrics>,
+}
+
+/// How far a file system has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum State {
+    /// The journal is being read.
+    #[default]
+    Opening,
+    /// It accepts only replays.
+    Grace,
+    /// It accepts all requests.
+    Serving,
+}
+
+/// What a file system reports of itself. Counts begin when it is opened.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Status {
+    /// How far it has come.
+    pub state: State,
+    /// Why requests wait.
+    pub obstacle: Option<String>,
+    /// Its space.
+    pub usage: Usage,
+    /// All that are recorded.
+    pub mounts: u32,
+    /// Those of them whose heartbeats are missing.
+    pub silent_mounts: u32,
+    /// Requests that change nothing.
+    pub queries: u64,
+    /// All other requests.
+    pub changes: u64,
+    /// Data of reads.
+    pub read_bytes: u64,
+    /// Data of writes.
+    pub written_bytes: u64,
+}
+
+/// Why a file system has ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum End {
+    /// It has no mount, and nothing to free.
+    Idle,
+    /// As it was told.
+    Stopped,
+    /// Another session has the volume.
+    Fenced,
+    /// It must be opened again, under a new epoch.
+    Failed(String),
+}
+
+/// No request is executed until this is dropped.
+#[derive(Debug)]
+pub struct Hold {
+    _release: oneshot::Sender<()>,
+}
+
+enum Command {
+    Admit(Box<Stream>),
+    Hold(oneshot::Sender<Hold>),
+}
+
+/// The way to the thread of a file system. That stops when all clones are dropped.
+#[derive(Clone, Debug)]
+pub struct FileSystem {
+    commands: mpsc::Sender<Command>,
+    stop: CancellationToken,
+    status: watch::Receiver<Status>,
+    end: watch::Receiver<Option<End>>,
+}
+
+impl FileSystem {
+    /// Opens the file system of a volume whose older sessions are fenced. Requests to the volume
+    /// run on the current runtime.
+    ///
+    /// # Errors
+    /// If its thread can not be started.
+    pub fn start(volume: Arc<dyn Volume>, opening: Opening) -> io::Result<Self> {
+        let (commands, inbox) = mpsc::channel(CONNECTIONS_MAX);
+        let ((publish, status), (tell_end, end)) = (watch::channel(Status::default()), watch::channel(None));
+        let (io, stop) = (VolumeIo::new(volume), CancellationToken::new());
+
+        // The thread may be blocked on a page, and then can not stop by itself.
+        let (end_of_io, stopped) = (io.end_on_drop(), stop.clone());
+        tokio::spawn(async move {
+            stopped.cancelled().await;
+            sleep(STOP_LIMIT).await;
+            drop(end_of_io);
+        });
+
+        let thread = Thread { io, opening, inbox, stop: stop.clone(), publish };
+        let stop_at_end = stop.clone().drop_guard();
+        std::thread::Builder::new().name("file-system".into()).spawn(move || {
+            tell_end.send_replace(Some(thread.run()));
+            drop(stop_at_end);
+        })?;
+        Ok(Self { commands, stop, status, end })
+    }
+
+    /// Takes a connection whose preamble has been read. If too many wait, it is closed.
+    pub fn admit(&self, stream: Stream) {
+        drop(self.commands.try_send(Command::Admit(Box::new(stream))));
+    }
+
+    /// Its status, as it changes.
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.status.clone()
+    }
+
+    /// Waits until all answered changes are durable, for a cut. `None` if the file system ends.
+    pub async fn hold(&self) -> Option<Hold> {
+        let (grant, hold) = oneshot::channel();
+        self.commands.send(Command::Hold(grant)).await.ok()?;
+        hold.await.ok()
+    }
+
+    /// Tells it to commit and end.
+    pub fn stop(&self) {
+        self.stop.cancel();
+    }
+
+    /// Waits for its end.
+    pub async fn ended(&self) -> End {
+        let end = self.end.clone().wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+        end.unwrap_or_else(|| End::Failed("its thread has panicked; see the server's log".into()))
+    }
+}
+
+struct Thread {
+    io: VolumeIo,
+    opening: Opening,
+    inbox: mpsc::Receiver<Command>,
+    stop: CancellationToken,
+    publish: watch::Sender<Status>,
+}
+
+impl Thread {
+    fn run(mut self) -> End {
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(error) => return End::Failed(error.to_string()),
+        };
+        LocalSet::new().block_on(&runtime, async {
+            match storage::open(self.io.clone()).await {
+                Ok(store) => self.serve(Shared::new(Engine::new(store, self.opening.clone()))).await,
+                Err(error) => self.end_after(&error),
+            }
+        })
+    }
+
+    async fn serve(&mut self, shared: Rc<Shared>) -> End {
+        // Dropped before the database, which would write once more.
+        let _end_of_io = self.io.end_on_drop();
+
+        let mut tasks = JoinSet::new();
+        tasks.spawn_local(committer::run(shared.clone()));
+        tasks.spawn_local(cleaner::run(shared.clone()));
+        tasks.spawn_local(ticker::prove(shared.clone()));
+        tasks.spawn_local(ticker::run(shared.clone(), self.publish.clone()));
+
+        tokio::select! {
+            end = self.obey(&shared) => end,
+            error = shared.failure() => self.end_after(&error),
+            Some(ended) = tasks.join_next() => match ended {
+                Ok(Err(error)) => self.end_after(&error),
+                Err(panic) => End::Failed(panic.to_string()),
+            },
+        }
+    }
+
+    /// Takes commands until the file system is idle or stopped.
+    async fn obey(&mut self, shared: &Rc<Shared>) -> End {
+        let (mut tasks, mut patience) = (JoinSet::new(), FIRST_CONNECTION_LIMIT);
+        let end = loop {
+            let idle = async move {
+                sleep(patience).await;
+                shared.until(|engine| engine.mounts.all.is_empty()).await;
+                cleaner::finish(shared).await;
+            };
+            tokio::select! {
+                () = self.stop.cancelled() => break End::Stopped,
+                () = idle, if tasks.is_empty() => break End::Idle,
+                Some(ended) = tasks.join_next() => match ended {
+                    Ok(()) => patience = IDLE_LIMIT,
+                    Err(panic) => return End::Failed(panic.to_string()),
+                },
+                command = self.inbox.recv() => match command {
+                    None => break End::Stopped,
+                    Some(Command::Admit(_)) if tasks.len() >= CONNECTIONS_MAX => {}
+                    Some(Command::Admit(stream)) => {
+                        tasks.spawn_local(connection::serve(shared.clone(), *stream));
+                    }
+                    Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant))),
+                },
+            }
+        };
+
+        shared.update(|engine| engine.holds += 1);
+        drop(timeout(STOP_LIMIT, shared.sync()).await);
+        end
+    }
+
+    fn end_after(&self, error: &StorageError) -> End {
+        if self.stop.is_cancelled() {
+            End::Stopped
+        } else if self.io.has_ended() {
+            End::Fenced
+        } else {
+            End::Failed(error.to_string())
+        }
+    }
+}
+
+async fn hold(shared: Rc<Shared>, mut grant: oneshot::Sender<Hold>) {
+    // Until the grace period has ended, answered changes may be missing.
+    tokio::select! {
+        () = shared.until(|engine| engine.status.state == State::Serving) => {}
+        () = grant.closed() => return,
+    }
+
+    shared.update(|engine| engine.holds += 1);
+    tokio::select! {
+        () = shared.sync() => {
+            let (_release, released) = oneshot::channel();
+            drop(grant.send(Hold { _release }));
+            let _ = released.await;
+        }
+        () = grant.closed() => {}
+    }
+    shared.update(|engine| engine.holds -= 1);
+}

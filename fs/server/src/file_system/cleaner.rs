@@ -1,0 +1,147 @@
+//! Gives the space of deleted and truncated files back, in bounded steps (`space_comes_back`).
+//!
+//! A pass asks all mounts which orphans they have open, and deletes the others. That retires their
+//! blocks, which are then discarded and freed.
+
+use super::engine::Engine;
+use super::shared::Shared;
+use crate::storage::StorageError;
+use spline_files::{Ino, ToMount};
+use spline_process::clock::Moment;
+use spline_tree::RowError;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Time between passes for which nobody waits.
+const PERIOD: Duration = Duration::from_secs(1);
+/// Longest wait for the mounts' answers. It outlasts a lease, for which an answer may be held back.
+const ROUND_LIMIT: Duration = Duration::from_secs(6);
+/// Orphans in one question.
+const ROUND_ORPHANS: usize = 16_384;
+/// Orphans or retired ranges in one step. Answers wait for each step's commit.
+const STEP_ITEMS: usize = 256;
+
+pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> {
+    loop {
+        drop(timeout(PERIOD, shared.until(|it| it.cleaning.awaited > it.cleaning.begun)).await);
+        shared.update_when(may_clean, |engine| engine.cleaning.begun += 1).await;
+
+        let is_complete = match pass(&shared).await {
+            Err(StorageError::Rows(error @ RowError::Damaged(_))) => {
+                let volume = shared.engine().opening.name.clone();
+                tracing::error!(volume, %error, "the space of deleted files can not be freed");
+                true
+            }
+            result => result?,
+        };
+        if is_complete {
+            shared.update(|Engine { cleaning, .. }| cleaning.completed = cleaning.begun);
+        }
+    }
+}
+
+/// Waits until all that has been deleted so far is free.
+pub(super) async fn finish(shared: &Shared) {
+    let pass = shared.engine().cleaning.begun + 1;
+    shared.update(|engine| engine.cleaning.awaited = pass);
+    shared.until(|engine| engine.cleaning.completed >= pass).await;
+}
+
+fn may_clean(engine: &Engine) -> bool {
+    engine.is_serving() && engine.may_change()
+}
+
+/// Returns whether all mounts have answered.
+async fn pass(shared: &Shared) -> Result<bool, StorageError> {
+    let mut after = Ino::default();
+    loop {
+        let orphans = shared.engine().tree().orphans(after, ROUND_ORPHANS)?;
+        let is_answered = orphans.is_empty() || ask(shared, &orphans).await?;
+        while shared.update_when(may_clean, delete_closed).await? {
+            shared.sync().await;
+        }
+
+        loop {
+            let trim = |engine: &mut Engine| engine.maintain(|tree| tree.trim());
+            let was_trimmed = shared.update_when(may_clean, trim).await?;
+            if free_retired(shared).await? < STEP_ITEMS && !was_trimmed {
+                break;
+            }
+        }
+        match orphans.last() {
+            Some(last) if is_answered && orphans.len() == ROUND_ORPHANS => after = *last,
+            _ => return Ok(is_answered),
+        }
+    }
+}
+
+/// Leaves those orphans in `closed` that no mount has open. Returns whether all have answered.
+async fn ask(shared: &Shared, orphans: &[Ino]) -> Result<bool, StorageError> {
+    shared.sync().await;
+    let in_the_way = shared.engine().mounts.ids_of(|mount| mount.is_presumed_dead());
+    for id in in_the_way {
+        shared.until(may_clean).await;
+        shared.update(|engine| {
+            let mounts = &engine.mounts.all;
+            let is_needed = mounts.values().any(|mount| mount.waits_for_space());
+            if is_needed && mounts.get(&id).is_some_and(|mount| mount.is_presumed_dead()) {
+                engine.evict(id, "it is silent, and another needs the space of its files")?;
+            }
+            Ok::<_, StorageError>(())
+        })?;
+    }
+
+    // A question follows all answers that have opened a file, also repeated ones.
+    shared.until(|engine| may_clean(engine) && engine.is_proven(Moment::now())).await;
+    if !shared.engine().mounts.all.values().all(|mount| mount.is_ready && mount.is_connected()) {
+        return Ok(false);
+    }
+    shared.update(|Engine { cleaning, mounts, .. }| {
+        cleaning.round += 1;
+        cleaning.closed = orphans.iter().copied().collect();
+        cleaning.unanswered = mounts.all.keys().copied().collect();
+        for mount in mounts.all.values_mut() {
+            mount
+                .send_in_order(ToMount::Orphans { round: cleaning.round, orphans: orphans.into() });
+        }
+    });
+
+    let answered = shared.until(|engine| engine.cleaning.unanswered.is_empty());
+    let is_answered = timeout(ROUND_LIMIT, answered).await.is_ok();
+    if !is_answered {
+        shared.update(|engine| engine.cleaning.closed.clear());
+    }
+    Ok(is_answered)
+}
+
+/// Returns whether closed orphans are left.
+fn delete_closed(engine: &mut Engine) -> Result<bool, StorageError> {
+    for _ in 0..STEP_ITEMS {
+        if engine.store.has_room()
+            && let Some(ino) = engine.cleaning.closed.pop_first()
+        {
+            engine.maintain(|tree| tree.delete_orphan(ino))?;
+        }
+    }
+    Ok(!engine.cleaning.closed.is_empty())
+}
+
+/// Frees some retired ranges, and returns how many.
+async fn free_retired(shared: &Shared) -> Result<usize, StorageError> {
+    let spans = shared.engine().tree().retired(STEP_ITEMS)?;
+    if spans.is_empty() {
+        return Ok(0);
+    }
+
+    // Until then a crash could bring their file back, or a read of it could still use them.
+    shared.sync().await;
+    shared.update_quietly(|engine| engine.store.reads_ended()).await;
+
+    let discarded = shared.engine().store.io().spawn(|io| io.discard(spans.clone()));
+    discarded.await?;
+    shared.update_when(may_clean, |engine| engine.maintain(|tree| tree.free(&spans))).await?;
+    shared.engine().opening.metrics.freed_bytes.inc_by(spans.iter().map(|it| it.length).sum());
+    Ok(spans.len())
+}

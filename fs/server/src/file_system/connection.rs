@@ -1,0 +1,267 @@
+//! One connection to a file system, of a mount or of an operator.
+//!
+//! `guest_cannot_crash_us`: whatever a peer sends, at worst its own connection ends. `bounded`:
+//! its requests hold permits of a window until they are answered.
+
+use super::engine::Engine;
+use super::requests;
+use super::shared::Shared;
+use crate::mounts::{Connection, Mount, Operation, Queued};
+use crate::storage::StorageError;
+use spline_files::codec::{Codec, Malformed};
+use spline_files::limits::{MESSAGE_BYTES_MAX, MOUNTS_MAX, REQUEST_WEIGHT_MIN, WINDOW_BYTES};
+use spline_files::{ChangeRequest, Hello, Info, MountId, ToMount, ToServer};
+use spline_process::clock::Moment;
+use spline_trust::Stream;
+use spline_types::Level;
+use spline_wire::{FrameReceiver, Identity, Kind, WireError};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+const GREETING_LIMIT: Duration = Duration::from_secs(5);
+/// A connection without a mount ends if it asks nothing for so long. An operator may be thinking.
+const OPERATOR_SILENCE_LIMIT: Duration = Duration::from_secs(600);
+/// Longest wait for a mount to be registered. It has given the connection up by then.
+const REGISTRATION_LIMIT: Duration = Duration::from_secs(10);
+const LISTED_LOCKS_MAX: usize = 1000;
+
+#[derive(thiserror::Error, Debug)]
+enum ConnectionError {
+    #[error("the peer has gone")]
+    Gone,
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    #[error(transparent)]
+    Protocol(#[from] Malformed),
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+pub(super) async fn serve(shared: Rc<Shared>, stream: Stream) {
+    let (peer, opening) = (stream.peer().address, shared.engine().opening.clone());
+    match Conversation::run(&shared, stream, opening.cluster).await {
+        Ok(()) | Err(ConnectionError::Gone) => {}
+        Err(ConnectionError::Storage(error)) => shared.update(|it| it.failure = Some(error)),
+        Err(ConnectionError::Wire(error)) => tracing::debug!(%peer, %error, "connection ended"),
+        Err(ConnectionError::Protocol(error)) => {
+            opening.metrics.protocol_errors.inc();
+            tracing::warn!(volume = opening.name, %peer, %error, "a mount breaks the protocol");
+        }
+    }
+}
+
+struct Conversation<'a> {
+    shared: &'a Shared,
+    connection: Connection,
+    receiver: FrameReceiver,
+    window: Arc<Semaphore>,
+    /// That of the last message.
+    length: usize,
+}
+
+impl<'a> Conversation<'a> {
+    async fn run(
+        shared: &'a Shared,
+        stream: Stream,
+        cluster: String,
+    ) -> Result<(), ConnectionError> {
+        let stream = stream.into_current_runtime().map_err(WireError::from)?;
+        let identity = Identity { cluster, ..Identity::default() };
+        let (sender, receiver) =
+            spline_wire::accept(stream, &identity, Level::FILE_SYSTEMS, GREETING_LIMIT).await?;
+
+        let end = CancellationToken::new();
+        let connection = Connection { sender, end: end.clone() };
+        let window = Arc::new(Semaphore::new(WINDOW_BYTES));
+        let mut conversation = Self { shared, connection, receiver, window, length: 0 };
+
+        // The end comes first: nothing of a replaced connection may be executed.
+        let ended = tokio::select! {
+            biased;
+            () = end.cancelled() => Ok(()),
+            ended = conversation.serve() => ended,
+        };
+        conversation.connection.close();
+        ended
+    }
+
+    async fn next(&mut self) -> Result<ToServer, ConnectionError> {
+        let frame = self.receiver.next().await?.ok_or(ConnectionError::Gone)?;
+        self.length = frame.payload_bytes();
+        if frame.kind != Kind::File || self.length > MESSAGE_BYTES_MAX {
+            return Err(Malformed("frame").into());
+        }
+        Ok(ToServer::from_bytes(frame.into_payload())?)
+    }
+
+    async fn serve(&mut self) -> Result<(), ConnectionError> {
+        while let Ok(message) = timeout(OPERATOR_SILENCE_LIMIT, self.next()).await {
+            let answer = match message? {
+                ToServer::Hello(hello) => return self.serve_mount(&hello).await,
+                ToServer::Info => {
+                    self.shared.until(Engine::is_open).await;
+                    ToMount::Info(info(&self.shared.engine())?)
+                }
+                ToServer::Evict { host } => ToMount::EvictedMounts(self.evict(&host).await?),
+                _ => return Err(Malformed("first message").into()),
+            };
+            self.connection.send(&answer);
+        }
+        Ok(())
+    }
+
+    async fn evict(&self, host: &str) -> Result<u32, StorageError> {
+        let mounts = self.shared.engine().mounts.ids_of(|mount| mount.host == host);
+        for id in &mounts {
+            let evict = |engine: &mut Engine| engine.evict(*id, "an operator has asked for it");
+            self.shared.update_when(Engine::may_change, evict).await?;
+        }
+        self.shared.sync().await;
+        Ok(mounts.len() as u32)
+    }
+
+    async fn serve_mount(&mut self, hello: &Hello) -> Result<(), ConnectionError> {
+        let verdict = timeout(REGISTRATION_LIMIT, async {
+            let register = |engine: &mut Engine| register(engine, hello, &self.connection);
+            let verdict = self.shared.update_when(Engine::may_change, register).await;
+            // Also an empty batch: its commit proves that this server is not fenced.
+            self.shared.update_quietly(|it| it.store.committed(it.store.open_batch())).await;
+            verdict
+        });
+        let verdict = verdict.await.map_err(|_| ConnectionError::Gone)??;
+        self.connection.send(&verdict);
+
+        while matches!(verdict, ToMount::Welcome { .. }) && !self.connection.end.is_cancelled() {
+            let message = self.next().await?;
+            self.obey(hello.mount, message).await?;
+        }
+        Ok(())
+    }
+
+    async fn obey(&self, id: MountId, message: ToServer) -> Result<(), ConnectionError> {
+        let shared = self.shared;
+        self.with_mount(id, |mount| mount.silence = Duration::ZERO)?;
+        match message {
+            ToServer::Change(request) => self.queue(id, 0, Operation::Change(request))?,
+            ToServer::Query { id: query_id, query } => {
+                self.queue(id, query.answer_bytes(), Operation::Query { id: query_id, query })?;
+            }
+            ToServer::Replay(request) => self.replay(id, &request).await?,
+            ToServer::Replayed => {
+                self.with_mount(id, |mount| (mount.is_awaited, mount.is_ready) = (false, true))?;
+                shared.update(|_| ());
+            }
+            ToServer::Invalidated { id: done } => shared.update(|it| it.mounts.confirm(id, done)),
+            ToServer::OpenOrphans { round, open } => {
+                shared.update(|Engine { cleaning, .. }| {
+                    if round == cleaning.round && cleaning.unanswered.remove(&id) {
+                        open.iter().for_each(|ino| _ = cleaning.closed.remove(ino));
+                    }
+                })
+            }
+            ToServer::Heartbeat { open_files, waiting_locks } => self.with_mount(id, |mount| {
+                (mount.open_files, mount.waiting_locks) = (open_files, waiting_locks);
+            })?,
+            ToServer::Unmount => {
+                shared.update(|engine| engine.mounts.drop_leases(id));
+                shared.update_when(Engine::may_change, |engine| engine.remove(id)).await?;
+                shared.sync().await;
+                self.connection.send(&ToMount::Evicted);
+                self.connection.close();
+            }
+            ToServer::Hello(_) | ToServer::Info | ToServer::Evict { .. } => {
+                return Err(Malformed("message of a mount").into());
+            }
+        }
+        Ok(())
+    }
+
+    fn with_mount<T>(
+        &self,
+        id: MountId,
+        change: impl FnOnce(&mut Mount) -> T,
+    ) -> Result<T, ConnectionError> {
+        let changed = self.shared.update_quietly(|it| it.mounts.all.get_mut(&id).map(change));
+        changed.ok_or(ConnectionError::Gone)
+    }
+
+    fn queue(
+        &self,
+        id: MountId,
+        answer_bytes: usize,
+        operation: Operation,
+    ) -> Result<(), ConnectionError> {
+        let weight = (self.length + answer_bytes).max(REQUEST_WEIGHT_MIN) as u32;
+        let permit = self.window.clone().try_acquire_many_owned(weight);
+        let permit = permit.map_err(|_| Malformed("request beyond the window"))?;
+
+        let queued = Queued { operation, wait_for_space: None, permit };
+        self.with_mount(id, |mount| mount.queue.push_back(queued))?;
+        self.shared.update_quietly(|engine| while requests::advance(engine, id, Moment::now()) {});
+        Ok(())
+    }
+
+    async fn replay(&self, id: MountId, request: &ChangeRequest) -> Result<(), ConnectionError> {
+        loop {
+            self.shared.until(Engine::may_change).await;
+            if !self.with_mount(id, |it| it.is_awaited && request.number > it.executed)? {
+                return Err(Malformed("replay").into());
+            }
+            if self.shared.update_quietly(|engine| requests::replay(engine, id, request))? {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Judges a hello. The verdict is true once the open batch is committed.
+fn register(
+    engine: &mut Engine,
+    hello: &Hello,
+    connection: &Connection,
+) -> Result<ToMount, StorageError> {
+    let (id, origin) = (hello.mount, engine.opening.origin);
+    if hello.origin.is_some_and(|known| known != origin) {
+        return Ok(ToMount::Stale);
+    }
+
+    match engine.mounts.all.get(&id) {
+        Some(mount) if hello.durable > mount.executed => {
+            engine.evict(id, "the volume has gone back to an older state")?;
+            return Ok(ToMount::Stale);
+        }
+        Some(mount) if hello.answered > mount.executed && !mount.is_awaited => {
+            engine.evict(id, "it has missed the grace period, and its last changes are lost")?;
+            return Ok(ToMount::Evicted);
+        }
+        Some(_) => engine.maintain(|tree| tree.set_missed_grace(id, false))?,
+        None if !hello.is_new => return Ok(ToMount::Evicted),
+        None if engine.mounts.all.len() >= MOUNTS_MAX => {
+            let reason = format!("too many mounts, see `spline fs info`: limit={MOUNTS_MAX}");
+            return Ok(ToMount::Refused { reason });
+        }
+        None => {
+            engine.maintain(|tree| tree.add_mount(hello))?;
+            engine.mounts.all.insert(id, Mount::new(hello.host.clone(), hello.path.clone()));
+            let (volume, host, path) = (&engine.opening.name, &hello.host, &hello.path);
+            tracing::info!(volume, host, path, "new mount");
+        }
+    }
+
+    engine.mounts.connect(id, connection.clone());
+    Ok(ToMount::Welcome { origin, durable: engine.mounts.all[&id].executed })
+}
+
+fn info(engine: &Engine) -> Result<Info, StorageError> {
+    let mut tree = engine.tree();
+    Ok(Info {
+        usage: tree.usage()?,
+        mounts: engine.mounts.all.iter().map(|(id, mount)| mount.info(*id)).collect(),
+        locks: tree.locks(LISTED_LOCKS_MAX)?,
+        lock_count: tree.lock_count()?,
+    })
+}

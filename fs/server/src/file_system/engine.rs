@@ -1,0 +1,126 @@
+//! All that the tasks of a file system share, and the changes that no mount could replay.
+
+use super::{Opening, State, Status};
+use crate::mounts::Mounts;
+use crate::storage::{BatchNumber, StorageError, Store};
+use spline_files::{Ino, MountId};
+use spline_process::clock::Moment;
+use spline_tree::Tree;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// Where the cleaner stands.
+#[derive(Default)]
+pub(super) struct Cleaning {
+    /// The last pass that has begun, and the last in which all mounts have answered.
+    pub(super) begun: u64,
+    pub(super) completed: u64,
+    /// The pass for which somebody waits.
+    pub(super) awaited: u64,
+    /// The last question about orphans, and who has not answered it.
+    pub(super) round: u64,
+    pub(super) unanswered: BTreeSet<MountId>,
+    /// Its orphans that are not known to be open.
+    pub(super) closed: BTreeSet<Ino>,
+}
+
+pub(super) struct Engine {
+    pub(super) opening: Opening,
+    pub(super) store: Store,
+    pub(super) mounts: Mounts,
+    pub(super) cleaning: Cleaning,
+    pub(super) status: Status,
+    /// Until then no newer server can have ended its grace period. Leases and answers end there.
+    pub(super) proven_until: Rc<Cell<Moment>>,
+    /// The batch with the server's last own change. Every answer waits for it.
+    pub(super) barrier: BatchNumber,
+    /// Cuts and stops for which requests wait.
+    pub(super) holds: u32,
+    pub(super) is_space_low: bool,
+    /// Ends the file system.
+    pub(super) failure: Option<StorageError>,
+}
+
+impl Engine {
+    pub(super) fn new(store: Store, opening: Opening) -> Self {
+        let now = Moment::now();
+        let rows = Tree::new(store.rows()).mounts();
+        let failure = rows.as_ref().err().map(|error| error.clone().into());
+        let invalidations = opening.metrics.invalidations.clone();
+        Self {
+            mounts: Mounts::new(rows.unwrap_or_default(), invalidations, now),
+            opening,
+            store,
+            cleaning: Cleaning::default(),
+            status: Status::default(),
+            proven_until: Rc::new(Cell::new(now)),
+            barrier: BatchNumber::default(),
+            holds: 0,
+            is_space_low: true,
+            failure,
+        }
+    }
+
+    pub(super) fn tree(&self) -> Tree<'_> {
+        Tree::new(self.store.rows())
+    }
+
+    pub(super) fn is_proven(&self, now: Moment) -> bool {
+        now < self.proven_until.get()
+    }
+
+    /// Whether mounts may register and replay.
+    pub(super) fn may_change(&self) -> bool {
+        self.is_open() && self.is_running() && self.store.has_room()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.status.state != State::Opening
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.status.state == State::Serving && self.is_running()
+    }
+
+    fn is_running(&self) -> bool {
+        self.holds == 0 && self.failure.is_none()
+    }
+
+    /// Makes a change of the server's own. No mount would replay it, so no early answer may depend
+    /// on it.
+    pub(super) fn maintain<T>(
+        &mut self,
+        change: impl FnOnce(&mut Tree) -> Result<T, spline_tree::Error>,
+    ) -> Result<T, StorageError> {
+        let mut tree = self.tree();
+        let value = change(&mut tree)?;
+        let effects = tree.finish()?;
+
+        if !effects.rows.is_empty() {
+            self.store.apply(effects.rows, effects.data);
+            self.barrier = self.store.open_batch();
+        }
+        effects.unlocked.into_iter().for_each(|ino| self.mounts.announce_unlock(ino));
+        Ok(value)
+    }
+
+    /// Drops a mount with its locks, and refuses its requests from now on.
+    pub(super) fn evict(&mut self, id: MountId, reason: &str) -> Result<(), StorageError> {
+        let Some(mount) = self.mounts.all.get_mut(&id) else { return Ok(()) };
+        let (volume, host, path) = (&self.opening.name, &mount.host, &mount.path);
+        tracing::warn!(volume, host, path, reason, "mount is evicted");
+        self.opening.metrics.evictions.inc();
+
+        mount.replace_connection(None);
+        self.remove(id)
+    }
+
+    pub(super) fn remove(&mut self, id: MountId) -> Result<(), StorageError> {
+        self.cleaning.unanswered.remove(&id);
+        match self.mounts.all.remove(&id) {
+            Some(_) => self.maintain(|tree| tree.remove_mount(id)),
+            None => Ok(()),
+        }
+    }
+}

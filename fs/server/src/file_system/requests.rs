@@ -1,0 +1,382 @@
+//! Executes the requests of mounts, and decides what each answer waits for.
+//!
+//! An answer goes out before its commit if it depends only on durable state and on the mount's own
+//! changes, which the mount can replay (`shared_is_durable`, `change_once`).
+
+use super::engine::Engine;
+use crate::mounts::{Conditions, Held, Operation, Outgoing, WaitForSpace};
+use crate::storage::StorageError;
+use spline_files::{
+    Answer, Attributes, Change, ChangeRequest, Errno, Ino, LeasedInode, Link, MountId, Name, Query,
+    Subject, ToMount, Value,
+};
+use spline_process::clock::Moment;
+use spline_tree::{Error, Progress, Request, RowError, StoredAnswer, Tree};
+use spline_types::Fault;
+use std::time::Duration;
+
+/// Longest wait of a change for space that deleted files may give back. It outlasts an eviction.
+const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
+
+enum Outcome {
+    Answer(Conditions, Outgoing),
+    /// A step was made, and the request needs another.
+    Again,
+    Blocked,
+}
+
+/// Executes the next request of a mount, and sends the answers that are due. Returns whether it
+/// should be called again.
+pub(super) fn advance(engine: &mut Engine, mount: MountId, now: Moment) -> bool {
+    if !engine.is_proven(now) {
+        return false;
+    }
+    let has_more = engine.is_serving() && Execution { engine, mount, now }.next() == Some(true);
+
+    // Reading pages may have taken any time.
+    if engine.is_proven(Moment::now()) {
+        engine.mounts.release(mount, engine.store.durable_batch());
+    }
+    has_more
+}
+
+/// Executes a change again that an earlier server has answered. Returns whether it is complete.
+pub(super) fn replay(
+    engine: &mut Engine,
+    mount: MountId,
+    request: &ChangeRequest,
+) -> Result<bool, StorageError> {
+    let mut tree = engine.tree();
+    let context = Request { mount, time: request.time, is_replay: true };
+    let is_done = match tree.change(context, &request.change) {
+        Ok(progress) => matches!(progress, Progress::Done(_)),
+        Err(Error::Rows(error @ RowError::Unreadable(_))) => return Err(error.into()),
+        Err(error) => {
+            drop(tree);
+            engine.evict(mount, &format!("a replay has failed: {error}"))?;
+            return Ok(true);
+        }
+    };
+    if is_done {
+        tree.record(mount, request.number, request.number, None)?;
+    }
+
+    let effects = tree.finish()?;
+    engine.store.apply(effects.rows, effects.data);
+    engine.barrier = engine.store.open_batch();
+    if is_done && let Some(mount) = engine.mounts.all.get_mut(&mount) {
+        mount.executed = request.number;
+        engine.opening.metrics.replays.inc();
+    }
+    Ok(is_done)
+}
+
+/// One request of one mount.
+struct Execution<'a> {
+    engine: &'a mut Engine,
+    mount: MountId,
+    now: Moment,
+}
+
+impl Execution<'_> {
+    /// Returns whether more can be executed; `None` if the mount or its requests are gone.
+    fn next(&mut self) -> Option<bool> {
+        let mount = self.engine.mounts.all.get_mut(&self.mount)?;
+        let (mut queued, executed) = (mount.queue.pop_front()?, mount.executed);
+        let (id, outcome) = match &queued.operation {
+            Operation::Query { id, query } => (*id, self.query(*id, query)),
+            Operation::Change(it) if it.number <= executed => (it.number.0, self.repeat(it)),
+            Operation::Change(it) => (it.number.0, self.change(it, &mut queued.wait_for_space)),
+        };
+        let outcome = outcome.unwrap_or_else(|error| self.fail(id, error));
+
+        let Engine { mounts, store, barrier, opening, .. } = self.engine;
+        let mount = mounts.all.get_mut(&self.mount)?;
+        let Outcome::Answer(mut conditions, outgoing) = outcome else {
+            mount.queue.push_front(queued);
+            return Some(matches!(outcome, Outcome::Again));
+        };
+
+        conditions.batch = conditions.batch.max(*barrier);
+        if conditions.batch > store.durable_batch() {
+            store.hasten(conditions.batch);
+            opening.metrics.commit_waits.inc();
+        }
+        mount.hold(Held { conditions, outgoing: Some(outgoing), permit: Some(queued.permit) });
+        Some(!mount.queue.is_empty())
+    }
+
+    fn change(
+        &mut self,
+        request: &ChangeRequest,
+        wait: &mut Option<WaitForSpace>,
+    ) -> Result<Outcome, Error> {
+        let Self { mount, now, .. } = *self;
+        if !self.engine.store.has_room_for_requests() {
+            return Ok(Outcome::Blocked);
+        }
+
+        let mut tree = self.engine.tree();
+        let context = Request { mount, time: request.time, is_replay: false };
+        let progress = refusal_of(tree.change(context, &request.change))?;
+        let (touched, blocker) = (tree.touched(), tree.blocker());
+        let stored = match progress {
+            Ok(Progress::Done(value)) => {
+                let changed = tree.changed();
+                let inodes = attributes_of(&mut tree, &value, &changed)?;
+                StoredAnswer { result: Ok(value), inodes, changed }
+            }
+            Ok(Progress::Again) => {
+                let effects = tree.finish()?;
+                self.engine.store.apply(effects.rows, effects.data);
+                self.engine.barrier = self.engine.store.open_batch();
+                effects.unlocked.iter().for_each(|ino| self.engine.mounts.announce_unlock(*ino));
+                return Ok(Outcome::Again);
+            }
+            Err(errno) => {
+                drop(tree);
+                if let Some(outcome) = self.overcome(errno, blocker, wait) {
+                    return Ok(outcome);
+                }
+                tree = self.engine.tree();
+                StoredAnswer { result: Err(errno), inodes: Vec::new(), changed: Vec::new() }
+            }
+        };
+        tree.record(mount, request.number, request.received, Some(&stored))?;
+        let effects = tree.finish()?;
+
+        let Engine { store, mounts, status, is_space_low, .. } = self.engine;
+        store.apply(effects.rows, effects.data);
+        mounts.all.entry(mount).and_modify(|mount| mount.executed = request.number);
+        *is_space_low = effects.is_space_low;
+        status.changes += 1;
+
+        let is_shared = mounts.shared_batch(mount, &touched) > store.durable_batch();
+        let waits = is_shared || effects.needs_commit || request.is_synchronous;
+        let waits = waits || store.io().refusal().is_some();
+        let batch = if waits { store.open_batch() } else { store.durable_batch() };
+        if stored.result.is_ok() {
+            mounts.mark(mount, &touched, store.open_batch());
+        }
+
+        match (&request.change, &stored.result) {
+            (Change::Write(write), Ok(_)) => status.written_bytes += write.data.len() as u64,
+            (Change::Lock { ino, .. }, Err(Errno::Again)) => mounts.refuse_lock(mount, *ino),
+            _ => effects.unlocked.iter().for_each(|ino| mounts.announce_unlock(*ino)),
+        }
+        let invalidations = mounts.revoke(mount, &stored.changed, now);
+
+        let mut answer = self.answer(request.number.0, stored.result, stored.inodes);
+        self.lease_inodes(&mut answer);
+        self.lease_new_names(&mut answer, &request.change);
+        Ok(Outcome::Answer(Conditions { batch, invalidations }, message(answer)))
+    }
+
+    /// Removes the reason of a refusal, or waits for that, if possible.
+    fn overcome(
+        &mut self,
+        errno: Errno,
+        blocker: Option<MountId>,
+        wait: &mut Option<WaitForSpace>,
+    ) -> Option<Outcome> {
+        let engine = &mut *self.engine;
+        if errno == Errno::NoSpace {
+            let pass = engine.cleaning.begun + 1;
+            let wait = wait.get_or_insert(WaitForSpace { pass, since: self.now });
+            if engine.cleaning.completed >= wait.pass || self.now > wait.since + SPACE_WAIT_LIMIT {
+                return None;
+            }
+            engine.cleaning.awaited = engine.cleaning.awaited.max(wait.pass);
+            return Some(Outcome::Blocked);
+        }
+
+        let blocker = blocker.filter(|_| errno == Errno::Again)?;
+        engine.mounts.all.get(&blocker).filter(|mount| mount.is_presumed_dead())?;
+        engine.failure = engine.evict(blocker, "it is silent, and another needs its lock").err();
+        Some(Outcome::Again)
+    }
+
+    /// Answers a change that has been executed. It is durable, because a welcome lies in between.
+    fn repeat(&mut self, request: &ChangeRequest) -> Result<Outcome, Error> {
+        let stored = self.engine.tree().stored_answer(self.mount, request.number)?;
+        // Only an answer that told of damage is not stored.
+        let StoredAnswer { result, inodes, changed } = stored.ok_or(Errno::Io)?;
+        self.engine.opening.metrics.repeats.inc();
+
+        // An earlier server may have died before its invalidations arrived.
+        let invalidations = self.engine.mounts.revoke(self.mount, &changed, self.now);
+        let conditions = Conditions { invalidations, ..Conditions::default() };
+        Ok(Outcome::Answer(conditions, message(self.answer(request.number.0, result, inodes))))
+    }
+
+    fn query(&mut self, id: u64, query: &Query) -> Result<Outcome, Error> {
+        self.engine.status.queries += 1;
+        match *query {
+            Query::Read { ino, offset, length } => return self.read(id, ino, offset, length),
+            Query::Sync => return Ok(self.sync(id)),
+            Query::Open(ino) => drop(self.engine.cleaning.closed.remove(&ino)),
+            _ => {}
+        }
+
+        let mut tree = self.engine.tree();
+        let result = refusal_of(tree.query(self.mount, query))?;
+        let inodes = attributes_of(&mut tree, result.as_ref().unwrap_or(&Value::Done), &[])?;
+        let conditions = self.conditions_of(&tree.touched());
+        drop(tree);
+
+        let mut answer = self.answer(id, result, inodes);
+        self.lease_inodes(&mut answer);
+        answer.has_name_lease = match (query, &answer.result) {
+            (Query::Lookup(link), Ok(_) | Err(Errno::NotFound)) => self.lease_name(link.clone()),
+            (&Query::List { directory, .. }, Ok(Value::Entries(entries))) => {
+                let mut names = entries.iter().flat_map(|entry| Name::new(entry.name.clone()));
+                names.all(|name| self.lease_name(Link { directory, name }))
+            }
+            _ => false,
+        };
+        Ok(Outcome::Answer(conditions, message(answer)))
+    }
+
+    fn read(&mut self, id: u64, ino: Ino, offset: u64, length: u32) -> Result<Outcome, Error> {
+        let plan = self.engine.tree().plan_read(ino, offset, length)?;
+        self.engine.status.read_bytes += u64::from(plan.length);
+        let data = self.engine.store.read(plan);
+
+        let mut answer = self.answer(id, Err(Errno::Io), Vec::new());
+        let (opening, proven_until) =
+            (self.engine.opening.clone(), self.engine.proven_until.clone());
+        let answer = Box::pin(async move {
+            match data.await {
+                Ok(data) => answer.result = Ok(Value::Bytes(data)),
+                Err(Fault::Fenced) => return None,
+                Err(fault) => {
+                    let (volume, remedy) = (opening.name, fault.remedy());
+                    tracing::error!(volume, inode = ino.0, %fault, remedy, "a file can not be read");
+                    opening.metrics.io_errors.inc();
+                }
+            }
+            // Later a newer server may have given the blocks to another file.
+            (Moment::now() < proven_until.get()).then_some(ToMount::Answer(answer))
+        });
+        Ok(Outcome::Answer(self.conditions_of(&[ino]), Outgoing::Deferred(answer)))
+    }
+
+    /// `synced_is_durable`
+    fn sync(&mut self, id: u64) -> Outcome {
+        let committed = self.engine.store.committed(self.engine.store.newest_batch());
+        let answer = self.answer(id, Ok(Value::Done), Vec::new());
+        let answer = Box::pin(async move {
+            committed.await;
+            Some(ToMount::Answer(answer))
+        });
+        Outcome::Answer(Conditions::default(), Outgoing::Deferred(answer))
+    }
+
+    /// Damage fails only the requests that meet it. But after a failed read redb serves no other,
+    /// so the file system is then opened again.
+    fn fail(&mut self, id: u64, error: Error) -> Outcome {
+        let engine = &mut *self.engine;
+        if let Error::Rows(error @ RowError::Unreadable(_)) = &error {
+            engine.failure = Some(error.clone().into());
+            if !engine.store.database().has_met_damage() {
+                return Outcome::Blocked;
+            }
+        }
+        let errno = match error {
+            Error::Refused(errno) => errno,
+            Error::Rows(error) => {
+                tracing::error!(volume = engine.opening.name, %error, "a request has failed");
+                engine.opening.metrics.io_errors.inc();
+                Errno::Io
+            }
+        };
+        Outcome::Answer(Conditions::default(), message(self.answer(id, Err(errno), Vec::new())))
+    }
+
+    fn conditions_of(&self, touched: &[Ino]) -> Conditions {
+        let batch = self.engine.mounts.shared_batch(self.mount, touched);
+        Conditions { batch, invalidations: Vec::new() }
+    }
+
+    /// An answer without leases.
+    fn answer(&self, id: u64, result: Result<Value, Errno>, inodes: Vec<Attributes>) -> Answer {
+        let inodes =
+            inodes.into_iter().map(|attributes| LeasedInode { attributes, has_lease: false });
+        Answer {
+            id,
+            result,
+            inodes: inodes.collect(),
+            lease_milliseconds: self.engine.proven_until.get().since(self.now).as_millis() as u32,
+            has_name_lease: false,
+            is_space_low: self.engine.is_space_low,
+        }
+    }
+
+    /// Orphans get no lease, so that the server sees each open of them.
+    fn lease_inodes(&mut self, answer: &mut Answer) {
+        for inode in answer.inodes.iter_mut().filter(|inode| inode.attributes.links > 0) {
+            inode.has_lease = self.lease(&Subject::Inode(inode.attributes.ino));
+        }
+    }
+
+    fn lease_new_names(&mut self, answer: &mut Answer, change: &Change) {
+        match change {
+            _ if answer.result.is_err() => {}
+            Change::Create(create) => answer.has_name_lease = self.lease_name(create.link.clone()),
+            Change::Link { link, .. } => answer.has_name_lease = self.lease_name(link.clone()),
+            // The kernel moves its cached name, with the timeout.
+            Change::Rename { from, to, .. } => {
+                let until = self.engine.proven_until.get();
+                for link in [from, to] {
+                    self.engine.mounts.assume_lease(
+                        self.mount,
+                        &Subject::Name(link.clone()),
+                        until,
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn lease_name(&mut self, link: Link) -> bool {
+        self.lease(&Subject::Name(link))
+    }
+
+    fn lease(&mut self, subject: &Subject) -> bool {
+        self.engine.mounts.grant(self.mount, subject, self.engine.proven_until.get(), self.now)
+    }
+}
+
+fn message(answer: Answer) -> Outgoing {
+    Outgoing::Message(ToMount::Answer(answer))
+}
+
+/// Tells a refusal, which is an answer, from a failure.
+fn refusal_of<T>(result: Result<T, Error>) -> Result<Result<T, Errno>, Error> {
+    match result {
+        Err(Error::Refused(errno)) => Ok(Err(errno)),
+        result => result.map(Ok),
+    }
+}
+
+/// The attributes of a value's inodes, and then those of the other changed inodes.
+fn attributes_of(
+    tree: &mut Tree,
+    value: &Value,
+    changed: &[Subject],
+) -> Result<Vec<Attributes>, Error> {
+    let mut inodes = match value {
+        Value::Inode(ino) => vec![*ino],
+        Value::Entries(entries) => entries.iter().map(|entry| entry.ino).collect(),
+        _ => Vec::new(),
+    };
+    for subject in changed {
+        if let Subject::Inode(ino) = subject
+            && !inodes.contains(ino)
+        {
+            inodes.push(*ino);
+        }
+    }
+    inodes.into_iter().map(|ino| tree.attributes(ino)).collect()
+}

@@ -1,0 +1,143 @@
+//! The mounts of one file system, and what they must wait for because of one another: commits and
+//! invalidations. Must never know what an operation does.
+
+mod leases;
+mod mount;
+
+pub(crate) use mount::{
+    Conditions, Connection, Held, Mount, Operation, Outgoing, Queued, WaitForSpace,
+};
+
+use crate::storage::BatchNumber;
+use leases::{Lease, Leases};
+use prometheus_client::metrics::counter::Counter;
+use spline_files::limits::MOUNT_REQUESTS_MAX;
+use spline_files::{Ino, MountId, Subject, ToMount};
+use spline_process::clock::Moment;
+use spline_tree::MountRow;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+/// How long a new server waits for the mounts of the one before, and honours their leases.
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The last change that has read or written an inode, until it is durable.
+#[derive(Clone, Copy)]
+struct Mark {
+    mount: MountId,
+    batch: BatchNumber,
+}
+
+pub(crate) struct Mounts {
+    pub(crate) all: BTreeMap<MountId, Mount>,
+    marks: HashMap<Ino, Mark>,
+    leases: Leases,
+    /// Those with changes in the batch that is being committed.
+    committing: Vec<MountId>,
+    invalidations: Counter,
+}
+
+impl Mounts {
+    pub(crate) fn new(rows: Vec<MountRow>, invalidations: Counter, now: Moment) -> Self {
+        let awaited = rows.iter().filter(|row| !row.missed_grace);
+        let inherited = awaited.map(|row| Lease { mount: row.id, until: now + GRACE_PERIOD });
+        let leases = Leases::new(inherited.collect());
+
+        let all = BTreeMap::from_iter(rows.into_iter().map(|row| {
+            let mut mount = Mount::new(row.host, row.path);
+            (mount.executed, mount.committed) = (row.executed, row.executed);
+            mount.is_awaited = !row.missed_grace;
+            (row.id, mount)
+        }));
+        Self { all, marks: HashMap::new(), leases, committing: Vec::new(), invalidations }
+    }
+
+    pub(crate) fn ids_of(&self, is_wanted: impl Fn(&Mount) -> bool) -> Vec<MountId> {
+        self.all.iter().filter(|(_, mount)| is_wanted(mount)).map(|(id, _)| *id).collect()
+    }
+
+    pub(crate) fn connect(&mut self, id: MountId, connection: Connection) {
+        let Some(mount) = self.all.get_mut(&id) else { return };
+        mount.replace_connection(Some(connection));
+        mount.silence = Duration::ZERO;
+        self.leases.pending_at(id).for_each(|invalidation| mount.send(&invalidation.message()));
+    }
+
+    /// `shared_is_durable`: the batch that must be committed before a mount learns of these inodes.
+    pub(crate) fn shared_batch(&self, id: MountId, inodes: &[Ino]) -> BatchNumber {
+        let marks = inodes.iter().filter_map(|ino| self.marks.get(ino));
+        marks.filter(|mark| mark.mount != id).map(|mark| mark.batch).max().unwrap_or_default()
+    }
+
+    pub(crate) fn mark(&mut self, mount: MountId, inodes: &[Ino], batch: BatchNumber) {
+        self.marks.extend(inodes.iter().map(|ino| (*ino, Mark { mount, batch })));
+    }
+
+    pub(crate) fn begin_commit(&mut self) {
+        self.committing = self.ids_of(|mount| mount.committed != mount.executed);
+        self.all.values_mut().for_each(|mount| mount.committed = mount.executed);
+    }
+
+    pub(crate) fn end_commit(&mut self, durable: BatchNumber) {
+        self.marks.retain(|_, mark| mark.batch > durable);
+        for mount in self.committing.iter().filter_map(|id| self.all.get(id)) {
+            mount.send(&ToMount::Durable(mount.committed));
+        }
+    }
+
+    /// Sends those answers of a mount that need not wait any more.
+    pub(crate) fn release(&mut self, id: MountId, durable: BatchNumber) {
+        let Some(mount) = self.all.get_mut(&id) else { return };
+        mount.release(|Conditions { batch, invalidations }| {
+            *batch <= durable && !invalidations.iter().any(|id| self.leases.is_pending(*id))
+        });
+    }
+
+    pub(crate) fn grant(&mut self, mount: MountId, of: &Subject, until: Moment, now: Moment) -> bool {
+        self.leases.grant(of, Lease { mount, until }, now)
+    }
+
+    pub(crate) fn assume_lease(&mut self, mount: MountId, of: &Subject, until: Moment) {
+        self.leases.assume(of, Lease { mount, until });
+    }
+
+    /// Tells the other mounts of a change. Returns the invalidations that its answer waits for.
+    pub(crate) fn revoke(&mut self, by: MountId, changed: &[Subject], now: Moment) -> Vec<u64> {
+        self.leases.revoke(changed, by, now, |invalidation| {
+            self.invalidations.inc();
+            if let Some(mount) = self.all.get_mut(&invalidation.lease.mount) {
+                mount.invalidate(&invalidation.message());
+            }
+        })
+    }
+
+    pub(crate) fn confirm(&mut self, id: MountId, invalidation: u64) {
+        self.leases.confirm(id, invalidation);
+    }
+
+    pub(crate) fn expire_leases(&mut self, now: Moment) {
+        self.leases.retain(|lease| lease.until > now);
+    }
+
+    /// For a mount whose kernel caches nothing any more. Those of an evicted mount must expire.
+    pub(crate) fn drop_leases(&mut self, id: MountId) {
+        self.leases.retain(|lease| lease.mount != id);
+    }
+
+    /// Notes that a mount may wait for a lock. It also asks again by itself, so this may forget.
+    pub(crate) fn refuse_lock(&mut self, id: MountId, ino: Ino) {
+        let Some(Mount { refused_locks, .. }) = self.all.get_mut(&id) else { return };
+        if refused_locks.len() >= MOUNT_REQUESTS_MAX {
+            refused_locks.clear();
+        }
+        refused_locks.insert(ino);
+    }
+
+    pub(crate) fn announce_unlock(&mut self, ino: Ino) {
+        for mount in self.all.values_mut() {
+            if mount.refused_locks.remove(&ino) {
+                mount.send_in_order(ToMount::Unlocked(ino));
+            }
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Which mount may cache what, and the invalidations that are not confirmed yet. Pure.
+//!
+//! `lease_before_answer`: a change is answered when none of the ids from [`Leases::revoke`] is
+//! pending any more.
+
+use smallvec::SmallVec;
+use spline_files::{MountId, Subject, ToMount};
+use spline_process::clock::Moment;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+/// Most leases. Beyond that none is given, and mounts ask each time.
+const LEASES_MAX: usize = 200_000;
+/// What two mounts have used in conflict gets no lease for so long.
+const CONFLICT_PAUSE: Duration = Duration::from_secs(1);
+
+/// One lease of one mount.
+#[derive(Clone, Copy)]
+pub(super) struct Lease {
+    pub(super) mount: MountId,
+    pub(super) until: Moment,
+}
+
+struct Holder {
+    lease: Lease,
+    /// The invalidation that has been sent. Later changes wait for it too.
+    revoked_by: Option<u64>,
+}
+
+#[derive(Default)]
+struct Holders {
+    all: SmallVec<[Holder; 1]>,
+    conflict_until: Option<Moment>,
+}
+
+pub(super) struct Invalidation {
+    id: u64,
+    pub(super) lease: Lease,
+    subjects: Vec<Subject>,
+}
+
+impl Invalidation {
+    pub(super) fn message(&self) -> ToMount {
+        ToMount::Invalidate { id: self.id, subjects: self.subjects.clone() }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Leases {
+    /// By a keyed hash of the subject, so that long names cost no memory.
+    table: HashMap<u64, Holders>,
+    hasher: RandomState,
+    count: usize,
+    /// An earlier server may have given these for any subject.
+    inherited: Vec<Lease>,
+    pending: BTreeMap<u64, Invalidation>,
+    last_id: u64,
+}
+
+impl Leases {
+    pub(super) fn new(inherited: Vec<Lease>) -> Self {
+        Self { inherited, ..Self::default() }
+    }
+
+    /// Gives a lease, unless the subject is in conflict or the table is full.
+    pub(super) fn grant(&mut self, subject: &Subject, lease: Lease, now: Moment) -> bool {
+        let key = self.hasher.hash_one(subject);
+        let is_in_conflict = self.table.get(&key).is_some_and(|it| it.conflict_until > Some(now));
+        let is_granted = !is_in_conflict && self.count < LEASES_MAX;
+        if is_granted {
+            self.insert(key, lease);
+        }
+        is_granted
+    }
+
+    /// Notes a lease that the mount has anyway.
+    pub(super) fn assume(&mut self, subject: &Subject, lease: Lease) {
+        self.insert(self.hasher.hash_one(subject), lease);
+    }
+
+    fn insert(&mut self, key: u64, lease: Lease) {
+        let holders = &mut self.table.entry(key).or_default().all;
+        let holder = Holder { lease, revoked_by: None };
+        if let Some(old) = holders.iter_mut().find(|it| it.lease.mount == lease.mount) {
+            *old = holder;
+        } else {
+            holders.push(holder);
+            self.count += 1;
+        }
+    }
+
+    /// Revokes the leases of all mounts but `by`, and passes the new invalidations to `send`.
+    /// Returns the ids of all invalidations that the change must wait for.
+    pub(super) fn revoke(
+        &mut self,
+        subjects: &[Subject],
+        by: MountId,
+        now: Moment,
+        mut send: impl FnMut(&Invalidation),
+    ) -> Vec<u64> {
+        let (mut new, mut awaited) = (BTreeMap::new(), Vec::new());
+        let mut invalidate = |lease: Lease, subject: &Subject| {
+            let invalidation = new.entry(lease.mount).or_insert_with(|| {
+                self.last_id += 1;
+                Invalidation { id: self.last_id, lease, subjects: Vec::new() }
+            });
+            invalidation.lease.until = invalidation.lease.until.max(lease.until);
+            if !invalidation.subjects.contains(subject) {
+                invalidation.subjects.push(subject.clone());
+            }
+            invalidation.id
+        };
+        let conflicts = |lease: &Lease| lease.mount != by && lease.until > now;
+
+        for subject in subjects {
+            for lease in self.inherited.iter().filter(|it| conflicts(it)) {
+                awaited.push(invalidate(*lease, subject));
+            }
+            let Some(holders) = self.table.get_mut(&self.hasher.hash_one(subject)) else {
+                continue;
+            };
+            for holder in holders.all.iter_mut().filter(|it| conflicts(&it.lease)) {
+                awaited.push(*holder.revoked_by.get_or_insert_with(|| {
+                    holders.conflict_until = Some(now + CONFLICT_PAUSE);
+                    invalidate(holder.lease, subject)
+                }));
+            }
+        }
+
+        for invalidation in new.into_values() {
+            send(&invalidation);
+            self.pending.insert(invalidation.id, invalidation);
+        }
+        awaited
+    }
+
+    pub(super) fn is_pending(&self, id: u64) -> bool {
+        self.pending.contains_key(&id)
+    }
+
+    pub(super) fn pending_at(&self, mount: MountId) -> impl Iterator<Item = &Invalidation> {
+        self.pending.values().filter(move |it| it.lease.mount == mount)
+    }
+
+    pub(super) fn confirm(&mut self, mount: MountId, id: u64) {
+        if self.pending.get(&id).is_some_and(|it| it.lease.mount == mount) {
+            self.pending.remove(&id);
+        }
+    }
+
+    /// Keeps only some leases, and the invalidations for those.
+    pub(super) fn retain(&mut self, keeps: impl Fn(&Lease) -> bool) {
+        self.inherited.retain(&keeps);
+        self.pending.retain(|_, it| keeps(&it.lease));
+
+        self.count = 0;
+        self.table.retain(|_, holders| {
+            holders.all.retain(|it| keeps(&it.lease));
+            self.count += holders.all.len();
+            !holders.all.is_empty()
+        });
+        if self.table.is_empty() {
+            self.table.shrink_to_fit();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_files::Ino;
+
+    const FILE: Subject = Subject::Inode(Ino(7));
+    const READER: MountId = MountId(1);
+    const WRITER: MountId = MountId(2);
+
+    #[test]
+    fn each_change_waits_for_the_one_invalidation_that_only_its_mount_confirms() {
+        let (mut leases, now, mut sent) = (Leases::default(), Moment::now(), 0);
+        let lease = Lease { mount: READER, until: now + 4 * CONFLICT_PAUSE };
+        assert!(leases.grant(&FILE, lease, now));
+        assert!(leases.revoke(&[FILE], READER, now, |_| sent += 1).is_empty());
+
+        let awaited = [(); 2].map(|()| leases.revoke(&[FILE], WRITER, now, |_| sent += 1));
+        assert_eq!((awaited, sent), ([vec![1], vec![1]], 1));
+        leases.confirm(WRITER, 1);
+        assert!(leases.is_pending(1));
+        leases.confirm(READER, 1);
+        assert!(!leases.is_pending(1));
+
+        assert!(!leases.grant(&FILE, lease, now));
+        assert!(leases.grant(&FILE, lease, now + CONFLICT_PAUSE));
+    }
+
+    #[test]
+    fn the_leases_of_an_earlier_server_cover_everything_until_they_end() {
+        let now = Moment::now();
+        let until = now + CONFLICT_PAUSE;
+        let mut leases = Leases::new(vec![Lease { mount: READER, until }]);
+        assert_eq!(leases.revoke(&[FILE], WRITER, now, |_| ()), [1]);
+        assert!(leases.revoke(&[FILE], WRITER, until, |_| ()).is_empty());
+    }
+}

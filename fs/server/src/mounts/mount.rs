@@ -1,0 +1,195 @@
+//! One mount: its connection, the requests that wait, and the answers that are held back.
+//!
+//! Answers leave in the order of their requests. So no answer tells of a change whose own answer
+//! is still held back.
+
+use crate::storage::BatchNumber;
+use futures_util::future::LocalBoxFuture;
+use spline_files::codec::Codec;
+use spline_files::{ChangeNumber, ChangeRequest, Ino, MountId, MountInfo, Query, ToMount};
+use spline_process::clock::Moment;
+use spline_wire::{Frame, FrameSender};
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
+
+/// A mount that has been silent for so long is evicted if another needs its lock or its space.
+const SILENCE_LIMIT_IF_NEEDED: Duration = Duration::from_secs(30);
+
+/// The sending side of a connection. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) sender: FrameSender,
+    /// Nothing more is received after this.
+    pub(crate) end: CancellationToken,
+}
+
+impl Connection {
+    /// A peer that does not keep up is disconnected, and asks again.
+    pub(crate) fn send(&self, message: &ToMount) {
+        if self.sender.try_send(Frame::of_file(message.to_parts())).is_err() {
+            self.close();
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        self.sender.close();
+        self.end.cancel();
+    }
+}
+
+pub(crate) enum Operation {
+    Change(ChangeRequest),
+    Query { id: u64, query: Query },
+}
+
+/// A request that is not executed yet.
+pub(crate) struct Queued {
+    pub(crate) operation: Operation,
+    pub(crate) wait_for_space: Option<WaitForSpace>,
+    /// Its share of the connection's window.
+    pub(crate) permit: OwnedSemaphorePermit,
+}
+
+/// A change has found no space, and waits for what deleted files give back.
+#[derive(Clone, Copy)]
+pub(crate) struct WaitForSpace {
+    /// The first pass of the cleaner that begins afterwards.
+    pub(crate) pass: u64,
+    pub(crate) since: Moment,
+}
+
+/// What a message waits for.
+#[derive(Default)]
+pub(crate) struct Conditions {
+    pub(crate) batch: BatchNumber,
+    pub(crate) invalidations: Vec<u64>,
+}
+
+pub(crate) enum Outgoing {
+    Message(ToMount),
+    /// An answer that waits for the volume, and lets later answers pass. `None` ends the
+    /// connection, so that the mount asks again.
+    Deferred(LocalBoxFuture<'static, Option<ToMount>>),
+}
+
+pub(crate) struct Held {
+    pub(crate) conditions: Conditions,
+    /// `None` if its connection has ended. Its conditions still hold later answers back.
+    pub(crate) outgoing: Option<Outgoing>,
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Default)]
+pub(crate) struct Mount {
+    pub(crate) host: String,
+    pub(crate) path: String,
+    /// Its last change that has been executed, and the last one that has gone into a commit.
+    pub(crate) executed: ChangeNumber,
+    pub(super) committed: ChangeNumber,
+    /// The grace period waits for its replays.
+    pub(crate) is_awaited: bool,
+    /// It has sent all its unanswered requests over the present connection.
+    pub(crate) is_ready: bool,
+    /// Counted only while the server could have heard it.
+    pub(crate) silence: Duration,
+    pub(crate) open_files: u32,
+    pub(crate) waiting_locks: u32,
+    /// The files whose next unlock it is told of.
+    pub(super) refused_locks: BTreeSet<Ino>,
+    pub(crate) queue: VecDeque<Queued>,
+    held: VecDeque<Held>,
+    connection: Option<Connection>,
+}
+
+impl Mount {
+    pub(crate) fn new(host: String, path: String) -> Self {
+        Self { host, path, ..Self::default() }
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| !connection.end.is_cancelled())
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        !self.queue.is_empty() || !self.held.is_empty()
+    }
+
+    pub(crate) fn waits_for_space(&self) -> bool {
+        self.queue.front().is_some_and(|queued| queued.wait_for_space.is_some())
+    }
+
+    /// Whether it loses what another mount needs.
+    pub(crate) fn is_presumed_dead(&self) -> bool {
+        self.silence >= SILENCE_LIMIT_IF_NEEDED
+    }
+
+    /// Ends the present connection. The mount sends all that is unanswered again.
+    pub(crate) fn replace_connection(&mut self, connection: Option<Connection>) {
+        std::mem::replace(&mut self.connection, connection).inspect(Connection::close);
+        self.is_ready = false;
+        self.queue.clear();
+        self.held.iter_mut().for_each(|held| held.outgoing = None);
+    }
+
+    /// Sends a message past those that are held back.
+    pub(crate) fn send(&self, message: &ToMount) {
+        self.connection.iter().for_each(|connection| connection.send(message));
+    }
+
+    /// Sends a message behind those that are held back.
+    pub(crate) fn send_in_order(&mut self, message: ToMount) {
+        if self.held.is_empty() {
+            return self.send(&message);
+        }
+        let outgoing = Some(Outgoing::Message(message));
+        self.hold(Held { conditions: Conditions::default(), outgoing, permit: None });
+    }
+
+    /// An invalidation overtakes the answers that are held back, so these lose their leases.
+    pub(super) fn invalidate(&mut self, message: &ToMount) {
+        for held in &mut self.held {
+            if let Some(Outgoing::Message(ToMount::Answer(answer))) = &mut held.outgoing {
+                answer.lease_milliseconds = 0;
+            }
+        }
+        self.send(message);
+    }
+
+    pub(crate) fn hold(&mut self, held: Held) {
+        self.held.push_back(held);
+    }
+
+    /// Sends answers until one must still wait.
+    pub(super) fn release(&mut self, are_met: impl Fn(&Conditions) -> bool) {
+        while let Some(held) = self.held.pop_front_if(|held| are_met(&held.conditions)) {
+            match (held.outgoing, &self.connection) {
+                (Some(Outgoing::Message(message)), _) => self.send(&message),
+                (Some(Outgoing::Deferred(answer)), Some(connection)) => {
+                    let connection = connection.clone();
+                    tokio::task::spawn_local(async move {
+                        match answer.await {
+                            Some(answer) => connection.send(&answer),
+                            None => connection.close(),
+                        }
+                        drop(held.permit);
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn info(&self, id: MountId) -> MountInfo {
+        MountInfo {
+            id,
+            host: self.host.clone(),
+            path: self.path.clone(),
+            is_connected: self.is_connected(),
+            silent_seconds: self.silence.as_secs(),
+            open_files: self.open_files,
+            waiting_locks: self.waiting_locks,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Requests to the volume. They run on the shared runtime, whichever thread waits for them.
+
+use crate::volume::Volume;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use spline_tree::{Piece, Span};
+use spline_types::{ByteRange, Fault, Invalid};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// Requests of one call that run at the same time.
+pub(super) const PARALLEL: usize = 32;
+/// Pause before a change is repeated that the cluster has refused.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The way to one volume. Clones share it.
+#[derive(Clone)]
+pub(crate) struct VolumeIo {
+    volume: Arc<dyn Volume>,
+    runtime: Handle,
+    end: CancellationToken,
+    /// Why a change is being repeated.
+    refusal: watch::Sender<Option<Fault>>,
+}
+
+impl VolumeIo {
+    /// Must be called on the shared runtime.
+    pub(crate) fn new(volume: Arc<dyn Volume>) -> Self {
+        let (runtime, end) = (Handle::current(), CancellationToken::new());
+        Self { volume, runtime, end, refusal: watch::Sender::new(None) }
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.volume.size()
+    }
+
+    pub(crate) fn refusal(&self) -> Option<Fault> {
+        *self.refusal.borrow()
+    }
+
+    /// After the drop, all requests fail with `Fenced`, also those that wait.
+    pub(crate) fn end_on_drop(&self) -> DropGuard {
+        self.end.clone().drop_guard()
+    }
+
+    /// Whether the session is lost, or given up.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.end.is_cancelled()
+    }
+
+    /// Begins work on the shared runtime, which goes on if the returned future is dropped.
+    pub(crate) fn spawn<T: Send + 'static, F>(
+        &self,
+        work: impl FnOnce(Self) -> F,
+    ) -> BoxFuture<'static, Result<T, Fault>>
+    where
+        F: Future<Output = Result<T, Fault>> + Send + 'static,
+    {
+        let task = self.runtime.spawn(work(self.clone()));
+        Box::pin(async { task.await.unwrap_or(Err(Fault::Fenced)) })
+    }
+
+    /// As [`Self::spawn`], but blocks the thread, which must not be one of the shared runtime.
+    pub(super) fn block_on<T: Send + 'static, F>(
+        &self,
+        work: impl FnOnce(Self) -> F,
+    ) -> Result<T, Fault>
+    where
+        F: Future<Output = Result<T, Fault>> + Send + 'static,
+    {
+        let (done, result) = std::sync::mpsc::sync_channel(1);
+        let work = work(self.clone());
+        self.runtime.spawn(async move { done.send(work.await).is_ok() });
+        result.recv().unwrap_or(Err(Fault::Fenced))
+    }
+
+    pub(crate) async fn prove(self) -> Result<(), Fault> {
+        self.attempt(self.volume.prove()).await
+    }
+
+    pub(super) async fn read(self, span: Span) -> Result<Bytes, Fault> {
+        let range = range_of(span)?;
+        loop {
+            match self.attempt(self.volume.read(range)).await {
+                Err(Fault::Unavailable(_)) => tokio::time::sleep(RETRY_PAUSE).await,
+                Ok(data) if data.len() as u64 != span.length => return Err(Fault::Internal),
+                result => return result,
+            }
+        }
+    }
+
+    pub(super) async fn write(self, pieces: Vec<Piece>) -> Result<(), Fault> {
+        let io = &self;
+        let write =
+            |piece: Piece| io.repeat(move || io.volume.write(piece.address, piece.data.clone()));
+        stream::iter(pieces).map(Ok).try_for_each_concurrent(PARALLEL, write).await
+    }
+
+    pub(crate) async fn discard(self, spans: Vec<Span>) -> Result<(), Fault> {
+        let io = &self;
+        let discard = |range| io.repeat(move || io.volume.discard(range));
+        stream::iter(spans).map(range_of).try_for_each_concurrent(PARALLEL, discard).await
+    }
+
+    /// Mounts have been answered already, so a change can not fail: a fault is latency.
+    async fn repeat<'a>(
+        &'a self,
+        change: impl Fn() -> BoxFuture<'a, Result<(), Fault>>,
+    ) -> Result<(), Fault> {
+        let mut was_refused = false;
+        loop {
+            match self.attempt(change()).await {
+                Ok(()) => break,
+                Err(fault @ (Fault::Fenced | Fault::Invalid(_))) => return Err(fault),
+                Err(fault) => self.refusal.send_replace(Some(fault)),
+            };
+            was_refused = true;
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+
+        if was_refused {
+            self.refusal.send_replace(None);
+        }
+        Ok(())
+    }
+
+    async fn attempt<T>(&self, request: BoxFuture<'_, Result<T, Fault>>) -> Result<T, Fault> {
+        let result = self.end.run_until_cancelled(request).await.unwrap_or(Err(Fault::Fenced));
+        if matches!(result, Err(Fault::Fenced)) {
+            self.end.cancel();
+        }
+        result
+    }
+}
+
+fn range_of(span: Span) -> Result<ByteRange, Fault> {
+    ByteRange::new(span.address, span.length).ok_or(Fault::Invalid(Invalid::PastEnd))
+}

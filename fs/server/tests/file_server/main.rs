@@ -1,0 +1,6 @@
+//! One file system on a volume in memory, with mounts that the tests play message by message.
+
+mod memory_volume;
+mod protocol;
+mod rig;
+mod storage;

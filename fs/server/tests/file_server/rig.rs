@@ -1,0 +1,151 @@
+//! A running file system, and connections to it.
+
+use crate::memory_volume::MemoryVolume;
+use bytes::Bytes;
+use spline_files::codec::Codec;
+use spline_files::*;
+use spline_fileserver::{FileSystem, Metrics, Opening};
+use spline_trust::{Acceptor, Role, Trust};
+use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+pub(crate) const ORIGIN: Origin = Origin { volume: 1, generation: 0 };
+/// A file system that is opened with this waits for no mount.
+pub(crate) const CLONE: Origin = Origin { volume: 2, generation: 0 };
+
+pub(crate) struct Server {
+    pub(crate) volume: Arc<MemoryVolume>,
+    pub(crate) file_system: FileSystem,
+}
+
+impl Server {
+    pub(crate) async fn format(size: u64) -> Self {
+        let volume = MemoryVolume::new(size);
+        spline_fileserver::format(volume.clone(), ORIGIN).await.unwrap();
+        Self::open(volume, ORIGIN)
+    }
+
+    pub(crate) fn open(volume: Arc<MemoryVolume>, origin: Origin) -> Self {
+        let metrics = Arc::new(Metrics::register(&mut Default::default()));
+        let opening = Opening { name: "test".into(), cluster: String::new(), origin, metrics };
+        Self { file_system: FileSystem::start(volume.clone(), opening).unwrap(), volume }
+    }
+
+    /// The server that would follow if this one died now.
+    pub(crate) fn successor(&self) -> Self {
+        Self::open(self.volume.copy(), ORIGIN)
+    }
+
+    /// Returns the connection and the server's verdict.
+    pub(crate) async fn greet(&self, hello: Hello) -> (Peer, ToMount) {
+        let mut acceptor =
+            Acceptor::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), Trust::none());
+        let (address, greeting) = (acceptor.local_addr().unwrap(), Greeting::default());
+        let connect =
+            spline_wire::connect(address, Role::Gateway, &greeting, Duration::from_secs(60));
+        let admit = async { self.file_system.admit(acceptor.accept().await.0) };
+        let (sender, receiver) = tokio::join!(connect, admit).0.unwrap();
+
+        let mut peer = Peer { sender, receiver, number: hello.answered.0, received: 0 };
+        peer.send(&ToServer::Hello(hello));
+        let verdict = peer.next().await.unwrap();
+        (peer, verdict)
+    }
+
+    pub(crate) async fn mount(&self, id: u64) -> Peer {
+        let (peer, verdict) = self.greet(hello(id)).await;
+        assert!(matches!(verdict, ToMount::Welcome { .. }), "{verdict:?}");
+        peer.send(&ToServer::Replayed);
+        peer
+    }
+}
+
+pub(crate) struct Peer {
+    sender: FrameSender,
+    receiver: FrameReceiver,
+    number: u64,
+    received: u64,
+}
+
+impl Peer {
+    pub(crate) fn send(&self, message: &ToServer) {
+        // `next` tells of a closed connection.
+        let _ = self.sender.try_send(Frame::of_file(message.to_parts()));
+    }
+
+    /// Confirms invalidations meanwhile, and has no orphan open.
+    pub(crate) async fn next(&mut self) -> Option<ToMount> {
+        loop {
+            match ToMount::from_bytes(self.receiver.next().await.ok()??.into_payload()).unwrap() {
+                ToMount::Heartbeat | ToMount::Durable(_) => {}
+                ToMount::Invalidate { id, .. } => self.send(&ToServer::Invalidated { id }),
+                ToMount::Orphans { round, .. } => {
+                    self.send(&ToServer::OpenOrphans { round, open: vec![] })
+                }
+                message => return Some(message),
+            }
+        }
+    }
+
+    pub(crate) fn begin(&mut self, change: Change) -> ChangeRequest {
+        self.number += 1;
+        let (number, received) = (ChangeNumber(self.number), ChangeNumber(self.received));
+        let request = ChangeRequest {
+            number,
+            received,
+            time: Time::default(),
+            is_synchronous: false,
+            change,
+        };
+        self.send(&ToServer::Change(request.clone()));
+        request
+    }
+
+    pub(crate) async fn answer(&mut self) -> Result<Value, Errno> {
+        let Some(ToMount::Answer(answer)) = self.next().await else { panic!("no answer") };
+        self.received = self.received.max(answer.id);
+        answer.result
+    }
+
+    pub(crate) async fn change(&mut self, change: Change) -> Result<Value, Errno> {
+        self.begin(change);
+        self.answer().await
+    }
+
+    pub(crate) async fn query(&mut self, query: Query) -> Result<Value, Errno> {
+        self.send(&ToServer::Query { id: 0, query });
+        self.answer().await
+    }
+
+    pub(crate) async fn create(&mut self, name: &str) -> Ino {
+        let Value::Inode(ino) = self.change(create(name)).await.unwrap() else {
+            panic!("no inode")
+        };
+        ino
+    }
+}
+
+pub(crate) fn hello(id: u64) -> Hello {
+    let (answered, durable, host, path, user) = Default::default();
+    Hello { mount: MountId(id), is_new: true, origin: None, answered, durable, host, path, user }
+}
+
+pub(crate) fn link(name: &str) -> Link {
+    Link { directory: Ino::ROOT, name: Name::new(name.to_owned().into()).unwrap() }
+}
+
+pub(crate) fn create(name: &str) -> Change {
+    let (link, mode) = (link(name), Mode::new(FileType::Regular, 0o644));
+    let (umask, user, device, target) = Default::default();
+    Change::Create(Create { link, mode, umask, user, device, target, if_exists: IfExists::Fail })
+}
+
+pub(crate) fn append(ino: Ino, data: impl Into<Bytes>) -> Change {
+    Change::Write(Write { ino, offset: None, clears_setuid: false, data: data.into() })
+}
+
+pub(crate) fn read(ino: Ino) -> Query {
+    Query::Read { ino, offset: 0, length: 1 << 20 }
+}
