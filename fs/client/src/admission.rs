@@ -1,0 +1,162 @@
+//! Decides whether a call needs the server. The next client may get the same call again, so each
+//! step may be repeated.
+
+use crate::cache::Cache;
+use crate::handles::Handle;
+use crate::kernel::{Call, Caller, HandleId, Reply, WaitFor};
+use crate::slots::{Operation, Purpose};
+use crate::state::State;
+use bytes::Bytes;
+use spline_files::limits::{EARLY_WRITE_BYTES_MAX, FILE_BYTES_MAX, MOUNT_REQUESTS_MAX};
+use spline_files::{Change, Errno, Ino, Lock, LockOwner, LockType, Query, Write};
+use spline_process::clock::Moment;
+
+/// Most open files of a mount: an eighth of its memory.
+const HANDLES_MAX: usize = 32_768;
+/// Most calls that wait for a lock: half of the server's window.
+const LOCK_WAITS_MAX: usize = MOUNT_REQUESTS_MAX / 2;
+/// Most processes that take locks through one handle.
+const HANDLE_OWNERS_MAX: usize = 1024;
+
+pub(crate) enum Verdict {
+    Reply(Reply),
+    Ask { handle: Option<HandleId>, purpose: Purpose, operation: Operation },
+    Interrupt(u64),
+}
+
+fn ask_change(handle: Option<HandleId>, purpose: Purpose, change: Change) -> Verdict {
+    Verdict::Ask { handle, purpose, operation: Operation::Change(change) }
+}
+
+fn ask_query(handle: Option<HandleId>, purpose: Purpose, query: Query) -> Verdict {
+    Verdict::Ask { handle, purpose, operation: Operation::Query(query) }
+}
+
+pub(crate) struct Admission<'a> {
+    pub(crate) state: &'a mut State,
+    pub(crate) cache: &'a mut Cache,
+    /// A server is there, and has enough space.
+    pub(crate) may_write_early: bool,
+    pub(crate) now: Moment,
+}
+
+impl Admission<'_> {
+    pub(crate) fn judge(mut self, caller: Caller, call: Call) -> Result<Verdict, Errno> {
+        match call {
+            Call::Interrupt(id) => Ok(Verdict::Interrupt(id)),
+            Call::Release(id) => Ok(self.release(id)),
+            _ if self.state.registration().is_stale => Err(Errno::Stale),
+            Call::Query { handle, query } => self.query(handle, query),
+            Call::Change { handle, change } => {
+                handle.map(|id| self.note_write(id)).transpose()?;
+                Ok(ask_change(handle, Purpose::Plain, change))
+            }
+            Call::Open(ino) => self.open(HandleId(caller.id), ino),
+            Call::CreateAndOpen(create) => {
+                self.ensure_free_handle()?;
+                Ok(ask_change(None, Purpose::Open, Change::Create(create)))
+            }
+            Call::Write { handle, wait_for, write } => self.write(handle, wait_for, write),
+            Call::Lock { handle, ino, lock, waits } => self.lock(handle, ino, lock, waits),
+            Call::Flush { handle, owner } => self.flush(handle, owner),
+        }
+    }
+
+    fn handle(&self, id: HandleId) -> Result<&Handle, Errno> {
+        let handle = self.state.handles.get(id).ok_or(Errno::BadHandle)?;
+        if handle.is_broken { Err(Errno::Io) } else { Ok(handle) }
+    }
+
+    fn ensure_free_handle(&self) -> Result<(), Errno> {
+        if self.state.handles.count() < HANDLES_MAX { Ok(()) } else { Err(Errno::TooManyHandles) }
+    }
+
+    fn note_write(&mut self, id: HandleId) -> Result<(), Errno> {
+        self.handle(id)?;
+        self.state.handles.update(&mut self.state.records, id, |handle| handle.has_written = true);
+        Ok(())
+    }
+
+    fn query(&self, handle: Option<HandleId>, query: Query) -> Result<Verdict, Errno> {
+        handle.map(|id| self.handle(id)).transpose()?;
+        let cached = |ino| self.cache.get(ino, self.now);
+        let lacks_xattrs = |ino| cached(ino).is_some_and(|it| !it.attributes.has_xattrs);
+
+        if let Query::Attributes(ino) = query
+            && let Some(leased) = cached(ino).filter(|_| !self.state.slots.has_early_writes(ino))
+        {
+            let (attributes, timeout) = (leased.attributes, leased.until.since(self.now));
+            return Ok(Verdict::Reply(Reply::Attributes { attributes, timeout }));
+        }
+        match query {
+            Query::Xattr { ino, .. } if lacks_xattrs(ino) => Err(Errno::NoXattr),
+            Query::XattrNames(ino) if lacks_xattrs(ino) => {
+                Ok(Verdict::Reply(Reply::Bytes(Bytes::new())))
+            }
+            Query::Sync => Ok(ask_query(handle, Purpose::Flush, query)),
+            _ => Ok(ask_query(handle, Purpose::Plain, query)),
+        }
+    }
+
+    fn open(&mut self, id: HandleId, ino: Ino) -> Result<Verdict, Errno> {
+        if self.state.handles.get(id).is_some() {
+            return Ok(Verdict::Reply(Reply::Opened { keeps_pages: false }));
+        }
+        self.ensure_free_handle()?;
+        let Some(&leased) = self.cache.get(ino, self.now) else {
+            return Ok(ask_query(None, Purpose::Open, Query::Open(ino)));
+        };
+
+        self.state.handles.open(&mut self.state.records, id, ino);
+        Ok(Verdict::Reply(Reply::Opened { keeps_pages: self.cache.open(&leased.attributes) }))
+    }
+
+    fn write(&mut self, id: HandleId, wait_for: WaitFor, write: Write) -> Result<Verdict, Errno> {
+        self.handle(id)?.error.map_or(Ok(()), Err)?;
+        self.note_write(id)?;
+
+        let may_be_early = self.may_write_early
+            && self.state.slots.early_write_bytes() < EARLY_WRITE_BYTES_MAX
+            && write.offset <= Some(FILE_BYTES_MAX - write.data.len() as u64);
+        let purpose = match wait_for {
+            WaitFor::Slot if may_be_early => Purpose::EarlyWrite,
+            WaitFor::Slot | WaitFor::Server => Purpose::Plain,
+            WaitFor::Commit => Purpose::SynchronousWrite,
+        };
+        Ok(ask_change(Some(id), purpose, Change::Write(write)))
+    }
+
+    fn lock(&self, id: HandleId, ino: Ino, lock: Lock, waits: bool) -> Result<Verdict, Errno> {
+        let (owners, takes) = (&self.handle(id)?.owners, lock.lock_type != LockType::Unlocked);
+        let is_full = (waits && self.state.slots.lock_waits() >= LOCK_WAITS_MAX)
+            || (owners.len() >= HANDLE_OWNERS_MAX && !owners.contains(&lock.owner));
+        if takes && is_full {
+            return Err(Errno::TooManyLocks);
+        }
+
+        let purpose = if takes && waits { Purpose::WaitForLock } else { Purpose::Plain };
+        Ok(ask_change(Some(id), purpose, Change::Lock { ino, lock }))
+    }
+
+    fn flush(&self, id: HandleId, owner: LockOwner) -> Result<Verdict, Errno> {
+        let &Handle { ino, error, .. } = self.handle(id)?;
+        Ok(if self.state.handles.may_have_locks(ino, owner) {
+            ask_change(Some(id), Purpose::Flush, Change::DropLocks { ino, owners: vec![owner] })
+        } else if error.is_some() || self.state.slots.has_early_writes(ino) {
+            // Any request will do: its answer follows those of the writes.
+            ask_query(Some(id), Purpose::Flush, Query::Attributes(ino))
+        } else {
+            Verdict::Reply(Reply::Done)
+        })
+    }
+
+    /// The kernel does not unlock what an open file owns.
+    fn release(&mut self, id: HandleId) -> Verdict {
+        if let Some(handle) = self.state.handles.get(id).filter(|it| !it.owners.is_empty()) {
+            let change = Change::DropLocks { ino: handle.ino, owners: handle.owners.clone() };
+            return ask_change(Some(id), Purpose::Release, change);
+        }
+        self.state.handles.close(&mut self.state.records, id);
+        Verdict::Reply(Reply::Done)
+    }
+}

@@ -1,0 +1,293 @@
+//! The mount's side of the protocol, as a machine that takes events. It does no IO but through the
+//! [`Kernel`], and leaves its messages in an outbox.
+
+use crate::admission::{Admission, Verdict};
+use crate::cache::Cache;
+use crate::invalidations::Invalidations;
+use crate::kernel::{Call, Caller, Invalidation, Kernel};
+use crate::replies::Replies;
+use crate::slots::{CallSlot, Request};
+use crate::state::State;
+use spline_files::{
+    Change, ChangeNumber, Errno, Hello, Ino, MountId, Origin, Subject, Time, ToMount, ToServer,
+    User,
+};
+use spline_process::clock::Moment;
+use std::net::SocketAddr;
+
+/// What the server is told of a mount.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The name of its host, by which an operator evicts it.
+    pub host: String,
+    /// Its mount point.
+    pub path: String,
+    /// Who has mounted it.
+    pub user: User,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Disconnected,
+    Greeting(SocketAddr),
+    Welcomed,
+    /// `Unmount` has been sent.
+    Leaving,
+    /// The server has forgotten a mount that has ended.
+    Left,
+}
+
+pub(crate) struct Client<K> {
+    pub(crate) kernel: K,
+    pub(crate) state: State,
+    pub(crate) outbox: Vec<ToServer>,
+    pub(crate) invalidations: Invalidations,
+    pub(crate) is_unmounted: bool,
+    cache: Cache,
+    phase: Phase,
+    is_space_low: bool,
+}
+
+impl<K: Kernel> Client<K> {
+    /// Continues where the last client has ended.
+    pub(crate) fn new(kernel: K, state: State, now: Moment) -> Self {
+        let mut client = Self {
+            kernel,
+            state,
+            outbox: Vec::new(),
+            invalidations: Invalidations::default(),
+            is_unmounted: false,
+            cache: Cache::default(),
+            phase: Phase::Disconnected,
+            is_space_low: true,
+        };
+
+        // Before any slot is freed, or the call would run twice.
+        let last = client.kernel.unacknowledged();
+        if client.state.slots.any(|slot| Some(slot.request.value.caller.id) == last) {
+            client.kernel.acknowledge();
+        }
+        for number in client.state.slots.numbers_of(|_| true) {
+            client.replies(now).resume(number);
+        }
+        if client.state.registration().is_stale {
+            client.become_stale(now);
+        }
+        client
+    }
+
+    fn replies(&mut self, now: Moment) -> Replies<'_> {
+        let Self { state, cache, invalidations, kernel, .. } = self;
+        Replies { state, cache, invalidations, kernel, now }
+    }
+
+    pub(crate) fn is_welcomed(&self) -> bool {
+        matches!(self.phase, Phase::Welcomed | Phase::Leaving)
+    }
+
+    pub(crate) fn has_left(&self) -> bool {
+        self.phase == Phase::Left || (self.is_unmounted && self.state.registration().is_stale)
+    }
+
+    pub(crate) fn take_call(&mut self, caller: Caller, call: Call, time: Time, now: Moment) {
+        let may_write_early = self.is_welcomed() && !self.is_space_low;
+        let Self { state, cache, .. } = self;
+        match (Admission { state, cache, may_write_early, now }).judge(caller, call) {
+            Err(errno) => self.kernel.reply(caller, Err(errno)),
+            Ok(Verdict::Reply(reply)) => self.kernel.reply(caller, Ok(reply)),
+            Ok(Verdict::Ask { handle, purpose, operation }) => {
+                self.ask(Request { caller, handle, purpose, time, operation }, now);
+            }
+            Ok(Verdict::Interrupt(id)) => {
+                if let Some(number) = state.slots.interrupt(&mut state.records, id) {
+                    self.replies(now).resume(number);
+                }
+            }
+        }
+        self.kernel.acknowledge();
+    }
+
+    fn ask(&mut self, request: Request, now: Moment) {
+        let number = self.state.slots.insert(&mut self.state.records, request);
+        self.replies(now).resume(number);
+        if self.is_welcomed() {
+            self.outbox.extend(self.state.slots.message(number, now));
+        }
+    }
+
+    /// Begins a new connection.
+    pub(crate) fn greet(&mut self, address: SocketAddr, settings: &Settings) {
+        self.disconnect();
+        self.phase = Phase::Greeting(address);
+
+        let (Settings { host, path, user }, known) = (settings.clone(), self.state.registration());
+        self.outbox.push(ToServer::Hello(Hello {
+            mount: known.mount,
+            is_new: !known.is_welcomed,
+            origin: known.origin,
+            answered: self
+                .state
+                .slots
+                .numbers_of(CallSlot::has_succeeded)
+                .pop()
+                .unwrap_or_default(),
+            durable: self.state.durable(),
+            host,
+            path,
+            user,
+        }));
+    }
+
+    pub(crate) fn disconnect(&mut self) {
+        self.phase = Phase::Disconnected;
+        self.outbox.clear();
+        self.invalidations.forget_confirmations();
+    }
+
+    pub(crate) fn take_message(&mut self, message: ToMount, now: Moment) {
+        match message {
+            ToMount::Answer(answer) => {
+                self.is_space_low = answer.is_space_low;
+                self.replies(now).take_answer(answer);
+            }
+            ToMount::Durable(number) => self.state.set_durable(number.max(self.state.durable())),
+            ToMount::Invalidate { id, subjects } => self.invalidate(id, subjects, now),
+            ToMount::Orphans { round, orphans: mut open } => {
+                open.retain(|ino| self.state.handles.is_open(*ino));
+                self.outbox.push(ToServer::OpenOrphans { round, open });
+            }
+            ToMount::Unlocked(ino) => self.retry_locks(Some(ino), now),
+            ToMount::Welcome { origin, durable } => self.welcome(origin, durable, now),
+            ToMount::Evicted if self.phase == Phase::Leaving => self.phase = Phase::Left,
+            ToMount::Evicted => self.register_anew(now),
+            ToMount::Stale => self.become_stale(now),
+            ToMount::Refused { reason } => tracing::warn!(reason, "the server refuses this mount"),
+            ToMount::Heartbeat | ToMount::Info(_) | ToMount::EvictedMounts(_) => {}
+        }
+    }
+
+    /// `change_once`: the answered changes come first, and all in their order.
+    fn welcome(&mut self, origin: Origin, durable: ChangeNumber, now: Moment) {
+        let Phase::Greeting(address) = self.phase else { return };
+        self.phase = Phase::Welcomed;
+        self.state.update_registration(|known| {
+            (known.is_welcomed, known.origin) = (true, Some(origin));
+            known.address = address.to_string();
+        });
+        self.state.set_durable(durable);
+
+        let slots = &mut self.state.slots;
+        let replays = slots.numbers_of(CallSlot::has_succeeded);
+        tracing::info!(server = %address, replays = replays.len(), "connected");
+        for number in replays.into_iter().chain(slots.numbers_of(|slot| slot.answer.is_none())) {
+            self.outbox.extend(slots.message(number, now));
+        }
+        self.outbox.push(ToServer::Replayed);
+        self.retry_locks(None, now);
+    }
+
+    fn invalidate(&mut self, id: u64, subjects: Vec<Subject>, now: Moment) {
+        let mut has_names = false;
+        for subject in subjects.into_iter().filter(|_| !self.is_unmounted) {
+            match subject {
+                Subject::Inode(ino) => {
+                    self.cache.remove(ino);
+                    self.kernel.invalidate_attributes(ino);
+                }
+                Subject::Name(link) => {
+                    self.invalidations.begin(&mut self.kernel, Invalidation::Name(link));
+                    has_names = true;
+                }
+            }
+        }
+
+        if has_names {
+            self.invalidations.confirm_later(id, now);
+        } else {
+            self.outbox.push(ToServer::Invalidated { id });
+        }
+    }
+
+    pub(crate) fn confirm_invalidations(&mut self, now: Moment) {
+        let may_be_blocked = self.is_unmounted || self.state.slots.may_lock_directory();
+        while let Some(id) = self.invalidations.next_due(may_be_blocked, now) {
+            self.outbox.push(ToServer::Invalidated { id });
+        }
+    }
+
+    /// Tries waiting locks again too, because only a request makes the server evict a dead holder.
+    pub(crate) fn heartbeat(&mut self, now: Moment) {
+        if self.phase != Phase::Disconnected {
+            let open_files = self.state.handles.count() as u32;
+            let waiting_locks = self.state.slots.parked().count() as u32;
+            self.outbox.push(ToServer::Heartbeat { open_files, waiting_locks });
+        }
+        self.retry_locks(None, now);
+    }
+
+    fn retry_locks(&mut self, of: Option<Ino>, now: Moment) {
+        if !self.is_welcomed() || self.is_unmounted {
+            return;
+        }
+        let due = self.state.slots.parked().filter(|request| {
+            matches!(request.change(), Some(Change::Lock { ino, .. }) if of.is_none_or(|it| it == *ino))
+        });
+        for request in Vec::from_iter(due.cloned()) {
+            self.ask(request, now);
+        }
+    }
+
+    /// Says goodbye, if the mount has ended and the server has all its changes.
+    pub(crate) fn leave(&mut self) {
+        if self.is_unmounted && self.phase == Phase::Welcomed && self.state.slots.unanswered() == 0
+        {
+            self.phase = Phase::Leaving;
+            self.outbox.push(ToServer::Unmount);
+        }
+    }
+
+    /// The new id comes last, so that after a kill all this is done again.
+    fn register_anew(&mut self, now: Moment) {
+        let lost_at_most = self.state.slots.numbers_of(CallSlot::has_succeeded).len();
+        tracing::warn!(
+            lost_at_most,
+            "this mount was evicted, and its last changes may be lost; programs must open again the \
+             files that they had written or locked"
+        );
+        self.break_handles();
+
+        let handles = &self.state.handles;
+        let failed = self.state.slots.numbers_of(|slot| {
+            let request = &slot.request.value;
+            let is_in_doubt =
+                request.change().is_some() && slot.sent_at.is_some() && !slot.is_parked();
+            is_in_doubt
+                || request.handle.and_then(|id| handles.get(id)).is_some_and(|it| it.is_broken)
+        });
+        failed.into_iter().for_each(|number| self.replies(now).fail(number, Errno::Io));
+
+        self.state.set_durable(ChangeNumber::default());
+        self.state.update_registration(|known| {
+            (known.mount, known.is_welcomed) = (MountId(rand::random()), false);
+        });
+        self.phase = if self.is_unmounted { Phase::Left } else { Phase::Disconnected };
+    }
+
+    pub(crate) fn become_stale(&mut self, now: Moment) {
+        tracing::error!(
+            "the file system was rolled back or deleted; unmount it, and mount it again"
+        );
+        self.state.update_registration(|known| known.is_stale = true);
+        self.break_handles();
+        for number in self.state.slots.numbers_of(|_| true) {
+            self.replies(now).fail(number, Errno::Stale);
+        }
+    }
+
+    fn break_handles(&mut self) {
+        self.cache = Cache::default();
+        for ino in self.state.handles.evict(&mut self.state.records) {
+            self.invalidations.begin(&mut self.kernel, Invalidation::Pages(ino));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The open files of a mount. The server does not know them. Each step may be repeated.
+
+use crate::kernel::HandleId;
+use crate::records::{RecordKind, Records, Stored};
+use spline_files::codec::Malformed;
+use spline_files::{Errno, Ino, LockOwner, coded};
+use std::collections::{BTreeMap, BTreeSet};
+
+coded! {
+    #[derive(Default)]
+    pub(crate) struct Handle {
+        pub(crate) id: HandleId,
+        pub(crate) ino: Ino,
+        pub(crate) has_written: bool,
+        /// Those who have taken locks through it.
+        pub(crate) owners: Vec<LockOwner>,
+        /// Of a write that was acknowledged early, until `fsync` has reported it.
+        pub(crate) error: Option<Errno>,
+        /// An eviction may have cost it writes or locks.
+        pub(crate) is_broken: bool,
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Handles {
+    all: BTreeMap<HandleId, Stored<Handle>>,
+    by_inode: BTreeSet<(Ino, HandleId)>,
+}
+
+impl Handles {
+    pub(crate) fn load(records: &mut Records) -> Result<Self, Malformed> {
+        let mut handles = Self::default();
+        for handle in records.take(RecordKind::Handle)? {
+            handles.add(records, handle);
+        }
+        Ok(handles)
+    }
+
+    fn add(&mut self, records: &mut Records, handle: Stored<Handle>) {
+        self.by_inode.insert((handle.value.ino, handle.value.id));
+        if let Some(old) = self.all.insert(handle.value.id, handle) {
+            records.remove(old.record);
+        }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    pub(crate) fn get(&self, id: HandleId) -> Option<&Handle> {
+        self.all.get(&id).map(|stored| &stored.value)
+    }
+
+    fn of(&self, ino: Ino) -> impl Iterator<Item = &Handle> {
+        let ids = self.by_inode.range((ino, HandleId(0))..=(ino, HandleId(u64::MAX)));
+        ids.filter_map(|(_, id)| self.get(*id))
+    }
+
+    pub(crate) fn is_open(&self, ino: Ino) -> bool {
+        self.of(ino).next().is_some()
+    }
+
+    pub(crate) fn may_have_locks(&self, ino: Ino, owner: LockOwner) -> bool {
+        self.of(ino).any(|handle| handle.owners.contains(&owner))
+    }
+
+    pub(crate) fn open(&mut self, records: &mut Records, id: HandleId, ino: Ino) {
+        self.close(records, id);
+        let handle = records.insert(RecordKind::Handle, Handle { id, ino, ..Handle::default() });
+        self.add(records, handle);
+    }
+
+    pub(crate) fn close(&mut self, records: &mut Records, id: HandleId) {
+        if let Some(handle) = self.all.remove(&id) {
+            self.by_inode.remove(&(handle.value.ino, id));
+            records.remove(handle.record);
+        }
+    }
+
+    pub(crate) fn update(
+        &mut self,
+        records: &mut Records,
+        id: HandleId,
+        change: impl FnOnce(&mut Handle),
+    ) {
+        let Some(stored) = self.all.get_mut(&id) else { return };
+        let mut handle = stored.value.clone();
+        change(&mut handle);
+        if handle != stored.value {
+            records.replace(RecordKind::Handle, stored, handle);
+        }
+    }
+
+    pub(crate) fn forget_owners(&mut self, records: &mut Records, ino: Ino, owners: &[LockOwner]) {
+        for id in Vec::from_iter(self.of(ino).map(|handle| handle.id)) {
+            self.update(records, id, |handle| handle.owners.retain(|it| !owners.contains(it)));
+        }
+    }
+
+    /// Breaks those that have written or locked. Returns their inodes.
+    pub(crate) fn evict(&mut self, records: &mut Records) -> BTreeSet<Ino> {
+        let mut inodes = BTreeSet::new();
+        for (ino, id) in self.by_inode.clone() {
+            self.update(records, id, |handle| {
+                handle.is_broken |= handle.has_written || !handle.owners.is_empty();
+                handle.owners.clear();
+                inodes.extend(handle.is_broken.then_some(ino));
+            });
+        }
+        inodes
+    }
+}

@@ -1,0 +1,35 @@
+//! The client of a file system: turns the calls of a kernel into requests to the file server, and
+//! keeps all that a successor needs in [`Memory`] that outlives the process.
+//!
+//! Called by `spline-mount`, by the simulation, and for [`Admin`] by the command line. Must never
+//! know: FUSE, descriptors, how a file system is stored.
+//!
+//! A call goes `event_loop` → `client` → `admission` (answers it from `cache` and `handles`, if it
+//! can) → `slots` → `link`. Its answer comes back through `replies`. `records` is the layout of the
+//! memory, and `state` what lies in it.
+
+#![forbid(unsafe_code)]
+
+mod admin;
+mod admission;
+mod cache;
+mod client;
+mod event_loop;
+mod handles;
+mod invalidations;
+mod kernel;
+mod link;
+mod locator;
+mod records;
+mod replies;
+mod slots;
+mod state;
+
+pub use admin::{Admin, AdminError};
+pub use client::Settings;
+pub use event_loop::{ClientError, End, run};
+pub use kernel::{
+    Call, Caller, Dentry, Event, HandleId, Invalidation, Kernel, Listed, Reply, WaitFor,
+};
+pub use locator::{LocateError, Locator, Target, Waiting};
+pub use records::{MEMORY_BYTES, Memory, MemoryError};

@@ -1,0 +1,228 @@
+//! What an answer of the server means for caches and handles, and the reply that the kernel gets.
+//!
+//! Handles change first, then the answer is stored, then the kernel gets its reply. After a kill,
+//! the next client asks again, or finds the answer and replies again.
+
+use crate::cache::{Cache, Leased};
+use crate::invalidations::Invalidations;
+use crate::kernel::{Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
+use crate::slots::{Operation, Purpose, Request};
+use crate::state::State;
+use spline_files::{Answer, Change, ChangeNumber, Errno, FileType, LockType, Query, Time, Value};
+use spline_process::clock::Moment;
+use std::time::Duration;
+
+/// An mtime that no file is likely to have.
+const NO_MTIME: Time = Time { seconds: 0, nanoseconds: 1 };
+
+pub(crate) struct Replies<'a> {
+    pub(crate) state: &'a mut State,
+    pub(crate) cache: &'a mut Cache,
+    pub(crate) invalidations: &'a mut Invalidations,
+    pub(crate) kernel: &'a mut dyn Kernel,
+    pub(crate) now: Moment,
+}
+
+impl Replies<'_> {
+    pub(crate) fn take_answer(&mut self, mut answer: Answer) {
+        let number = ChangeNumber(answer.id);
+        let Some(slot) = self.state.slots.get(number).filter(|it| it.answer.is_none()) else {
+            return;
+        };
+        let request = slot.request.value.clone();
+
+        // A tenth is left for clocks that differ in speed, and for the kernel's ticks.
+        let lease = Duration::from_millis(answer.lease_milliseconds.into()) / 10 * 9;
+        let until = slot.sent_at.unwrap_or(self.now) + lease;
+        if self.opens_by_stale_name(&request, &answer) {
+            answer.result = Err(Errno::Stale);
+        }
+        self.update_caches(&request, &answer, until);
+        self.update_handles(&request, &answer);
+
+        if request.change().is_some() {
+            self.state.slots.store_answer(&mut self.state.records, answer.clone());
+        }
+        self.conclude(&request, &answer, until.since(self.now));
+    }
+
+    /// Ends a request without the server.
+    pub(crate) fn fail(&mut self, number: ChangeNumber, errno: Errno) {
+        let Some(slot) = self.state.slots.get(number) else { return };
+        if slot.is_parked() {
+            self.kernel.reply(slot.request.value.caller, Err(errno));
+        }
+        self.take_answer(Answer {
+            id: number.0,
+            result: Err(errno),
+            inodes: Vec::new(),
+            lease_milliseconds: 0,
+            has_name_lease: false,
+            is_space_low: true,
+        });
+        self.state.slots.remove(&mut self.state.records, number);
+    }
+
+    /// Gives the reply that is due for a slot, which the kernel may have got before.
+    pub(crate) fn resume(&mut self, number: ChangeNumber) {
+        let Some(slot) = self.state.slots.get(number) else { return };
+        let request = &slot.request.value;
+        if let Some(write) = request.early_write() {
+            self.kernel.reply(request.caller, Ok(Reply::Written(write.data.len() as u32)));
+        }
+
+        if let Some(answer) = &slot.answer {
+            self.conclude(&request.clone(), &answer.value.clone(), Duration::ZERO);
+        } else if matches!(request.operation, Operation::Query(Query::Open(_)))
+            && self.state.handles.get(HandleId(request.caller.id)).is_some()
+        {
+            // A second answer could come after the release.
+            self.kernel.reply(request.caller, Ok(Reply::Opened { keeps_pages: false }));
+            self.state.slots.remove(&mut self.state.records, number);
+        }
+    }
+
+    fn opens_by_stale_name(&self, request: &Request, answer: &Answer) -> bool {
+        let Operation::Query(Query::Open(ino)) = request.operation else { return false };
+        self.invalidations.are_under_way()
+            && !self.state.handles.is_open(ino)
+            && answer.inodes.first().is_some_and(|inode| inode.attributes.links == 0)
+    }
+
+    fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
+        let is_own = matches!(request.change(), Some(Change::Write(it)) if it.offset.is_some());
+        for inode in &answer.inodes {
+            let (attributes, ino) = (inode.attributes, inode.attributes.ino);
+            if inode.has_lease {
+                self.cache.insert(Leased { attributes, until });
+            } else {
+                self.cache.remove(ino);
+            }
+            if self.cache.observe(&attributes, is_own) && self.state.handles.is_open(ino) {
+                self.invalidations.begin(self.kernel, Invalidation::Pages(ino));
+            }
+        }
+
+        // The kernel may move a stale name, which the invalidation then does not find.
+        if let Some(Change::Rename { from, to, .. }) = request.change()
+            && self.invalidations.are_under_way()
+        {
+            for link in [from, to] {
+                self.invalidations.begin(self.kernel, Invalidation::Name(link.clone()));
+            }
+        }
+        if let (Some(write), Err(errno)) = (request.early_write(), &answer.result) {
+            tracing::warn!(inode = write.ino.0, ?errno, "an acknowledged write has failed");
+            self.cache.distrust_pages(write.ino);
+            self.invalidations.begin(self.kernel, Invalidation::Pages(write.ino));
+        }
+    }
+
+    fn update_handles(&mut self, request: &Request, answer: &Answer) {
+        let State { handles, records, .. } = self.state;
+        let id = request.handle.unwrap_or(HandleId(request.caller.id));
+        match (request.purpose, request.change(), &answer.result) {
+            (Purpose::Open, _, Ok(Value::Inode(ino))) => handles.open(records, id, *ino),
+            (Purpose::Open | Purpose::Release, ..) => handles.close(records, id),
+            (Purpose::EarlyWrite, _, Err(errno)) => {
+                handles.update(records, id, |handle| handle.error = Some(*errno));
+            }
+            (_, Some(Change::DropLocks { ino, owners }), _) => {
+                handles.forget_owners(records, *ino, owners);
+            }
+            (_, Some(Change::Lock { lock, .. }), Ok(_)) => handles.update(records, id, |handle| {
+                if lock.lock_type != LockType::Unlocked && !handle.owners.contains(&lock.owner) {
+                    handle.owners.push(lock.owner);
+                }
+            }),
+            _ => {}
+        }
+    }
+
+    /// Replies, and frees the slot unless it is still needed.
+    fn conclude(&mut self, request: &Request, answer: &Answer, lease: Duration) {
+        let Request { caller, purpose, .. } = *request;
+        match purpose {
+            Purpose::EarlyWrite => {}
+            Purpose::WaitForLock if answer.result == Err(Errno::Again) => {
+                if !self.state.slots.is_interrupted(caller.id) {
+                    return;
+                }
+                self.kernel.reply(caller, Err(Errno::Interrupted));
+            }
+            Purpose::Flush => self.reply_to_flush(request, answer),
+            _ => {
+                let reply = self.reply_of(request, answer, lease);
+                self.kernel.reply(caller, reply);
+            }
+        }
+
+        let number = ChangeNumber(answer.id);
+        if request.change().is_none() || answer.result.is_err() || number <= self.state.durable() {
+            self.state.slots.remove(&mut self.state.records, number);
+        }
+    }
+
+    /// Only `fsync` clears the error of a handle: the `close` may be that of a child process.
+    fn reply_to_flush(&mut self, request: &Request, answer: &Answer) {
+        let State { handles, records, .. } = self.state;
+        let error = request.handle.and_then(|id| handles.get(id)?.error);
+        let error = error.or(answer.result.as_ref().err().copied());
+        self.kernel.reply(request.caller, error.map_or(Ok(Reply::Done), Err));
+
+        if let (Some(id), Operation::Query(Query::Sync)) = (request.handle, &request.operation) {
+            handles.update(records, id, |handle| handle.error = None);
+        }
+    }
+
+    fn reply_of(
+        &mut self,
+        request: &Request,
+        answer: &Answer,
+        lease: Duration,
+    ) -> Result<Reply, Errno> {
+        let timeout = if answer.has_name_lease { lease } else { Duration::ZERO };
+        let first = answer.inodes.first().ok_or(Errno::Io);
+
+        Ok(match (&request.operation, &answer.result) {
+            (Operation::Query(Query::Lookup(_)), Err(Errno::NotFound)) => Reply::Missing(timeout),
+            (_, Err(errno)) => return Err(*errno),
+            (Operation::Change(Change::Write(it)), _) => Reply::Written(it.data.len() as u32),
+            (Operation::Query(Query::Open(_)), _) => {
+                Reply::Opened { keeps_pages: self.cache.open(&first?.attributes) }
+            }
+            (Operation::Query(Query::Attributes(_)), _) => {
+                let timeout = if first?.has_lease { lease } else { Duration::ZERO };
+                Reply::Attributes { attributes: first?.attributes, timeout }
+            }
+            (Operation::Change(Change::SetAttributes { ino, .. }), _) => {
+                // The kernel takes this mtime without dropping pages, and shows it to nobody. If it
+                // is wrong, the next query drops them.
+                let mut attributes = first?.attributes;
+                if attributes.mode.is(FileType::Regular) && !self.cache.has_valid_pages(*ino) {
+                    attributes.mtime = NO_MTIME;
+                }
+                Reply::Attributes { attributes, timeout: Duration::ZERO }
+            }
+            (_, Ok(Value::Inode(_))) => {
+                if request.purpose == Purpose::Open {
+                    self.cache.open(&first?.attributes);
+                }
+                Reply::Found(Dentry { attributes: first?.attributes, timeout })
+            }
+            (_, Ok(Value::Entries(entries))) => {
+                let lines = entries.iter().zip(&answer.inodes).map(|(entry, inode)| Listed {
+                    position: entry.position,
+                    name: entry.name.clone(),
+                    found: Dentry { attributes: inode.attributes, timeout },
+                });
+                Reply::Entries(lines.collect())
+            }
+            (_, Ok(Value::Done)) => Reply::Done,
+            (_, Ok(Value::Bytes(bytes))) => Reply::Bytes(bytes.clone()),
+            (_, Ok(Value::Lock(lock))) => Reply::Lock(*lock),
+            (_, Ok(Value::Offset(offset))) => Reply::Offset(*offset),
+            (_, Ok(Value::Usage(usage))) => Reply::Usage(*usage),
+        })
+    }
+}
