@@ -1,0 +1,88 @@
+//! `spline-mount serve`: runs `spline-fileclient` on the device and the memfd. SIGTERM ends it, and
+//! the holder then starts the installed build. Must never touch its own mount.
+
+use crate::device::Device;
+use crate::holder_link::{HolderLink, UNFINISHED_MAX};
+use crate::memfd::Mapped;
+use crate::pair::{Member, Mount, Role, Starter};
+use crate::{cluster, sys};
+use anyhow::Context;
+use rustix::process::{getgid, getuid};
+use spline_fileclient::{End, Event, Locator, Settings, Target};
+use spline_files::User;
+use spline_process::{allocator, readiness};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc::{self, UnboundedSender};
+
+/// Runs until the mount has ended and its changes are durable, or until SIGTERM.
+///
+/// # Errors
+/// If this process can not go on. The holder then starts another.
+pub fn run(mount: &Mount) -> anyhow::Result<()> {
+    let member = Member::join(mount, "mount client")?;
+    allocator::keep_freed();
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(serve(mount, member));
+    // A resolver that hangs must not delay the next client.
+    runtime.shutdown_background();
+    result
+}
+
+async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow::Result<()> {
+    let Mapped { inbox, outbox, memory } =
+        descriptors.memfd.map().context("can not map the mount's memfd")?;
+    let descriptor = Arc::new(sys::register(descriptors.device.try_clone()?, Interest::READABLE)?);
+
+    // There is one event for each invalidation, and those are limited.
+    let (event_sender, events) = mpsc::unbounded_channel();
+    let (invalidations, queued) = mpsc::channel(UNFINISHED_MAX);
+    watch_for_end(Arc::clone(&descriptor), event_sender.clone())?;
+    let starter = Starter::new(mount.clone(), Role::Holder, descriptors);
+    let link = tokio::spawn(HolderLink::new(queued, event_sender).run(socket, starter));
+    let device = Device::new(descriptor, inbox, outbox, events, invalidations);
+
+    let mds = cluster::prepare(&mount.mds, &mount.trust_dir)?;
+    let locator =
+        Locator::new(mds, Target { cluster: mount.cluster.clone(), volume: mount.volume });
+    cluster::follow_policy(&locator);
+
+    let settings = Settings {
+        host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        path: mount.dir.to_string_lossy().into_owned(),
+        user: User { uid: getuid().as_raw(), gid: getgid().as_raw() },
+    };
+    let _announced = readiness::announce(&format!("{} on {}", mount.name, settings.path), None)?;
+
+    let end = tokio::select! {
+        biased;
+        end = spline_fileclient::run(device, memory, locator, settings) => end?,
+        error = link => return Err(error?).context("can not reach the holder"),
+    };
+    if matches!(end, End::Unmounted) {
+        tracing::info!(path = %mount.dir.display(), "unmounted");
+        descriptors.memfd.end()?;
+    }
+    Ok(())
+}
+
+fn watch_for_end(device: Arc<AsyncFd<OwnedFd>>, events: UnboundedSender<Event>) -> io::Result<()> {
+    let (mut terminate, stops) = (signal(SignalKind::terminate())?, events.clone());
+    tokio::spawn(async move {
+        terminate.recv().await;
+        let _ = stops.send(Event::Stop);
+    });
+
+    // The unmount does not make the device readable.
+    tokio::spawn(async move {
+        if device.ready(Interest::ERROR).await.is_ok() {
+            let _ = events.send(Event::Unmounted);
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,234 @@
+//! `spline-mount NAME DIR`: finds the file system, mounts it, and starts holder and client. Flags
+//! and exit codes are those of a helper of mount(8).
+
+use crate::fuse::{Init, MESSAGE_BYTES_MAX};
+use crate::memfd::Memfd;
+use crate::mount_point::{self, Mounted};
+use crate::options::Options;
+use crate::pair::{self, Descriptors, Mount, Role};
+use crate::{cluster, scope, sys};
+use anyhow::{Context, ensure};
+use clap::Parser;
+use spline_fileclient::Target;
+use spline_process::environment::variable;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::{Child, ExitCode};
+use std::time::Duration;
+use std::{env, fs, io};
+
+const WRONG_USAGE: u8 = 1;
+const MOUNT_FAILED: u8 = 32;
+/// Longest wait for the first answer of a new mount. It covers the takeover by another file server.
+const FIRST_ANSWER_LIMIT: Duration = Duration::from_secs(30);
+
+const HELP: &str = "\
+Mount options:
+  ro              Read only
+  mds=HOST:PORT   A metadata server; may be repeated. A host that has joined knows them
+                  [env: SPLINE_MDS]
+  trust_dir=DIR   Directory of this host's key and certificate
+                  [env: SPLINE_TRUST_DIR] [default: /var/lib/spline/trust]
+  log=FILE        Append the log to FILE instead of the system's log
+  timeout=TIME    Wait so long for the cluster and a file server [default: 80s]
+  allow_other     Let other users in; root's mounts always do
+  Also nosuid, nodev, noexec, noatime, sync, remount, _netdev, nofail and x-*: see mount(8)
+
+Examples:
+  sudo spline-mount shared /mnt/shared
+  sudo mount -t spline -o ro,mds=10.0.0.1:6700 shared /mnt/shared
+  sudo umount /mnt/shared
+
+In /etc/fstab:
+  shared /mnt/shared spline _netdev 0 0";
+
+/// Mounts a shared file system of Spline. Users other than root need fusermount3
+#[derive(Parser)]
+#[command(name = "spline-mount", after_help = HELP)]
+#[command(version = spline_process::build!().text())]
+struct Flags {
+    /// The file system
+    name: String,
+    /// The directory to mount it on
+    dir: PathBuf,
+    /// Mount options, separated by commas
+    #[arg(short)]
+    options: Vec<String>,
+    /// Ignore unknown mount options
+    #[arg(short)]
+    sloppy: bool,
+    /// Check everything, but do not mount
+    #[arg(short)]
+    fake: bool,
+    /// Say what was mounted
+    #[arg(short)]
+    verbose: bool,
+    /// Has no effect: /etc/mtab is never written
+    #[arg(short = 'n')]
+    _no_mtab: bool,
+}
+
+/// Runs the command with the arguments of the process.
+pub fn run() -> ExitCode {
+    let flags = match Flags::try_parse() {
+        Ok(flags) => flags,
+        Err(error) => {
+            let _ = error.print();
+            return if error.use_stderr() { WRONG_USAGE.into() } else { ExitCode::SUCCESS };
+        }
+    };
+    let name = as_typed(&flags.name);
+    let fail = |error: anyhow::Error, code: u8| {
+        eprintln!("spline-mount: can not mount {name} on {}: {error:#}", flags.dir.display());
+        ExitCode::from(code)
+    };
+
+    match Options::parse(&flags.options.join(","), flags.sloppy) {
+        Ok(options) => mount(name, &flags, &options)
+            .map_or_else(|error| fail(error, MOUNT_FAILED), |()| ExitCode::SUCCESS),
+        Err(error) => fail(error, WRONG_USAGE),
+    }
+}
+
+/// mount(8) turns a name into a path if such a file exists: during a boot, `home` becomes `/home`.
+fn as_typed(name: &str) -> &str {
+    let relative = env::current_dir().ok().and_then(|dir| Path::new(name).strip_prefix(dir).ok());
+    relative.and_then(Path::to_str).unwrap_or(name)
+}
+
+fn mount(name: &str, flags: &Flags, options: &Options) -> anyhow::Result<()> {
+    let dir = directory(&flags.dir)?;
+    if options.remounts {
+        ensure!(Mounted::at(&dir)?.is_some(), "nothing is mounted there, leave remount out");
+        return if flags.fake { Ok(()) } else { mount_point::remount(name, &dir, options) };
+    }
+    if is_mounted(name, &dir, options)? {
+        return Ok(());
+    }
+
+    let mount = find(name, dir, options)?;
+    // Another command may have waited for the cluster too.
+    if flags.fake || is_mounted(name, &mount.dir, options)? {
+        return Ok(());
+    }
+
+    let device = mount_point::mount(name, &mount.dir, options)?;
+    start(&mount, device).inspect_err(|_| {
+        if let Err(error) = mount_point::unmount(&mount.dir) {
+            eprintln!("spline-mount: warning: the failed mount stays, run umount: {error:#}");
+        }
+    })?;
+    if flags.verbose {
+        println!("{name} is mounted on {}", mount.dir.display());
+    }
+    Ok(())
+}
+
+fn directory(given: &Path) -> anyhow::Result<PathBuf> {
+    // Unlike `stat`, this is never cached.
+    rustix::fs::statfs(given).map_err(io::Error::from).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => anyhow::anyhow!("the directory does not exist, create it"),
+        io::ErrorKind::NotConnected => anyhow::anyhow!("a dead mount is there, run umount first"),
+        _ => error.into(),
+    })?;
+    ensure!(fs::metadata(given)?.is_dir(), "that is not a directory");
+    Ok(fs::canonicalize(given)?)
+}
+
+/// Whether the work is done already, as for a second `mount -a`.
+fn is_mounted(name: &str, dir: &Path, options: &Options) -> anyhow::Result<bool> {
+    let Some(mounted) = Mounted::at(dir)? else { return Ok(false) };
+    ensure!(
+        mounted.name == name && mounted.is_read_only == (options.flags & libc::MS_RDONLY != 0),
+        "{} is mounted there {}, run umount first",
+        mounted.name,
+        if mounted.is_read_only { "read-only" } else { "read-write" }
+    );
+    eprintln!("spline-mount: {name} is mounted on {} already", dir.display());
+    Ok(true)
+}
+
+/// Settles all that holder and client need, while errors still reach the user.
+fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
+    let outside = |path: &Path| {
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        let shown = path.display();
+        ensure!(!path.starts_with(&dir), "the mount needs {shown}, choose another directory");
+        Ok(path)
+    };
+    let program = outside(&env::current_exe()?)?;
+    let trust_dir = options.trust_dir.clone().or(variable("SPLINE_TRUST_DIR").map(PathBuf::from));
+    let trust_dir = outside(&trust_dir.unwrap_or_else(|| spline_trust::DEFAULT_DIR.into()))?;
+    let open_log = |path: &Path| {
+        pair::open_log(&outside(path)?)
+            .with_context(|| format!("can not open the log: path={}", path.display()))?;
+        // Now it exists, so symbolic links are resolved.
+        outside(path)
+    };
+    let log = options.log.as_deref().map(open_log).transpose()?;
+
+    let mds = match variable("SPLINE_MDS") {
+        Some(list) if options.mds.is_empty() => {
+            list.to_string_lossy().split(',').map(str::to_owned).collect()
+        }
+        _ => options.mds.clone(),
+    };
+    let servers = cluster::prepare(&mds, &trust_dir)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let found = runtime.block_on(cluster::wait_for(&servers, name, options.timeout));
+    runtime.shutdown_background();
+
+    let Target { cluster, volume } = found?;
+    Ok(Mount { name: name.to_owned(), dir, cluster, volume, mds, trust_dir, log, program })
+}
+
+/// Makes a new mount work.
+fn start(mount: &Mount, device: OwnedFd) -> anyhow::Result<()> {
+    let memfd = Memfd::create(answer_init(&device)?.flags).context("can not create a memfd")?;
+    let descriptors = Descriptors { device, memfd };
+    Mounted::at(&mount.dir)?.inspect(Mounted::raise_read_ahead);
+
+    sys::close_all_at_exec()?;
+    let [of_holder, of_client] = sys::socket_pair()?;
+    descriptors.send(&of_holder)?;
+    descriptors.send(&of_client)?;
+    // If both processes die, the wait below must fail, not hang.
+    drop(descriptors);
+    let spawn = |role, socket| mount.spawn(&mount.program, role, socket);
+    let pair = [spawn(Role::Holder, of_holder)?, spawn(Role::Client, of_client)?];
+
+    if let Err(error) = wait_for_answer(mount.dir.clone()) {
+        pair.into_iter().for_each(|mut process| drop(process.kill()));
+        return Err(error.context("the new mount does not answer, see its log"));
+    }
+
+    if scope::is_available()
+        && let Err(error) = scope::create(&mount.name, &mount.dir, pair.each_ref().map(Child::id))
+    {
+        eprintln!(
+            "spline-mount: warning: systemd gives the mount no scope, so unmount before a logout \
+             or a shutdown: {error:#}"
+        );
+    }
+    Ok(())
+}
+
+fn answer_init(device: &OwnedFd) -> anyhow::Result<Init> {
+    // The request is there before mount(2) returns.
+    rustix::io::ioctl_fionbio(device, true)?;
+    let mut buffer = vec![0; MESSAGE_BYTES_MAX];
+    let length = rustix::io::read(device, &mut buffer[..]).context("can not read INIT")?;
+
+    let init = Init::decode(&buffer[..length])?;
+    let reply = init.encode(&mut buffer, rustix::param::page_size());
+    rustix::io::write(device, reply).context("can not answer INIT")?;
+    Ok(init)
+}
+
+fn wait_for_answer(dir: PathBuf) -> anyhow::Result<()> {
+    let (sender, answer) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || sender.send(fs::metadata(dir).map(drop)))?;
+    Ok(answer
+        .recv_timeout(FIRST_ANSWER_LIMIT)
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??)
+}

@@ -1,0 +1,128 @@
+//! The client's [`Kernel`] on `/dev/fuse`. Must not know processes, or what a call means.
+
+use crate::fuse::{self, Request};
+use crate::memfd::Inbox;
+use crate::sys;
+use rustix::io::{Errno as SystemError, write};
+use spline_fileclient::{Caller, Event, Invalidation, Kernel, Reply};
+use spline_files::{Errno, Ino, Time};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc::{Sender, UnboundedReceiver};
+
+pub(crate) struct Device {
+    descriptor: Arc<AsyncFd<OwnedFd>>,
+    inbox: Inbox,
+    outbox: &'static mut [u8],
+    /// All but calls.
+    events: UnboundedReceiver<Event>,
+    invalidations: Sender<Invalidation>,
+    unfinished: usize,
+    /// Invalidations that found the queue full. They count as finished when all others are.
+    dropped: usize,
+}
+
+impl Device {
+    pub(crate) fn new(
+        descriptor: Arc<AsyncFd<OwnedFd>>,
+        mut inbox: Inbox,
+        outbox: &'static mut [u8],
+        events: UnboundedReceiver<Event>,
+        invalidations: Sender<Invalidation>,
+    ) -> Self {
+        // If the last client's call has ended, either that client has answered it, or the kernel
+        // has failed it after copying only a part.
+        if let Some(id) = inbox.request().and_then(fuse::id_of)
+            && write(&descriptor, fuse::encode_probe(outbox, id)) == Err(SystemError::NOENT)
+        {
+            inbox.clear();
+        }
+
+        Self { descriptor, inbox, outbox, events, invalidations, unfinished: 0, dropped: 0 }
+    }
+
+    fn poll_call(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Event>> {
+        loop {
+            match self.inbox.request().map(|request| fuse::decode(request, now)) {
+                Some(Request::Call(caller, call)) => {
+                    tracing::trace!(caller.id, caller.opcode, "call");
+                    return Poll::Ready(Ok(Event::Call(caller, call)));
+                }
+                Some(Request::Refused { id, errno }) => {
+                    send(&self.descriptor, fuse::encode_refusal(self.outbox, id, errno));
+                }
+                Some(Request::Ignored) | None => {}
+            }
+            self.inbox.clear();
+
+            let mut readiness = ready!(self.descriptor.poll_read_ready(cx))?;
+            match self.inbox.fill(&self.descriptor) {
+                Ok(()) | Err(SystemError::INTR) => {}
+                Err(SystemError::AGAIN) => readiness.clear_ready(),
+                Err(SystemError::NODEV | SystemError::CONNABORTED) => {
+                    return Poll::Ready(Ok(Event::Unmounted));
+                }
+                Err(error) => return Poll::Ready(Err(error.into())),
+            }
+        }
+    }
+}
+
+impl Kernel for Device {
+    fn poll(&mut self, cx: &mut Context<'_>, has_room: bool) -> Poll<io::Result<Event>> {
+        if let Poll::Ready(Some(event)) = self.events.poll_recv(cx) {
+            self.unfinished -= usize::from(event == Event::Invalidated);
+            return Poll::Ready(Ok(event));
+        }
+        if self.dropped > 0 && self.unfinished == 0 {
+            self.dropped -= 1;
+            return Poll::Ready(Ok(Event::Invalidated));
+        }
+
+        if has_room { self.poll_call(cx) } else { Poll::Pending }
+    }
+
+    fn unacknowledged(&self) -> Option<u64> {
+        self.inbox.request().and_then(fuse::id_of)
+    }
+
+    fn acknowledge(&mut self) {
+        self.inbox.clear();
+    }
+
+    fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>) {
+        tracing::trace!(caller.id, error = ?reply.as_ref().err(), "reply");
+        send(&self.descriptor, fuse::encode_reply(self.outbox, caller, &reply));
+    }
+
+    fn invalidate_attributes(&mut self, ino: Ino) {
+        send(&self.descriptor, fuse::encode_attribute_invalidation(self.outbox, ino));
+    }
+
+    fn invalidate(&mut self, invalidation: Invalidation) {
+        if self.invalidations.try_send(invalidation).is_ok() {
+            self.unfinished += 1;
+        } else {
+            self.dropped += 1;
+            tracing::warn!("invalidations are blocked, so old names last until their leases end");
+        }
+    }
+}
+
+fn send(device: &AsyncFd<OwnedFd>, message: &[u8]) {
+    // `ENOENT`: the call was answered before, or the inode is not cached.
+    if let Err(error) = write(device, message)
+        && error != SystemError::NOENT
+        && !sys::is_unmounted(device)
+    {
+        tracing::error!(%error, "the kernel refuses a message, this is a defect");
+    }
+}
+
+fn now() -> Time {
+    SystemTime::now().into()
+}

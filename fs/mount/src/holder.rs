@@ -1,0 +1,125 @@
+//! `spline-mount hold`: keeps the descriptors of a mount, starts its next client, and writes the
+//! invalidations that can block. Must never know: keys, the network, the content of a message.
+//!
+//! The client sends messages of FUSE. The holder answers with the number of those that it has
+//! written since its last answer, as a little-endian u64.
+
+use crate::fuse::HEADERS_BYTES_MAX;
+use crate::pair::{Member, Mount, Role, Starter};
+use crate::sys;
+use anyhow::ensure;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::io::{Errno, read, retry_on_intr, write};
+use rustix::net::{SendFlags, send};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::mpsc::{Sender, channel};
+
+/// Most invalidations that wait. One client sends far fewer, but dead clients leave theirs.
+const QUEUED_MAX: u64 = 1 << 16;
+/// So many clients in a row may fail after the unmount, before their changes are given up.
+const LAST_FAILURES_MAX: u32 = 10;
+
+/// Runs until the mount has ended.
+///
+/// # Errors
+/// Those of the system. The client then starts another holder.
+pub fn run(mount: &Mount) -> anyhow::Result<()> {
+    sys::ignore_sigterm();
+    let Member { descriptors, socket } = Member::join(mount, "mount holder")?;
+    let mut writer = Writer::start(&descriptors.device, &socket)?;
+    let mut starter = Starter::new(mount.clone(), Role::Client, descriptors);
+
+    let mut client = Some(socket);
+    loop {
+        if let Some(socket) = client {
+            writer.serve(&socket)?;
+        }
+        if descriptors.memfd.has_ended() {
+            return Ok(());
+        }
+        ensure!(
+            starter.failures() < LAST_FAILURES_MAX || !sys::is_unmounted(&descriptors.device),
+            "no client could finish the unmount, so unsynced changes may be lost: path={}",
+            mount.dir.display()
+        );
+
+        std::thread::sleep(starter.pause());
+        client = starter.start();
+    }
+}
+
+/// The thread that writes to the device.
+struct Writer {
+    queue: Sender<Vec<u8>>,
+    /// An eventfd, which counts what was written.
+    written: OwnedFd,
+    queued: u64,
+}
+
+impl Writer {
+    #[expect(unsafe_code, reason = "the thread has descriptors of its own")]
+    fn start(device: &'static OwnedFd, socket: &OwnedFd) -> io::Result<Self> {
+        let (queue, messages) = channel::<Vec<u8>>();
+        let written = eventfd(0, EventfdFlags::CLOEXEC)?;
+        let counter = written.try_clone()?;
+        let work = move || {
+            for message in messages {
+                // `ENOENT`: the kernel has nothing cached.
+                if let Err(error) = retry_on_intr(|| write(device, &message))
+                    && error != Errno::NOENT
+                    && !sys::is_unmounted(device)
+                {
+                    tracing::warn!(%error, "the kernel refuses an invalidation");
+                }
+                let _ = write(&counter, &1_u64.to_ne_bytes());
+            }
+        };
+
+        // A blocked thread survives kill -9. If it kept the socket open, the client would start no
+        // other holder, and its own death would hang the mount.
+        // SAFETY: the thread uses the device, the counter and the log, which are open already.
+        unsafe { sys::spawn_without(socket.as_fd(), work) }?;
+        Ok(Self { queue, written, queued: 0 })
+    }
+
+    /// Returns when the client has died, and all its messages are queued.
+    fn serve(&mut self, socket: &OwnedFd) -> io::Result<()> {
+        let mut of_dead_clients = self.queued;
+        let mut message = [0; HEADERS_BYTES_MAX];
+        loop {
+            let mut waited = [socket, &self.written].map(|fd| PollFd::new(fd, PollFlags::IN));
+            retry_on_intr(|| poll(&mut waited, None))?;
+            let [has_message, has_written] = waited.map(|fd| !fd.revents().is_empty());
+
+            if has_written {
+                let mut count = [0; _];
+                read(&self.written, &mut count)?;
+                let count = u64::from_ne_bytes(count);
+                self.queued -= count;
+                confirm(socket, count.saturating_sub(of_dead_clients));
+                of_dead_clients = of_dead_clients.saturating_sub(count);
+            }
+
+            if has_message {
+                match read(socket, &mut message) {
+                    Ok(0) => return Ok(()),
+                    // The cache lease ends by itself.
+                    Ok(_) if self.queued == QUEUED_MAX => confirm(socket, 1),
+                    Ok(length) => {
+                        self.queue.send(message[..length].to_vec()).map_err(io::Error::other)?;
+                        self.queued += 1;
+                    }
+                    // The last messages of a dead client come after this error.
+                    Err(Errno::CONNRESET) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+    }
+}
+
+fn confirm(socket: &OwnedFd, count: u64) {
+    // If the client has died, the next read tells.
+    let _ = retry_on_intr(|| send(socket, &count.to_le_bytes(), SendFlags::NOSIGNAL));
+}

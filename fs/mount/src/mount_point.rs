@@ -1,0 +1,114 @@
+//! A directory in the kernel's table of mounts. Root changes the table by system calls, other users
+//! through `fusermount3`. Called by the command. Must not know the cluster.
+
+use crate::options::Options;
+use crate::sys;
+use anyhow::{Context, ensure};
+use rustix::process::{geteuid, getgid, getuid};
+use std::fs::{self, File};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+use std::process::Command;
+
+pub(crate) const TYPE: &str = "fuse.spline";
+const DEVICE: &str = "/dev/fuse";
+const FUSERMOUNT: &str = "fusermount3";
+const TABLE: &str = "/proc/self/mountinfo";
+/// Lets a sequential reader have four of the largest reads under way.
+const READ_AHEAD_KIB: &str = "4096";
+
+/// A mounted file system of Spline.
+pub(crate) struct Mounted {
+    pub(crate) name: String,
+    pub(crate) is_read_only: bool,
+    /// `MAJOR:MINOR`.
+    device: String,
+}
+
+impl Mounted {
+    /// The topmost mount at `dir`, if it is one of ours.
+    pub(crate) fn at(dir: &Path) -> anyhow::Result<Option<Self>> {
+        let table = fs::read(TABLE).with_context(|| format!("can not read {TABLE}"))?;
+        let table = String::from_utf8_lossy(&table);
+        let mut escaped = dir.to_string_lossy().into_owned();
+        for special in ['\\', ' ', '\t', '\n'] {
+            escaped = escaped.replace(special, &format!("\\{:03o}", u32::from(special)));
+        }
+
+        for line in table.lines().rev() {
+            let fields: Vec<&str> = line.split(' ').collect();
+            if let [_, _, device, _, point, flags, .., "-", kind, name, _] = fields[..]
+                && point == escaped
+            {
+                let (name, device) = (name.to_owned(), device.to_owned());
+                let mounted = Self { name, device, is_read_only: flags.starts_with("ro") };
+                return Ok((kind == TYPE).then_some(mounted));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Only root may do this, and not in every container. Others keep 128 KiB.
+    pub(crate) fn raise_read_ahead(&self) {
+        let _ = fs::write(format!("/sys/class/bdi/{}/read_ahead_kb", self.device), READ_AHEAD_KIB);
+    }
+}
+
+/// Returns the device, on which `INIT` waits.
+pub(crate) fn mount(name: &str, dir: &Path, options: &Options) -> anyhow::Result<OwnedFd> {
+    if !geteuid().is_root() {
+        return mount_as_user(name, dir, options);
+    }
+
+    let device = File::options().read(true).write(true).open(DEVICE).with_context(|| {
+        format!("can not open {DEVICE}; run modprobe fuse, or give the container that device")
+    })?;
+    let data = format!(
+        "fd={},rootmode={:o},user_id={},group_id={},default_permissions,allow_other",
+        device.as_raw_fd(),
+        libc::S_IFDIR,
+        getuid().as_raw(),
+        getgid().as_raw(),
+    );
+    sys::mount(name, dir, TYPE, options.flags, &data).context("the kernel refuses")?;
+    Ok(device.into())
+}
+
+fn mount_as_user(name: &str, dir: &Path, options: &Options) -> anyhow::Result<OwnedFd> {
+    let source = format!("fsname={name}");
+    let mut words = Vec::from_iter(options.flag_names());
+    words.extend([&*source, "subtype=spline", "default_permissions"]);
+    words.extend(options.allows_others.then_some("allow_other"));
+
+    let [own, other] = sys::socket_pair()?;
+    let mut command = Command::new(FUSERMOUNT);
+    command.args(["-o", &words.join(","), "--"]).arg(dir);
+    command.env("_FUSE_COMMFD", libc::STDIN_FILENO.to_string()).stdin(other);
+    output_of(&mut command).context(
+        "use sudo; without it, this needs the package fuse3 and a directory of your own",
+    )?;
+
+    let [device] = sys::receive_descriptors(&own).context("fusermount3 has sent no device")?;
+    Ok(device)
+}
+
+pub(crate) fn remount(name: &str, dir: &Path, options: &Options) -> anyhow::Result<()> {
+    sys::mount(name, dir, TYPE, options.flags | libc::MS_REMOUNT, "").context("the kernel refuses")
+}
+
+/// Takes back a mount that has not begun to work.
+pub(crate) fn unmount(dir: &Path) -> anyhow::Result<()> {
+    if geteuid().is_root() {
+        return Ok(sys::unmount_by_force(dir)?);
+    }
+    output_of(Command::new(FUSERMOUNT).args(["-u", "-z", "--"]).arg(dir)).map(drop)
+}
+
+/// Runs a tool of the system. If it fails, its message is the error.
+pub(crate) fn output_of(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output();
+    let output =
+        output.with_context(|| format!("can not run {}", command.get_program().display()))?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}

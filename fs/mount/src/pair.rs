@@ -1,0 +1,219 @@
+//! How the holder and the client of a mount are started, and start one another.
+//!
+//! Each gets a socket to the other as its standard input. The first message there has the
+//! [`Descriptors`], and the end of the socket is the death of the other. Must not know FUSE.
+
+use crate::memfd::Memfd;
+use crate::sys;
+use anyhow::Context;
+use clap::{Args, Parser, ValueEnum};
+use spline_process::{logs, standard_streams};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// The build that runs, even if its file was replaced or removed.
+const OWN_BUILD: &str = "/proc/self/exe";
+const SYSLOG: &str = "/dev/log";
+const PASSED_ON: [&str; 4] = ["LD_LIBRARY_PATH", "SPLINE_LOG", "RUST_LOG", "RUST_BACKTRACE"];
+/// Each failure in a row, but the first, adds this to the pause before the next start.
+const PAUSE_STEP: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A process that has run so long ends a row of failures.
+const STABLE: Duration = Duration::from_secs(5);
+
+/// One of the two processes.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Role {
+    /// Keeps the descriptors.
+    #[value(name = "hold")]
+    Holder,
+    /// Answers the kernel.
+    #[value(name = "serve")]
+    Client,
+}
+
+/// The command line of either process.
+#[derive(Parser)]
+pub struct Arguments {
+    /// Which one it is.
+    pub role: Role,
+    /// The same for both.
+    #[command(flatten)]
+    pub mount: Mount,
+}
+
+impl Arguments {
+    /// `None` for the mount command, also if it mounts a file system named `hold` or `serve`.
+    pub fn of_process() -> Option<Self> {
+        Self::try_parse().ok()
+    }
+}
+
+/// What is mounted where. Paths are absolute.
+#[derive(Args, Clone, Debug)]
+pub struct Mount {
+    pub(crate) name: String,
+    pub(crate) dir: PathBuf,
+    #[arg(long)]
+    pub(crate) cluster: String,
+    #[arg(long)]
+    pub(crate) volume: u64,
+    #[arg(long)]
+    pub(crate) mds: Vec<String>,
+    #[arg(long)]
+    pub(crate) trust_dir: PathBuf,
+    #[arg(long)]
+    pub(crate) log: Option<PathBuf>,
+    /// Where an upgrade puts the new build.
+    #[arg(skip = std::env::args_os().next().unwrap_or_default())]
+    pub(crate) program: PathBuf,
+}
+
+impl Mount {
+    /// Starts a process from the file `build`.
+    pub(crate) fn spawn(&self, build: &Path, role: Role, socket: OwnedFd) -> io::Result<Child> {
+        let mut command = Command::new(build);
+        command.arg0(&self.program);
+        command.args(role.to_possible_value().map(|word| OsString::from(word.get_name())));
+        command.arg(&self.name).arg(&self.dir);
+        command.args(["--cluster", &self.cluster, "--volume", &self.volume.to_string()]);
+        command.args(self.mds.iter().map(|address| format!("--mds={address}")));
+        command.arg("--trust-dir").arg(&self.trust_dir);
+        if let Some(log) = &self.log {
+            command.arg("--log").arg(log);
+        }
+
+        command.env_clear().current_dir("/");
+        command.envs(PASSED_ON.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+    }
+}
+
+/// What a mount lives by. It ends when no process has them.
+pub(crate) struct Descriptors {
+    pub(crate) device: OwnedFd,
+    pub(crate) memfd: Memfd,
+}
+
+impl Descriptors {
+    pub(crate) fn send(&self, socket: &OwnedFd) -> io::Result<()> {
+        sys::send_descriptors(socket, [self.device.as_fd(), self.memfd.as_fd()])
+    }
+}
+
+/// What a process of the pair begins with.
+pub(crate) struct Member {
+    /// Never closed.
+    pub(crate) descriptors: &'static Descriptors,
+    pub(crate) socket: OwnedFd,
+}
+
+impl Member {
+    /// Leaves the terminal, opens the log, and takes the descriptors.
+    pub(crate) fn join(mount: &Mount, process: &str) -> anyhow::Result<Self> {
+        rustix::process::setsid().context("only spline-mount itself starts this process")?;
+        rustix::thread::set_name(c"spline-mount")?;
+
+        // A mount goes on without its log.
+        let file = mount.log.as_deref().and_then(|path| open_log(path).ok());
+        if let Some(log) = file.or_else(|| open_syslog().ok()) {
+            standard_streams::replace_stderr(log.as_fd())?;
+        }
+        let _ = logs::init(process, false);
+
+        let socket = standard_streams::take_stdin()?;
+        let [device, memfd] =
+            sys::receive_descriptors(&socket).context("can not take over the mount")?;
+        let descriptors = Descriptors { device, memfd: Memfd::open(memfd)? };
+        Ok(Self { descriptors: Box::leak(Box::new(descriptors)), socket })
+    }
+}
+
+pub(crate) fn open_log(path: &Path) -> io::Result<OwnedFd> {
+    File::options().create(true).append(true).open(path).map(OwnedFd::from)
+}
+
+/// Drops messages rather than wait: the receiver may be writing to this mount.
+fn open_syslog() -> io::Result<OwnedFd> {
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    socket.connect(SYSLOG)?;
+    Ok(socket.into())
+}
+
+/// Starts the other process, each time that it has died.
+pub(crate) struct Starter {
+    mount: Mount,
+    role: Role,
+    descriptors: &'static Descriptors,
+    /// In a row. A kill is none.
+    failures: Arc<AtomicU32>,
+    started: Instant,
+    uses_own_build: bool,
+}
+
+impl Starter {
+    pub(crate) fn new(mount: Mount, role: Role, descriptors: &'static Descriptors) -> Self {
+        let (failures, started) = (Arc::default(), Instant::now());
+        Self { mount, role, descriptors, failures, started, uses_own_build: false }
+    }
+
+    pub(crate) fn failures(&self) -> u32 {
+        if self.started.elapsed() > STABLE {
+            self.failures.store(0, Relaxed);
+        }
+        self.failures.load(Relaxed)
+    }
+
+    /// How long to wait before the next start.
+    pub(crate) fn pause(&self) -> Duration {
+        (PAUSE_STEP * self.failures().saturating_sub(1)).min(PAUSE_MAX)
+    }
+
+    /// Returns the socket to the new process, or logs why there is none.
+    pub(crate) fn start(&mut self) -> Option<OwnedFd> {
+        // If the installed build is missing or keeps failing, every second attempt is this one's.
+        self.uses_own_build = !self.uses_own_build && self.failures() > 1;
+        self.started = Instant::now();
+
+        let build = if self.uses_own_build { Path::new(OWN_BUILD) } else { &self.mount.program };
+        let failed = |error: &io::Error| {
+            self.failures.fetch_add(1, Relaxed);
+            tracing::warn!(%error, path = %build.display(), "can not start the other process");
+        };
+        self.spawn(build).inspect_err(failed).ok()
+    }
+
+    fn spawn(&self, build: &Path) -> io::Result<OwnedFd> {
+        // A killed holder can stay in the kernel for long, so a thread waits for it. The thread
+        // comes first: after a failure with a running child there would be two pairs.
+        let (sender, child) = std::sync::mpsc::channel();
+        let failures = Arc::clone(&self.failures);
+        std::thread::Builder::new()
+            .spawn(move || child.recv().map(|child| reap(child, &failures)))?;
+
+        let [own, other] = sys::socket_pair()?;
+        self.descriptors.send(&own)?;
+        let _ = sender.send(self.mount.spawn(build, self.role, other)?);
+        Ok(own)
+    }
+}
+
+fn reap(mut child: Child, failures: &AtomicU32) {
+    let Ok(status) = child.wait() else { return };
+    if status.success() || matches!(status.signal(), Some(libc::SIGKILL | libc::SIGTERM)) {
+        failures.store(0, Relaxed);
+    } else {
+        failures.fetch_add(1, Relaxed);
+        tracing::warn!(%status, pid = child.id(), "the other process has failed");
+    }
+}

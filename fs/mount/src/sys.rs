@@ -1,0 +1,118 @@
+//! System calls that have no safe or no short form. Must not know what they are for.
+#![allow(unsafe_code)]
+
+use libc::{c_int, c_uint, c_ulong};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
+use std::ffi::CString;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+/// Room for the descriptors of one message.
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(2));
+
+fn checked(result: impl Into<i64>) -> io::Result<()> {
+    if result.into() < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+pub(crate) fn mount(
+    source: &str,
+    target: &Path,
+    kind: &str,
+    flags: c_ulong,
+    data: &str,
+) -> io::Result<()> {
+    let (source, kind, data) = (CString::new(source)?, CString::new(kind)?, CString::new(data)?);
+    let target = CString::new(target.as_os_str().as_bytes())?;
+    // SAFETY: the strings end with a zero, and outlive the call.
+    checked(unsafe {
+        libc::mount(source.as_ptr(), target.as_ptr(), kind.as_ptr(), flags, data.as_ptr().cast())
+    })
+}
+
+pub(crate) fn unmount_by_force(target: &Path) -> io::Result<()> {
+    let target = CString::new(target.as_os_str().as_bytes())?;
+    // SAFETY: the string ends with a zero, and outlives the call.
+    checked(unsafe { libc::umount2(target.as_ptr(), libc::MNT_FORCE | libc::MNT_DETACH) })
+}
+
+/// Whether the mount of a FUSE device has ended. `poll` then reports an error.
+pub(crate) fn is_unmounted(device: impl AsFd) -> bool {
+    poll(&mut [PollFd::new(&device, PollFlags::empty())], Some(&Timespec::default())) == Ok(1)
+}
+
+/// Unlike with `SIG_IGN`, children do not inherit this.
+pub(crate) fn ignore_sigterm() {
+    extern "C" fn ignore(_: c_int) {}
+    // SAFETY: the handler does nothing.
+    unsafe { libc::signal(libc::SIGTERM, ignore as *const () as libc::sighandler_t) };
+}
+
+/// Children inherit only their standard streams.
+pub(crate) fn close_all_at_exec() -> io::Result<()> {
+    let (first, flags) = (libc::STDERR_FILENO + 1, libc::CLOSE_RANGE_CLOEXEC);
+    // SAFETY: only changes flags of descriptors.
+    checked(unsafe { libc::syscall(libc::SYS_close_range, first, c_uint::MAX, flags) })
+}
+
+/// Starts a thread with its own copy of the table of descriptors, which lacks `left_out`.
+///
+/// # Safety
+/// `work` must use neither `left_out` nor a descriptor that another thread opens later.
+pub(crate) unsafe fn spawn_without(
+    left_out: BorrowedFd<'_>,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<()> {
+    let (number, flags) = (left_out.as_raw_fd(), libc::CLOSE_RANGE_UNSHARE);
+    let (report, reported) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || {
+        // SAFETY: other threads keep the descriptor, and the caller answers for this one.
+        let result = unsafe { libc::syscall(libc::SYS_close_range, number, number, flags) };
+        let _ = report.send(checked(result));
+        work();
+    })?;
+    reported.recv().map_err(io::Error::other)?
+}
+
+/// Lets the runtime wait for a descriptor.
+pub(crate) fn register(descriptor: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: an `OwnedFd` stays open until it is dropped.
+    Ok(unsafe { AsyncFd::register_with_interest(descriptor, interest) }?)
+}
+
+/// Connected sockets that keep the bounds of messages.
+pub(crate) fn socket_pair() -> io::Result<[OwnedFd; 2]> {
+    Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?.into())
+}
+
+pub(crate) fn send_descriptors(socket: &OwnedFd, all: [BorrowedFd<'_>; 2]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&all));
+    sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+/// Takes the descriptors of a message that has been sent already.
+pub(crate) fn receive_descriptors<const N: usize>(socket: &OwnedFd) -> io::Result<[OwnedFd; N]> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
+    let mut receive = || recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, flags);
+    // A sender that has died can cause one `ECONNRESET` before its messages.
+    receive().or_else(|_| receive())?;
+
+    let all: Vec<OwnedFd> = match control.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(all)) => all.collect(),
+        _ => Vec::new(),
+    };
+    all.try_into().map_err(|_| io::Error::other("the message lacks its descriptors"))
+}
