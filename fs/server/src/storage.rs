@@ -85,9 +85,9 @@ pub async fn format(volume: Arc<dyn Volume>, origin: Origin) -> Result<(), Stora
         let areas = tree.areas()?;
 
         let pages = Pages::new(io, Superblock::new(rand::random()), Writes::StayInMemory);
-        pages.offer(areas.clone());
         let database = Database::open(pages.clone())?;
-        database.checkpoint(&tree.finish()?.rows, Position::default(), areas)?;
+        database.checkpoint(&tree.finish()?.rows, Position::default(), Vec::new())?;
+        pages.offer(areas);
         Ok(pages.flush()?)
     })
     .await
