@@ -15,7 +15,7 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "cluster/client/src/",
-        "simulated volume_writer takeover_waiter snapshot_reader flatten lease_renewal \
+        "simulated wait_report volume_writer takeover_waiter snapshot_reader flatten lease_renewal \
          volume_client client era_follower fencing recovery_report volume route transport \
          parent_cache encryption local_reads range_lock attempt waiting_requests unsynced_changes \
          eras metrics retry mds_types keyring layer span config",
@@ -31,6 +31,15 @@ const ORDERS: &[(&str, &str)] = &[
          openraft_instance state_machine log_store entry_bundle codec held_commit follower_lease \
          host_health openraft_types round_tracker proposal_quota wal blob_store metrics error \
          vocabulary blob async_runtime",
+    ),
+    (
+        "fs/client/src/",
+        "admin event_loop link locator client admission replies state slots handles invalidations \
+         cache records kernel",
+    ),
+    (
+        "fs/server/src/",
+        "service listener cluster_volume file_system mounts storage volume metrics config",
     ),
     ("gateway/src/", "gateway service mover upgrade link session engine metrics config clock"),
     ("nebd/src/", "frontend backend sandbox metrics config sys"),

@@ -31,6 +31,8 @@ const GENERATED_TYPES: &[&str] = &[
     "/service/",
     "cluster/client/src/flatten.rs",
     "cluster/client/src/transport",
+    "cluster/client/src/wait_report.rs",
+    "fs/client/src/locator.rs",
     "cluster/chunkserver/src/control/disk_activity.rs",
     "cluster/chunkserver/src/control/heartbeat/transport.rs",
     "cluster/chunkserver/src/control/recovery/transport.rs",
@@ -57,6 +59,8 @@ const STORE: &str = "cluster/chunkserver/src/store";
 /// The code that runs in `tests/sim`, which takes the place of the C library.
 const SIMULATED: &[&str] = &[
     "cluster/",
+    "fs/client/",
+    "fs/server/",
     "gateway/src/engine/cluster",
     "lib/atomic-file/",
     "lib/process/src/clock",
