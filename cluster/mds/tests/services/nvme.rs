@@ -248,7 +248,8 @@ mod soak {
         until_warned(&lab, "nvme_unserved").await;
 
         // As if the nebd of a silent portal went on.
-        lab.open("a", "g", false).await.expect("opens");
+        let id = lab.get("a").await.expect("exists").id;
+        lab.open_known("a", id).await.expect("opens");
         let deny = pb::DenyNvmeRequest { volume: "a".into(), host: HOST.into() };
         let remove = pb::RemoveNvmeRequest { volume: "a".into(), force: true };
         for refused in [nvme.deny(deny).await.err(), nvme.remove(remove).await.err()] {
