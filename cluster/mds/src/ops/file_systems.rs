@@ -160,7 +160,10 @@ pub(crate) async fn locate(
     target: &Target,
     waiting: Option<WaitingMount>,
 ) -> Result<Location, Refusal> {
+    // First, so that the caller learns of a recovery without waiting for chunkservers.
+    context.meta_log.peek(MetaState::require_recovered)?;
     context.may_decide().await?;
+
     let locate = |state: &MetaState| {
         let volume = target.find(state)?;
         let mut placements = decide(context, state, Some(volume.id));

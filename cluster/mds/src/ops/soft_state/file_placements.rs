@@ -94,7 +94,8 @@ impl Placement {
                 (Stage::Closed, Some(obstacle)) => {
                     self.failures.insert(server.clone(), Failure { obstacle, at: now });
                 }
-                (Stage::Grace | Stage::Serving, _) => self.failures.clear(),
+                // Not sooner: servers that fail after opening must not take turns without a pause.
+                (Stage::Closed, None) => self.failures.clear(),
                 _ => {}
             }
         }
@@ -265,8 +266,9 @@ impl FilePlacements {
             None if volume.session.is_some() || !placement.waiting.is_empty() => Stage::Waiting,
             None => Stage::Closed,
         };
-        let obstacle =
-            report.and_then(|it| it.obstacle.clone()).or_else(|| placement.last_failure());
+        let failure =
+            placement.last_failure().filter(|_| !matches!(stage, Stage::Grace | Stage::Serving));
+        let obstacle = report.and_then(|it| it.obstacle.clone()).or(failure);
 
         FileSystemStatus {
             stage,

@@ -90,7 +90,9 @@ async fn a_server_that_can_not_open_yields_and_is_tried_again_last() {
 
     until(async || lab.warns("file_system_unserved", "no key").await).await;
     until(async || lab.locate("f").await.is_ok()).await;
-    servers[0].open(&lab, Serving).await;
+    let open = servers[0].open(&lab, Serving).await;
+    assert_eq!(lab.shown().await.obstacle, "");
+    servers[0].close(&lab, &open).await;
     assert_eq!(lab.shown().await.obstacle, "");
 }
 
@@ -154,7 +156,6 @@ async fn restored_metadata_learns_of_a_newer_file_system_from_its_server() {
     let source = spline_mds::Source::Path(dir.path());
     spline_mds::restore_with_key(source, None, &config(dir.path())).await.unwrap();
     let lab = Lab::start(dir, SHORT).await;
-    lab.report(Vec::new(), false).await;
 
     let open = pb::FileSystemReport { volume_id: 9, assignment: 5, epoch: 8, ..Default::default() };
     let server = Server::spawn(&lab, FIRST, vec![in_state(&open, Serving)]);
@@ -197,6 +198,7 @@ async fn restored_metadata_learns_of_a_newer_file_system_from_its_server() {
     })
     .await;
 
+    lab.report(Vec::new(), false).await;
     let order = server.order().await;
     assert_eq!(
         (order.volume_id, order.assignment, order.generation, order.may_format),

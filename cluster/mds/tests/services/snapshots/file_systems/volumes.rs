@@ -85,6 +85,8 @@ async fn clones_the_trash_and_adoption_give_file_systems_that_are_never_formatte
     let read = pb::OpenSnapshotRequest { name: "f@s".into(), ..Default::default() };
     assert_eq!(lab.eras().open_snapshot(read).await.unwrap().into_inner().kind, "filesystem");
 
+    let settings = pb::ClusterSettings { values: [("trash_time".into(), "1h".into())].into() };
+    pb::members_client::MembersClient::new(lab.channel.clone()).set(settings).await.unwrap();
     lab.remove("f", "keep").await.unwrap();
     refused(lab.locate("f").await, Code::NotFound, "no such");
     let restore = pb::RestoreTrashRequest { id: new.id, ..Default::default() };
