@@ -1,0 +1,79 @@
+//! Deletes orphans, and trims truncated and deleted files in bounded steps (`space_comes_back`).
+
+use crate::error::{Result, ensure};
+use crate::keys::RowId;
+use crate::transaction::Transaction;
+use crate::values::{Empty, Inode, subtract};
+use crate::{extents, locks, xattrs};
+use spline_files::codec::Malformed;
+use spline_files::limits::FILE_BYTES_MAX;
+use spline_files::{Errno, FileType, Ino, Subject};
+
+pub(crate) fn orphans(tx: &Transaction, after: Ino, limit: usize) -> Result<Vec<Ino>> {
+    let rows = tx.scan::<Empty>(RowId::Orphan(Ino(after.0.saturating_add(1))));
+    rows.take(limit).map(|row| Ok(Ino(row?.number))).collect()
+}
+
+pub(crate) fn delete_orphan(tx: &mut Transaction, ino: Ino) -> Result<()> {
+    let mut inode = tx.inode(ino)?;
+    ensure(inode.links == 0, Errno::Invalid)?;
+
+    trim_from(tx, &mut inode, 0)?;
+    for name in xattrs::names(tx, &inode)? {
+        tx.remove(RowId::Xattr { ino, name: &name })?;
+    }
+    if inode.mode.is(FileType::Symlink) {
+        tx.remove(RowId::Target(ino))?;
+    }
+    locks::release(tx, ino, |_| true)?;
+
+    tx.remove_known(RowId::Orphan(ino), &Empty)?;
+    tx.remove(RowId::Inode(ino))?;
+    tx.mark_changed(Subject::Inode(ino));
+    Ok(subtract(&mut tx.totals()?.inodes, 1)?)
+}
+
+/// One step for any file. Returns whether there was one.
+pub(crate) fn trim_any(tx: &mut Transaction) -> Result<bool> {
+    let first = tx.scan::<u64>(RowId::Trim(Ino(0))).next().transpose()?;
+    let Some(row) = first else { return Ok(false) };
+    trim(tx, Ino(row.number))?;
+    Ok(true)
+}
+
+/// One step for a file that has a trim row.
+pub(crate) fn trim(tx: &mut Transaction, ino: Ino) -> Result<()> {
+    let offset = tx.get(RowId::Trim(ino))?.filter(|&offset| offset < FILE_BYTES_MAX);
+    let offset = offset.ok_or(Malformed("trim"))?;
+    let Some(mut file) = tx.find_inode(ino)? else {
+        let step = extents::cut(tx, ino, offset..FILE_BYTES_MAX)?;
+        return set_rest(tx, ino, step.rest);
+    };
+    ensure(file.needs_trim && file.counts.blocks > 0 && offset >= file.size, Malformed("trim"))?;
+
+    let before = file.attributes();
+    trim_from(tx, &mut file, offset)?;
+    if file.attributes() == before { tx.update(RowId::Inode(ino), &file) } else { tx.save(&file) }
+}
+
+/// Removes the first extents behind `offset`, and leaves a trim row for the others.
+pub(crate) fn trim_from(tx: &mut Transaction, file: &mut Inode, offset: u64) -> Result<()> {
+    if file.counts.blocks == 0 {
+        return Ok(());
+    }
+    let step = extents::cut(tx, file.ino, offset..FILE_BYTES_MAX)?;
+    subtract(&mut file.counts.blocks, step.blocks)?;
+
+    if file.needs_trim || step.rest.is_some() {
+        file.needs_trim = step.rest.is_some();
+        set_rest(tx, file.ino, step.rest)?;
+    }
+    Ok(())
+}
+
+fn set_rest(tx: &mut Transaction, ino: Ino, rest: Option<u64>) -> Result<()> {
+    match rest {
+        Some(offset) => tx.put(RowId::Trim(ino), &offset),
+        None => tx.remove(RowId::Trim(ino)),
+    }
+}

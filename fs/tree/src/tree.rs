@@ -1,0 +1,197 @@
+//! All that the file server can do with the rows.
+
+use crate::error::{Result, ensure};
+use crate::extents::{self, ReadPlan};
+use crate::keys::RowId;
+use crate::mounts::{self, MountRow};
+use crate::rows::Rows;
+use crate::space::{self, RESERVED_BYTES, Runs};
+use crate::transaction::{Effects, Progress, Request, Transaction};
+use crate::values::{Header, Span, StoredAnswer, VERSION, ensure_time};
+use crate::{areas, cleanup, contents, inodes, locks, operations};
+use spline_files::limits::IO_BYTES_MAX;
+use spline_files::{
+    Attributes, Change, ChangeNumber, Errno, Hello, Ino, LockInfo, MountId, Origin, Query, Subject,
+    Time, Usage, Value,
+};
+
+/// One transaction. It sees its own changes, and leaves the rows below as they are.
+///
+/// A call changes about a thousand rows at most, unless it says otherwise. After an error only
+/// [`Self::touched`] and [`Self::blocker`] may be used. An unknown inode or mount gives `Stale`.
+pub struct Tree<'a>(Transaction<'a>);
+
+impl<'a> Tree<'a> {
+    /// Reads nothing yet.
+    pub fn new(rows: &'a dyn Rows) -> Self {
+        Self(Transaction::new(rows))
+    }
+
+    /// Ends the transaction. If it has changed rows, it may take areas for them.
+    pub fn finish(mut self) -> Result<Effects> {
+        if self.0.has_changes() {
+            areas::reserve(&mut self.0)?;
+        }
+        Ok(Effects { is_space_low: self.is_space_low()?, ..self.0.finish() })
+    }
+
+    /// Each inode whose row, names, xattrs or locks were read or written, also a missing one.
+    pub fn touched(&self) -> Vec<Ino> {
+        self.0.touched.iter().copied().collect()
+    }
+
+    /// [`Effects::changed`] so far.
+    pub fn changed(&self) -> Vec<Subject> {
+        self.0.effects.changed.clone()
+    }
+
+    /// The mount whose lock has caused [`Errno::Again`].
+    pub fn blocker(&self) -> Option<MountId> {
+        self.0.blocker
+    }
+
+    /// Makes an empty file system. `NoSpace` if its first areas do not fit into `size` bytes.
+    pub fn format(&mut self, size: u64, origin: Origin, now: Time) -> Result<()> {
+        ensure_time(now)?;
+        let header = Header { version: VERSION, origin, size: RESERVED_BYTES, ..Header::default() };
+        self.0.create_header(header)?;
+
+        self.grow(size)?;
+        inodes::create_root(&mut self.0, now)?;
+        areas::ensure_enough(&mut self.0)
+    }
+
+    /// The volume to which the recorded mounts belong. Fails on rows of an unknown version.
+    pub fn origin(&mut self) -> Result<Origin> {
+        Ok(self.0.header()?.origin)
+    }
+
+    /// Changes nothing else.
+    pub fn set_origin(&mut self, origin: Origin) -> Result<()> {
+        self.0.header()?.origin = origin;
+        Ok(())
+    }
+
+    /// Uses the volume up to `size` bytes, if that is more than before.
+    pub fn grow(&mut self, size: u64) -> Result<()> {
+        space::grow(&mut self.0, size)
+    }
+
+    /// What `statfs` shows.
+    pub fn usage(&mut self) -> Result<Usage> {
+        Ok(areas::usage(self.0.header()?))
+    }
+
+    /// See [`Effects::is_space_low`].
+    pub fn is_space_low(&mut self) -> Result<bool> {
+        Ok(areas::is_space_low(self.0.totals()?))
+    }
+
+    /// The addresses of the database's areas, in order.
+    pub fn areas(&mut self) -> Result<Vec<u64>> {
+        areas::list(&self.0)
+    }
+
+    /// Keeps spare areas beyond the `mapped` ones if it can, and retires a large surplus.
+    pub fn balance_areas(&mut self, mapped: &[u64]) -> Result<()> {
+        areas::balance(&mut self.0, mapped)
+    }
+
+    /// Makes a change, or one step of it. Retired blocks do not help against `NoSpace`.
+    pub fn change(&mut self, request: Request, change: &Change) -> Result<Progress> {
+        operations::change(&mut self.0, request, change)
+    }
+
+    /// Answers any query but `Read` and `Sync`, which need IO.
+    pub fn query(&mut self, mount: MountId, query: &Query) -> Result<Value> {
+        operations::query(&mut self.0, mount, query)
+    }
+
+    /// Finds the bytes of a read.
+    pub fn plan_read(&mut self, ino: Ino, offset: u64, length: u32) -> Result<ReadPlan> {
+        let file = contents::regular_file(&mut self.0, ino)?;
+        ensure(length as usize <= IO_BYTES_MAX, Errno::Invalid)?;
+        extents::plan_read(&self.0, &file, offset, length)
+    }
+
+    /// What `stat` shows.
+    pub fn attributes(&mut self, ino: Ino) -> Result<Attributes> {
+        Ok(self.0.inode(ino)?.attributes())
+    }
+
+    /// All recorded mounts.
+    pub fn mounts(&mut self) -> Result<Vec<MountRow>> {
+        mounts::list(&mut self.0)
+    }
+
+    /// Records a mount. `Exists` if it is known, and `TooManyHandles` beyond the limit.
+    pub fn add_mount(&mut self, hello: &Hello) -> Result<()> {
+        mounts::add(&mut self.0, hello)
+    }
+
+    /// Sets [`MountRow::missed_grace`].
+    pub fn set_missed_grace(&mut self, mount: MountId, missed_grace: bool) -> Result<()> {
+        mounts::set_missed_grace(&mut self.0, mount, missed_grace)
+    }
+
+    /// Removes a mount, if it is known, with its locks and answers, however many they are.
+    pub fn remove_mount(&mut self, mount: MountId) -> Result<()> {
+        mounts::remove(&mut self.0, mount)
+    }
+
+    /// The first locks, by inode and offset.
+    pub fn locks(&mut self, limit: usize) -> Result<Vec<LockInfo>> {
+        locks::list(&self.0, limit)
+    }
+
+    /// The number of all locks.
+    pub fn lock_count(&mut self) -> Result<u64> {
+        Ok(self.0.totals()?.locks)
+    }
+
+    /// Notes a change as executed, stores its answer, and deletes one step of the `received` ones.
+    /// An answer is `Invalid` if its number does not rise, or if the mount has too many.
+    pub fn record(
+        &mut self,
+        mount: MountId,
+        number: ChangeNumber,
+        received: ChangeNumber,
+        answer: Option<&StoredAnswer>,
+    ) -> Result<()> {
+        mounts::record(&mut self.0, mount, number, received, answer)
+    }
+
+    /// What [`Self::record`] has stored.
+    pub fn stored_answer(
+        &mut self,
+        mount: MountId,
+        number: ChangeNumber,
+    ) -> Result<Option<StoredAnswer>> {
+        self.0.get(RowId::Answer { mount, number })
+    }
+
+    /// The next inodes without links.
+    pub fn orphans(&mut self, after: Ino, limit: usize) -> Result<Vec<Ino>> {
+        cleanup::orphans(&self.0, after, limit)
+    }
+
+    /// Removes an orphan with its xattrs and locks. May leave extents to [`Self::trim`].
+    pub fn delete_orphan(&mut self, ino: Ino) -> Result<()> {
+        cleanup::delete_orphan(&mut self.0, ino)
+    }
+
+    /// Retires some extents of truncated or deleted files. Returns whether there were any.
+    pub fn trim(&mut self) -> Result<bool> {
+        cleanup::trim_any(&mut self.0)
+    }
+
+    /// The first runs of retired blocks.
+    pub fn retired(&mut self, limit: usize) -> Result<Vec<Span>> {
+        Runs::Retired.scan(&self.0, 0).take(limit).collect()
+    }
+
+    /// Frees blocks that are retired, or else gives `Invalid`. Each span changes up to seven rows.
+    pub fn free(&mut self, spans: &[Span]) -> Result<()> {
+        spans.iter().try_for_each(|&span| space::free(&mut self.0, span))
+    }
+}

@@ -1,0 +1,46 @@
+//! The stored format. The rows of a released version must never change.
+
+use crate::calls::*;
+use crate::fixture::*;
+use spline_files::*;
+use spline_tree::{StoredAnswer, Tree, check};
+
+/// A file system with rows of all tables.
+pub(crate) fn sample() -> Fixture {
+    let mut fs = Fixture::new();
+    let directory = fs.make(ROOT, "d", FileType::Directory);
+    let ino = fs.fragmented("f", 242);
+    fs.apply(truncate(ino, 9));
+    fs.apply(set_xattr(ino, ACCESS, acl(6, 4, 0)));
+    fs.apply(set(ino, |changes| changes.atime = Some(Time { seconds: -1, nanoseconds: 2 })));
+    fs.apply(Change::Link { ino, link: link(directory, "g") });
+    fs.apply(Change::Lock { ino, lock: range(LockType::Exclusive, 1, 2) });
+    fs.change_as(request(B), &Change::Lock { ino, lock: range(LockType::Shared, 3, 4) }).unwrap();
+    fs.make(ROOT, "s", FileType::Symlink);
+    fs.apply(Change::Unlink(link(ROOT, "s")));
+
+    let changed = fs.effects.changed.clone();
+    let answer = StoredAnswer { result: Ok(Value::Done), inodes: vec![fs.stat(ROOT)], changed };
+    fs.run(|tree| tree.record(A, ChangeNumber(9), ChangeNumber(0), Some(&answer))).unwrap();
+    fs.run(|tree| tree.set_missed_grace(B, true)).unwrap();
+    fs.assert_whole();
+    fs
+}
+
+#[test]
+fn rows_of_version_1() {
+    let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+    let rows = String::from_iter(sample().rows.changes.into_iter().map(|(key, value)| {
+        format!("{} {}={}\n", char::from(key[0]), hex(&key[1..]), hex(&value.unwrap()))
+    }));
+    assert!(rows == include_str!("rows_1.txt"), "the rows are now:\n{rows}");
+}
+
+#[test]
+fn a_later_version_is_refused() {
+    let mut fs = Fixture::new();
+    fs.set_field(b"H", 0, 2);
+    assert!(Tree::new(&fs.rows).origin().unwrap_err().to_string().contains("version 2"));
+    assert!(check(&fs.rows, &0.into()).is_err());
+    assert_eq!(fs.run(|tree| tree.format(64 * MIB, Origin::default(), NOW)), Err(Errno::Exists));
+}

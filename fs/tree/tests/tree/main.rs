@@ -1,0 +1,15 @@
+//! Tests of `spline-tree` through its public interface, on rows and a disk in memory.
+
+mod attributes;
+mod calls;
+mod damage;
+mod fixture;
+mod golden;
+mod locks;
+mod messages;
+mod model;
+mod mounts;
+mod names;
+mod properties;
+mod space;
+mod strategies;
