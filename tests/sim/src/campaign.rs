@@ -2,13 +2,16 @@
 //! static variable carries anything from one to the next.
 
 use crate::coverage;
-use std::collections::BTreeMap;
+use crate::plan::FIRST_FILE_SYSTEM_SEED;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
+/// Of so many seeds of a mixed campaign, one has a file system. No plan depends on this factor.
+const MIXED_SEEDS: u64 = 7;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
                                glibc.malloc.mmap_threshold=0x40000000:\
@@ -17,6 +20,8 @@ const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x100
 
 pub(crate) struct Campaign {
     pub(crate) seeds: Range<u64>,
+    /// Some of them are replaced by seeds with a file system.
+    pub(crate) mixes: bool,
     /// No seed begins after this time.
     pub(crate) limit: Duration,
     pub(crate) jobs: usize,
@@ -36,7 +41,11 @@ struct Tally {
 impl Campaign {
     pub(crate) fn run(self) -> ExitCode {
         println!("seeds from {} on, {} at once", self.seeds.start, self.jobs);
-        let (started, seeds) = (Instant::now(), Mutex::new(self.seeds.clone()));
+        let seeds = self.seeds.clone().map(|seed| {
+            let is_replaced = self.mixes && seed.is_multiple_of(MIXED_SEEDS);
+            if is_replaced { FIRST_FILE_SYSTEM_SEED + seed } else { seed }
+        });
+        let (started, seeds) = (Instant::now(), Mutex::new(seeds));
         let shared = Mutex::new(Tally::default());
         let tally = || shared.lock().expect("no panic under the lock");
         let next = || {
@@ -55,7 +64,19 @@ impl Campaign {
                 });
             }
         });
-        tally().conclude()
+        tally().conclude(&self.required())
+    }
+
+    /// The counts that must be above zero at the end.
+    fn required(&self) -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        if self.seeds.start < FIRST_FILE_SYSTEM_SEED {
+            all.extend(coverage::required_of_volumes());
+        }
+        if self.seeds.start >= FIRST_FILE_SYSTEM_SEED || self.mixes {
+            all.extend(coverage::required_of_file_systems());
+        }
+        all
     }
 }
 
@@ -113,19 +134,19 @@ impl Tally {
         )
     }
 
-    fn conclude(&self) -> ExitCode {
+    fn conclude(&self, required: &BTreeSet<String>) -> ExitCode {
         if !self.failed.is_empty() {
             println!("{}\nfailed seeds: {:?}", self.summary(), self.failed);
             return ExitCode::FAILURE;
         }
 
-        let required = coverage::required();
-        for name in &required {
+        for name in required {
             println!("{:>12} {name}", self.count(name));
         }
         println!("{}", self.summary());
 
-        let missed: Vec<_> = required.into_iter().filter(|name| self.count(name) == 0).collect();
+        let missed: Vec<_> =
+            required.iter().map(String::as_str).filter(|name| self.count(name) == 0).collect();
         if missed.is_empty() {
             return ExitCode::SUCCESS;
         }

@@ -12,6 +12,7 @@ use crate::trace;
 use anyhow::anyhow;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::{Chunkserver, SetAside};
+use spline_fileserver::FileServer;
 use spline_mds::{Mds, Source};
 use spline_types::Level;
 use spline_worker::Worker;
@@ -40,7 +41,9 @@ pub(crate) const SECOND_CLASS: &str = "hdd";
 const MDS_PORT: u16 = 6700;
 pub(crate) const CHUNKSERVER_PORT: u16 = 6800;
 const WORKER_PORT: u16 = 6720;
+const FILE_SERVER_PORT: u16 = 6730;
 const GATEWAY_HOSTS: usize = 3;
+const FILE_SERVERS: usize = 2;
 /// How long a gateway keeps its session without the metadata server.
 pub(crate) const LEASE: Duration = Duration::from_secs(4);
 const RESTART_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -53,6 +56,8 @@ pub(crate) enum Role {
     Chunkserver,
     Worker,
     Gateway,
+    FileServer,
+    Mount,
 }
 
 /// A host with one role.
@@ -162,6 +167,10 @@ impl Node {
         matches!(self.role, Role::Chunkserver | Role::Mds)
     }
 
+    pub(crate) fn uses_file_system(&self) -> bool {
+        matches!(self.role, Role::FileServer | Role::Mount)
+    }
+
     pub(crate) fn processes(&self) -> Vec<ProcessId> {
         kernel::with(|kernel| kernel.processes_of(self.host))
     }
@@ -208,30 +217,34 @@ impl Node {
         let port = match self.role {
             Role::Mds => MDS_PORT,
             Role::Chunkserver => CHUNKSERVER_PORT,
-            Role::Worker | Role::Gateway => WORKER_PORT,
+            Role::FileServer => FILE_SERVER_PORT,
+            Role::Worker | Role::Gateway | Role::Mount => WORKER_PORT,
         };
-        (self.host.address(), port).into()
+        (self.machine.address(), port).into()
     }
 }
 
 impl Cluster {
     /// Makes the hosts, and starts their servers.
     pub(crate) fn start(plan: Plan) -> Rc<Self> {
-        let shape = [
+        let servers = [
             (Role::Mds, "mds", plan.metadata_servers),
             (Role::Chunkserver, "cs", plan.chunkservers),
-            (Role::Worker, "worker", 1),
-            (Role::Gateway, "gateway", GATEWAY_HOSTS),
         ];
-        let nodes = shape.into_iter().flat_map(|(role, name, count)| {
+        let users = match plan.mounts {
+            0 => [(Role::Worker, "worker", 1), (Role::Gateway, "gateway", GATEWAY_HOSTS)],
+            mounts => [(Role::FileServer, "fs", FILE_SERVERS), (Role::Mount, "mount", mounts)],
+        };
+        let nodes = servers.into_iter().chain(users).flat_map(|(role, name, count)| {
             (1..=count).map(move |at| Node::new(role, format!("{name}{at}"), plan.drift))
         });
         let mut nodes: Vec<Node> = nodes.collect();
         if plan.shares_machines {
             let chunkservers = nodes.iter().filter(|node| node.role == Role::Chunkserver);
             let machines = Vec::from_iter(chunkservers.map(|node| node.host));
-            let gateways = nodes.iter_mut().filter(|node| node.role == Role::Gateway);
-            gateways.zip(machines).for_each(|(gateway, machine)| gateway.move_to(machine));
+            let writers =
+                nodes.iter_mut().filter(|it| matches!(it.role, Role::Gateway | Role::FileServer));
+            writers.zip(machines).for_each(|(writer, machine)| writer.move_to(machine));
         }
 
         let nodes = Vec::from_iter(nodes.into_iter().map(Rc::new));
@@ -241,7 +254,9 @@ impl Cluster {
         let level = Cell::new(plan.level);
         let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since: Cell::new(None) });
 
-        for node in cluster.nodes.iter().filter(|node| node.role != Role::Gateway) {
+        for node in
+            cluster.nodes.iter().filter(|it| !matches!(it.role, Role::Gateway | Role::Mount))
+        {
             let (cluster, node) = (Rc::clone(&cluster), Rc::clone(node));
             direct(move || cluster.supervise(&node));
         }
@@ -342,7 +357,15 @@ impl Cluster {
                     never = merge_at_random(&server, &self.plan) => match never {},
                 }
             }
-            Role::Worker | Role::Gateway => {
+            Role::FileServer => {
+                let (mds, listen) = (self.mds_addresses(), Some(node.address()));
+                let config = spline_fileserver::Config { mds, listen, ..Default::default() };
+                let server = FileServer::start(config, &mut registry).await?;
+                node.keep(registry);
+                node.stop.notified().await;
+                server.shutdown().await;
+            }
+            Role::Worker | Role::Gateway | Role::Mount => {
                 let (mds, listen) = (self.mds_addresses(), Some(node.address()));
                 let config = spline_worker::Config { mds, listen, ..Default::default() };
                 let server = Worker::start(config, &mut registry).await?;

@@ -80,6 +80,31 @@ const OWN: &[&str] = &[
     "fault.disk_error_ends_server",
 ];
 
+/// As [`PATHS`], of file servers.
+const FILE_SYSTEM_PATHS: &[(&str, &str)] = &[
+    ("path.replayed_change", "spline_fileserver_replays_total"),
+    ("path.stored_answer", "spline_fileserver_repeats_total"),
+    ("path.commit_wait", "spline_fileserver_commit_waits_total"),
+    ("path.invalidation", "spline_fileserver_invalidations_total"),
+    ("path.freed_file_bytes", "spline_fileserver_freed_bytes_total"),
+];
+
+/// As [`OWN`], in runs with a file system.
+const OF_FILE_SYSTEMS: &[&str] = &[
+    "call.cached",
+    "call.to_client",
+    "check.locked_count",
+    "check.lost_race",
+    "check.open_orphan",
+    "fault.kill_within_call",
+    "file_system.encrypted",
+    "mount.died",
+    "mount.evicted",
+    "mount.upgraded",
+    "step.Evict",
+    "step.Snapshot",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -98,13 +123,17 @@ pub(crate) fn count_line(line: &str) {
     }
 }
 
-/// The counts that must be above zero after a campaign.
-pub(crate) fn required() -> Vec<String> {
-    let faults = Fault::all().map(Fault::counter);
+/// The counts that must be above zero after a campaign of seeds with guests.
+pub(crate) fn required_of_volumes() -> impl Iterator<Item = String> {
     let others = OWN.iter().chain(PATHS.iter().map(|(name, _)| name)).map(ToString::to_string);
-    let mut all: Vec<_> = faults.chain(Step::all().map(Step::counter)).chain(others).collect();
-    all.sort();
-    all
+    Fault::all().map(Fault::counter).chain(Step::all().map(Step::counter)).chain(others)
+}
+
+/// The same for seeds with a file system.
+pub(crate) fn required_of_file_systems() -> impl Iterator<Item = String> {
+    let faults = Fault::OF_FILE_SYSTEMS.iter().map(|fault| fault.counter());
+    let paths = FILE_SYSTEM_PATHS.iter().map(|(name, _)| name);
+    faults.chain(OF_FILE_SYSTEMS.iter().chain(paths).map(ToString::to_string))
 }
 
 /// All counts, as `name=count`.
@@ -124,7 +153,10 @@ impl Metrics {
         let counters = page.lines().filter(|line| line.contains("_total") && !line.ends_with(" 0"));
 
         let metrics = Self(counters.collect::<Vec<_>>().join("\n"));
-        PATHS.iter().for_each(|(name, series)| add(name, metrics.sum(series)));
+        PATHS
+            .iter()
+            .chain(FILE_SYSTEM_PATHS)
+            .for_each(|(name, series)| add(name, metrics.sum(series)));
         metrics
     }
 

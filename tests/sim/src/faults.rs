@@ -17,6 +17,11 @@ use std::time::Duration;
 
 /// Announced when all faults are to end.
 const CALM: Event = Event::Named("calm");
+/// About as long as the programs of a mount work at a time.
+const BURST_TIME: Duration = Duration::from_millis(40);
+/// Longest fault of a mount that is spared, and of those that only file systems have: a small part
+/// of the grace period.
+const SHORT_TIME_MAX: Duration = Duration::from_millis(300);
 /// The files with the data of chunks, and where their checksums begin.
 const SLABS: (&str, u64) = (files::SLABS, PAGE_BYTES);
 
@@ -55,6 +60,14 @@ pub(crate) enum Fault {
     FailingDisk,
     BitRot,
     MisdirectedWrite,
+    /// `kill -9` of a mount's client.
+    KillClient,
+    /// The same for all file servers.
+    KillFileServers,
+    /// Both at once.
+    KillBoth,
+    /// A mount and all file servers lose their power at once, so nobody replays its changes.
+    PowerCutOfBoth,
 }
 
 impl Fault {
@@ -80,6 +93,10 @@ impl Fault {
         Self::MisdirectedWrite,
     ];
 
+    pub(crate) const OF_FILE_SYSTEMS: &[Self] =
+        &[Self::KillClient, Self::KillFileServers, Self::KillBoth, Self::PowerCutOfBoth];
+
+    /// Those of runs with guests.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         Self::GENERAL.iter().copied().chain([Self::KillGateway, Self::BlockedPort])
     }
@@ -88,11 +105,22 @@ impl Fault {
         format!("fault.{self:?}")
     }
 
+    /// What happens to each of its targets.
+    fn effect(self) -> Self {
+        use Fault::*;
+        match self {
+            KillClient | KillFileServers | KillBoth => Kill,
+            PowerCutOfBoth => PowerCut,
+            other => other,
+        }
+    }
+
     /// A machine has one fault of each part at a time.
     fn part(self) -> Part {
         use Fault::*;
         match self {
             Kill | KillGateway | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
+            KillClient | KillFileServers | KillBoth | PowerCutOfBoth => Part::Machine,
             Isolation | OneWayPartition | BlockedPort | SlowNetwork | Reset => Part::Network,
             SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => {
                 Part::Disk
@@ -274,14 +302,38 @@ impl Faults {
             possible.reverse();
             return possible;
         }
+        if self.cluster.plan.mounts > 0 {
+            return self.targets_with_file_system(fault, &possible);
+        }
         // Most of what can go wrong is in the chunkservers.
         let chunkservers = possible.iter().copied().filter(|node| node.role == Role::Chunkserver);
         any(chunkservers.filter(|_| chance(0.4))).or_else(|| any(possible)).into_iter().collect()
     }
 
+    fn targets_with_file_system<'a>(&self, fault: Fault, possible: &[&'a Node]) -> Vec<&'a Node> {
+        let all = |role| possible.iter().copied().filter(move |node| node.role == role);
+        let (mount, server) = (any(all(Role::Mount)), any(all(Role::FileServer)));
+        let one = match fault {
+            Fault::KillFileServers => return all(Role::FileServer).collect(),
+            Fault::KillBoth | Fault::PowerCutOfBoth => {
+                return all(Role::FileServer).chain(mount).collect();
+            }
+            Fault::KillClient => mount,
+            Fault::Stop | Fault::Reset if chance(0.5) => mount,
+            _ if self.cluster.plan.spares_mounts => server.or(any(all(Role::Chunkserver))),
+            _ => one_of(&[mount, server, None]).or(any(possible.iter().copied())),
+        };
+        Vec::from_iter(one)
+    }
+
     /// Most faults come while requests are under way. At a random time they would rarely meet one.
     fn wait_for_activity(&self, node: &Node) {
         let limit = Some(Duration::from_secs(1));
+        if node.uses_file_system() {
+            kernel::wait(BURST, limit);
+            return kernel::sleep(up_to(BURST_TIME));
+        }
+
         match draw(0..4) {
             0 => {}
             1 => _ = kernel::wait(BURST, limit),
@@ -296,12 +348,15 @@ impl Faults {
 
     fn inject(&self, fault: Fault, targets: &[&Node]) {
         let node = targets[0];
-        let time = up_to(self.cluster.plan.fault_time_max);
+        let plan = &self.cluster.plan;
+        let is_spared = plan.spares_mounts && targets.iter().any(|node| node.role == Role::Mount);
+        let is_short = is_spared || Fault::OF_FILE_SYSTEMS.contains(&fault);
+        let time = up_to(if is_short { SHORT_TIME_MAX } else { plan.fault_time_max });
         let names = targets.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         trace::event(format_args!("FAULT {fault:?} of {names} for {time:.3?}"));
 
         let has_happened = match fault.part() {
-            Part::Machine => self.disturb_machines(fault, targets, time),
+            Part::Machine => self.disturb_machines(fault.effect(), targets, time),
             Part::Network => {
                 disturb_network(&self.cluster, fault, node.machine, || self.sleep(time))
             }
@@ -327,7 +382,7 @@ impl Faults {
             if at_members && !has_begun {
                 return false;
             }
-        } else if is_crash && chance(0.5) {
+        } else if is_crash && !nodes[0].uses_file_system() && chance(0.5) {
             let lead = up_to(Duration::from_millis(600));
             nodes.iter().for_each(|node| stick_request(node, lead));
             kernel::sleep(lead.saturating_sub(Duration::from_millis(1)));

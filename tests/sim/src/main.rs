@@ -5,7 +5,8 @@
 //! starts the `cluster` on the `kernel`, and lets `guest`s, the `operator` and `faults` loose on
 //! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
 //! disks get. `coverage` counts what was reached, and `trace` tells what happened. `interposition`
-//! is the seam between the product and the kernel.
+//! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
+//! guests.
 
 mod allocator;
 mod campaign;
@@ -13,6 +14,7 @@ mod cluster;
 mod coverage;
 mod encryption;
 mod faults;
+mod file_system;
 mod guest;
 mod history;
 mod interposition;
@@ -44,7 +46,8 @@ struct Flags {
     /// With --seed: also trace each request, and the debug lines of the product
     #[arg(long)]
     verbose: bool,
-    /// The first of the seeds to run [default: a random one]
+    /// The first of the seeds to run. Those from 4294967296 on have a file system [default: a
+    /// random one, and both kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes
@@ -80,6 +83,7 @@ fn main() -> ExitCode {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     campaign::Campaign {
         seeds: first..first.saturating_add(flags.seeds.unwrap_or(u64::MAX)),
+        mixes: flags.first.is_none(),
         limit: flags.seeds.map_or(Duration::from_secs(flags.seconds), |_| Duration::MAX),
         jobs: flags.jobs.map_or(cpus, usize::from),
         keeps_going: flags.keep_going,

@@ -7,6 +7,7 @@ mod calls;
 mod disasters;
 mod pools;
 mod servers;
+mod shared_files;
 mod snapshots;
 mod trash;
 mod volumes;
@@ -16,12 +17,15 @@ use crate::guest::{Guest, Order};
 use crate::plan::{one_of, up_to};
 use crate::{coverage, encryption, slot_audit, trace};
 use calls::Calls;
+use futures_util::FutureExt;
 use servers::Servers;
+use shared_files::SharedFiles;
 use snapshots::Snapshots;
 use spline_types::Level;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use tokio::task::LocalSet;
 use trash::Trash;
 use volumes::Volumes;
 
@@ -66,6 +70,8 @@ pub(crate) enum Step {
     Force,
     /// Writes fail although they are applied.
     FailWrites,
+    /// Of a mount.
+    Evict,
 }
 
 impl Step {
@@ -87,6 +93,7 @@ impl Step {
     pub(crate) const OF_POOLS: &[Self] =
         &[Self::ChangePools, Self::FillQuota, Self::DeleteToTrash, Self::RestoreFromTrash];
 
+    /// Those of runs with guests.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let others = [
             Self::RaiseLevel,
@@ -117,6 +124,7 @@ impl Step {
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
+            Evict => Level::FILE_SYSTEMS,
         }
     }
 
@@ -154,6 +162,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     servers.wait_until_healthy().await;
     if calls.cluster.plan.encrypts {
         add_key(&calls).await;
+    }
+    if calls.cluster.plan.mounts > 0 {
+        return LocalSet::new().run_until(use_file_system(&calls, &servers, begin_faults)).await;
     }
     volumes.create().await;
     begin_faults();
@@ -201,15 +212,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             _ => servers.raise_level().await,
         }
     });
-    let work_on_servers = repeat(&calls.cluster, &plan.server_steps, async |step| match step {
-        Step::Drain => servers.drain().await,
-        Step::LoseDisk => servers.lose_disk().await,
-        Step::SetReplicas => servers.set_replicas().await,
-        Step::TransferLeadership => servers.transfer_leadership().await,
-        Step::PutBackCopy => disasters::put_back_copy(&calls, &servers).await,
-        _ => servers.begin_scrub().await,
-    });
-    futures_util::future::join(work_on_volumes, work_on_servers).await;
+    futures_util::future::join(work_on_volumes, work_on_servers(&calls, &servers)).await;
 
     trace::event("final checks");
     trash.restore_all(&mut volumes, &mut snapshots).await;
@@ -235,6 +238,37 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     volumes.delete_all().await;
     servers.wait_for_space().await;
     calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
+}
+
+async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl FnOnce()) {
+    let files = SharedFiles::create(calls).await;
+    begin_faults();
+
+    let plan = &calls.cluster.plan;
+    let steps = repeat(&calls.cluster, &plan.volume_steps, async |step| match step {
+        Step::Evict => files.evict_any().await,
+        _ => files.add_snapshot().await,
+    });
+    // The first snapshot would be empty.
+    let steps = tokio::time::sleep(up_to(plan.duration)).then(|()| steps);
+    tokio::join!(files.run_programs(), steps, work_on_servers(calls, servers));
+
+    trace::event("final checks");
+    servers.wait_until_healthy().await;
+    files.check().await;
+    calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
+}
+
+async fn work_on_servers(calls: &Calls, servers: &Servers) {
+    repeat(&calls.cluster, &calls.cluster.plan.server_steps, async |step| match step {
+        Step::Drain => servers.drain().await,
+        Step::LoseDisk => servers.lose_disk().await,
+        Step::SetReplicas => servers.set_replicas().await,
+        Step::TransferLeadership => servers.transfer_leadership().await,
+        Step::PutBackCopy => disasters::put_back_copy(calls, servers).await,
+        _ => servers.begin_scrub().await,
+    })
+    .await;
 }
 
 /// Comes before every backup of the metadata, so that a restore knows all keys.

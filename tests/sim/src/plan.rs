@@ -11,6 +11,8 @@ use rand::distr::uniform::{SampleRange, SampleUniform};
 use spline_types::{Level, OnUnavailable};
 use std::time::Duration;
 
+/// From this one on, seeds have a file system in place of guests.
+pub(crate) const FIRST_FILE_SYSTEM_SEED: u64 = 1 << 32;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -142,6 +144,12 @@ pub(crate) struct Plan {
     pub(crate) has_two_classes: bool,
     /// There is a wrapping key, and some volumes are encrypted.
     pub(crate) encrypts: bool,
+    /// Hosts that mount the file system; 0 in a run with guests.
+    pub(crate) mounts: usize,
+    /// No fault keeps a mount from its server for long, so only the operator may evict one.
+    pub(crate) spares_mounts: bool,
+    /// The probability that a client is killed just before or after it tells the kernel something.
+    pub(crate) kills_within_calls: f64,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -204,12 +212,16 @@ impl Plan {
             trash_time: Duration::ZERO,
             has_two_classes: false,
             encrypts: false,
+            mounts: 0,
+            spares_mounts: false,
+            kills_within_calls: 0.0,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_FILE_SYSTEM_SEED => plan.with_file_system(),
             _ if seed % 10 == 5 => plan.with_trash(),
             _ if seed % 10 == 8 => plan.with_disasters(),
             _ if seed % 10 == 4 => plan.with_merges(),
@@ -235,6 +247,46 @@ impl Plan {
     /// Whether a fault changes what a disk has stored.
     pub(crate) fn damages_disks(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, Fault::BitRot | Fault::MisdirectedWrite))
+    }
+
+    /// A run with file servers and mounts.
+    fn with_file_system(mut self) -> Self {
+        use {Fault::*, Step::*};
+        let millis = Duration::from_millis;
+        // File servers write parts of blocks; see `whole_blocks`.
+        self.faults.retain(|fault| !matches!(fault, BitRot | MisdirectedWrite));
+        let plan = Self {
+            duration: self.duration / 2,
+            spares_majority: false,
+            chunkservers: one_of(&[3, 3, 3, 4]),
+            metadata_servers: one_of(&[1, 1, 1, 3]),
+            copysets: draw(1..=2),
+            level: Level::newest().get(),
+            checkpoint_log: one_of(&["2M", "64M"]),
+            faults_at_once: draw(1..=2),
+            fault_pause_max: millis(one_of(&[1000, 3000])),
+            step_pause_max: millis(5000),
+            depth: draw(1..=2),
+            burst_max: 4,
+            burst_pause_max: millis(one_of(&[400, 800])),
+            mounts: draw(2..=3),
+            kills_within_calls: one_of(&[0.0, 0.0, 0.001, 0.005]),
+            volume_steps: vec![Snapshot, Snapshot, one_of(&[Snapshot, Evict])],
+            ..self
+        };
+        if chance(0.5) {
+            let own = [Fault::OF_FILE_SYSTEMS, &[Isolation, Pause, Suspension]].concat();
+            return Self { faults: [mixture(&own), plan.faults].concat(), ..plan };
+        }
+
+        let kills = mixture(&[KillClient, KillFileServers, KillBoth, KillBoth]);
+        Self {
+            spares_mounts: true,
+            faults_at_once: 1,
+            faults: [kills, mixture(&[Kill, Stop, Reset, PowerCut, Pause, Isolation])].concat(),
+            server_steps: vec![Scrub],
+            ..plan
+        }
     }
 
     /// A run with a trash, and with either pools and quotas, or too little space.

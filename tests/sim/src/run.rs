@@ -75,8 +75,8 @@ fn set_up(seed: u64) -> Rc<Cluster> {
 
     let cluster = Cluster::start(plan);
     if cluster.plan.encrypts {
-        let gateways = cluster.with_role(Role::Gateway).map(|node| node.host);
-        gateways.chain([HostId::DIRECTOR]).for_each(encryption::install_key);
+        let writers = cluster.with_role(Role::Gateway).chain(cluster.with_role(Role::FileServer));
+        writers.map(|node| node.host).chain([HostId::DIRECTOR]).for_each(encryption::install_key);
     }
     cluster
 }
@@ -126,6 +126,7 @@ fn check_metrics(cluster: &Cluster) {
     const DIFFERING: &str = "spline_chunkserver_differing_chunks_total";
     const LOST: &str = "spline_chunkserver_lost_chunks_total";
     const ENDED: &str = "spline_raft_replicas_ended_total";
+    const PROTOCOL: &str = "spline_fileserver_protocol_errors_total";
 
     let is_sound = |role| cluster.with_role(role).all(|node| !node.has_bad_disk.get());
     let has_sound_data = is_sound(Role::Chunkserver);
@@ -142,7 +143,7 @@ fn check_metrics(cluster: &Cluster) {
     for (node, metrics) in all {
         let mut impossible = Vec::from_iter((has_sound_data && !is_torn).then_some(DIFFERING));
         if !node.has_bad_disk.get() {
-            impossible.push(LOST);
+            impossible.extend([LOST, PROTOCOL]);
             impossible.extend((!may_spread).then_some(DAMAGED));
             // A server that stops does not wait for space.
             impossible.extend((!node.has_been_full.get()).then_some(ENDED));

@@ -2,6 +2,7 @@
 //! with the simulated time and its host.
 
 use crate::{coverage, kernel};
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::fmt::{self, Display, Write as _};
 use std::hash::Hash;
@@ -12,6 +13,8 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 /// Lines that are kept, to show what preceded a violation.
 const TAIL_LINES: usize = 25;
+/// Longest line of the verbose trace. Calls of mounts show their data.
+const VERBOSE_CHARS: usize = 1000;
 
 /// The product's line before it writes a change of members to its log.
 pub(crate) const MEMBERS_APPENDED: &str = "members are appended";
@@ -26,6 +29,17 @@ pub(crate) enum Detail {
 
 static RUN: OnceLock<(u64, Detail)> = OnceLock::new();
 static TAIL: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+
+type Listener = Box<dyn Fn(&str)>;
+
+thread_local! {
+    static LISTENER: OnceCell<Listener> = const { OnceCell::new() };
+}
+
+/// Passes what the product logs on the calling thread to `listener`, except debug lines.
+pub(crate) fn listen(listener: impl Fn(&str) + 'static) {
+    LISTENER.with(|own| _ = own.set(Box::new(listener)));
+}
 
 fn detail() -> Detail {
     RUN.get().map_or(Detail::Result, |(_, detail)| *detail)
@@ -74,7 +88,7 @@ pub(crate) fn event(text: impl Display) {
 /// Prints a line of the verbose trace.
 pub(crate) fn request(text: impl Display) {
     if detail() == Detail::Requests {
-        print(&line(text));
+        print(&format!("{:.VERBOSE_CHARS$}", line(text)));
     }
 }
 
@@ -137,7 +151,12 @@ impl Subscriber for ProductLog {
         if text.contains(MEMBERS_APPENDED) {
             kernel::with(|kernel| kernel.trigger_stall(kernel.host_id(), MEMBERS_APPENDED));
         }
-        if level <= Level::INFO { event(text) } else { request(text) }
+        if level > Level::INFO {
+            return request(text);
+        }
+
+        event(&text);
+        LISTENER.with(|own| _ = own.get().inspect(|listener| listener(&text)));
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {

@@ -125,6 +125,20 @@ fn snapshots_and_their_diffs_hold_among_splits_merges_and_crashes() {
     reach(4, &["path.redirect", "path.merge", "check.diff", "path.replay"]);
 }
 
+/// This seed has found no bug. Only its operator may evict a mount.
+#[test]
+fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly() {
+    const SEED: u64 = 4_294_967_314;
+    reach(SEED, &["file_system.encrypted", "path.stored_answer", "check.open_orphan"]);
+    assert_eq!(run(SEED, &["--quiet"]), run(SEED, &["--quiet"]));
+}
+
+/// Nor has this one.
+#[test]
+fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
+    reach(4_294_967_316, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
+}
+
 mod soak {
     use super::*;
 

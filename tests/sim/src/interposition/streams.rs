@@ -61,6 +61,7 @@ fn control(descriptor: c_int, command: c_int) -> Result<c_int, Errno> {
     kernel::with(|kernel| {
         let copy = match (command, kernel.descriptors.get(descriptor)?) {
             (libc::F_GETFL, Descriptor::File(file)) => return Ok(file.flags),
+            (libc::F_GETFL, Descriptor::Socket(_)) => return Ok(libc::O_NONBLOCK),
             (libc::F_DUPFD_CLOEXEC, Descriptor::File(file)) => Descriptor::File(file.clone()),
             (libc::F_DUPFD_CLOEXEC, Descriptor::Silent) => Descriptor::Silent,
             (libc::F_DUPFD_CLOEXEC, Descriptor::Epoll(_)) => return Ok(descriptor),

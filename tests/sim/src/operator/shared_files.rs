@@ -1,0 +1,191 @@
+//! The operator of a run with a file system: mounts it, evicts mounts and cuts snapshots, and at
+//! the end checks the file system and its snapshots.
+
+use super::calls::Calls;
+use crate::cluster::{Node, Role};
+use crate::file_system::{Expected, Mount, Workload};
+use crate::guest::BURST;
+use crate::plan::{any, up_to};
+use crate::{coverage, kernel, trace};
+use anyhow::ensure;
+use prometheus_client::registry::Registry;
+use spline_admin::volumes::{Attributes, VolumeSpec};
+use spline_client::{ClientConfig, ClusterClient};
+use spline_fileclient::{Admin, Locator};
+use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
+use spline_types::{ByteSize, VolumeKind, VolumeName};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Each costs a clone and a mount at the end.
+const SNAPSHOTS_MAX: usize = 2;
+/// Programs must end within this time after the last fault. They may wait 30 s for a dead host's
+/// lock.
+const PROGRAM_LIMIT: Duration = Duration::from_secs(60);
+
+struct Snapshot {
+    name: VolumeName,
+    expected: Expected,
+}
+
+pub(super) struct SharedFiles {
+    calls: Rc<Calls>,
+    name: VolumeName,
+    locator: Locator,
+    workload: Rc<Workload>,
+    snapshots: RefCell<Vec<Snapshot>>,
+}
+
+async fn find(calls: &Calls, name: &VolumeName) -> Locator {
+    let find = async || Locator::find(calls.cluster.mds_addresses(), name.as_str()).await;
+    calls.persist(&format!("find {name}"), find).await
+}
+
+fn mount(calls: &Calls, node: &Rc<Node>, locator: &Locator) -> Rc<Mount> {
+    let host = calls.unique(&format!("{}-", node.name));
+    Mount::start(&calls.cluster, node, host, locator.target())
+}
+
+impl SharedFiles {
+    pub(super) async fn create(calls: &Rc<Calls>) -> Self {
+        let (name, encrypt) = (calls.new_name("shared"), calls.cluster.plan.encrypts);
+        let spec = VolumeSpec {
+            kind: Some(VolumeKind::FileSystem),
+            attributes: Attributes { encrypt, ..Attributes::default() },
+            ..VolumeSpec::of_size(ByteSize(FILE_SYSTEM_BYTES_MIN))
+        };
+        let create = async || calls.mds.create(&name, &spec).await;
+        let volume = calls.persist(&format!("create {name}"), create).await;
+        coverage::add("file_system.encrypted", u64::from(!volume.key.is_empty()));
+
+        let locator = find(calls, &name).await;
+        let mounts = calls.cluster.with_role(Role::Mount).map(|node| mount(calls, node, &locator));
+        let workload = Workload::set_up(mounts.collect()).await;
+        Self { calls: Rc::clone(calls), name, locator, workload, snapshots: RefCell::default() }
+    }
+
+    /// Starts programs until the cluster is calm, and waits for their end.
+    pub(super) async fn run_programs(&self) {
+        let Self { calls, workload, .. } = self;
+        let cluster = &calls.cluster;
+        while cluster.calm_since.get().is_none() {
+            for node in cluster.with_role(Role::Mount) {
+                if !workload.living_mounts().iter().any(|mount| mount.node.host == node.host) {
+                    workload.mounts.borrow_mut().push(mount(calls, node, &self.locator));
+                }
+            }
+            kernel::with(|kernel| kernel.scheduler.announce(BURST, usize::MAX));
+            workload.begin_burst(&cluster.plan);
+            tokio::time::sleep(up_to(cluster.plan.burst_pause_max)).await;
+        }
+
+        let are_idle = async || workload.mounts.borrow().iter().try_for_each(|it| it.ensure_idle());
+        drop(
+            tokio::time::timeout(PROGRAM_LIMIT, calls.persist("end all programs", &are_idle)).await,
+        );
+        are_idle().await.unwrap_or_else(|why| trace::violation("liveness", why));
+    }
+
+    pub(super) async fn evict_any(&self) -> bool {
+        let Some(mount) = any(self.workload.mounts.borrow().clone()) else { return false };
+        self.evict(&mount).await
+    }
+
+    async fn evict(&self, mount: &Mount) -> bool {
+        mount.is_unwanted.set(true);
+        let evict = async || anyhow::Ok(self.admin().await?.evict(&mount.host).await?);
+        self.calls.persist(&format!("evict {}", mount.host), evict).await > 0
+    }
+
+    async fn admin(&self) -> anyhow::Result<Admin> {
+        Ok(Admin::connect(&mut self.locator.clone()).await?)
+    }
+
+    pub(super) async fn add_snapshot(&self) -> bool {
+        if self.snapshots.borrow().len() == SNAPSHOTS_MAX {
+            return false;
+        }
+
+        // At a random time, all changes would be committed anyway.
+        self.workload.begin_burst(&self.calls.cluster.plan);
+        tokio::time::sleep(up_to(Duration::from_millis(20))).await;
+
+        let snapshot = Snapshot { expected: self.workload.expected(), name: self.cut().await };
+        self.snapshots.borrow_mut().push(snapshot);
+        true
+    }
+
+    async fn cut(&self) -> VolumeName {
+        let name = self.calls.new_name(&format!("{}@snapshot", self.name));
+        let cut = async || self.calls.mds.cut(std::slice::from_ref(&name), false, &[]).await;
+        self.calls.persist(&format!("cut {name}"), cut).await;
+        name
+    }
+
+    pub(super) async fn check(&self) {
+        let Self { calls, workload, .. } = self;
+        for mount in workload.living_mounts() {
+            Workload::sync(&mount).await;
+            self.unmount(&mount).await;
+        }
+        self.evict_dead_mounts().await;
+        self.wait_until_closed().await;
+        self.run_checker(&self.cut().await).await;
+
+        let node = any(calls.cluster.with_role(Role::Mount)).expect("there are several");
+        let last = mount(calls, node, &self.locator);
+        workload.check_and_empty(&last).await;
+        let is_empty = async || Workload::ensure_empty(&last).await;
+        calls.persist("see an empty file system (space_comes_back)", is_empty).await;
+        self.unmount(&last).await;
+
+        for Snapshot { name, expected } in self.snapshots.take() {
+            self.run_checker(&name).await;
+            let (clone, plain) = (calls.new_name("clone"), Attributes::default());
+            let create = async || calls.mds.create_clone(&name, &clone, None, &plain).await;
+            calls.persist(&format!("clone {name} as {clone}"), create).await;
+
+            let mount = mount(calls, node, &find(calls, &clone).await);
+            workload.check(&mount, &expected).await;
+            self.unmount(&mount).await;
+        }
+        self.wait_until_closed().await;
+    }
+
+    async fn unmount(&self, mount: &Mount) {
+        self.calls.persist(&format!("unmount {}", mount.host), async || mount.ensure_idle()).await;
+        mount.unmount();
+        self.calls.until(&format!("end {}", mount.host), || mount.has_ended.get()).await;
+    }
+
+    /// They would keep the file system open for ten minutes.
+    async fn evict_dead_mounts(&self) {
+        let mut dead = self.workload.mounts.borrow().clone();
+        dead.retain(|mount| mount.has_died());
+        for mount in dead {
+            self.evict(&mount).await;
+        }
+    }
+
+    async fn wait_until_closed(&self) {
+        let are_closed = async || {
+            let all = self.calls.mds.file_systems().await?.file_systems;
+            ensure!(all.iter().all(|file_system| file_system.state == "closed"), "{all:?}");
+            Ok(())
+        };
+        self.calls.persist("see that all file systems are closed", are_closed).await;
+    }
+
+    async fn run_checker(&self, name: &VolumeName) {
+        let config = ClientConfig { mds: self.calls.cluster.mds_addresses(), ..Default::default() };
+        let client = ClusterClient::new(config, &mut Registry::default());
+        let open = async || client.open_snapshot(name).await;
+        let snapshot = self.calls.persist(&format!("check {name}"), open).await;
+
+        match spline_fileserver::check_snapshot(snapshot.clone(), Default::default()).await {
+            Ok(report) if report.problems.is_empty() => snapshot.close().await,
+            found => trace::violation("tree_is_whole", format!("{name}: {found:?}")),
+        }
+    }
+}
