@@ -17,6 +17,8 @@ const HANDLES_MAX: usize = 32_768;
 const LOCK_WAITS_MAX: usize = MOUNT_REQUESTS_MAX / 2;
 /// Most processes that take locks through one handle.
 const HANDLE_OWNERS_MAX: usize = 1024;
+/// Setuid and setgid.
+const SET_ID_BITS: u32 = 0o6000;
 
 pub(crate) enum Verdict {
     Reply(Reply),
@@ -115,7 +117,10 @@ impl Admission<'_> {
         self.handle(id)?.error.map_or(Ok(()), Err)?;
         self.note_write(id)?;
 
+        let mode = self.cache.get(write.ino, self.now).map(|it| it.attributes.mode);
+        let keeps_mode = !write.clears_setuid || mode.is_some_and(|it| it.0 & SET_ID_BITS == 0);
         let may_be_early = self.may_write_early
+            && keeps_mode
             && self.state.slots.early_write_bytes() < EARLY_WRITE_BYTES_MAX
             && write.offset <= Some(FILE_BYTES_MAX - write.data.len() as u64);
         let purpose = match wait_for {
@@ -150,11 +155,32 @@ impl Admission<'_> {
         })
     }
 
+    /// A release may come so late that a newer open file has the same owner id. Returns whether
+    /// there is such a handle, which then has the owner's locks.
+    fn pass_on(&mut self, owner: LockOwner, ino: Ino, from: HandleId) -> bool {
+        let State { handles, slots, records, .. } = self.state;
+        let asks = |id| {
+            slots
+                .unanswered()
+                .any(|it| it.handle == Some(id) && it.lock().is_some_and(|it| it.owner == owner))
+        };
+        let is_released = |id| {
+            slots.unanswered().any(|it| it.handle == Some(id) && it.purpose == Purpose::Release)
+        };
+
+        let heir =
+            handles.of(ino).find(|it| it.id > from && (it.owners.contains(&owner) || asks(it.id)));
+        let heir = heir.map(|it| it.id).filter(|id| !is_released(*id));
+        heir.inspect(|id| handles.add_owner(records, *id, owner)).is_some()
+    }
+
     /// The kernel does not unlock what an open file owns.
     fn release(&mut self, id: HandleId) -> Verdict {
-        if let Some(handle) = self.state.handles.get(id).filter(|it| !it.owners.is_empty()) {
-            let change = Change::DropLocks { ino: handle.ino, owners: handle.owners.clone() };
-            return ask_change(Some(id), Purpose::Release, change);
+        let Handle { ino, mut owners, .. } =
+            self.state.handles.get(id).cloned().unwrap_or_default();
+        owners.retain(|owner| !self.pass_on(*owner, ino, id));
+        if !owners.is_empty() {
+            return ask_change(Some(id), Purpose::Release, Change::DropLocks { ino, owners });
         }
         self.state.handles.close(&mut self.state.records, id);
         Verdict::Reply(Reply::Done)

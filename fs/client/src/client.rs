@@ -177,7 +177,8 @@ impl<K: Kernel> Client<K> {
         self.state.set_durable(durable);
 
         let slots = &mut self.state.slots;
-        let replays = slots.numbers_of(CallSlot::has_succeeded);
+        let mut replays = slots.numbers_of(CallSlot::has_succeeded);
+        replays.retain(|number| *number > durable);
         tracing::info!(server = %address, replays = replays.len(), "connected");
         for number in replays.into_iter().chain(slots.numbers_of(|slot| slot.answer.is_none())) {
             self.outbox.extend(slots.message(number, now));
@@ -209,6 +210,7 @@ impl<K: Kernel> Client<K> {
     }
 
     pub(crate) fn confirm_invalidations(&mut self, now: Moment) {
+        self.replies(now).grant_locks();
         let may_be_blocked = self.is_unmounted || self.state.slots.may_lock_directory();
         while let Some(id) = self.invalidations.next_due(may_be_blocked, now) {
             self.outbox.push(ToServer::Invalidated { id });
@@ -239,7 +241,9 @@ impl<K: Kernel> Client<K> {
 
     /// Says goodbye, if the mount has ended and the server has all its changes.
     pub(crate) fn leave(&mut self) {
-        if self.is_unmounted && self.phase == Phase::Welcomed && self.state.slots.unanswered() == 0
+        if self.is_unmounted
+            && self.phase == Phase::Welcomed
+            && self.state.slots.unanswered().len() == 0
         {
             self.phase = Phase::Leaving;
             self.outbox.push(ToServer::Unmount);
@@ -255,6 +259,12 @@ impl<K: Kernel> Client<K> {
              files that they had written or locked"
         );
         self.break_handles();
+        if lost_at_most > 0 {
+            let last = self.state.handles.last();
+            self.state.update_registration(|known| {
+                (known.is_loss_unreported, known.last_before_loss) = (true, last);
+            });
+        }
 
         let handles = &self.state.handles;
         let failed = self.state.slots.numbers_of(|slot| {
@@ -291,3 +301,6 @@ impl<K: Kernel> Client<K> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

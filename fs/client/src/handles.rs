@@ -51,7 +51,11 @@ impl Handles {
         self.all.get(&id).map(|stored| &stored.value)
     }
 
-    fn of(&self, ino: Ino) -> impl Iterator<Item = &Handle> {
+    pub(crate) fn last(&self) -> Option<HandleId> {
+        self.all.keys().next_back().copied()
+    }
+
+    pub(crate) fn of(&self, ino: Ino) -> impl Iterator<Item = &Handle> {
         let ids = self.by_inode.range((ino, HandleId(0))..=(ino, HandleId(u64::MAX)));
         ids.filter_map(|(_, id)| self.get(*id))
     }
@@ -88,6 +92,12 @@ impl Handles {
         change(&mut handle);
         if handle != stored.value {
             records.replace(RecordKind::Handle, stored, handle);
+        }
+    }
+
+    pub(crate) fn add_owner(&mut self, records: &mut Records, id: HandleId, owner: LockOwner) {
+        if self.get(id).is_some_and(|handle| !handle.owners.contains(&owner)) {
+            self.update(records, id, |handle| handle.owners.push(owner));
         }
     }
 

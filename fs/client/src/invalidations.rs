@@ -1,6 +1,7 @@
-//! The invalidations that the kernel has not finished, and the confirmations that wait for them.
+//! The invalidations that the kernel has not finished, and what waits for them.
 
 use crate::kernel::{Invalidation, Kernel};
+use spline_files::ChangeNumber;
 use spline_process::clock::Moment;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,11 +17,17 @@ struct Confirmation {
     since: Moment,
 }
 
+struct GrantedLock {
+    number: ChangeNumber,
+    after: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Invalidations {
     begun: u64,
     finished: u64,
     confirmations: VecDeque<Confirmation>,
+    locks: VecDeque<GrantedLock>,
 }
 
 impl Invalidations {
@@ -41,6 +48,15 @@ impl Invalidations {
     /// Confirms the server's `id` after all that have begun.
     pub(crate) fn confirm_later(&mut self, id: u64, now: Moment) {
         self.confirmations.push_back(Confirmation { id, after: self.begun, since: now });
+    }
+
+    /// The same for the reply to a lock.
+    pub(crate) fn grant_later(&mut self, number: ChangeNumber) {
+        self.locks.push_back(GrantedLock { number, after: self.begun });
+    }
+
+    pub(crate) fn next_lock(&mut self) -> Option<ChangeNumber> {
+        self.locks.pop_front_if(|lock| lock.after <= self.finished).map(|lock| lock.number)
     }
 
     pub(crate) fn has_confirmations(&self) -> bool {

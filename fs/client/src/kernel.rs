@@ -13,7 +13,7 @@ coded! {
     /// A call, and how to answer it.
     #[derive(Copy)]
     pub struct Caller {
-        /// Never reused. The call that opens a file gives its id to the handle.
+        /// Rises with each call. The call that opens a file gives its id to the handle.
         pub id: u64,
         /// Only the [`Kernel`] reads these two, to shape the reply.
         pub opcode: u32,

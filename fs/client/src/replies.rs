@@ -8,7 +8,9 @@ use crate::invalidations::Invalidations;
 use crate::kernel::{Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
 use crate::slots::{Operation, Purpose, Request};
 use crate::state::State;
-use spline_files::{Answer, Change, ChangeNumber, Errno, FileType, LockType, Query, Time, Value};
+use spline_files::{
+    Answer, Change, ChangeNumber, Errno, FileType, LockType, Query, Time, Value, Write,
+};
 use spline_process::clock::Moment;
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ pub(crate) struct Replies<'a> {
 }
 
 impl Replies<'_> {
-    pub(crate) fn take_answer(&mut self, mut answer: Answer) {
+    pub(crate) fn take_answer(&mut self, answer: Answer) {
         let number = ChangeNumber(answer.id);
         let Some(slot) = self.state.slots.get(number).filter(|it| it.answer.is_none()) else {
             return;
@@ -34,9 +36,6 @@ impl Replies<'_> {
         // A tenth is left for clocks that differ in speed, and for the kernel's ticks.
         let lease = Duration::from_millis(answer.lease_milliseconds.into()) / 10 * 9;
         let until = slot.sent_at.unwrap_or(self.now) + lease;
-        if self.opens_by_stale_name(&request, &answer) {
-            answer.result = Err(Errno::Stale);
-        }
         self.update_caches(&request, &answer, until);
         self.update_handles(&request, &answer);
 
@@ -49,7 +48,7 @@ impl Replies<'_> {
     /// Ends a request without the server.
     pub(crate) fn fail(&mut self, number: ChangeNumber, errno: Errno) {
         let Some(slot) = self.state.slots.get(number) else { return };
-        if slot.is_parked() {
+        if slot.is_parked() || slot.is_reply_held {
             self.kernel.reply(slot.request.value.caller, Err(errno));
         }
         self.take_answer(Answer {
@@ -82,17 +81,48 @@ impl Replies<'_> {
         }
     }
 
-    fn opens_by_stale_name(&self, request: &Request, answer: &Answer) -> bool {
-        let Operation::Query(Query::Open(ino)) = request.operation else { return false };
+    /// Replies to the locks whose invalidations have finished.
+    pub(crate) fn grant_locks(&mut self) {
+        while let Some(number) = self.invalidations.next_lock() {
+            let Some(caller) = self.state.slots.hold_reply(number, false) else { continue };
+            self.kernel.reply(caller, Ok(Reply::Done));
+            self.state.set_durable(self.state.durable());
+        }
+    }
+
+    /// Whoever gets a lock must find no old page or name. The mtime is not enough for that: the
+    /// kernel ignores new attributes if another process writes the file meanwhile.
+    fn delays_lock(&mut self, request: &Request, answer: &Answer) -> bool {
+        let takes = request.lock().is_some_and(|it| it.lock_type != LockType::Unlocked);
+        let Some(inode) = answer.inodes.first().filter(|_| takes) else { return false };
+        if !self.cache.open(&inode.attributes) {
+            self.invalidations.begin(self.kernel, Invalidation::Pages(inode.attributes.ino));
+        }
+
+        let number = ChangeNumber(answer.id);
+        if self.invalidations.are_under_way() {
+            self.invalidations.grant_later(number);
+            self.state.slots.hold_reply(number, true);
+        }
         self.invalidations.are_under_way()
-            && !self.state.handles.is_open(ino)
-            && answer.inodes.first().is_some_and(|inode| inode.attributes.links == 0)
     }
 
     fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
         let is_own = matches!(request.change(), Some(Change::Write(it)) if it.offset.is_some());
         for inode in &answer.inodes {
             let (attributes, ino) = (inode.attributes, inode.attributes.ino);
+            // After these the kernel asks again only for size and times.
+            if matches!(
+                request.change(),
+                Some(Change::Write(Write { clears_setuid: true, .. }) | Change::Fallocate(_))
+            ) && self
+                .cache
+                .get(ino, self.now)
+                .is_none_or(|it| it.attributes.mode != attributes.mode)
+            {
+                self.kernel.invalidate_attributes(ino);
+            }
+
             if inode.has_lease {
                 self.cache.insert(Leased { attributes, until });
             } else {
@@ -130,11 +160,9 @@ impl Replies<'_> {
             (_, Some(Change::DropLocks { ino, owners }), _) => {
                 handles.forget_owners(records, *ino, owners);
             }
-            (_, Some(Change::Lock { lock, .. }), Ok(_)) => handles.update(records, id, |handle| {
-                if lock.lock_type != LockType::Unlocked && !handle.owners.contains(&lock.owner) {
-                    handle.owners.push(lock.owner);
-                }
-            }),
+            (_, Some(Change::Lock { lock, .. }), Ok(_)) if lock.lock_type != LockType::Unlocked => {
+                handles.add_owner(records, id, lock.owner);
+            }
             _ => {}
         }
     }
@@ -150,6 +178,7 @@ impl Replies<'_> {
                 }
                 self.kernel.reply(caller, Err(Errno::Interrupted));
             }
+            _ if self.delays_lock(request, answer) => return,
             Purpose::Flush => self.reply_to_flush(request, answer),
             _ => {
                 let reply = self.reply_of(request, answer, lease);
@@ -165,13 +194,20 @@ impl Replies<'_> {
 
     /// Only `fsync` clears the error of a handle: the `close` may be that of a child process.
     fn reply_to_flush(&mut self, request: &Request, answer: &Answer) {
-        let State { handles, records, .. } = self.state;
-        let error = request.handle.and_then(|id| handles.get(id)?.error);
-        let error = error.or(answer.result.as_ref().err().copied());
+        let (known, id) = (self.state.registration(), request.handle.unwrap_or_default());
+        let is_sync = request.operation == Operation::Query(Query::Sync);
+        let has_lost = is_sync && (known.is_loss_unreported || Some(id) <= known.last_before_loss);
+
+        let error = self.state.handles.get(id).and_then(|handle| handle.error);
+        let error =
+            error.or(answer.result.as_ref().err().copied()).or(has_lost.then_some(Errno::Io));
         self.kernel.reply(request.caller, error.map_or(Ok(Reply::Done), Err));
 
-        if let (Some(id), Operation::Query(Query::Sync)) = (request.handle, &request.operation) {
-            handles.update(records, id, |handle| handle.error = None);
+        if is_sync {
+            self.state.handles.update(&mut self.state.records, id, |handle| handle.error = None);
+        }
+        if has_lost {
+            self.state.update_registration(|known| known.is_loss_unreported = false);
         }
     }
 

@@ -6,7 +6,8 @@ use crate::records::{Record, RecordKind, Records, Stored};
 use spline_files::codec::Malformed;
 use spline_files::limits::{BLOCK_BYTES, REQUEST_WEIGHT_MIN};
 use spline_files::{
-    Answer, Change, ChangeNumber, ChangeRequest, Errno, Ino, Query, Time, ToServer, Write, coded,
+    Answer, Change, ChangeNumber, ChangeRequest, Errno, Ino, Lock, Query, Time, ToServer, Write,
+    coded,
 };
 use spline_process::clock::Moment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,10 @@ impl Request {
         if let Operation::Change(change) = &self.operation { Some(change) } else { None }
     }
 
+    pub(crate) fn lock(&self) -> Option<&Lock> {
+        if let Change::Lock { lock, .. } = self.change()? { Some(lock) } else { None }
+    }
+
     pub(crate) fn early_write(&self) -> Option<&Write> {
         match self.change() {
             Some(Change::Write(write)) if self.purpose == Purpose::EarlyWrite => Some(write),
@@ -71,6 +76,8 @@ pub(crate) struct CallSlot {
     pub(crate) answer: Option<Stored<Answer>>,
     /// When the request was last sent, or may have been.
     pub(crate) sent_at: Option<Moment>,
+    /// It has its answer, but the reply waits for invalidations.
+    pub(crate) is_reply_held: bool,
 }
 
 impl CallSlot {
@@ -118,7 +125,10 @@ impl Slots {
     pub(crate) fn load(records: &mut Records, now: Moment) -> Result<Self, Malformed> {
         let mut slots = Self::default();
         for request in records.take(RecordKind::Request)? {
-            slots.add(records, CallSlot { request, answer: None, sent_at: Some(now) });
+            slots.add(
+                records,
+                CallSlot { request, answer: None, sent_at: Some(now), is_reply_held: false },
+            );
         }
         for answer in records.take(RecordKind::Answer)? {
             slots.attach(records, answer);
@@ -135,7 +145,7 @@ impl Slots {
     /// Another try of a lock replaces the one before.
     pub(crate) fn insert(&mut self, records: &mut Records, request: Request) -> ChangeNumber {
         let request = records.insert(RecordKind::Request, request);
-        self.add(records, CallSlot { request, answer: None, sent_at: None })
+        self.add(records, CallSlot { request, answer: None, sent_at: None, is_reply_held: false })
     }
 
     fn add(&mut self, records: &mut Records, slot: CallSlot) -> ChangeNumber {
@@ -194,10 +204,17 @@ impl Slots {
     }
 
     pub(crate) fn remove_durable(&mut self, records: &mut Records, durable: ChangeNumber) {
-        let done = self.all.range(..=durable).filter(|(_, slot)| slot.has_succeeded());
+        let done =
+            self.all.range(..=durable).filter(|(_, it)| it.has_succeeded() && !it.is_reply_held);
         for number in Vec::from_iter(done.map(|(number, _)| *number)) {
             self.remove(records, number);
         }
+    }
+
+    pub(crate) fn hold_reply(&mut self, number: ChangeNumber, is_held: bool) -> Option<Caller> {
+        let slot = self.all.get_mut(&number)?;
+        slot.is_reply_held = is_held;
+        Some(slot.request.value.caller)
     }
 
     /// Notes a signal for a call, if that waits for a lock. Returns its slot's number.
@@ -255,7 +272,7 @@ impl Slots {
     }
 
     pub(crate) fn may_lock_directory(&self) -> bool {
-        self.unanswered.iter().any(|number| self.all[number].request.value.may_lock_directory())
+        self.unanswered().any(Request::may_lock_directory)
     }
 
     pub(crate) fn has_early_writes(&self, ino: Ino) -> bool {
@@ -270,8 +287,8 @@ impl Slots {
         self.weight
     }
 
-    pub(crate) fn unanswered(&self) -> usize {
-        self.unanswered.len()
+    pub(crate) fn unanswered(&self) -> impl ExactSizeIterator<Item = &Request> {
+        self.unanswered.iter().map(|number| &self.all[number].request.value)
     }
 
     pub(crate) fn lock_waits(&self) -> usize {

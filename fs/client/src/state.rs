@@ -1,6 +1,7 @@
 //! All that a client leaves to its successor.
 
 use crate::handles::Handles;
+use crate::kernel::HandleId;
 use crate::records::{Memory, MemoryError, RecordKind, Records, Stored};
 use crate::slots::Slots;
 use spline_files::limits::{MESSAGE_BYTES_MAX, WINDOW_BYTES};
@@ -22,6 +23,10 @@ coded! {
         pub(crate) origin: Option<Origin>,
         /// Of the last server, so that a new client needs no metadata server.
         pub(crate) address: String,
+        /// An eviction may have cost answered changes. That fails the next `fsync`, and each one of
+        /// the handles up to this (`synced_is_durable`).
+        pub(crate) is_loss_unreported: bool,
+        pub(crate) last_before_loss: Option<HandleId>,
         /// The file system is gone, or has gone back. Every call fails.
         pub(crate) is_stale: bool,
     }
@@ -69,7 +74,8 @@ impl State {
 
     /// Whether the largest call can be taken.
     pub(crate) fn has_room(&self) -> bool {
-        let reserve = (self.slots.unanswered() + self.slots.lock_waits()) * ANSWER_RESERVE_BYTES;
+        let reserve =
+            (self.slots.unanswered().len() + self.slots.lock_waits()) * ANSWER_RESERVE_BYTES;
         self.slots.weight() < CALLS_WINDOW_BYTES
             && self.records.free_bytes() > MESSAGE_BYTES_MAX + reserve
     }

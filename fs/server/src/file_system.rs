@@ -127,7 +127,8 @@ impl FileSystem {
     /// If its thread can not be started.
     pub fn start(volume: Arc<dyn Volume>, opening: Opening) -> io::Result<Self> {
         let (commands, inbox) = mpsc::channel(CONNECTIONS_MAX);
-        let ((publish, status), (tell_end, end)) = (watch::channel(Status::default()), watch::channel(None));
+        let ((publish, status), (tell_end, end)) =
+            (watch::channel(Status::default()), watch::channel(None));
         let (io, stop) = (VolumeIo::new(volume), CancellationToken::new());
 
         // The thread may be blocked on a page, and then can not stop by itself.
@@ -192,7 +193,9 @@ impl Thread {
         };
         LocalSet::new().block_on(&runtime, async {
             match storage::open(self.io.clone()).await {
-                Ok(store) => self.serve(Shared::new(Engine::new(store, self.opening.clone()))).await,
+                Ok(store) => {
+                    self.serve(Shared::new(Engine::new(store, self.opening.clone()))).await
+                }
                 Err(error) => self.end_after(&error),
             }
         })

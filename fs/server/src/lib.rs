@@ -70,7 +70,8 @@ impl FileServer {
         let address = socket.local_addr()?;
 
         spline_trust::current().register(registry);
-        let client = ClusterClient::new(ClientConfig { mds, key_dir, ..Default::default() }, registry);
+        let client =
+            ClusterClient::new(ClientConfig { mds, key_dir, ..Default::default() }, registry);
         let service = Arc::new(Service::new(client, advertise.unwrap_or(address), registry));
 
         let stop = CancellationToken::new();

@@ -93,7 +93,13 @@ impl Mounts {
         });
     }
 
-    pub(crate) fn grant(&mut self, mount: MountId, of: &Subject, until: Moment, now: Moment) -> bool {
+    pub(crate) fn grant(
+        &mut self,
+        mount: MountId,
+        of: &Subject,
+        until: Moment,
+        now: Moment,
+    ) -> bool {
         self.leases.grant(of, Lease { mount, until }, now)
     }
 

@@ -148,7 +148,7 @@ coded! {
     pub struct Answer {
         pub id: u64,
         pub result: Result<Value, Errno>,
-        /// Those of the value, in its order, and all that the request has changed.
+        /// Those of the value, in its order, and all that the request has changed or locked.
         pub inodes: Vec<LeasedInode>,
         /// How long the leases of this answer last at least, counted from the request.
         pub lease_milliseconds: u32,

@@ -15,7 +15,7 @@ use spline_tree::{Error, Progress, Request, RowError, StoredAnswer, Tree};
 use spline_types::Fault;
 use std::time::Duration;
 
-/// Longest wait of a change for space that deleted files may give back. It outlasts an eviction.
+/// Longest wait of a change for mounts that may have deleted files open. It outlasts an eviction.
 const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
 
 enum Outcome {
@@ -123,7 +123,10 @@ impl Execution<'_> {
         let stored = match progress {
             Ok(Progress::Done(value)) => {
                 let changed = tree.changed();
-                let inodes = attributes_of(&mut tree, &value, &changed)?;
+                let mut inodes = attributes_of(&mut tree, &value, &changed)?;
+                if let Change::Lock { ino, .. } = request.change {
+                    inodes.extend(refusal_of(tree.attributes(ino))?);
+                }
                 StoredAnswer { result: Ok(value), inodes, changed }
             }
             Ok(Progress::Again) => {
@@ -153,7 +156,8 @@ impl Execution<'_> {
 
         let is_shared = mounts.shared_batch(mount, &touched) > store.durable_batch();
         let waits = is_shared || effects.needs_commit || request.is_synchronous;
-        let waits = waits || store.io().refusal().is_some();
+        // Replays of several mounts might not fit in another order, or not be committed.
+        let waits = waits || effects.is_space_low || store.io().refusal().is_some();
         let batch = if waits { store.open_batch() } else { store.durable_batch() };
         if stored.result.is_ok() {
             mounts.mark(mount, &touched, store.open_batch());
@@ -183,7 +187,9 @@ impl Execution<'_> {
         if errno == Errno::NoSpace {
             let pass = engine.cleaning.begun + 1;
             let wait = wait.get_or_insert(WaitForSpace { pass, since: self.now });
-            if engine.cleaning.completed >= wait.pass || self.now > wait.since + SPACE_WAIT_LIMIT {
+            let has_passed = engine.cleaning.begun > wait.pass;
+            let is_in_vain = has_passed && self.now > wait.since + SPACE_WAIT_LIMIT;
+            if engine.cleaning.completed >= wait.pass || is_in_vain {
                 return None;
             }
             engine.cleaning.awaited = engine.cleaning.awaited.max(wait.pass);

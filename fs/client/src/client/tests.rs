@@ -1,0 +1,170 @@
+//! The client between a kernel and a server that the tests play.
+
+use super::*;
+use crate::kernel::{Event, HandleId, Reply};
+use crate::records::Memory;
+use spline_files::{
+    Answer, Attributes, LeasedInode, Link, Lock, LockFamily, LockOwner, LockType, Name, Query,
+    Value,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::task::{Context, Poll};
+
+const FILE: Ino = Ino(7);
+
+#[derive(Default)]
+struct PlayedKernel {
+    last_call: u64,
+    replies: BTreeMap<u64, Result<Reply, Errno>>,
+    invalidations: Vec<Invalidation>,
+}
+
+impl Kernel for PlayedKernel {
+    fn poll(&mut self, _: &mut Context<'_>, _: bool) -> Poll<std::io::Result<Event>> {
+        Poll::Pending
+    }
+
+    fn unacknowledged(&self) -> Option<u64> {
+        None
+    }
+
+    fn acknowledge(&mut self) {}
+
+    fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>) {
+        self.replies.entry(caller.id).or_insert(reply);
+    }
+
+    fn invalidate_attributes(&mut self, _: Ino) {}
+
+    fn invalidate(&mut self, invalidation: Invalidation) {
+        self.invalidations.push(invalidation);
+    }
+}
+
+fn memory() -> Memory {
+    Arc::new(Vec::from_iter((0..10_000).map(|_| AtomicU64::new(0))))
+}
+
+impl Client<PlayedKernel> {
+    fn start(memory: Memory) -> Self {
+        let state = State::load(memory, Moment::now()).expect("whole");
+        let mut client = Self::new(PlayedKernel::default(), state, Moment::now());
+        client.connect();
+        client
+    }
+
+    fn connect(&mut self) {
+        let (host, path, user) = Default::default();
+        self.greet(([127, 0, 0, 1], 1).into(), &Settings { host, path, user });
+        self.welcome(Origin::default(), self.state.durable(), Moment::now());
+    }
+
+    fn call(&mut self, call: Call) -> u64 {
+        self.kernel.last_call += 1;
+        let caller = Caller { id: self.kernel.last_call, opcode: 0, argument: 0 };
+        self.take_call(caller, call, Time::default(), Moment::now());
+        caller.id
+    }
+
+    /// Answers all requests with success, and the file at this version. Returns the changes.
+    fn answer(&mut self, version: u64) -> Vec<Change> {
+        let mtime = Time { seconds: version.cast_signed(), nanoseconds: 0 };
+        let attributes = Attributes { ino: FILE, version, mtime, ..Attributes::default() };
+        let mut changes = Vec::new();
+        for message in std::mem::take(&mut self.outbox) {
+            let (id, value) = match message {
+                ToServer::Query { id, .. } => (id, Value::Inode(FILE)),
+                ToServer::Change(request) | ToServer::Replay(request) => {
+                    changes.push(request.change);
+                    (request.number.0, Value::Done)
+                }
+                _ => continue,
+            };
+            self.replies(Moment::now()).take_answer(Answer {
+                id,
+                result: Ok(value),
+                inodes: vec![LeasedInode { attributes, has_lease: false }],
+                lease_milliseconds: 0,
+                has_name_lease: false,
+                is_space_low: false,
+            });
+        }
+        changes
+    }
+
+    fn open(&mut self) -> HandleId {
+        let id = self.call(Call::Open(FILE));
+        self.answer(0);
+        HandleId(id)
+    }
+
+    fn lock(&mut self, handle: HandleId) -> u64 {
+        let owner = LockOwner { family: LockFamily::Flock, id: 1 };
+        let lock = Lock { owner, lock_type: LockType::Exclusive, first: 0, last: 0, pid: 1 };
+        self.call(Call::Lock { handle, ino: FILE, lock, waits: true })
+    }
+
+    fn sync(&mut self, handle: HandleId) -> Option<Errno> {
+        let id = self.call(Call::Query { handle: Some(handle), query: Query::Sync });
+        self.answer(0);
+        self.kernel.replies[&id].clone().err()
+    }
+}
+
+#[test]
+fn a_lock_is_granted_when_old_pages_are_gone_also_by_the_next_client() {
+    let memory = memory();
+    let mut client = Client::start(memory.clone());
+    let handle = client.open();
+    let call = client.lock(handle);
+    client.answer(1);
+    client.take_message(ToMount::Durable(ChangeNumber(100)), Moment::now());
+    assert_eq!(client.kernel.replies.get(&call), None);
+
+    let mut client = Client::start(memory);
+    assert_eq!(client.answer(1), [], "it is durable");
+    assert_eq!(client.kernel.invalidations, [Invalidation::Pages(FILE)]);
+    assert_eq!(client.kernel.replies.get(&call), None);
+
+    client.invalidations.finish_one();
+    client.confirm_invalidations(Moment::now());
+    assert_eq!(client.kernel.replies[&call], Ok(Reply::Done));
+    assert!(!client.state.slots.any(|_| true));
+}
+
+#[test]
+fn fsync_reports_that_an_eviction_has_cost_a_change_of_names() {
+    let mut client = Client::start(memory());
+    let older = client.open();
+    let link = Link { directory: FILE, name: Name::new("a".into()).expect("a name") };
+    client.call(Call::Change { handle: None, change: Change::Unlink(link) });
+    client.answer(0);
+
+    client.take_message(ToMount::Evicted, Moment::now());
+    client.connect();
+    let newer = client.open();
+    let errors = [newer, newer, older].map(|handle| client.sync(handle));
+    assert_eq!(errors, [Some(Errno::Io), None, Some(Errno::Io)]);
+}
+
+#[test]
+fn a_late_release_leaves_the_lock_to_a_newer_file_with_the_same_owner() {
+    for is_answered in [false, true] {
+        let mut client = Client::start(memory());
+        let older = client.open();
+        client.lock(older);
+        let newer = client.open();
+        client.lock(newer);
+        if is_answered {
+            client.answer(0);
+        }
+
+        let unlocks = [older, newer].map(|handle| {
+            client.call(Call::Release(handle));
+            client.answer(0).iter().any(|change| matches!(change, Change::DropLocks { .. }))
+        });
+        assert_eq!(unlocks, [false, true]);
+    }
+}
