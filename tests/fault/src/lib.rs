@@ -13,7 +13,7 @@
 //! [`allocating_load`] (writes that need new segments) → [`clients`] (of a cluster whose servers
 //! change), [`operator`] (drains and maintains). [`timeline`] (when a volume had which content) →
 //! [`stamp_load`] (clients of volumes with snapshots). [`tls_cluster`] (a cluster with TLS).
-//! [`grey`] (disks, links and hosts that hang or crawl).
+//! [`grey`] (disks, links and hosts that hang or crawl). [`file_client`] (a mount without FUSE).
 
 pub mod allocating_load;
 pub mod block;
@@ -21,6 +21,7 @@ pub mod broken;
 pub mod clients;
 pub mod disk;
 pub mod failover;
+pub mod file_client;
 pub mod free_space;
 pub mod grey;
 pub mod guest;

@@ -1,6 +1,7 @@
 //! Guests that write and read all the time, and compare with the model.
 
 use crate::model::{BLOCKS, Content, Disk};
+use crate::shared_file::SharedFile;
 use anyhow::{Context, anyhow, ensure};
 use spline_fault::nvme_load::optimized;
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -28,12 +29,20 @@ pub(crate) enum Address {
     Nbd(std::path::PathBuf),
     Vhost(std::path::PathBuf),
     Nvme(Path),
+    Mount { mds: std::net::SocketAddr, name: String },
+}
+
+impl Address {
+    pub(crate) fn is_socket(&self) -> bool {
+        matches!(self, Self::Nbd(_) | Self::Vhost(_))
+    }
 }
 
 enum Device {
     Nbd(Connection),
     Vhost(VirtioDisk),
     Nvme(Path, Option<Controller>),
+    File(SharedFile),
 }
 
 impl Device {
@@ -44,13 +53,20 @@ impl Device {
             Address::Nbd(socket) => Self::Nbd(Connection::open(socket, "", RECOVERY_LIMIT)?),
             Address::Vhost(socket) => Self::Vhost(VirtioDisk::open(socket, options)?),
             Address::Nvme(path) => Self::Nvme(path.clone(), None),
+            Address::Mount { mds, name } => Self::File(SharedFile::mount(*mds, name)?),
         })
+    }
+
+    fn close(self) -> anyhow::Result<()> {
+        if let Self::File(file) = self { file.unmount() } else { Ok(()) }
     }
 
     /// Writes a block, or reads it into `data`.
     fn transfer(&mut self, block: usize, data: &mut [u8], writes: bool) -> anyhow::Result<()> {
         let (offset, length) = (block as u64 * STRIDE, BLOCK_BYTES as u32);
         match self {
+            Self::File(file) if writes => file.write(offset, data),
+            Self::File(file) => file.read(offset, data),
             Self::Nbd(nbd) if writes => nbd.succeed(Kind::Write, offset, length, data).map(drop),
             Self::Nbd(nbd) => {
                 nbd.succeed(Kind::Read, offset, length, &[]).map(|it| data.copy_from_slice(&it))
@@ -81,7 +97,7 @@ impl Device {
     fn check(&mut self, block: usize, content: &Content) -> anyhow::Result<()> {
         let mut data = vec![0; BLOCK_BYTES];
         self.transfer(block, &mut data, false)?;
-        let (found, expected) = (u64::from_le_bytes(data[..8].try_into()?), content[block]);
+        let (found, expected) = (u64::from_le_bytes(data[..8].try_into()?), content.stamps[block]);
         ensure!(
             data == bytes(expected),
             "wrong data: block={block} stamp={found} expected={expected}"
@@ -90,6 +106,7 @@ impl Device {
     }
 
     fn check_all(&mut self, content: &Content) -> anyhow::Result<()> {
+        ensure!(content.is_file_system == matches!(self, Self::File(_)), "it is of the other kind");
         (0..BLOCKS).try_for_each(|block| self.check(block, content))
     }
 
@@ -97,7 +114,7 @@ impl Device {
         let (mut content, stamp) = (disk.lock(), NEXT_STAMP.fetch_add(1, SeqCst));
         let block = rand::random_range(0..BLOCKS);
         self.transfer(block, &mut bytes(stamp), true)?;
-        content[block] = stamp;
+        content.stamps[block] = stamp;
         self.check(rand::random_range(0..BLOCKS), &content)
     }
 }
@@ -108,7 +125,9 @@ fn bytes(stamp: u64) -> Vec<u8> {
 
 /// Compares all of an export with the model.
 pub(crate) fn verify(address: &Address, content: &Content) -> anyhow::Result<()> {
-    Device::open(address)?.check_all(content)
+    let mut device = Device::open(address)?;
+    device.check_all(content)?;
+    device.close()
 }
 
 /// A running guest.
@@ -142,7 +161,7 @@ impl Guest {
                 counted.fetch_add(1, SeqCst);
                 std::thread::sleep(PAUSE);
             }
-            Ok(())
+            device.close()
         });
 
         let mut guest = Self {

@@ -10,6 +10,7 @@
 
 mod guest;
 mod model;
+mod shared_file;
 mod site;
 mod steps;
 

@@ -7,8 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(crate) const BLOCKS: usize = 8;
 
-/// The stamp in each block; 0 if it was never written.
-pub(crate) type Content = [u64; BLOCKS];
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct Content {
+    /// That of each block; 0 if it was never written.
+    pub(crate) stamps: [u64; BLOCKS],
+    /// The blocks then lie in a file.
+    pub(crate) is_file_system: bool,
+}
 
 /// What a guest takes for its disk, wherever it has moved. A guest locks it for each request.
 #[derive(Clone, Default)]
@@ -56,6 +61,10 @@ pub(crate) struct Done<'a> {
 }
 
 impl Model {
+    pub(crate) fn is_file_system(&self, name: &str) -> bool {
+        self.volumes.get(name).is_some_and(|volume| volume.disk.lock().is_file_system)
+    }
+
     /// The volume or snapshot of this name, as it is now.
     fn source(&self, name: &str, done: &Done<'_>) -> anyhow::Result<Content> {
         match name.split_once('@') {
@@ -68,6 +77,11 @@ impl Model {
     pub(crate) fn apply(&mut self, done: &Done<'_>) -> anyhow::Result<()> {
         match *done.words {
             ["volume", "create", name, ..] => self.add(name, Volume::default())?,
+            ["fs", "create", name, ..] => {
+                let disk = Disk::with(Content { is_file_system: true, ..Content::default() });
+                self.add(name, Volume { disk, has_moved: false })?;
+            }
+            ["volume", "move", name, ..] if self.is_file_system(name) => bail!("{name} is no disk"),
             ["volume", "rename", old, new] if old != new => {
                 let volume = self.volumes.remove(old).context("it should not exist")?;
                 self.add(new, volume)?;

@@ -19,6 +19,7 @@ pub(crate) struct Site {
     pub(crate) hosts: Vec<Host>,
     /// In front of the first host's gateway.
     pub(crate) portal: Portal,
+    pub(crate) file_servers: [Process; 2],
     _worker: Process,
     pub(crate) cluster: Cluster,
 }
@@ -39,8 +40,10 @@ impl Site {
             hosts.push(Host::of(&cluster, name, &format!("key_dir = {keys:?}\n"))?);
         }
         let portal = cluster.start_portal("portal", &hosts[0].socket)?;
+        let file_servers =
+            [cluster.start_file_server()?.process, cluster.start_file_server()?.process];
 
-        let site = Self { hosts, portal, _worker, cluster };
+        let site = Self { hosts, portal, file_servers, _worker, cluster };
         (0..site.hosts.len()).try_for_each(|host| site.copy_key("main", host))?;
         Ok(site)
     }

@@ -1,7 +1,7 @@
 //! What the operator does.
 
 use crate::guest::{Address, Guest, verify};
-use crate::model::{Done, Model};
+use crate::model::{Content, Done, Model};
 use crate::site::{Said, Site};
 use anyhow::{Context, bail, ensure};
 use rand::rngs::StdRng;
@@ -23,9 +23,11 @@ const STORY_LINES: usize = 60;
 type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 20] = [
+const STEPS: [(u32, Step); 22] = [
     (8, Operator::create),
     (12, Operator::start_guest),
+    (4, Operator::mount),
+    (1, Operator::check_file_system),
     (6, Operator::stop_guest),
     (4, Operator::migrate),
     (4, Operator::snapshot),
@@ -101,7 +103,11 @@ impl Operator {
         Ok(())
     }
 
-    fn verify(&mut self, name: &str, content: crate::model::Content) -> anyhow::Result<()> {
+    fn verify(&mut self, name: &str, content: Content) -> anyhow::Result<()> {
+        if content.is_file_system {
+            return self.verify_file_system(name, content);
+        }
+
         let socket = self.site.socket(0, "nbd", "verified");
         // The lease of a gateway that was killed may have to run out.
         let line = format!("nbd export {name} --socket {}", socket.display());
@@ -110,6 +116,19 @@ impl Operator {
         })?;
         verify(&Address::Nbd(socket), &content).with_context(|| name.to_owned())?;
         self.must(0, &format!("nbd rm {name}"))
+    }
+
+    fn verify_file_system(&mut self, name: &str, content: Content) -> anyhow::Result<()> {
+        if let Some((_, snapshot)) = name.split_once('@') {
+            self.must(0, &format!("clone {name} {snapshot}"))?;
+            return self.verify_file_system(snapshot, content);
+        }
+        verify(&self.mount_address(name), &content).with_context(|| name.to_owned())?;
+        self.must(0, &format!("fs check {name}"))
+    }
+
+    fn mount_address(&self, name: &str) -> Address {
+        Address::Mount { mds: self.site.cluster.mds_address(), name: name.to_owned() }
     }
 
     /// Runs a command, and tells the model if it has succeeded.
@@ -209,7 +228,28 @@ impl Operator {
 
     fn create(&mut self) -> anyhow::Result<()> {
         let (name, flags) = (self.new_name(), self.pick(&["", "", " --encrypt", " --pool cold"]));
-        self.attempt(&format!("volume create {name} 2M{flags}"))
+        let line = self.pick(&["volume create _ 2M", "volume create _ 2M", "fs create _ 1G"]);
+        self.attempt(&(line.replace('_', name) + flags))
+    }
+
+    fn file_system(&mut self) -> Option<String> {
+        let names = self.model.volumes.keys().filter(|name| self.model.is_file_system(name));
+        names.choose(&mut self.random).cloned()
+    }
+
+    /// A file system may have several guests.
+    fn mount(&mut self) -> anyhow::Result<()> {
+        let Some(name) = self.file_system() else { return Ok(()) };
+        self.story.push(format!("mount {name}"));
+        let disk = self.model.volumes[&name].disk.clone();
+        self.guests.push(Guest::start(&name, 0, self.mount_address(&name), disk)?);
+        *self.successes.entry("mount".into()).or_default() += 1;
+        Ok(())
+    }
+
+    fn check_file_system(&mut self) -> anyhow::Result<()> {
+        let Some(name) = self.file_system() else { return Ok(()) };
+        self.must(0, &format!("fs check {name}"))
     }
 
     fn start_guest(&mut self) -> anyhow::Result<()> {
@@ -272,6 +312,10 @@ impl Operator {
             Address::Nbd(_) => "nbd",
             Address::Vhost(_) => "vhost",
             Address::Nvme(_) => "nvme",
+            Address::Mount { .. } => {
+                self.story.push(format!("unmount {}", guest.name));
+                return Ok(());
+            }
         };
         self.must(guest.host, &format!("{kind} rm {}", guest.name))
     }
@@ -286,7 +330,7 @@ impl Operator {
             return Ok(());
         }
 
-        ensure!(!matches!(guest.address, Address::Nvme(_)), "{name} has got a second writer");
+        ensure!(guest.address.is_socket(), "{name} has got a second writer");
         guest.stop()?;
         self.guests.push(Guest::start(&name, host, Address::Nbd(socket), guest.disk.clone())?);
         self.end(guest)
@@ -391,7 +435,7 @@ impl Operator {
 
     /// Frees the name by which a guest runs, and uses it for something else.
     fn reuse_old_name(&mut self) -> anyhow::Result<()> {
-        let plain = self.guests.iter().filter(|it| !matches!(it.address, Address::Nvme(_)));
+        let plain = self.guests.iter().filter(|it| it.address.is_socket());
         let Some(guest) = plain.choose(&mut self.random) else { return Ok(()) };
         let (name, host) = (guest.name.clone(), guest.host);
         let kind = if matches!(guest.address, Address::Nbd(_)) { "nbd" } else { "vhost" };
@@ -448,14 +492,23 @@ impl Operator {
 
     fn kill(&mut self) -> anyhow::Result<()> {
         let host = self.host();
-        let what = self.pick(&["gateway", "stop", "upgrade", "metadata", "chunkserver", "portal"]);
+        let what = self.pick(&[
+            "gateway",
+            "stop",
+            "upgrade",
+            "metadata",
+            "chunkserver",
+            "portal",
+            "file server",
+        ]);
         self.story.push(format!("host {host}: kill {what}"));
 
-        let Site { hosts, portal, cluster, .. } = &mut self.site;
+        let Site { hosts, portal, file_servers, cluster, .. } = &mut self.site;
         match what {
             "gateway" => hosts[host].restart(),
             "stop" => stop(&mut hosts[host].gateway).and_then(|()| hosts[host].restart()),
             "upgrade" => hosts[host].upgrade(),
+            "file server" => file_servers[host].restart(),
             "metadata" => cluster.mds.restart(),
             "chunkserver" => cluster.chunkservers[host].restart(),
             _ => portal.kill_with_nebds().and_then(|()| portal.start()),
@@ -464,7 +517,7 @@ impl Operator {
 
     /// Restores a backup of the metadata from during a move that has ended since.
     fn restore_old_metadata(&mut self) -> anyhow::Result<()> {
-        let plain = self.guests.iter().filter(|it| !matches!(it.address, Address::Nvme(_)));
+        let plain = self.guests.iter().filter(|it| it.address.is_socket());
         let Some(guest) = plain.choose(&mut self.random) else { return Ok(()) };
         let (disk, host) = (guest.disk.clone(), guest.host);
         let valid = self.model.volumes.iter().find(|(_, it)| it.disk.is(&disk) && !it.has_moved);
@@ -520,9 +573,9 @@ impl Operator {
     }
 }
 
-/// The first command that a refusal tells the operator to run.
+/// The first command that a refusal tells the operator to run. Mounts are left to their own steps.
 fn advice(refusal: &str) -> Option<String> {
     let (_, rest) = refusal.split_once("run spline ")?;
     let command = rest.split([':', ';', ',', '"']).next()?;
-    Some(command.trim_end_matches(" first").to_owned())
+    Some(command.trim_end_matches(" first").to_owned()).filter(|it| !it.starts_with("fs "))
 }

@@ -1,0 +1,97 @@
+//! Kills and restarts under load, which no call may notice.
+
+use crate::fixture::{Fixture, open};
+use crate::loads::{Load, Script};
+use anyhow::{Context, Result, ensure};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use rustix::process::Signal;
+use spline_fault::operator::stop;
+use spline_harness::MountProcess::{Client, Holder};
+use spline_harness::{Mount, Process, seed};
+use std::fs::{self, TryLockError};
+use std::io::Write;
+
+/// Of one cycle through [`Fault::ALL`].
+pub(crate) const CYCLE_KILLS: usize = 5;
+/// The share of the faults after which the next comes at once, during the recovery.
+const OVERLAPPING: f64 = 0.3;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    KillClient,
+    KillHolder,
+    KillServer,
+    KillClientAndServer,
+    RestartClient,
+    RestartServer,
+}
+
+impl Fault {
+    const ALL: [Self; 6] = [
+        Self::KillClient,
+        Self::KillHolder,
+        Self::KillServer,
+        Self::KillClientAndServer,
+        Self::RestartClient,
+        Self::RestartServer,
+    ];
+
+    fn inject(self, mount: &Mount, server: &mut Process) -> Result<()> {
+        match self {
+            Self::KillClient => mount.replace(Client, Signal::KILL),
+            Self::KillHolder => mount.replace(Holder, Signal::KILL),
+            Self::KillServer => server.restart(),
+            Self::KillClientAndServer => {
+                server.kill9()?;
+                mount.replace(Client, Signal::KILL)?;
+                server.start()
+            }
+            Self::RestartClient => mount.replace(Client, Signal::TERM),
+            Self::RestartServer => {
+                // A server that answers has its signal handler.
+                fs::File::open(mount.path())?.sync_all()?;
+                stop(server)?;
+                server.start()
+            }
+        }
+    }
+}
+
+/// Runs the scripts during so many cycles of all faults. A locked file stays open throughout.
+pub(crate) fn run(scripts: &[Script], cycles: usize) -> Result<()> {
+    let seed = seed()?;
+    println!("SPLINE_SEED={seed}");
+    let (mut random, mut fixture) = (StdRng::seed_from_u64(seed), Fixture::start()?);
+    let mut faults = Fault::ALL.repeat(cycles);
+    faults.shuffle(&mut random);
+
+    let (mut locked, mut written) = (open(&fixture.a.path().join("locked"))?, String::new());
+    locked.lock()?;
+    let other = fixture.b.path().join("locked");
+    let loads = scripts.iter().map(|script| Load::start(&fixture, *script));
+    let loads = loads.collect::<Result<Vec<_>>>()?;
+
+    for fault in faults.iter().take_while(|_| !loads.iter().any(Load::has_failed)) {
+        let mount = if random.random() { &fixture.a } else { &fixture.b };
+        fixture.server.assert_running()?;
+        fault.inject(mount, &mut fixture.server).with_context(|| format!("{fault:?}"))?;
+        if random.random_bool(OVERLAPPING) {
+            continue;
+        }
+
+        let line = format!("{fault:?}\n");
+        written += &line;
+        locked.write_all(line.as_bytes())?;
+        locked.sync_all()?;
+        ensure!(fs::read_to_string(&other)? == written, "other data after {fault:?}");
+        let taken = open(&other)?.try_lock();
+        ensure!(matches!(taken, Err(TryLockError::WouldBlock)), "{taken:?} after {fault:?}");
+    }
+
+    Load::finish_all(loads)?;
+    println!("faults={} kills={}", faults.len(), cycles * CYCLE_KILLS);
+    drop(locked);
+    fixture.finish()
+}

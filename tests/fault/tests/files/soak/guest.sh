@@ -1,0 +1,68 @@
+# Mounts twice from $mds, starts the loads, and runs each line of its input.
+set -eu
+trap '[ $? = 0 ] || tail -n 20 a.log b.log' EXIT
+modprobe fuse
+busybox tar xf /dev/vdb
+for mount in a b; do
+	mkdir /mnt/$mount
+	/run/spline-mount shared /mnt/$mount -o "mds=$mds,trust_dir=/run/trust,log=/run/$mount.log"
+done
+
+# replace serve|hold MOUNT
+replace() {
+	pattern="spline-mount $1 shared /mnt/$2"
+	old=$(pgrep -of "$pattern")
+	kill -9 "$old"
+	until new=$(pgrep -of "$pattern") && [ "$new" != "$old" ]; do sleep 0.05; done
+}
+
+probes=0
+probe() {
+	echo $((probes += 1)) >/mnt/a/probe
+	read -r seen </mnt/b/probe
+	[ "$seen" = $probes ]
+}
+
+# Both mounts change one directory, so invalidations block.
+names() {
+	for line in 1 2 3; do echo $line; done >>"/mnt/$1/old-$1"
+	mv "/mnt/$1/old-$1" "/mnt/$1/$1$round"
+	seq 3 | cmp - "/mnt/$2/$1$round"
+	rm "/mnt/$2/$1$round"
+}
+
+data() {
+	head -c 300000 /dev/urandom >data
+	cp data /mnt/a/data
+	cmp data /mnt/b/data
+}
+
+sql() { sqlite3 -bail -cmd '.timeout 170000' "/mnt/$1/db" "$2"; }
+rows() {
+	add="begin immediate; insert into t values ('$1'); commit"
+	[ "$(sql "$1" "$add; select count(*) from t where mount = '$1'")" = $round ]
+}
+
+repeat() {
+	trap 'echo "failed: $load"' EXIT
+	round=0
+	until [ -e stop ]; do
+		round=$((round + 1))
+		$load
+	done
+	trap - EXIT
+	echo "$load: rounds=$round"
+}
+
+sql a 'create table t (mount)'
+for load in 'names a b' 'names b a' data 'rows a' 'rows b'; do repeat & done
+echo "mounted on $(uname -r)"
+while read -r command; do
+	eval "$command"
+	echo "done"
+done
+
+touch stop
+wait
+[ "$(sql b 'pragma integrity_check')" = ok ]
+umount /mnt/a /mnt/b

@@ -1,0 +1,85 @@
+//! The test suites of other projects, and long work under kills. 25 rounds are the full size: a
+//! million operations of fsx, and a thousand kills.
+
+use crate::faults::{self, CYCLE_KILLS};
+use crate::fixture::Fixture;
+use crate::loads::{FIO, GIT, ONCE, SQLITE, Script};
+use anyhow::{Result, ensure};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use spline_harness::{Tool, rounds, seed};
+use std::os::unix::fs::symlink;
+use std::thread;
+use std::time::Duration;
+
+const ROUND_OPERATIONS: usize = 40_000;
+const ROUND_KILLS: usize = 40;
+const SETTINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/soak");
+
+const FSX: Script = Script {
+    name: "fsx",
+    text: concat!(
+        "\nfsx -N 300 -S $ROUND -P . $A/file -f '",
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/files/soak/fsx.toml'\ncmp $A/file $B/file"
+    ),
+};
+
+const CARGO: Script = Script {
+    name: "cargo",
+    text: r#"
+        [ $ROUND -gt 1 ] || cargo init --vcs none --name round $A
+        echo "fn main() { println!(\"$ROUND\"); }" >$B/src/main.rs
+        cargo build --offline --manifest-path $A/Cargo.toml --target-dir $A/target
+        prints $ROUND $B/target/debug/round"#,
+};
+
+#[test]
+fn pjdfstest_passes() -> Result<()> {
+    let fixture = Fixture::start()?;
+    let report = Tool::new("pjdfstest")
+        .args(["--configuration-file", &format!("{SETTINGS}/pjdfstest.toml"), "--secondary-fs"])
+        .args([fixture.cluster.dir()])
+        .within(fixture.a.path())
+        .run()?;
+
+    report.lines().filter(|line| !line.ends_with(" ok")).for_each(|line| println!("{line}"));
+    ensure!(!report.contains(" 0 passed"));
+    fixture.finish()
+}
+
+#[test]
+fn fsx_passes_on_one_mount() -> Result<()> {
+    let fixture = Fixture::start()?;
+    fixture.directory("fsx")?.shell(&fsx("$A/file")?)?;
+    fixture.finish()
+}
+
+/// fsx reopens its file after about 15 operations, by a link that changes between the mounts.
+#[test]
+fn fsx_passes_on_alternating_mounts() -> Result<()> {
+    const CHANGE_EVERY: Duration = Duration::from_millis(5);
+    let fixture = Fixture::start()?;
+    let (dir, script) = (fixture.directory("fsx")?, fsx("link/file")?);
+    let (link, next) = (dir.local.join("link"), dir.local.join("next"));
+    symlink(&dir.a, &link)?;
+    symlink(&dir.b, &next)?;
+
+    let fsx = thread::spawn(move || dir.shell(&script));
+    while !fsx.is_finished() {
+        renameat_with(CWD, &link, CWD, &next, RenameFlags::EXCHANGE)?;
+        thread::sleep(CHANGE_EVERY);
+    }
+    fsx.join().expect("no panic")?;
+    fixture.finish()
+}
+
+#[test]
+fn no_call_fails_under_many_kills() -> Result<()> {
+    faults::run(&[GIT, FIO, SQLITE, ONCE, FSX, CARGO], rounds(1) * ROUND_KILLS / CYCLE_KILLS)
+}
+
+fn fsx(file: &str) -> Result<String> {
+    let (operations, seed) = (rounds(1) * ROUND_OPERATIONS, seed()?);
+    println!("SPLINE_SEED={seed} operations={operations}");
+    Ok(format!("fsx -N {operations} -S {seed} -f '{SETTINGS}/fsx.toml' -P . {file}"))
+}

@@ -1,0 +1,48 @@
+//! The file that takes the place of a guest's disk in a file system.
+
+use anyhow::bail;
+use spline_fault::file_client::{FileClient, new_inode};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fileclient::{Call, HandleId, Reply, WaitFor};
+use spline_files::{Create, FileType, IfExists, Ino, Query, Write};
+use spline_harness::wait_until;
+use std::net::SocketAddr;
+
+pub(crate) struct SharedFile {
+    client: FileClient,
+    handle: HandleId,
+    ino: Ino,
+}
+
+impl SharedFile {
+    pub(crate) fn mount(mds: SocketAddr, name: &str) -> anyhow::Result<Self> {
+        let mut client =
+            wait_until("a mount", RECOVERY_LIMIT, || FileClient::mount(mds, name).map(Some))?;
+        let file =
+            Create { if_exists: IfExists::Open, ..new_inode(Ino::ROOT, "disk", FileType::Regular) };
+        let ino = client.create(Call::CreateAndOpen(file))?;
+        Ok(Self { handle: client.last_handle(), client, ino })
+    }
+
+    /// Does not wait for the commit, as `close` does not.
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+        let Self { handle, ino, .. } = *self;
+        let write =
+            Write { ino, offset: Some(offset), clears_setuid: false, data: data.to_vec().into() };
+        self.client.call(Call::Write { handle, wait_for: WaitFor::Server, write }).map(drop)
+    }
+
+    /// Leaves the part of `data` alone that lies behind the end of the file.
+    pub(crate) fn read(&mut self, offset: u64, data: &mut [u8]) -> anyhow::Result<()> {
+        let query = Query::Read { ino: self.ino, offset, length: data.len().try_into()? };
+        match self.client.call(Call::Query { handle: Some(self.handle), query })? {
+            Reply::Bytes(bytes) => data[..bytes.len()].copy_from_slice(&bytes),
+            reply => bail!("unexpected reply: {reply:?}"),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn unmount(self) -> anyhow::Result<()> {
+        self.client.unmount()
+    }
+}
