@@ -16,6 +16,7 @@
 //! [`moves`] a volume that moves, [`encryption`] what that costs, [`grey`] one sick server,
 //! [`salvage`] the pause of guests after a salvage. [`hosts`] measures a cluster in three network
 //! namespaces. There and in [`replicated`], several [`builds`] of Spline can take turns.
+//! [`files`] compares shared file systems, and [`many_files`] measures a large one.
 
 pub mod builds;
 pub mod ceph;
@@ -26,6 +27,7 @@ pub mod drain;
 pub mod encryption;
 mod exports;
 pub mod failover;
+pub mod files;
 pub mod fio;
 pub mod grey;
 pub mod guest;
@@ -36,6 +38,7 @@ mod kernel_counters;
 pub mod large_cluster;
 pub mod large_disk;
 pub mod load;
+pub mod many_files;
 pub mod metadata;
 pub mod migration;
 pub mod moves;

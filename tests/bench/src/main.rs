@@ -10,8 +10,9 @@ use spline_bench::page;
 use spline_bench::peers::Peer;
 use spline_bench::report::{self, Series};
 use spline_bench::{
-    ceph, cpu, disk_baseline, drain, encryption, failover, grey, guest, hosts, idle, large_cluster,
-    large_disk, load, metadata, migration, moves, nbd_tls, nvme, replicated, snapshots, upgrade,
+    ceph, cpu, disk_baseline, drain, encryption, failover, files, grey, guest, hosts, idle,
+    large_cluster, large_disk, load, many_files, metadata, migration, moves, nbd_tls, nvme,
+    replicated, snapshots, upgrade,
 };
 use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
@@ -22,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 29] = [
+const PARTS: [&str; 31] = [
     "replicated",
     "hosts",
     "clones",
@@ -32,6 +33,8 @@ const PARTS: [&str; 29] = [
     "encryption",
     "moves",
     "nvme",
+    "files",
+    "many-files",
     "vhost",
     "file",
     "nbd-tls",
@@ -77,13 +80,14 @@ struct Args {
     /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
     /// snapshots (writes and reads after them, beside Ceph), diffs (bytes read for one),
     /// layers (reads of a clone, beside Ceph), nbd-tls, backups,
+    /// files (a shared file system beside CephFS and MooseFS; needs root), many-files (needs root),
     /// migration, moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a
     /// second)
     #[arg(long, value_parser = PARTS, hide_possible_values = true)]
     engine: Option<String>,
     /// Measure only workloads whose name contains this, such as "4K randwrite". For upgrade and
-    /// idle, only this engine: file or cluster. For grey, only such faults. For replicated and
-    /// hosts, several texts may be separated by |, such as "16 volumes|paused"
+    /// idle, only this engine: file or cluster. For grey, only such faults. For replicated, hosts
+    /// and files, several texts may be separated by |, such as "16 volumes|paused"
     #[arg(long, default_value = "")]
     workload: String,
     /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1
@@ -92,7 +96,7 @@ struct Args {
     /// each. May be given several times
     #[arg(long = "peer", value_name = "NAME=FIO_ARGUMENTS")]
     peers: Vec<replicated::FioPeer>,
-    /// Leave Ceph out of the parts replicated and snapshots
+    /// Leave Ceph out of the parts replicated and snapshots, and both peers out of the part files
     #[arg(long)]
     no_ceph: bool,
     /// Another build for the parts replicated, hosts, clones and snapshots: a name, and the
@@ -122,6 +126,9 @@ struct Args {
     /// volumes
     #[arg(long, default_value_t = 100)]
     chunkservers: u32,
+    /// Number of small files in the part files. The part many-files makes a thousand times as many
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..))]
+    files: u32,
     /// Page in which the tables of the measured parts are replaced. They are also printed
     #[arg(long, default_value = "docs/reference/benchmarks.md")]
     out: PathBuf,
@@ -234,6 +241,11 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "tls" => encryption::tls(workload, &run),
         "encryption" => encryption::at_rest(workload, &run),
         "nvme" => nvme::section(workload, &run),
+        "files" => {
+            let run = files::Run { rounds: run.rounds, files: args.files, span };
+            files::section(workload, &own, !args.no_ceph, &run)
+        }
+        "many-files" => many_files::section(&own, u64::from(args.files) * 1000, run.rounds),
         "moves" => moves::section(&run),
         "vhost" => vhost_on_a_file(args),
         "file" => file_engine(args),
