@@ -114,13 +114,13 @@ impl Admission<'_> {
     }
 
     fn write(&mut self, id: HandleId, wait_for: WaitFor, write: Write) -> Result<Verdict, Errno> {
-        self.handle(id)?.error.map_or(Ok(()), Err)?;
         self.note_write(id)?;
 
         let mode = self.cache.get(write.ino, self.now).map(|it| it.attributes.mode);
         let keeps_mode = !write.clears_setuid || mode.is_some_and(|it| it.0 & SET_ID_BITS == 0);
         let may_be_early = self.may_write_early
             && keeps_mode
+            && self.handle(id)?.error.is_none()
             && self.state.slots.early_write_bytes() < EARLY_WRITE_BYTES_MAX
             && write.offset <= Some(FILE_BYTES_MAX - write.data.len() as u64);
         let purpose = match wait_for {

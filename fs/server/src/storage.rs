@@ -38,6 +38,9 @@ pub enum StorageError {
     /// Neither superblock is valid.
     #[error("the volume has no file system of Spline; if it had, restore a snapshot or a backup")]
     NoSuperblock,
+    /// Restored metadata has forgotten a resize.
+    #[error("the volume is smaller than its file system; run `spline volume resize NAME {0}`")]
+    TooSmall(u64),
     /// A newer build has written it.
     #[error("the file system has a newer format, upgrade this host: version={0}")]
     Version(u32),
@@ -121,7 +124,9 @@ pub async fn check(
 
 /// Opens the last checkpoint, and replays the journal into memory.
 pub(crate) async fn open(io: VolumeIo) -> Result<Store, StorageError> {
-    load(io, Writes::ReachTheVolume).await
+    let store = load(io, Writes::ReachTheVolume).await?;
+    let size = Tree::new(store.rows()).usage()?.total_bytes;
+    if size > store.io().size() { Err(StorageError::TooSmall(size)) } else { Ok(store) }
 }
 
 async fn load(io: VolumeIo, writes: Writes) -> Result<Store, StorageError> {

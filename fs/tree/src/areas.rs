@@ -24,6 +24,13 @@ const COPY_BYTES_MAX: u64 = 256 << 20;
 const SPARE_AREAS: u64 = 2;
 /// A surplus of up to this many areas is kept, so that areas do not come and go.
 const SURPLUS_AREAS_MAX: u64 = 4;
+/// This share of the volume is taken at once, while there are free runs as long as an area.
+const VOLUME_SHARE: u64 = 64;
+const SHARE_BYTES_MAX: u64 = 16 << 30;
+
+fn share(header: &Header) -> u64 {
+    (header.size / VOLUME_SHARE).min(SHARE_BYTES_MAX) / AREA_BYTES
+}
 
 fn needed(totals: &Totals) -> u64 {
     let copies = (COPY_FACTOR * totals.row_bytes).min(COPY_BYTES_MAX);
@@ -55,7 +62,8 @@ pub(crate) fn list(tx: &Transaction) -> Result<Vec<u64>> {
 
 /// Takes the areas that the rows want, as far as there are any.
 pub(crate) fn reserve(tx: &mut Transaction) -> Result<()> {
-    take(tx, 0)
+    let share = share(tx.header()?);
+    take(tx, share)
 }
 
 pub(crate) fn ensure_enough(tx: &mut Transaction) -> Result<()> {
@@ -65,7 +73,8 @@ pub(crate) fn ensure_enough(tx: &mut Transaction) -> Result<()> {
 }
 
 pub(crate) fn balance(tx: &mut Transaction, mapped: &[u64]) -> Result<()> {
-    let target = wanted(tx.totals()?).max(mapped.len() as u64 + SPARE_AREAS);
+    let target =
+        wanted(tx.totals()?).max(mapped.len() as u64 + SPARE_AREAS).max(share(tx.header()?));
     let surplus = tx.totals()?.areas.saturating_sub(target);
     if surplus <= SURPLUS_AREAS_MAX {
         return take(tx, target);

@@ -123,6 +123,7 @@ pub(crate) fn write(
                 let demand = Demand {
                     length: ahead.peek().map_or(round_up(end), |next| next.start) - start,
                     continues: new.last().map(|last| last.blocks().end()),
+                    growth: if end == file.size { file.counts.blocks * BLOCK_BYTES } else { 0 },
                     aligns_with: (end - offset >= PART_BYTES).then_some(start),
                 };
                 let room = space::allocate(tx, demand)?;
@@ -156,11 +157,12 @@ fn push_merged(extents: &mut Vec<Extent>, next: Extent) {
 }
 
 /// Writes `data` at the file offset `at`. Beyond the extent's end, zeros fill the gap before the
-/// data and the rest of its last block, so that the pieces of small files touch one another.
+/// data. They also fill new blocks up, so that the pieces of small files touch one another. An old
+/// block may have synced bytes whose truncation is not durable yet.
 fn add_pieces(pieces: &mut Vec<Piece>, extent: Extent, at: u64, mut data: Bytes) {
     let end = at + data.len() as u64;
     let before = at.saturating_sub(extent.end) as usize;
-    let after = if end > extent.end { (round_up(end) - end) as usize } else { 0 };
+    let after = if extent.end == extent.start { (round_up(end) - end) as usize } else { 0 };
 
     let mut address = extent.address_of(at.min(extent.end));
     let mut add = |before: usize, mut data: Bytes, after: usize| {

@@ -6,7 +6,7 @@ use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Inode, SETGID, ensure_time};
 use crate::{areas, contents, directories, extents, locks, names, xattrs};
 use spline_files::codec::Malformed;
-use spline_files::{Change, Errno, FileType, LockType, MountId, Query, Value};
+use spline_files::{Change, Errno, FileType, MountId, Query, Value};
 
 pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) -> Result<Progress> {
     ensure_time(request.time)?;
@@ -18,7 +18,8 @@ pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) ->
         Change::Write(_) => tx.totals()?.free_bytes < before.free_bytes,
         // A punch of several steps splits no extent, so it is never refused halfway.
         Change::Fallocate(_) => tx.has_split_extent,
-        Change::Lock { lock, .. } => lock.lock_type != LockType::Unlocked,
+        // They have a limit of their own, and programs need them to read and to delete.
+        Change::Lock { .. } => false,
         Change::Link { .. } | Change::Rename { .. } | Change::SetXattr { .. } => true,
         Change::Unlink(_)
         | Change::RemoveDirectory(_)

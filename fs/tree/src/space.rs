@@ -16,6 +16,9 @@ pub const RESERVED_BYTES: u64 = 16 << 20;
 pub(crate) const PART_BYTES: u64 = 64 << 10;
 /// A run of this length lets the next small files lie side by side.
 const PREFERRED_RUN_BYTES: u64 = 256 << 10;
+/// Most room that other files leave behind a growing file. Without it, two logs would take turns
+/// block by block.
+const GAP_BYTES_MAX: u64 = 8 << 20;
 
 /// A table of runs, none of which touches another.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,6 +91,8 @@ pub(crate) struct Demand {
     pub(crate) length: u64,
     /// The address that would continue the file's extent.
     pub(crate) continues: Option<u64>,
+    /// The bytes that are likely to be appended later.
+    pub(crate) growth: u64,
     /// The file offset that a new run should equal, modulo [`PART_BYTES`].
     pub(crate) aligns_with: Option<u64>,
 }
@@ -110,33 +115,43 @@ pub(crate) fn allocate(tx: &mut Transaction, demand: Demand) -> Result<Span> {
     ensure(tx.totals()?.free_bytes >= demand.length, Errno::NoSpace)?;
 
     let next = demand.continues.map(|address| Runs::Free.containing(tx, address));
-    let (run, span) = match next.transpose()?.flatten() {
-        Some(run) => (run, demand.at_start_of(run)),
+    let next_address = tx.header()?.next_address;
+    if let Some(run) = next.transpose()?.flatten() {
+        let span = demand.at_start_of(run);
+        if (span.address..span.end()).contains(&next_address) {
+            tx.header()?.next_address = span.end();
+        }
+        return Runs::Free.take(tx, run, span).map(|()| span);
+    }
+
+    let behind_last = Runs::Free.containing(tx, next_address)?.and_then(|run| {
+        let is_gap = next_address - run.address <= GAP_BYTES_MAX;
+        let room = if is_gap { Span::between(next_address, run.end()) } else { run };
+        Some((run, demand.within(room)?))
+    });
+    let (run, span) = match behind_last {
+        Some(place) => place,
         None => {
             let run = choose_run(tx, demand)?;
             (run, demand.within(run).unwrap_or(demand.at_start_of(run)))
         }
     };
 
-    Runs::Free.take(tx, run, span)?;
-    tx.header()?.next_address = span.end();
-    Ok(span)
+    let gap = demand.growth.min(GAP_BYTES_MAX) / PART_BYTES * PART_BYTES;
+    tx.header()?.next_address = run.end().min(span.end() + gap);
+    Runs::Free.take(tx, run, span).map(|()| span)
 }
 
-fn choose_run(tx: &mut Transaction, demand: Demand) -> Result<Span> {
-    let next_address = tx.header()?.next_address;
-    if let Some(run) = Runs::Free.containing(tx, next_address)?
-        && demand.within(run).is_some()
-    {
-        return Ok(run);
-    }
-
+fn choose_run(tx: &Transaction, demand: Demand) -> Result<Span> {
     // No scan finds the longest run, so ask for less and less.
     let aligned = demand.length + demand.aligns_with.map_or(0, |_| PART_BYTES - BLOCK_BYTES);
     let halves = std::iter::successors(Some(demand.length), |&length| {
         (length > BLOCK_BYTES).then_some(length / 2)
     });
-    for length in [aligned.max(PREFERRED_RUN_BYTES), aligned].into_iter().chain(halves) {
+    // A shorter run may be the gap behind another growing file.
+    let roomy = (demand.growth >= PART_BYTES).then_some(aligned + GAP_BYTES_MAX);
+    for length in roomy.into_iter().chain([aligned.max(PREFERRED_RUN_BYTES), aligned]).chain(halves)
+    {
         if let Some(run) = best_fit(tx, length)? {
             return Ok(run);
         }

@@ -87,8 +87,8 @@ pub(crate) fn store(
 
     inode.counts.xattrs += 1;
     inode.counts.xattr_bytes += value.len() as u64;
-    ensure(inode.counts.xattrs <= FILE_XATTRS_MAX as u64, Errno::NoSpace)?;
-    ensure(inode.counts.xattr_bytes <= FILE_XATTR_BYTES_MAX as u64, Errno::NoSpace)?;
+    ensure(inode.counts.xattrs <= FILE_XATTRS_MAX as u64, Errno::TooManyXattrs)?;
+    ensure(inode.counts.xattr_bytes <= FILE_XATTR_BYTES_MAX as u64, Errno::TooManyXattrs)?;
     tx.insert(id, &value)
 }
 

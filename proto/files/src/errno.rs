@@ -1,4 +1,4 @@
-//! Why a call fails. The tags are Linux's numbers on x86-64 and Arm.
+//! Why a call fails. The tags below 128 are Linux's numbers on x86-64 and Arm.
 
 use crate::codec::Codec;
 use crate::coded;
@@ -35,12 +35,15 @@ coded! {
         Unsupported = 95,
         /// The inode is gone. Linux then looks its path up again, once.
         Stale = 116,
+        /// Programs get `ENOSPC`, as from ext4, but free space would not help.
+        TooManyXattrs = 1000,
     }
 }
 
 impl Errno {
     /// The number for the kernel.
     pub fn number(self) -> i32 {
-        self.to_bytes()[0].into()
+        let shown = if self == Self::TooManyXattrs { Self::NoSpace } else { self };
+        shown.to_bytes()[0].into()
     }
 }

@@ -17,7 +17,7 @@ type Blocks = BTreeMap<usize, Bytes>;
 
 #[derive(Default)]
 pub(crate) struct MemoryVolume {
-    size: u64,
+    pub(crate) size: u64,
     blocks: Mutex<Blocks>,
     pub(crate) is_frozen: watch::Sender<bool>,
     /// If there is a list, it gets a copy in the middle and at the end of each write.

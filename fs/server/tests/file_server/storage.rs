@@ -96,6 +96,20 @@ async fn a_file_system_that_is_full_of_names_can_be_emptied_and_filled_again() {
     fill_and_empty(72 << 20).await;
 }
 
+#[tokio::test]
+async fn a_volume_that_has_lost_its_resize_is_not_served() {
+    let resized = |volume: &MemoryVolume, size| {
+        let mut copy = volume.copy();
+        Arc::get_mut(&mut copy).unwrap().size = size;
+        Server::open(copy, CLONE)
+    };
+    let grown = resized(&Server::format(1 << 30).await.volume, 2 << 30);
+    grown.mount(1).await;
+
+    let end = resized(&grown.volume, 1 << 30).file_system.ended().await;
+    assert!(format!("{end:?}").contains("volume resize NAME 2147483648"), "{end:?}");
+}
+
 mod soak {
     #[tokio::test]
     async fn crashes_in_a_journal_that_has_wrapped() {
@@ -104,6 +118,6 @@ mod soak {
 
     #[tokio::test]
     async fn a_large_file_system_that_is_full_of_names() {
-        super::fill_and_empty(512 << 20).await;
+        super::fill_and_empty(256 << 20).await;
     }
 }

@@ -64,14 +64,14 @@ fn bad_xattrs_are_refused() {
         ("user.a\0b", vec![], Errno::Invalid),
         (&"user.".repeat(52), vec![], Errno::Range),
         ("user.a", vec![0; XATTR_BYTES_MAX + 1], Errno::ValueTooLong),
-        ("user.c", vec![0], Errno::NoSpace),
+        ("user.c", vec![0], Errno::TooManyXattrs),
     ];
     for (name, value, errno) in cases {
         assert_eq!(fs.change(set_xattr(ino, name, value)), Err(errno), "{name}");
     }
 
     (2..FILE_XATTRS_MAX).for_each(|index| fs.apply(set_xattr(ino, &format!("user.{index}"), "")));
-    assert_eq!(fs.change(set_xattr(ino, "user.c", "")), Err(Errno::NoSpace));
+    assert_eq!(fs.change(set_xattr(ino, "user.c", "")), Err(Errno::TooManyXattrs));
 }
 
 #[test]

@@ -36,6 +36,39 @@ fn large_writes_are_aligned_merged_and_not_copied() {
 }
 
 #[test]
+fn files_that_grow_in_turns_get_few_extents() {
+    let mut fs = Fixture::new();
+    fs.run(|tree| tree.grow(100 * MIB)).unwrap();
+    let logs = [fs.file("a"), fs.file("b")];
+    for offset in (0..2 * MIB).step_by(BLOCK) {
+        logs.iter().for_each(|ino| fs.apply(write(*ino, offset, vec![1; BLOCK])));
+    }
+
+    for ino in logs {
+        assert!(fs.run(|tree| tree.plan_read(ino, MIB, MIB as u32)).unwrap().parts.len() <= 3);
+    }
+    fs.assert_whole();
+}
+
+#[test]
+fn an_append_after_a_truncation_overwrites_only_its_own_bytes() {
+    let mut fs = Fixture::new();
+    let ino = fs.file("a");
+    fs.apply(write(ino, 0, vec![1; 4000]));
+    fs.apply(truncate(ino, 100));
+    fs.apply(write(ino, 100, "tail"));
+    assert_eq!(Vec::from_iter(fs.effects.data.iter().map(|piece| &piece.data)), ["tail"]);
+}
+
+#[test]
+fn a_share_of_a_large_volume_is_kept_for_metadata() {
+    let mut fs = Fixture::new();
+    fs.run(|tree| tree.grow(6400 * MIB)).unwrap();
+    let areas = fs.run(|tree| tree.balance_areas(&[]).and_then(|()| tree.areas())).unwrap();
+    assert_eq!(areas.len() as u64 * AREA_BYTES, 100 * MIB);
+}
+
+#[test]
 fn data_fills_the_last_block_even_if_fragmented_and_comes_back() {
     let mut fs = Fixture::new();
     let (free, ino) = (fs.free_bytes(), fs.file("a"));
