@@ -136,6 +136,7 @@ impl Mount {
         }
         coverage::add("mount.evicted", 1);
         self.registration.replace(Registration::new(&self.host)).is_lost.set(true);
+        self.registration.borrow().may_fail_sync.set(true);
     }
 }
 

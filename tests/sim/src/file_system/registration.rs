@@ -10,11 +10,17 @@ pub(super) struct Registration {
     pub(super) host: String,
     /// It was evicted, or its host has lost its power.
     pub(super) is_lost: Cell<bool>,
+    /// It follows an eviction, which one `fsync` may report.
+    pub(super) may_fail_sync: Cell<bool>,
 }
 
 impl Registration {
     pub(super) fn new(host: &str) -> Rc<Self> {
-        Rc::new(Self { host: host.to_owned(), is_lost: Cell::new(false) })
+        Rc::new(Self {
+            host: host.to_owned(),
+            is_lost: Cell::new(false),
+            may_fail_sync: Cell::new(false),
+        })
     }
 }
 

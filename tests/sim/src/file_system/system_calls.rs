@@ -131,7 +131,8 @@ impl Program {
 
     /// `fsync` of a directory.
     pub(super) async fn sync(&self) -> Result<(), Errno> {
-        self.query(Query::Sync).await.map(drop)
+        self.open(Ino::ROOT).await?.sync().await?;
+        self.ensure_registered()
     }
 
     pub(super) async fn set_attributes(
@@ -232,7 +233,12 @@ impl File<'_> {
     /// Its success counts even after an eviction.
     pub(super) async fn sync(&self) -> Result<(), Errno> {
         let call = Call::Query { handle: Some(self.handle), query: Query::Sync };
-        self.program.ask_client(call).await.map(drop)
+        match self.program.ask_client(call.clone()).await {
+            Err(Errno::Io) if self.program.registration.may_fail_sync.take() => {
+                self.program.ask_client(call).await.map(drop)
+            }
+            synced => synced.map(drop),
+        }
     }
 
     /// Waits for a lock on all of it, or unlocks.
