@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Longest wait for a connection, and for an answer: enough for a failover.
-const WAIT_LIMIT: Duration = Duration::from_secs(10);
+/// Longest wait for a connection, and for an answer: enough for a failover and an eviction.
+const WAIT_LIMIT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why the server of a file system has not answered.

@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
@@ -116,6 +116,11 @@ impl<'a> Conversation<'a> {
 
     async fn evict(&self, host: &str) -> Result<u32, StorageError> {
         let mounts = self.shared.engine().mounts.ids_of(|mount| mount.host == host);
+
+        // Their leases must end first, because the next server would not know of them.
+        let leases = mounts.iter().flat_map(|id| self.with_mount(*id, Mount::shut_out));
+        sleep(leases.max().unwrap_or_default()).await;
+
         for id in &mounts {
             let evict = |engine: &mut Engine| engine.evict(*id, "an operator has asked for it");
             self.shared.update_when(Engine::may_change, evict).await?;
@@ -230,6 +235,9 @@ fn register(
     }
 
     match engine.mounts.all.get(&id) {
+        Some(mount) if mount.is_shut_out => {
+            return Ok(ToMount::Refused { reason: "an operator is evicting it".into() });
+        }
         Some(mount) if hello.durable > mount.executed => {
             engine.evict(id, "the volume has gone back to an older state")?;
             return Ok(ToMount::Stale);

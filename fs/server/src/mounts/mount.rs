@@ -92,6 +92,8 @@ pub(crate) struct Mount {
     pub(crate) is_awaited: bool,
     /// It has sent all its unanswered requests over the present connection.
     pub(crate) is_ready: bool,
+    /// It is about to be evicted, and may not connect.
+    pub(crate) is_shut_out: bool,
     /// Counted only while the server could have heard it.
     pub(crate) silence: Duration,
     pub(crate) open_files: u32,
@@ -131,6 +133,13 @@ impl Mount {
         self.is_ready = false;
         self.queue.clear();
         self.held.iter_mut().for_each(|held| held.outgoing = None);
+    }
+
+    /// Begins an eviction. Returns how long its leases may still last.
+    pub(crate) fn shut_out(&mut self) -> Duration {
+        self.is_shut_out = true;
+        self.replace_connection(None);
+        if self.is_presumed_dead() { Duration::ZERO } else { super::GRACE_PERIOD }
     }
 
     /// Sends a message past those that are held back.
