@@ -12,6 +12,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// The metadata server of a host that has not joined.
 const LOCAL_MDS: [&str; 2] = ["/run/spline/mds.sock", "127.0.0.1:6700"];
+/// Only its text tells a missing right from an outage, because the role `gateway` is refused with
+/// a code that makes servers wait. A user who has forgotten `sudo` should not.
+const NO_RIGHT: &str = "may not reach a file system";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Gives the process the host's key, also a renewed one. Returns the metadata servers.
@@ -47,6 +50,9 @@ pub(crate) async fn wait_for(
         let error = match result {
             Ok(target) => return Ok(target),
             Err(AdminError::Locate(error)) if error.is_permanent() => bail!(error),
+            Err(AdminError::Locate(LocateError::Unreachable(why))) if why.contains(NO_RIGHT) => {
+                bail!(why)
+            }
             Err(error) => error.to_string(),
         };
         if last.is_none() {

@@ -7,7 +7,7 @@ use crate::mount_point::{self, Mounted};
 use crate::options::Options;
 use crate::pair::{self, Descriptors, Mount, Role};
 use crate::{cluster, scope, sys};
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::Parser;
 use spline_fileclient::Target;
 use spline_process::environment::variable;
@@ -124,15 +124,23 @@ fn mount(name: &str, flags: &Flags, options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Makes no call to a live mount that is there, which would wait while the cluster is down.
 fn directory(given: &Path) -> anyhow::Result<PathBuf> {
-    // Unlike `stat`, this is never cached.
-    rustix::fs::statfs(given).map_err(io::Error::from).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => anyhow::anyhow!("the directory does not exist, create it"),
-        io::ErrorKind::NotConnected => anyhow::anyhow!("a dead mount is there, run umount first"),
+    let explain = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => anyhow!("the directory does not exist, create it"),
+        io::ErrorKind::NotConnected => anyhow!("a dead mount is there, run umount first"),
         _ => error.into(),
-    })?;
-    ensure!(fs::metadata(given)?.is_dir(), "that is not a directory");
-    Ok(fs::canonicalize(given)?)
+    };
+    // A slash at the end would cause such a call.
+    let dir = fs::canonicalize(given.components().as_path()).map_err(explain)?;
+
+    if Mounted::at(&dir)?.is_none() {
+        ensure!(fs::metadata(&dir).map_err(explain)?.is_dir(), "that is not a directory");
+    } else if !pair::is_running(&dir) {
+        // Unlike `stat`, this is never cached.
+        rustix::fs::statfs(&dir).map_err(|error| explain(error.into()))?;
+    }
+    Ok(dir)
 }
 
 /// Whether the work is done already, as for a second `mount -a`.

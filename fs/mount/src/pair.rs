@@ -8,10 +8,11 @@ use crate::sys;
 use anyhow::Context;
 use clap::{Args, Parser, ValueEnum};
 use spline_process::{logs, standard_streams};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -136,6 +137,15 @@ impl Member {
         let descriptors = Descriptors { device, memfd: Memfd::open(memfd)? };
         Ok(Self { descriptors: Box::leak(Box::new(descriptors)), socket })
     }
+}
+
+/// Whether a holder or a client of `dir` is among the visible processes.
+pub(crate) fn is_running(dir: &Path) -> bool {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok()).any(|line| {
+        let words = line.strip_suffix(&[0]).unwrap_or_default().split(|byte| *byte == 0);
+        Arguments::try_parse_from(words.map(OsStr::from_bytes)).is_ok_and(|it| it.mount.dir == dir)
+    })
 }
 
 pub(crate) fn open_log(path: &Path) -> io::Result<OwnedFd> {

@@ -28,6 +28,7 @@ const WRITE_CACHE: u32 = 1 << 0;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 const LK_FLOCK: u32 = 1 << 0;
 const SETXATTR_ACL_KILL_SGID: u32 = 1 << 0;
+const ROOT_UID: u32 = 0;
 const SYMLINK_PERMISSIONS: u32 = 0o777;
 
 /// What to do with a request.
@@ -238,8 +239,9 @@ impl Decoder<'_> {
             mtime: has(FATTR_MTIME).then(|| time(has(FATTR_MTIME_NOW), mtime, mtime_nanoseconds)),
             clears_setuid: has(FATTR_KILL_SUIDGID),
         };
-        // For `chown(-1, -1)` and before `fallocate`, the kernel sends no field and no flag.
-        changes.clears_setuid |= changes == AttributeChanges::default();
+        // For `chown(-1, -1)` the kernel sends no field and no flag, and checks no permission.
+        changes.clears_setuid |=
+            self.header.user.uid == ROOT_UID && changes == AttributeChanges::default();
 
         let change = Change::SetAttributes { ino: self.header.ino, changes };
         Ok(Call::Change { handle: has(FATTR_FH).then_some(HandleId(handle)), change })

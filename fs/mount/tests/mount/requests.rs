@@ -103,7 +103,7 @@ fn changes_of_attributes() {
     for (valid, handle, changes) in [
         (0x87f, Some(HANDLE), all),
         (0x130, None, AttributeChanges { atime: all.atime, mtime: Some(NOW), ..none }),
-        (0x40, Some(HANDLE), AttributeChanges { clears_setuid: true, ..none }),
+        (0x40, Some(HANDLE), none),
     ] {
         let change = Change::SetAttributes { ino: INO, changes };
         check(4, &format!("4:{valid:x} {fields}"), Call::Change { handle, change });
@@ -113,6 +113,16 @@ fn changes_of_attributes() {
     let set = Change::SetXattr { ino: INO, name, value, mode, clears_setgid: true };
     check(21, "4:3 4:2 4:1 4:0 a\0 xyz", change(set));
     check(24, "a\0", change(Change::RemoveXattr { ino: INO, name: "a".into() }));
+}
+
+#[test]
+fn a_chown_without_fields_clears_setuid_only_for_root() {
+    for uid in [0, 6] {
+        let request = bytes(&format!("4:80 4:4 8:2 8:5 4:{uid} 4:0 4:8 4:0 88:0"));
+        let Request::Call(_, call) = decode(&request, || NOW) else { panic!("no call") };
+        let changes = AttributeChanges { clears_setuid: uid == 0, ..Default::default() };
+        assert_eq!(call, change(Change::SetAttributes { ino: INO, changes }));
+    }
 }
 
 #[test]
