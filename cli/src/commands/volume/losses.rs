@@ -10,7 +10,8 @@ pub(super) async fn show(
     name: &VolumeName,
     output: Output,
 ) -> anyhow::Result<()> {
-    output.print(&client.losses(name).await?, |losses| human(name, losses))
+    let is_file_system = is_file_system(client, name).await;
+    output.print(&client.losses(name).await?, |losses| human(name, losses, is_file_system))
 }
 
 pub(super) async fn accept(
@@ -18,8 +19,11 @@ pub(super) async fn accept(
     name: &VolumeName,
     output: Output,
 ) -> anyhow::Result<()> {
-    let next = if client.get(name).await.is_ok_and(|volume| volume.is_file_system()) {
-        format!("before you use it, run spline fs check {name}")
+    let next = if is_file_system(client, name).await {
+        format!(
+            "its old mounts are stale: unmount them, and mount it again if spline fs check {name} \
+             finds no problem"
+        )
     } else {
         "restart its exports, and check its file systems first".to_owned()
     };
@@ -28,7 +32,12 @@ pub(super) async fn accept(
     })
 }
 
-fn human(name: &VolumeName, Losses { verdict, accepted, ranges }: &Losses) -> String {
+async fn is_file_system(client: &MdsClient, name: &VolumeName) -> bool {
+    client.get(name).await.is_ok_and(|volume| volume.is_file_system())
+}
+
+fn human(name: &VolumeName, losses: &Losses, is_file_system: bool) -> String {
+    let Losses { verdict, accepted, ranges } = losses;
     let lack = match verdict.as_str() {
         "intact" => return format!("no salvage has cost {name} any data"),
         "lost" => "lack",
@@ -37,6 +46,13 @@ fn human(name: &VolumeName, Losses { verdict, accepted, ranges }: &Losses) -> St
     let rows = ranges.iter().map(|range| vec![range.offset.to_string(), range.length.to_string()]);
     let next = if *accepted {
         "This loss was accepted.".to_owned()
+    } else if is_file_system {
+        // Once the loss is accepted, any connection makes a server write to the volume.
+        format!(
+            "End its mounts with umount -f, and run spline fs check {name}. If that finds a \
+             problem, restore a backup. Otherwise you may go on with what is there: spline volume \
+             accept-loss {name}"
+        )
     } else {
         format!("Restore a backup, or go on with what is there: spline volume accept-loss {name}")
     };

@@ -191,6 +191,14 @@ pub(crate) async fn mark_formatted(
     context.meta_log.propose(command).await.map(drop)
 }
 
+/// Why an open file system is not served. `None` for any other volume.
+pub(crate) fn obstacle(context: &Context, volume: &Volume) -> Option<String> {
+    if !volume.is_file_system() || volume.session.is_none() {
+        return None;
+    }
+    context.meta_log.peek(|state| decide(context, state, None).status(volume).obstacle)
+}
+
 /// Gives the server of a file system time to close it, as it does soon after the last unmount.
 /// Returns at once for a block volume.
 pub(crate) async fn await_closed(context: &Context, find: impl Fn(&MetaState) -> Option<&Volume>) {

@@ -491,10 +491,20 @@ impl Volumes {
         force: bool,
     ) -> Result<(), Refusal> {
         self.context.meta_log.peek(|state| state.permit(&info.volume, operation))?;
-        if operation.refused_in().contains(&State::Open) {
-            require_unused(info, force)?;
+        if !operation.refused_in().contains(&State::Open) {
+            return Ok(());
         }
-        Ok(())
+
+        // Servers that keep trying renew the lease, and none of them can evict a mount.
+        match file_systems::obstacle(&self.context, &info.volume) {
+            None => require_unused(info, force),
+            Some(_) if force => Ok(()),
+            Some(obstacle) => Err(Refusal::in_use(format!(
+                "the file system may have mounts, and is not served ({obstacle}); repair that, or \
+                 use --force if no mount is needed any more: name={}",
+                info.volume.name
+            ))),
+        }
     }
 
     /// Adds the information that only soft state has.

@@ -31,7 +31,7 @@ const REFUSALS_MAX: usize = 4;
 const REFUSAL_CHARS_MAX: usize = 400;
 
 impl Service {
-    fn caller(&self, who: &Origin) -> Caller {
+    pub(super) fn caller(&self, who: &Origin) -> Caller {
         Caller::of(
             who.address.map(|address| (address, 0).into()),
             Some(self.leaderships.config.listen),

@@ -3,14 +3,15 @@
 use super::cluster::legible;
 use super::volumes::volume;
 use super::{Service, name, optional, optional_name};
+use crate::ops::chunkservers::registration::Caller;
 use crate::ops::file_systems::{self, Order, Target};
-use crate::ops::health::is_unspecified;
 use crate::ops::session::GATEWAY_BYTES_MAX;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
 use crate::ops::soft_state::file_servers::{Heartbeat, Report, Stage, Usage};
 use crate::state::MetaState;
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
+use spline_rpc::caller::Origin;
 use spline_rpc::{mds as pb, token};
 use spline_types::{AssignmentId, Epoch, Level, VolumeId, VolumeName};
 use std::num::NonZeroU16;
@@ -93,10 +94,11 @@ impl pb::file_systems_server::FileSystems for Service {
         &self,
         request: Request<pb::FileServerPollRequest>,
     ) -> Result<Response<pb::FileServerPollReply>, Status> {
+        let caller = self.caller(&Origin::of(&request));
         let (leadership, asked) = (self.leadership().await?, request.into_inner());
         self.serve("file_systems.poll", async {
             let context = &leadership.context;
-            ensure_address(&asked.address)?;
+            ensure_address(&asked.address, caller)?;
             let level = context.meta_log.peek(MetaState::level);
             Level::new(asked.newest_level)
                 .ensure_enough_for(level)
@@ -132,18 +134,19 @@ impl pb::file_systems_server::FileSystems for Service {
     }
 }
 
-/// Refuses what mounts could not connect to.
-fn ensure_address(address: &str) -> Result<(), Refusal> {
+/// Refuses what mounts could not connect to, and what servers of several hosts could have in common.
+fn ensure_address(address: &str, caller: Caller) -> Result<(), Refusal> {
     let is_valid = address.len() <= GATEWAY_BYTES_MAX
         && address.bytes().all(|byte| byte.is_ascii_graphic())
         && address
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<NonZeroU16>().is_ok());
-    if is_valid && !is_unspecified(address) {
+    if is_valid && caller.ensure_reached_at(address).is_ok() {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
-        "mounts can not reach this file server, set advertise to its HOST:PORT: address={}",
+        "mounts can not reach this file server, set listen or advertise to an address that other \
+         hosts reach, and restart it: address={}",
         legible(address.to_owned())
     )))
 }

@@ -70,10 +70,10 @@ impl Volume {
         }
     }
 
-    /// Notes the rollback that has taken this epoch.
-    pub(super) fn raise_generation(&mut self, rollback: Epoch) {
+    /// Ends all mounts, for the rollback or the loss that has taken this epoch.
+    pub(super) fn raise_generation(&mut self, epoch: Epoch) {
         if let Some(file_system) = &mut self.attributes.file_system {
-            file_system.generation = file_system.generation.max(rollback.get());
+            file_system.generation = file_system.generation.max(epoch.get());
         }
     }
 }

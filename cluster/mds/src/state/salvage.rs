@@ -204,6 +204,7 @@ impl MetaState {
         volume.lineage.taken |= volume.session.take().is_some();
         let epoch = volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1);
         volume.epoch = Epoch::new(epoch);
+        volume.raise_generation(volume.epoch);
         self.put_volume(volume);
 
         self.counters.last_epoch = self.counters.last_epoch.max(epoch);

@@ -197,7 +197,7 @@ impl Caller {
     }
 
     /// Refuses an address with which other hosts would reach themselves, or nobody.
-    pub(super) fn ensure_reached_at(self, address: &str) -> Result<(), Refusal> {
+    pub(crate) fn ensure_reached_at(self, address: &str) -> Result<(), Refusal> {
         let ip = address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
         let only_itself = ip
             .is_some_and(|ip| ip.is_unspecified() || (ip.is_loopback() && self == Self::Elsewhere));

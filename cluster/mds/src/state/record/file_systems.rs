@@ -6,8 +6,8 @@ use spline_types::VolumeKind;
 /// The default is that of a clone or a restore, whose content is a file system already.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSystem {
-    /// Mounts end when this changes. It is the epoch of the last rollback or of the adoption, so
-    /// that restored metadata can learn it from the copysets.
+    /// Mounts end when this changes. It is the epoch of the last rollback, loss or adoption, so
+    /// that restored metadata can learn that of a rollback from the copysets.
     pub generation: u64,
     /// It was created empty, and no server has reported a superblock.
     pub may_format: bool,

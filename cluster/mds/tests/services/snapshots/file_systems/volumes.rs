@@ -126,6 +126,24 @@ async fn a_rollback_waits_for_the_close_and_raises_the_generation() {
 }
 
 #[tokio::test]
+async fn force_overrides_a_lease_only_while_the_file_system_can_not_be_served() {
+    let lab = Lab::with_file_system().await;
+    let (first, open) = lab.mount().await;
+    let second = Server::start(&lab, SECOND).await;
+    lab.serve(&[session_of(&open)], lab.cut("f@s")).await.unwrap();
+    let roll_back = async |force| {
+        lab.snapshots().rollback(pb::RollbackRequest { name: "f@s".into(), force }).await
+    };
+    in_use(roll_back(true).await, "umount");
+
+    let failed = pb::FileSystemReport { obstacle: "no quorum".into(), ..in_state(&open, Closed) };
+    first.report(failed).await;
+    let open = second.open(&lab, pb::FileSystemState::Opening).await;
+    in_use(roll_back(false).await, "no quorum); repair that, or use --force");
+    assert_eq!(roll_back(true).await.unwrap().into_inner().generation, open.epoch + 1);
+}
+
+#[tokio::test]
 async fn a_cut_does_not_go_on_with_a_new_server_in_its_grace_period() {
     let lab = Lab::with_file_system().await;
     let (first, old) = lab.mount().await;
