@@ -282,6 +282,7 @@ install: paths
 	done
 	install -d "$(DESTDIR)$(PREFIX)/sbin"
 	ln -sfn ../bin/spline-mount "$(DESTDIR)$(PREFIX)/sbin/mount.spline"
+	ln -sfn ../bin/spline-mount "$(DESTDIR)$(PREFIX)/sbin/mount.fuse.spline"
 	for unit in $(UNITS); do \
 		sed 's,/usr/,$(PREFIX)/,' systemd/$$unit >"$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit" || exit 1; \
 	done
@@ -314,7 +315,7 @@ uninstall: paths
 	rm -f $(foreach name,$(BINARIES),"$(DESTDIR)$(PREFIX)/bin/$(name)" "$(DESTDIR)$(DEBUG_DIR)/$(name).debug") \
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
-		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules" "$(DESTDIR)$(PREFIX)/sbin/mount.spline"
+		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules" "$(DESTDIR)$(PREFIX)/sbin/mount.spline" "$(DESTDIR)$(PREFIX)/sbin/mount.fuse.spline"
 	share="$(DESTDIR)$(PREFIX)/share"; rm -f "$$share"/man/man1/spline.1 "$$share"/man/man1/spline-*.1 "$$share"/man/man8/spline-*.8; \
 	for name in $(BINARIES); do \
 		rm -f "$$share/bash-completion/completions/$$name" "$$share/zsh/site-functions/_$$name" \
