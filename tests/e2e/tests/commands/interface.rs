@@ -14,7 +14,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 9] = [
+const PROGRAMS: [&str; 11] = [
     "spline",
     "spline-chunkserver",
     "spline-gateway",
@@ -24,6 +24,8 @@ const PROGRAMS: [&str; 9] = [
     "spline-worker",
     "spline-api",
     "spline-nvme",
+    "spline-fileserver",
+    "spline-mount",
 ];
 
 type Names = BTreeSet<String>;
@@ -195,6 +197,11 @@ fn json_fields_stay() -> Result<()> {
         ("key ls", ""),
         ("key rm", "dev"),
         ("df", ""),
+        ("fs create", "f 1G"),
+        ("fs info", "f"),
+        ("fs check", "f"),
+        ("fs ls", ""),
+        ("fs adopt", "f"),
         ("snapshot create", "b@one"),
         ("snapshot rename", "b@one two"),
         ("clone", "b@two c"),

@@ -78,6 +78,7 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         ("spline-chunkserver", "spline-chunkserver", ""),
         ("spline-mds", "spline-mds", ""),
         ("spline-worker", "spline-worker", ""),
+        ("spline-fileserver", "spline-fileserver", ""),
         ("spline-api", "spline-api", ""),
         ("spline-nvme", "spline-nvme", ""),
     ] {
@@ -147,6 +148,7 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
             let has_help = found[1].starts_with(", help,")
                 || (found[1].trim() == "," && is_sentence(found[2]));
             if is_name(found[0]) && has_help {
+                let owner = owner.replace("fs/server", "fileserver");
                 let owner = owner.rsplit('/').next().unwrap_or_default();
                 let is_whole = found[0].starts_with("spline_");
                 let prefix = if is_whole { String::new() } else { format!("spline_{owner}_") };

@@ -135,6 +135,7 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     ])?;
     let mut export = cluster.export("disk", false)?;
     let mut worker = cluster.start_worker("")?;
+    let file_server = cluster.start_file_server()?;
     let targets = BTreeMap::from([
         (
             "spline-mds",
@@ -146,13 +147,14 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
         ),
         ("spline-gateway", vec![with_page(&mut cluster.gateway)?]),
         ("spline-worker", vec![with_page(&mut worker)?]),
+        ("spline-fileserver", vec![file_server.metrics.to_string()]),
         ("spline-nebd", vec![with_page(&mut export.nebd)?]),
     ]);
     let prometheus = Prometheus::start(cluster.dir(), &targets)?;
     cluster.wait_until_led()?;
     export.wait_until_serving()?;
     keep_busy(&export, Kind::Write, 4096)?;
-    prometheus.finds("sum(up) == 9")?;
+    prometheus.finds("sum(up) == 10")?;
 
     let rules = prometheus.get("rules")?;
     let metrics: BTreeSet<String> =

@@ -84,6 +84,8 @@ fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
         "spline-worker",
         "spline-api",
         "spline-nvme",
+        "spline-fileserver",
+        "spline-mount",
         "spline-nbds",
     ] {
         std::fs::write(dir.path().join(name), "")?;

@@ -148,6 +148,8 @@ fn all_work_as_printed() -> anyhow::Result<()> {
     let said = terminal.paste(&take("spline volume create ")?, 0)?;
     ensure!(said.contains("disk1"), "{said}");
     end_exports(&terminal, "disk1")?;
+    // It needs FUSE, so `file_systems::system` runs it.
+    take("mkdir ")?;
     ensure!(lines.is_empty(), "lines that nobody ran: {lines:?}");
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Time limit for a start or restart of a unit on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 /// The programs that `make install` installs.
-pub(crate) const BINARIES: [&str; 9] = [
+pub(crate) const BINARIES: [&str; 11] = [
     "spline",
     "spline-mds",
     "spline-chunkserver",
@@ -23,6 +23,8 @@ pub(crate) const BINARIES: [&str; 9] = [
     "spline-worker",
     "spline-api",
     "spline-nvme",
+    "spline-fileserver",
+    "spline-mount",
     "spline-nbds",
 ];
 pub(crate) const GATEWAY: &str = "spline-gateway.service";

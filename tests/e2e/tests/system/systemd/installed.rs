@@ -82,6 +82,7 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
         ("spline-gateway", "gateway.toml"),
         ("spline-mds", "mds.toml"),
         ("spline-worker", "worker.toml"),
+        ("spline-fileserver", "fileserver.toml"),
         ("spline-api", "api.toml"),
         ("spline-nvme", "nvme.toml"),
         ("spline-chunkserver", "chunkserver/disk0.toml.example"),

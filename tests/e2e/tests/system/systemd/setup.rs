@@ -1,5 +1,6 @@
 //! `init`, `join --start`, `disk` and `doctor` on three hosts, as the README has them.
 
+mod file_systems;
 mod hosts;
 mod lost_hosts;
 mod mistakes;
@@ -172,6 +173,13 @@ mod soak {
         load.finish()?;
         hosts.finish();
         Ok(())
+    }
+
+    #[test]
+    fn a_file_system_in_fstab_survives_an_upgrade_and_a_reboot_of_all() -> anyhow::Result<()> {
+        let hosts = Hosts::boot(3)?;
+        follow_readme(&hosts, Interruptions::None, || Ok(()))?;
+        file_systems::share_upgrade_and_reboot(hosts)
     }
 
     #[test]

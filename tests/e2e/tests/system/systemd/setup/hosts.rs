@@ -45,6 +45,7 @@ impl Hosts {
             let disks = [LoopDevice::new(DISK_BYTES)?, LoopDevice::new(DISK_BYTES)?];
             machine.attach(disks[0].path(), "/dev/sdb");
             machine.attach(disks[1].path(), "/dev/sdc");
+            machine.attach("/dev/fuse", "/dev/fuse");
             machine.share_network();
 
             let mut host = Host { machine, network: switch.attach(10 + number)?, disks };

@@ -106,7 +106,7 @@ fn doctor(first: &Host, second: &Host) -> anyhow::Result<()> {
     first.sh("printf '[[ceph]]\\noptions = { key = \"SeCrEt\" }\\n' >/etc/spline/gateway.toml")?;
     let said = first.sh("spline doctor --bundle /tmp/a.tar.gz")?;
     for words in [
-        "9 of 9 servers",
+        "12 of 12 servers",
         "1500 bytes reach 192.0.2.13",
         "clock agrees",
         "disk0 is on",
