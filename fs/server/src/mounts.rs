@@ -12,7 +12,7 @@ use crate::storage::BatchNumber;
 use leases::{Lease, Leases};
 use prometheus_client::metrics::counter::Counter;
 use spline_files::limits::MOUNT_REQUESTS_MAX;
-use spline_files::{Ino, MountId, Subject, ToMount};
+use spline_files::{Ino, Link, MountId, Subject, ToMount};
 use spline_process::clock::Moment;
 use spline_tree::MountRow;
 use std::collections::{BTreeMap, HashMap};
@@ -103,8 +103,20 @@ impl Mounts {
         self.leases.grant(of, Lease { mount, until }, now)
     }
 
-    pub(crate) fn assume_lease(&mut self, mount: MountId, of: &Subject, until: Moment) {
-        self.leases.assume(of, Lease { mount, until });
+    pub(crate) fn is_in_conflict(&self, ino: Ino, now: Moment) -> bool {
+        self.leases.is_in_conflict(&Subject::Inode(ino), now)
+    }
+
+    /// Whether another mount has changed an inode lately.
+    pub(crate) fn has_other_writer(&self, ino: Ino, mount: MountId, now: Moment) -> bool {
+        self.leases.has_other_writer(&Subject::Inode(ino), mount, now)
+    }
+
+    /// In both directions, because the names may have been exchanged.
+    pub(crate) fn follow_rename(&mut self, mount: MountId, from: &Link, to: &Link) {
+        let [from, to] = [from, to].map(|link| Subject::Name(link.clone()));
+        self.leases.follow_rename(mount, &from, &to);
+        self.leases.follow_rename(mount, &to, &from);
     }
 
     /// Tells the other mounts of a change. Returns the invalidations that its answer waits for.

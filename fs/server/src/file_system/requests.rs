@@ -17,6 +17,9 @@ use std::time::Duration;
 
 /// Longest wait of a change for mounts that may have deleted files open. It outlasts an eviction.
 const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
+/// The lease on a listing of a directory in which another mount is at work. It is enough for
+/// `ls -l`, and spares that mount an invalidation for each file.
+const SHORT_LEASE: Duration = Duration::from_millis(100);
 
 enum Outcome {
     Answer(Conditions, Outgoing),
@@ -31,7 +34,9 @@ pub(super) fn advance(engine: &mut Engine, mount: MountId, now: Moment) -> bool 
     if !engine.is_proven(now) {
         return false;
     }
-    let has_more = engine.is_serving() && Execution { engine, mount, now }.next() == Some(true);
+    let lease_end = engine.proven_until.get();
+    let has_more =
+        engine.is_serving() && Execution { engine, mount, now, lease_end }.next() == Some(true);
 
     // Reading pages may have taken any time.
     if engine.is_proven(Moment::now()) {
@@ -76,6 +81,7 @@ struct Execution<'a> {
     engine: &'a mut Engine,
     mount: MountId,
     now: Moment,
+    lease_end: Moment,
 }
 
 impl Execution<'_> {
@@ -220,6 +226,11 @@ impl Execution<'_> {
         match *query {
             Query::Read { ino, offset, length } => return self.read(id, ino, offset, length),
             Query::Sync => return Ok(self.sync(id)),
+            Query::List { directory, .. }
+                if self.engine.mounts.has_other_writer(directory, self.mount, self.now) =>
+            {
+                self.lease_end = self.lease_end.min(self.now + SHORT_LEASE);
+            }
             Query::Open(ino) => drop(self.engine.cleaning.closed.remove(&ino)),
             _ => {}
         }
@@ -236,7 +247,7 @@ impl Execution<'_> {
             (Query::Lookup(link), Ok(_) | Err(Errno::NotFound)) => self.lease_name(link.clone()),
             (&Query::List { directory, .. }, Ok(Value::Entries(entries))) => {
                 let mut names = entries.iter().flat_map(|entry| Name::new(entry.name.clone()));
-                names.all(|name| self.lease_name(Link { directory, name }))
+                names.all(|name| self.lease(&Subject::Name(Link { directory, name })))
             }
             _ => false,
         };
@@ -312,7 +323,7 @@ impl Execution<'_> {
             id,
             result,
             inodes: inodes.collect(),
-            lease_milliseconds: self.engine.proven_until.get().since(self.now).as_millis() as u32,
+            lease_milliseconds: self.lease_end.since(self.now).as_millis() as u32,
             has_name_lease: false,
             is_space_low: self.engine.is_space_low,
         }
@@ -330,27 +341,21 @@ impl Execution<'_> {
             _ if answer.result.is_err() => {}
             Change::Create(create) => answer.has_name_lease = self.lease_name(create.link.clone()),
             Change::Link { link, .. } => answer.has_name_lease = self.lease_name(link.clone()),
-            // The kernel moves its cached name, with the timeout.
             Change::Rename { from, to, .. } => {
-                let until = self.engine.proven_until.get();
-                for link in [from, to] {
-                    self.engine.mounts.assume_lease(
-                        self.mount,
-                        &Subject::Name(link.clone()),
-                        until,
-                    );
-                }
+                self.engine.mounts.follow_rename(self.mount, from, to)
             }
             _ => {}
         }
     }
 
+    /// In a directory that several mounts change, invalidations of names would often be blocked.
     fn lease_name(&mut self, link: Link) -> bool {
-        self.lease(&Subject::Name(link))
+        !self.engine.mounts.is_in_conflict(link.directory, self.now)
+            && self.lease(&Subject::Name(link))
     }
 
     fn lease(&mut self, subject: &Subject) -> bool {
-        self.engine.mounts.grant(self.mount, subject, self.engine.proven_until.get(), self.now)
+        self.engine.mounts.grant(self.mount, subject, self.lease_end, self.now)
     }
 }
 

@@ -14,6 +14,8 @@ use std::time::Duration;
 const LEASES_MAX: usize = 200_000;
 /// What two mounts have used in conflict gets no lease for so long.
 const CONFLICT_PAUSE: Duration = Duration::from_secs(1);
+/// A mount that has changed a subject is expected to change it again within this time.
+const WRITER_MEMORY: Duration = Duration::from_secs(5);
 
 /// One lease of one mount.
 #[derive(Clone, Copy)]
@@ -32,6 +34,14 @@ struct Holder {
 struct Holders {
     all: SmallVec<[Holder; 1]>,
     conflict_until: Option<Moment>,
+    /// Who has last changed the subject, and until when that counts.
+    writer: Option<Lease>,
+}
+
+impl Holders {
+    fn has_other_writer(&self, mount: MountId, now: Moment) -> bool {
+        self.writer.is_some_and(|writer| writer.mount != mount && writer.until > now)
+    }
 }
 
 pub(super) struct Invalidation {
@@ -67,25 +77,41 @@ impl Leases {
     pub(super) fn grant(&mut self, subject: &Subject, lease: Lease, now: Moment) -> bool {
         let key = self.hasher.hash_one(subject);
         let is_in_conflict = self.table.get(&key).is_some_and(|it| it.conflict_until > Some(now));
-        let is_granted = !is_in_conflict && self.count < LEASES_MAX;
+        let is_granted = !is_in_conflict && self.count.max(self.table.len()) < LEASES_MAX;
         if is_granted {
             self.insert(key, lease);
         }
         is_granted
     }
 
-    /// Notes a lease that the mount has anyway.
-    pub(super) fn assume(&mut self, subject: &Subject, lease: Lease) {
-        self.insert(self.hasher.hash_one(subject), lease);
+    pub(super) fn is_in_conflict(&self, subject: &Subject, now: Moment) -> bool {
+        self.holders(subject).is_some_and(|it| it.conflict_until > Some(now))
+    }
+
+    pub(super) fn has_other_writer(&self, subject: &Subject, mount: MountId, now: Moment) -> bool {
+        self.holders(subject).is_some_and(|it| it.has_other_writer(mount, now))
+    }
+
+    /// In a rename the kernel moves its cached name, with the timeout.
+    pub(super) fn follow_rename(&mut self, mount: MountId, from: &Subject, to: &Subject) {
+        let holder =
+            self.holders(from).and_then(|it| it.all.iter().find(|it| it.lease.mount == mount));
+        if let Some(holder) = holder {
+            self.insert(self.hasher.hash_one(to), holder.lease);
+        }
+    }
+
+    fn holders(&self, subject: &Subject) -> Option<&Holders> {
+        self.table.get(&self.hasher.hash_one(subject))
     }
 
     fn insert(&mut self, key: u64, lease: Lease) {
         let holders = &mut self.table.entry(key).or_default().all;
-        let holder = Holder { lease, revoked_by: None };
         if let Some(old) = holders.iter_mut().find(|it| it.lease.mount == lease.mount) {
-            *old = holder;
+            old.lease.until = old.lease.until.max(lease.until);
+            old.revoked_by = None;
         } else {
-            holders.push(holder);
+            holders.push(Holder { lease, revoked_by: None });
             self.count += 1;
         }
     }
@@ -120,6 +146,11 @@ impl Leases {
             let Some(holders) = self.table.get_mut(&self.hasher.hash_one(subject)) else {
                 continue;
             };
+            if holders.has_other_writer(by, now) {
+                holders.conflict_until = Some(now + CONFLICT_PAUSE);
+            }
+            holders.writer = Some(Lease { mount: by, until: now + WRITER_MEMORY });
+
             for holder in holders.all.iter_mut().filter(|it| conflicts(&it.lease)) {
                 awaited.push(*holder.revoked_by.get_or_insert_with(|| {
                     holders.conflict_until = Some(now + CONFLICT_PAUSE);
@@ -158,7 +189,7 @@ impl Leases {
         self.table.retain(|_, holders| {
             holders.all.retain(|it| keeps(&it.lease));
             self.count += holders.all.len();
-            !holders.all.is_empty()
+            !holders.all.is_empty() || holders.writer.as_ref().is_some_and(&keeps)
         });
         if self.table.is_empty() {
             self.table.shrink_to_fit();
@@ -191,6 +222,16 @@ mod tests {
 
         assert!(!leases.grant(&FILE, lease, now));
         assert!(leases.grant(&FILE, lease, now + CONFLICT_PAUSE));
+    }
+
+    #[test]
+    fn a_shorter_lease_ends_no_longer_one_and_a_rename_carries_it_along() {
+        let (mut leases, now, other) = (Leases::default(), Moment::now(), Subject::Inode(Ino(8)));
+        for until in [now + WRITER_MEMORY, now] {
+            assert!(leases.grant(&FILE, Lease { mount: READER, until }, now));
+        }
+        leases.follow_rename(READER, &FILE, &other);
+        assert_eq!(leases.revoke(&[other], WRITER, now + CONFLICT_PAUSE, |_| ()), [1]);
     }
 
     #[test]
