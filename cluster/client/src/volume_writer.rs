@@ -54,6 +54,8 @@ pub struct FileSystemSession {
     pub generation: u64,
     /// See [`OpenedSession::may_format`].
     pub may_format: bool,
+    /// See [`OpenedSession::given_back`].
+    pub given_back: bool,
 }
 
 impl ClusterClient {
@@ -115,6 +117,7 @@ impl ClusterClient {
             writer,
             generation: opened.generation,
             may_format: opened.may_format,
+            given_back: opened.given_back,
         })
     }
 

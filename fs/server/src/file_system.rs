@@ -97,6 +97,8 @@ pub enum End {
     Fenced,
     /// It must be opened again, under a new epoch.
     Failed(String),
+    /// No server can read it.
+    Damaged(String),
 }
 
 /// No request is executed until this is dropped.
@@ -250,6 +252,8 @@ impl Thread {
 
         shared.update(|engine| engine.holds += 1);
         drop(timeout(STOP_LIMIT, shared.sync()).await);
+        // It decides whether the session is closed, and the last tick may have missed a mount.
+        self.publish.send_modify(|status| status.mounts = shared.engine().mounts.all.len() as u32);
         end
     }
 
@@ -258,6 +262,8 @@ impl Thread {
             End::Stopped
         } else if self.io.has_ended() {
             End::Fenced
+        } else if error.is_damage() {
+            End::Damaged(error.to_string())
         } else {
             End::Failed(error.to_string())
         }

@@ -32,7 +32,6 @@ use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use service::Service;
 use spline_client::{ClientConfig, ClusterClient};
-use spline_rpc::listen_address;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -63,7 +62,7 @@ impl FileServer {
         let Config { mds, listen, advertise, key_dir, .. } = config;
         let listen = match listen {
             Some(listen) => listen,
-            None => listen_address::usual(&mds, advertise, listener::PORT).await,
+            None => service::usual_address(&mds, advertise, listener::PORT).await?,
         };
         let socket = TcpListener::bind(listen).await;
         let socket = socket.with_context(|| format!("can not listen: listen={listen}"))?;

@@ -5,9 +5,11 @@
 //! served on while the metadata server is away: a server that gets one meanwhile fences this one.
 
 mod activity;
+mod address;
 mod assignments;
 mod session;
 
+pub(crate) use address::usual_address;
 pub(crate) use assignments::Assignments;
 
 use crate::metrics::Metrics;
@@ -115,6 +117,7 @@ impl Service {
                             client: self.client.clone(),
                             holder: self.address.to_string(),
                             metrics: Arc::clone(&self.metrics),
+                            connected: self.connected.clone(),
                         };
                         sessions.spawn(session.run());
                     }

@@ -52,6 +52,17 @@ pub enum StorageError {
     Database(String),
 }
 
+impl StorageError {
+    /// Whether the volume's content is at fault. Reads wait for an unavailable cluster.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::NoSuperblock | Self::Rows(_) | Self::Database(_) => true,
+            Self::Volume(fault) => *fault == Fault::Corrupt,
+            Self::TooSmall(_) | Self::Version(_) => false,
+        }
+    }
+}
+
 impl From<Malformed> for StorageError {
     fn from(error: Malformed) -> Self {
         Self::Rows(error.into())

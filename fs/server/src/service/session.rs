@@ -8,12 +8,13 @@ use super::assignments::{Assignment, Phase};
 use crate::file_system::{End, FileSystem, Opening, State, Status};
 use crate::metrics::Metrics;
 use crate::storage;
+use prometheus_client::metrics::gauge::Gauge;
 use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions, VolumeWriter};
 use spline_files::Origin;
 use spline_types::{AssignmentId, Fault, VolumeName};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Pause before the metadata server is asked again: less than an election takes.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -22,12 +23,23 @@ const PAUSE: Duration = Duration::from_millis(250);
 const COMMIT_LIMIT: Duration = Duration::from_secs(2);
 /// Longest wait for the metadata server to close a session while this server stops.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+/// A call that is still refused after so long ends the assignment. Two failed fences take longer.
+const REFUSAL_LIMIT: Duration = Duration::from_secs(8);
+/// Time between two proofs of [`Session::until_cut_off`], and the limit of each.
+const PROOF_PERIOD: Duration = Duration::from_secs(5);
+/// So many of them must fail in a row. One also fails if this process is suspended.
+const FAILED_PROOFS_MAX: u32 = 2;
+
+const CUT_OFF: &str = "no chunkserver of its volume answers this file server; check its network, \
+                       and see `spline cluster status --copysets`";
 
 pub(super) struct Session {
     pub(super) assignment: Assignment,
     pub(super) client: ClusterClient,
     pub(super) holder: String,
     pub(super) metrics: Arc<Metrics>,
+    /// Not 0 while the metadata server answers polls.
+    pub(super) connected: Gauge,
 }
 
 impl Session {
@@ -41,9 +53,12 @@ impl Session {
         match &end {
             End::Idle | End::Stopped => tracing::info!(name, "file system is closed"),
             End::Fenced => tracing::warn!(name, "file system was taken from this server"),
-            End::Failed(error) => tracing::error!(name, error, "file system can not be served"),
+            End::Failed(error) | End::Damaged(error) => {
+                tracing::error!(name, error, "file system can not be served");
+            }
         }
-        let obstacle = if let End::Failed(why) = end { Some(why) } else { None };
+        let obstacle =
+            if let End::Failed(why) | End::Damaged(why) = end { Some(why) } else { None };
         self.assignment.enter(Phase::Closed { obstacle });
     }
 
@@ -59,27 +74,44 @@ impl Session {
     }
 
     async fn run_on(&self, opened: FileSystemSession) -> End {
-        let FileSystemSession { writer, generation, may_format } = opened;
+        let FileSystemSession { writer, generation, may_format, given_back } = opened;
         let writer = Arc::new(writer);
         let origin = Origin { volume: writer.volume().get(), generation };
 
-        let (end, state) = match self.while_assigned(self.start(&writer, origin, may_format)).await
-        {
-            Ok(file_system) => {
-                (self.serve(&writer, &file_system).await, file_system.status().borrow().state)
+        let run = async {
+            match self.while_assigned(self.start(&writer, origin, may_format)).await {
+                Ok(file_system) => {
+                    let end = self.serve(&writer, &file_system).await;
+                    let may_close = may_close(&end, &file_system.status().borrow(), given_back);
+                    (end, may_close)
+                }
+                Err(end) => (end, given_back),
             }
-            Err(end) => (end, State::Opening),
+        };
+        let (end, may_close) = tokio::select! {
+            biased;
+            ended = run => ended,
+            () = self.until_cut_off(&writer) => (failed(CUT_OFF), false),
         };
 
-        // A closed volume is cut without asking, so the session stays if mounts may have changes to
-        // replay. But a file system that does not open needs a check or a rollback.
+        // This also ends a file system that still runs.
         writer.leave();
-        if let (End::Idle, _) | (End::Stopped, State::Serving) | (End::Failed(_), State::Opening) =
-            (&end, state)
-        {
+        if may_close {
             self.close(&writer).await;
         }
         end
+    }
+
+    /// Returns when the chunkservers do not answer, and the metadata server can try another server.
+    /// The file system's own proofs can not tell: its thread may be blocked on a page.
+    async fn until_cut_off(&self, writer: &VolumeWriter) {
+        let mut failures = 0;
+        while failures < FAILED_PROOFS_MAX {
+            let next = Instant::now() + PROOF_PERIOD;
+            let is_proven = timeout(PROOF_PERIOD, writer.prove()).await == Ok(Ok(()));
+            failures = if is_proven || self.connected.get() == 0 { 0 } else { failures + 1 };
+            tokio::time::sleep_until(next).await;
+        }
     }
 
     async fn start(
@@ -162,12 +194,13 @@ impl Session {
         }
     }
 
-    /// Repeats a call while the cluster is unavailable, and reports that as the obstacle.
+    /// Repeats a call while the cluster is unavailable, and reports that as the obstacle. Only the
+    /// wait for a metadata server has no limit, since no other server can take over without one.
     async fn persist<T, F>(&self, call: impl Fn() -> F) -> Result<T, End>
     where
         F: Future<Output = Result<T, MetaError>>,
     {
-        let mut obstacle = None;
+        let (mut obstacle, mut since) = (None, Instant::now());
         loop {
             let error = match call().await {
                 Ok(answer) => return Ok(answer),
@@ -175,8 +208,11 @@ impl Session {
                 Err(error @ MetaError::Key(_)) => return Err(failed(error)),
                 Err(error) => error,
             };
+            if matches!(error, MetaError::Unreachable { .. }) {
+                since = Instant::now();
+            }
             match error.fault() {
-                Fault::Unavailable(_) => {}
+                Fault::Unavailable(_) if since.elapsed() < REFUSAL_LIMIT => {}
                 _ => return Err(failed(error)),
             }
 
@@ -186,6 +222,19 @@ impl Session {
             }
             tokio::time::sleep(PAUSE).await;
         }
+    }
+}
+
+/// A closed volume is cut, rolled back and deleted without asking. So the session stays if there
+/// may be mounts. There were none if the session before was `given_back`.
+fn may_close(end: &End, last: &Status, given_back: bool) -> bool {
+    match (end, last.state) {
+        (End::Idle, _) => true,
+        (End::Stopped, State::Serving) => last.mounts == 0,
+        (End::Failed(_), State::Opening) => given_back,
+        // No server could take replays, and a check needs a cut.
+        (End::Damaged(_), State::Opening) => true,
+        _ => false,
     }
 }
 

@@ -3,6 +3,7 @@
 mod faults;
 mod fixture;
 mod loads;
+mod sessions;
 
 mod system {
     mod failover;
