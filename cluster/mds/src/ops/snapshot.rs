@@ -228,7 +228,8 @@ fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), 
     if volume.session.is_none() && restored::is_unheard(state, volume) && !force {
         Err(Refusal::in_use(format!(
             "the restored metadata does not know whether a gateway still writes to the volume: \
-             export or mount it once, or use --force if none does: name={}",
+             export or mount it once; if none does, snapshot create and rollback also take \
+             --force: name={}",
             volume.name
         )))
     } else {
