@@ -41,7 +41,11 @@ pub(super) static WORKLOADS: [Workload; 5] = [
 
 impl Run {
     fn synced_files(&self) -> u32 {
-        self.files / 10
+        self.files / 20
+    }
+
+    fn empty_files(&self) -> u32 {
+        self.files / 2
     }
 
     fn large_mib(&self) -> u64 {
@@ -60,7 +64,7 @@ pub(super) fn method(run: &Run) -> String {
         run.files,
         SMALL_BYTES_MAX >> 10,
         run.synced_files(),
-        run.files,
+        run.empty_files(),
         run.large_mib()
     )
 }
@@ -116,7 +120,7 @@ fn sync_each(job: &Job<'_>) -> anyhow::Result<Vec<f64>> {
 }
 
 fn create_list_remove(job: &Job<'_>) -> anyhow::Result<Vec<f64>> {
-    let files = job.run.files;
+    let files = job.run.empty_files();
     let created = rate(files, || {
         for number in 0..files {
             File::create_new(job.dir.join(format!("file{number}")))?;

@@ -8,8 +8,9 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use spline_fault::operator::stop;
+use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::MountProcess::{Client, Holder};
-use spline_harness::{Mount, Process, seed};
+use spline_harness::{Mount, Process, metrics, seed, wait_calmly};
 use std::fs::{self, TryLockError};
 use std::io::Write;
 
@@ -17,6 +18,8 @@ use std::io::Write;
 pub(crate) const CYCLE_KILLS: usize = 5;
 /// The share of the faults after which the next comes at once, during the recovery.
 const OVERLAPPING: f64 = 0.3;
+/// A long run waits for a checkpoint once in so many faults. No server would live until then.
+const CHECKPOINT_EVERY: usize = 80;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -73,7 +76,18 @@ pub(crate) fn run(scripts: &[Script], cycles: usize) -> Result<()> {
     let loads = scripts.iter().map(|script| Load::start(&fixture, *script));
     let loads = loads.collect::<Result<Vec<_>>>()?;
 
-    for fault in faults.iter().take_while(|_| !loads.iter().any(Load::has_failed)) {
+    for (at, fault) in faults.iter().enumerate() {
+        if loads.iter().any(Load::has_failed) {
+            break;
+        }
+        if at % CHECKPOINT_EVERY == CHECKPOINT_EVERY / 2 {
+            wait_calmly("a checkpoint", RECOVERY_LIMIT, || {
+                let count =
+                    metrics::sum(fixture.metrics, "spline_fileserver_checkpoint_seconds_count")?;
+                Ok((count > 0.0).then_some(()))
+            })?;
+        }
+
         let mount = if random.random() { &fixture.a } else { &fixture.b };
         fixture.server.assert_running()?;
         fault.inject(mount, &mut fixture.server).with_context(|| format!("{fault:?}"))?;

@@ -4,8 +4,9 @@ use anyhow::{Context, Result, ensure};
 use rustix::io::Errno;
 use serde_json::Value;
 use spline_fault::operator::insist;
-use spline_harness::{Cluster, Mount, Process, Shape, tool};
+use spline_harness::{Cluster, FileServer, Mount, Process, Shape, tool};
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
@@ -24,6 +25,7 @@ pub(crate) struct Fixture {
     pub(crate) a: Mount,
     pub(crate) b: Mount,
     pub(crate) server: Process,
+    pub(crate) metrics: SocketAddr,
     pub(crate) cluster: Cluster,
 }
 
@@ -33,10 +35,10 @@ impl Fixture {
     }
 
     pub(crate) fn on(cluster: Cluster) -> Result<Self> {
-        let server = cluster.start_file_server()?.process;
+        let FileServer { process: server, metrics, .. } = cluster.start_file_server()?;
         spline(&cluster, "fs create shared 1G")?;
         let mount = |host| Mount::new(&cluster, "shared", host, &[]);
-        Ok(Self { a: mount("a")?, b: mount("b")?, server, cluster })
+        Ok(Self { a: mount("a")?, b: mount("b")?, server, metrics, cluster })
     }
 
     /// Makes a directory.

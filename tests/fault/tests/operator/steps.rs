@@ -26,7 +26,7 @@ type Step = fn(&mut Operator) -> anyhow::Result<()>;
 const STEPS: [(u32, Step); 22] = [
     (8, Operator::create),
     (12, Operator::start_guest),
-    (4, Operator::mount),
+    (8, Operator::mount),
     (1, Operator::check_file_system),
     (6, Operator::stop_guest),
     (4, Operator::migrate),
@@ -228,7 +228,8 @@ impl Operator {
 
     fn create(&mut self) -> anyhow::Result<()> {
         let (name, flags) = (self.new_name(), self.pick(&["", "", " --encrypt", " --pool cold"]));
-        let line = self.pick(&["volume create _ 2M", "volume create _ 2M", "fs create _ 1G"]);
+        let line =
+            if self.random.random_bool(0.2) { "fs create _ 1G" } else { "volume create _ 2M" };
         self.attempt(&(line.replace('_', name) + flags))
     }
 
@@ -239,7 +240,10 @@ impl Operator {
 
     /// A file system may have several guests.
     fn mount(&mut self) -> anyhow::Result<()> {
-        let Some(name) = self.file_system() else { return Ok(()) };
+        let Some(name) = self.file_system() else {
+            let name = self.new_name();
+            return self.attempt(&format!("fs create {name} 1G"));
+        };
         self.story.push(format!("mount {name}"));
         let disk = self.model.volumes[&name].disk.clone();
         self.guests.push(Guest::start(&name, 0, self.mount_address(&name), disk)?);

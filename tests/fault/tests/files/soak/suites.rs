@@ -2,7 +2,7 @@
 //! million operations of fsx, and a thousand kills.
 
 use crate::faults::{self, CYCLE_KILLS};
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, shell};
 use crate::loads::{FIO, GIT, ONCE, SQLITE, Script};
 use anyhow::{Result, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -36,14 +36,27 @@ const CARGO: Script = Script {
 #[test]
 fn pjdfstest_passes() -> Result<()> {
     let fixture = Fixture::start()?;
-    let report = Tool::new("pjdfstest")
-        .args(["--configuration-file", &format!("{SETTINGS}/pjdfstest.toml"), "--secondary-fs"])
-        .args([fixture.cluster.dir()])
-        .within(fixture.a.path())
-        .run()?;
+    let (dir, settings) = (fixture.cluster.dir(), include_str!("pjdfstest.toml"));
+    // Remounts must not depend on an installed mount helper.
+    shell(dir, r#"printf '#!/bin/sh\nexec /bin/mount -i "$@"\n' >mount; chmod +x mount"#)?;
+    let run = |settings: &str, pattern: &str| {
+        std::fs::write(dir.join("settings"), settings)?;
+        let report = Tool::new("env")
+            .args([&format!("PATH={}:{}", dir.display(), std::env::var("PATH")?), "pjdfstest"])
+            .args(["-c".as_ref(), &*dir.join("settings"), "-s".as_ref(), dir, pattern.as_ref()])
+            .within(fixture.a.path())
+            .run()?;
+        println!("{}", report.lines().last().unwrap_or_default());
+        let skipped = report.lines().filter_map(|line| line.strip_suffix(" skipped"));
+        anyhow::Ok(Vec::from_iter(skipped.map(|name| name.trim().to_owned())))
+    };
 
-    report.lines().filter(|line| !line.ends_with(" ok")).for_each(|line| println!("{line}"));
-    ensure!(!report.contains(" 0 passed"));
+    // The tests that remount run apart, because others leave files open.
+    let mut skipped = run(settings, "")?;
+    skipped.retain(|name| !name.contains("erofs"));
+    skipped.extend(run(&settings.replace("remount = false", "remount = true"), "erofs")?);
+    // The C library knows no LINK_MAX for FUSE.
+    ensure!(skipped == ["link::link_count_max"], "{skipped:?}");
     fixture.finish()
 }
 

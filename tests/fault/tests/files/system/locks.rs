@@ -12,11 +12,14 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 #[test]
 fn locks_hold_across_mounts() -> Result<()> {
     let mut fixture = Fixture::start()?;
     ranges(&fixture)?;
+    counters(&fixture)?;
     a_wait_outlives_client_and_server(&mut fixture)?;
     a_signal_ends_a_wait(&fixture)?;
     fixture.finish()
@@ -41,6 +44,35 @@ fn ranges(fixture: &Fixture) -> Result<()> {
     ensure_fails(fcntl(&b, F_SETLK, F_WRLCK, 50..60), Errno::AGAIN)?;
     drop(a);
     fcntl(&b, F_OFD_SETLKW, F_WRLCK, 50..60)?;
+    Ok(())
+}
+
+/// The counters share a page. Each has its own lock, and a thread on each mount.
+fn counters(fixture: &Fixture) -> Result<()> {
+    const COUNTERS: u8 = 3;
+    const INCREMENTS: u8 = 40;
+    let dir = fixture.directory("counters")?;
+    open(&dir.a.join("file"))?.set_len(COUNTERS.into())?;
+
+    let count = |dir: &Path, at: u8| {
+        let (file, range) = (open(&dir.join("file"))?, i64::from(at)..i64::from(at + 1));
+        for _ in 0..INCREMENTS {
+            let mut value = [0];
+            fcntl(&file, F_OFD_SETLKW, F_WRLCK, range.clone())?;
+            file.read_exact_at(&mut value, at.into())?;
+            file.write_all_at(&[value[0] + 1], at.into())?;
+            fcntl(&file, F_OFD_SETLK, F_UNLCK, range.clone())?;
+        }
+        anyhow::Ok(())
+    };
+    std::thread::scope(|scope| {
+        let pair = |at| [&dir.a, &dir.b].map(|dir| scope.spawn(move || count(dir, at)));
+        let threads = Vec::from_iter((0..COUNTERS).flat_map(pair));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+    })?;
+
+    let values = std::fs::read(dir.b.join("file"))?;
+    ensure!(values == [2 * INCREMENTS; COUNTERS as usize], "{values:?}");
     Ok(())
 }
 

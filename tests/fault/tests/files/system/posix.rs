@@ -86,16 +86,25 @@ fn rename_flags(dir: &Directory) -> Result<()> {
     dir.shell("prints 2 cat $B/z; fails 'No such file' cat $B/x")
 }
 
+/// No open fails or finds an older file, while the other mount replaces the name.
 fn atomic_rename(dir: &Directory) -> Result<()> {
-    dir.shell(
-        r#"
-        echo 0 >$A/file
-        for number in $(seq 30); do echo $number >$A/new; mv $A/new $A/file; done &
-        last=0
-        while kill -0 $!; do read -r now <$B/file; [ $now -ge $last ]; last=$now; done
-        wait $!
-        prints 30 cat $B/file"#,
-    )
+    const LAST: u32 = 100;
+    let replace = |number: u32| {
+        fs::write(dir.a.join("new"), number.to_string())?;
+        fs::rename(dir.a.join("new"), dir.a.join("file"))
+    };
+    let read = || anyhow::Ok(fs::read_to_string(dir.b.join("file"))?.parse::<u32>()?);
+    replace(0)?;
+
+    thread::scope(|scope| {
+        let (writer, mut seen) = (scope.spawn(|| (1..=LAST).try_for_each(replace)), Vec::new());
+        while !writer.is_finished() {
+            seen.push(read()?);
+        }
+        writer.join().expect("no panic")?;
+        ensure!(seen.is_sorted() && read()? == LAST, "{seen:?}");
+        Ok(())
+    })
 }
 
 fn exclusive_creates(dir: &Directory) -> Result<()> {
