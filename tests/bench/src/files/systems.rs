@@ -145,7 +145,7 @@ impl System {
     }
 }
 
-/// Lets work in the background end, such as that after a deletion, which would slow the next system.
+/// Lets work in the background end, such as a deletion, which would slow the next system.
 pub(super) fn wait_until_idle(systems: &[System]) {
     const SAMPLE: Duration = Duration::from_millis(500);
     const LIMIT: Duration = Duration::from_secs(20);

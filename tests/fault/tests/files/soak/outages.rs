@@ -52,7 +52,7 @@ fn mounts_go_on_when_old_metadata_is_restored() -> Result<()> {
 fn a_silent_mount_is_evicted_when_another_needs_its_lock() -> Result<()> {
     let fixture = Fixture::start()?;
     let client = fixture.a.pid(MountProcess::Client)?;
-    // Closing the locked file would wait for the client, so the other side starts before it is open.
+    // Closing the locked file would wait for the client, so the subshell must not inherit it.
     fixture.directory("dir")?.shell(&format!(
         r#"
         mkfifo suspended
