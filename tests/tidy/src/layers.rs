@@ -55,7 +55,11 @@ const NEVER: &[(&str, &[&str], &str)] = &[
         &["spline-fileclient", "spline-raft", "spline-chunkserver", "spline-mds"],
         "clients know contracts, not servers",
     ),
-    ("spline-mount", &["spline-tree", "spline-raft", "redb"], "clients know contracts, not servers"),
+    (
+        "spline-mount",
+        &["spline-tree", "spline-raft", "redb"],
+        "clients know contracts, not servers",
+    ),
     ("spline-tree", &["tokio*", "redb"], "it does no IO"),
     ("spline-api", &["spline-client", "spline-raft", "spline-mds"], "it only passes calls on"),
     ("spline-nvme", &["spline-client", "spline-raft", "spline-nebd"], "it only starts nebds"),

@@ -134,7 +134,7 @@ impl pb::file_systems_server::FileSystems for Service {
     }
 }
 
-/// Refuses what mounts could not connect to, and what servers of several hosts could have in common.
+/// Refuses what mounts could not connect to, and what servers of several hosts could share.
 fn ensure_address(address: &str, caller: Caller) -> Result<(), Refusal> {
     let is_valid = address.len() <= GATEWAY_BYTES_MAX
         && address.bytes().all(|byte| byte.is_ascii_graphic())

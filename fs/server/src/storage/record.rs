@@ -1,6 +1,6 @@
 //! The frame around a superblock or a batch of the journal. Pure.
 //!
-//! Little-endian: magic | CRC-32C u32 | version u32 | length u32 | body | zeros up to a whole block.
+//! Little-endian: magic | CRC-32C u32 | version u32 | length u32 | body | zeros to fill a block.
 //! The checksum covers a context that is not stored, and then version, length and body.
 
 use super::StorageError;

@@ -13,7 +13,7 @@ async fn ensure_whole(volume: Arc<MemoryVolume>) {
     assert_eq!(report.problems, [""; 0]);
 }
 
-/// Each round fills about 0.6 MiB of the journal, so a checkpoint follows six, and 24 wrap the ring.
+/// Each round fills about 0.6 MiB of the journal, so a checkpoint follows six, and 25 wrap it.
 async fn crash_at_every_write(rounds: u8) {
     let server = Server::format(1 << 30).await;
     let mut mount = server.mount(1).await;
