@@ -130,6 +130,8 @@ impl Mount {
     /// If it is busy, or they stay.
     pub fn unmount(self) -> anyhow::Result<()> {
         self.point.unmount(&[])?;
+        // A mount namespace of another test may have a copy of the mount, which this detaches.
+        fs::remove_dir(self.point.path())?;
         wait_until("client and holder to end", START_LIMIT, || {
             Ok(self.all_pids().is_empty().then_some(()))
         })
