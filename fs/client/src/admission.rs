@@ -39,6 +39,8 @@ pub(crate) struct Admission<'a> {
     pub(crate) cache: &'a mut Cache,
     /// A server is there, and has enough space.
     pub(crate) may_write_early: bool,
+    /// Pages that count as valid may not have been dropped yet.
+    pub(crate) is_invalidating: bool,
     pub(crate) now: Moment,
 }
 
@@ -110,7 +112,8 @@ impl Admission<'_> {
         };
 
         self.state.handles.open(&mut self.state.records, id, ino);
-        Ok(Verdict::Reply(Reply::Opened { keeps_pages: self.cache.open(&leased.attributes) }))
+        let keeps_pages = self.cache.open(&leased.attributes) && !self.is_invalidating;
+        Ok(Verdict::Reply(Reply::Opened { keeps_pages }))
     }
 
     fn write(&mut self, id: HandleId, wait_for: WaitFor, write: Write) -> Result<Verdict, Errno> {
@@ -168,9 +171,9 @@ impl Admission<'_> {
             slots.unanswered().any(|it| it.handle == Some(id) && it.purpose == Purpose::Release)
         };
 
+        let newer = handles.of(ino).filter(|it| it.id > from && !is_released(it.id));
         let heir =
-            handles.of(ino).find(|it| it.id > from && (it.owners.contains(&owner) || asks(it.id)));
-        let heir = heir.map(|it| it.id).filter(|id| !is_released(*id));
+            newer.filter(|it| it.owners.contains(&owner) || asks(it.id)).map(|it| it.id).last();
         heir.inspect(|id| handles.add_owner(records, *id, owner)).is_some()
     }
 

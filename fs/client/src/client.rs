@@ -91,8 +91,11 @@ impl<K: Kernel> Client<K> {
 
     pub(crate) fn take_call(&mut self, caller: Caller, call: Call, time: Time, now: Moment) {
         let may_write_early = self.is_welcomed() && !self.is_space_low;
+        let is_invalidating = self.invalidations.are_under_way();
         let Self { state, cache, .. } = self;
-        match (Admission { state, cache, may_write_early, now }).judge(caller, call) {
+        match (Admission { state, cache, may_write_early, is_invalidating, now })
+            .judge(caller, call)
+        {
             Err(errno) => self.kernel.reply(caller, Err(errno)),
             Ok(Verdict::Reply(reply)) => self.kernel.reply(caller, Ok(reply)),
             Ok(Verdict::Ask { handle, purpose, operation }) => {

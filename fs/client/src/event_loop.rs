@@ -121,8 +121,9 @@ impl<K: Kernel> EventLoop<K> {
                 .then_some(End::Stopped);
         }
 
-        let is_unsaved =
-            slots.any(|it| it.has_succeeded() || it.request.value.early_write().is_some());
+        let is_unsaved = slots.any(|it| {
+            (it.has_succeeded() && !it.is_reply_held) || it.request.value.early_write().is_some()
+        });
         if waited > LAST_CHANGES_LIMIT {
             tracing::error!(
                 "no file server has answered since the unmount; the last changes may be lost"

@@ -225,7 +225,8 @@ impl Replies<'_> {
             (_, Err(errno)) => return Err(*errno),
             (Operation::Change(Change::Write(it)), _) => Reply::Written(it.data.len() as u32),
             (Operation::Query(Query::Open(_)), _) => {
-                Reply::Opened { keeps_pages: self.cache.open(&first?.attributes) }
+                let are_valid = self.cache.open(&first?.attributes);
+                Reply::Opened { keeps_pages: are_valid && !self.invalidations.are_under_way() }
             }
             (Operation::Query(Query::Attributes(_)), _) => {
                 let timeout = if first?.has_lease { lease } else { Duration::ZERO };

@@ -123,6 +123,10 @@ fn a_lock_is_granted_when_old_pages_are_gone_also_by_the_next_client() {
     client.take_message(ToMount::Durable(ChangeNumber(100)), Moment::now());
     assert_eq!(client.kernel.replies.get(&call), None);
 
+    let open = client.call(Call::Open(FILE));
+    client.answer(1);
+    assert_eq!(client.kernel.replies[&open], Ok(Reply::Opened { keeps_pages: false }));
+
     let mut client = Client::start(memory);
     assert_eq!(client.answer(1), [], "it is durable");
     assert_eq!(client.kernel.invalidations, [Invalidation::Pages(FILE)]);
@@ -167,4 +171,18 @@ fn a_late_release_leaves_the_lock_to_a_newer_file_with_the_same_owner() {
         });
         assert_eq!(unlocks, [false, true]);
     }
+}
+
+#[test]
+fn a_late_release_passes_over_a_file_that_is_being_released_too() {
+    let mut client = Client::start(memory());
+    let [oldest, middle, newest] = [(); 3].map(|()| client.open());
+    client.lock(oldest);
+    client.lock(middle);
+    client.answer(0);
+
+    client.call(Call::Release(middle));
+    client.lock(newest);
+    client.call(Call::Release(oldest));
+    assert!(matches!(client.answer(0)[..], [Change::DropLocks { .. }, Change::Lock { .. }]));
 }
