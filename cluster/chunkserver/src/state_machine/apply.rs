@@ -92,7 +92,11 @@ impl CopysetMachine {
         let mut fence = self.shared.fence.read().expect("no panic under the lock").clone();
         let mut parts = BTreeSet::new();
         for (_, logged) in entry {
-            let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { continue };
+            let command = Command::decode(&logged.meta);
+            if let Ok(Command::Seal { volume, era }) = command {
+                fence.enter(volume, era);
+            }
+            let Ok(Command::Chunk(command)) = command else { continue };
             let Ok(now) = fence.admit(&command) else { continue };
 
             let change = Change {

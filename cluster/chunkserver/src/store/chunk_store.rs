@@ -58,6 +58,12 @@ pub struct ChunkStore {
     merging: tokio::sync::Mutex<()>,
 }
 
+impl Drop for ChunkStore {
+    fn drop(&mut self) {
+        self.changes.unmerged.clear(&self.disk.slabs);
+    }
+}
+
 /// The maps of the durable checkpoint.
 struct DurableMaps {
     /// Checkpoints with a lower number are older.

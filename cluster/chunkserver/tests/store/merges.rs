@@ -11,7 +11,7 @@ use spline_chunkserver::store::part_layout::Layout;
 use spline_chunkserver::store::{Chunk, MapId, MergeObstacle, StoreError};
 use spline_raft::StateMachine;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
-use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Era, Level, View};
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Era, Level, View, VolumeId};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -241,25 +241,61 @@ fn a_merge_follows_a_write_that_leaves_the_base() {
 }
 
 /// No checkpoint can begin while an entry waits for a slot.
+async fn assert_gets_the_slots_of(held: Arc<Chunk>, replica: &mut Replica, entry: &[Command]) {
+    let (shared, at) = (Arc::clone(&replica.shared), position(replica.applied + 1));
+    let encode = |command: &Command| (at, command.encode(Bytes::new(), Level::newest()));
+    let batch = Vec::from_iter(entry.iter().map(encode));
+
+    let give_up = async {
+        until("the entry to lack a slot", async || shared.starved.load(Ordering::Acquire)).await;
+        shared.store.drop_spare(&held);
+    };
+    let both = futures_util::future::join(replica.machine.apply(&batch), give_up);
+    let (answers, ()) = tokio::time::timeout(PATIENCE, both).await.expect("does not hang");
+    assert!(answers.expect("applies").is_empty(), "it asks for a checkpoint");
+
+    replica.checkpoint().await.expect("is durable");
+    assert_eq!(replica.machine.apply(&batch).await.expect("applies").len(), entry.len());
+}
+
 #[test]
 fn an_entry_on_a_full_disk_gets_the_slots_that_a_transfer_has_held() {
     with_a_replica(async |mut replica| {
         let held = split_beside_transfer(&mut replica, 0).await;
-        let shared = Arc::clone(&replica.shared);
+        assert_gets_the_slots_of(held, &mut replica, &[zeros(1, 0, BLOCK).command]).await;
+    });
+}
 
-        let Entry { command, payload, .. } = zeros(1, 0, BLOCK);
-        let batch = [(position(replica.applied + 1), command.encode(payload, Level::newest()))];
-        let give_up = async {
-            until("the entry to lack a slot", async || shared.starved.load(Ordering::Acquire))
-                .await;
-            shared.store.drop_spare(&held);
-        };
-        let both = futures_util::future::join(replica.machine.apply(&batch), give_up);
-        let (answers, ()) = tokio::time::timeout(PATIENCE, both).await.expect("does not hang");
-        assert!(answers.expect("applies").is_empty(), "it asks for a checkpoint");
+#[test]
+fn a_late_write_behind_a_seal_gets_the_slots_that_a_transfer_has_held() {
+    with_a_replica(async |mut replica| {
+        let held = split_beside_transfer(&mut replica, 0).await;
+        let seal = Command::Seal { volume: chunk(0).volume, era: Era::new(3) };
+        assert_gets_the_slots_of(held, &mut replica, &[seal, zeros(0, 0, BLOCK).command]).await;
+    });
+}
 
-        replica.checkpoint().await.expect("is durable");
-        assert_eq!(replica.machine.apply(&batch).await.expect("applies").len(), 1);
+#[test]
+fn a_copy_in_a_volume_without_snapshots_gets_the_slots_that_a_transfer_has_held() {
+    with_a_replica(async |mut replica| {
+        let mut plain = command(2, 0, ChunkOp::WriteZeroes, 0, BLOCK);
+        (plain.chunk.volume, plain.view) = (VolumeId::new(8), View::PLAIN);
+        apply(&mut replica, Command::Chunk(plain).into()).await;
+        let living = replica.shared.store.get(plain.chunk).expect("exists");
+        let _shares_its_slot = replica.shared.store.fork(&living, living.key());
+
+        let held = split_beside_transfer(&mut replica, 1).await;
+        assert_gets_the_slots_of(held, &mut replica, &[Command::Chunk(plain)]).await;
+    });
+}
+
+#[test]
+fn a_full_disk_expects_no_merges_of_a_replica_that_has_stopped() {
+    with_a_replica(async |mut replica| {
+        drop(split_beside_transfer(&mut replica, 0).await);
+        let disk = Arc::clone(replica.shared.store.disk());
+        drop(replica);
+        assert!(matches!(disk.slabs.reserve(1), Err(StoreError::Short(_))));
     });
 }
 

@@ -21,7 +21,7 @@ pub struct SlotNeed {
     /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy
     /// to a peer.
     pub passing: u64,
-    /// The parts of both kinds.
+    /// All parts that take a slot, also those for which none is reserved.
     pub parts: Parts,
 }
 
@@ -99,7 +99,9 @@ impl ChunkStore {
                             need.passing += 1;
                         }
                     }
-                    Location::At(_) | Location::Lost => continue,
+                    Location::At(slot) if !self.disk.slabs.is_shared(slot) => continue,
+                    // These take one of the spare slots.
+                    Location::At(_) | Location::Lost => {}
                 }
                 need.parts.add(part);
             }
