@@ -46,6 +46,11 @@ pub(crate) fn is_space_low(totals: &Totals) -> bool {
     totals.free_bytes < early_bytes || totals.areas < wanted(totals)
 }
 
+/// Whether rows that are never refused have outgrown the areas, and eat into [`BASE_BYTES`].
+pub(crate) fn is_overdrawn(totals: &Totals) -> bool {
+    needed(totals) > totals.areas + SPARE_AREAS
+}
+
 pub(crate) fn usage(header: &Header) -> Usage {
     let totals = header.totals;
     Usage {

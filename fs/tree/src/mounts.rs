@@ -2,9 +2,9 @@
 
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
-use crate::locks;
 use crate::transaction::{STEP_ITEMS_MAX, Transaction};
 use crate::values::{Counters, Inode, Mount, StoredAnswer, subtract};
+use crate::{areas, locks};
 use spline_files::codec::Malformed;
 use spline_files::limits::{MOUNT_REQUESTS_MAX, MOUNTS_MAX};
 use spline_files::{ChangeNumber, Errno, Hello, Ino, MountId};
@@ -12,6 +12,8 @@ use spline_files::{ChangeNumber, Errno, Hello, Ino, MountId};
 /// Inode numbers that a mount takes at a time. Range 0 has only the root.
 pub(crate) const RANGE_INODES: u64 = 1 << 16;
 const ANSWERS_MAX: u64 = 2 * MOUNT_REQUESTS_MAX as u64;
+/// Enough for the calls that a mount has under way, if it confirms its answers.
+const ANSWERS_WHEN_FULL_MAX: u64 = 64;
 
 /// A recorded mount.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,6 +113,9 @@ pub(crate) fn record(
     delete_answers(tx, mount, &mut counters, received, STEP_ITEMS_MAX)?;
     if let Some(answer) = answer {
         ensure(counters.answers < ANSWERS_MAX, Errno::Invalid)?;
+        let has_room =
+            counters.answers < ANSWERS_WHEN_FULL_MAX || !areas::is_overdrawn(tx.totals()?);
+        ensure(has_room, Errno::NoSpace)?;
         counters.answers += 1;
         tx.insert(RowId::Answer { mount, number }, answer)?;
     }

@@ -150,7 +150,8 @@ impl<'a> Tree<'a> {
     }
 
     /// Notes a change as executed, stores its answer, and deletes one step of the `received` ones.
-    /// An answer is `Invalid` if its number does not rise, or if the mount has too many.
+    /// An answer is `Invalid` if its number does not rise, or if the mount has too many. A full
+    /// file system keeps fewer, and then gives `NoSpace`.
     pub fn record(
         &mut self,
         mount: MountId,

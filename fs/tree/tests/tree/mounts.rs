@@ -37,6 +37,23 @@ fn answers_stay_until_they_are_received() {
 }
 
 #[test]
+fn a_full_file_system_keeps_few_answers_of_a_mount_that_confirms_none() {
+    let mut fs = Fixture::new();
+    let (free, ino) = (fs.free_bytes(), fs.file("a"));
+    (0..free / MIB).for_each(|at| fs.apply(write(ino, at * MIB, vec![1; MIB as usize])));
+
+    let result = Ok(Value::Bytes(vec![0; BLOCK].into()));
+    let answer = StoredAnswer { result, inodes: vec![], changed: vec![] };
+    let mut keep = |mount, number| {
+        fs.run(|tree| tree.record(mount, ChangeNumber(number), ChangeNumber(0), Some(&answer)))
+    };
+    assert_eq!((1..1000).try_for_each(|number| keep(A, number)), Err(Errno::NoSpace));
+    assert_eq!(keep(B, 1), Ok(()));
+    assert_eq!(record(&mut fs, 1000, 999), Ok(()));
+    fs.assert_whole();
+}
+
+#[test]
 fn a_new_range_of_inode_numbers_waits_for_the_commit() {
     let mut fs = Fixture::new();
     fs.set_field(COUNTERS_OF_A, 3, 2 * FIRST - 1);
