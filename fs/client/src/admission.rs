@@ -112,7 +112,9 @@ impl Admission<'_> {
         };
 
         self.state.handles.open(&mut self.state.records, id, ino);
-        let keeps_pages = self.cache.open(&leased.attributes) && !self.is_invalidating;
+        let keeps_pages = self.cache.open(&leased.attributes)
+            && !self.is_invalidating
+            && !self.state.slots.has_early_writes(ino);
         Ok(Verdict::Reply(Reply::Opened { keeps_pages }))
     }
 
@@ -123,6 +125,7 @@ impl Admission<'_> {
         let keeps_mode = !write.clears_setuid || mode.is_some_and(|it| it.0 & SET_ID_BITS == 0);
         let may_be_early = self.may_write_early
             && keeps_mode
+            && (write.offset.is_some() || !self.state.handles.is_shared(write.ino))
             && self.handle(id)?.error.is_none()
             && self.state.slots.early_write_bytes() < EARLY_WRITE_BYTES_MAX
             && write.offset <= Some(FILE_BYTES_MAX - write.data.len() as u64);

@@ -69,6 +69,10 @@ impl Cache {
         self.contents.get(&ino).is_some_and(|content| content.has_valid_pages)
     }
 
+    pub(crate) fn distrust_all_pages(&mut self) {
+        self.contents.values_mut().for_each(|content| content.has_valid_pages = false);
+    }
+
     pub(crate) fn distrust_pages(&mut self, ino: Ino) {
         self.contents.remove(&ino);
     }

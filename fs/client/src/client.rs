@@ -45,6 +45,7 @@ pub(crate) struct Client<K> {
     pub(crate) is_unmounted: bool,
     cache: Cache,
     phase: Phase,
+    /// Also if the last answer is too old to tell.
     is_space_low: bool,
 }
 
@@ -178,6 +179,8 @@ impl<K: Kernel> Client<K> {
             known.address = address.to_string();
         });
         self.state.set_durable(durable);
+        // A server that has died may have overwritten data without raising the file's version.
+        self.cache.distrust_all_pages();
 
         let slots = &mut self.state.slots;
         let mut replays = slots.numbers_of(CallSlot::has_succeeded);
@@ -213,7 +216,7 @@ impl<K: Kernel> Client<K> {
     }
 
     pub(crate) fn confirm_invalidations(&mut self, now: Moment) {
-        self.replies(now).grant_locks();
+        self.replies(now).release_held();
         let may_be_blocked = self.is_unmounted || self.state.slots.may_lock_directory();
         while let Some(id) = self.invalidations.next_due(may_be_blocked, now) {
             self.outbox.push(ToServer::Invalidated { id });
@@ -222,6 +225,7 @@ impl<K: Kernel> Client<K> {
 
     /// Tries waiting locks again too, because only a request makes the server evict a dead holder.
     pub(crate) fn heartbeat(&mut self, now: Moment) {
+        self.is_space_low = true;
         if self.phase != Phase::Disconnected {
             let open_files = self.state.handles.count() as u32;
             let waiting_locks = self.state.slots.parked().count() as u32;
@@ -255,7 +259,7 @@ impl<K: Kernel> Client<K> {
 
     /// The new id comes last, so that after a kill all this is done again.
     fn register_anew(&mut self, now: Moment) {
-        let lost_at_most = self.state.slots.numbers_of(CallSlot::has_succeeded).len();
+        let lost_at_most = self.state.slots.numbers_of(CallSlot::is_acknowledged).len();
         tracing::warn!(
             lost_at_most,
             "this mount was evicted, and its last changes may be lost; programs must open again the \

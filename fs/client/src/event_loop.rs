@@ -6,6 +6,7 @@ use crate::kernel::{Event, Kernel};
 use crate::link::{LinkError, Search, ServerLink};
 use crate::locator::Locator;
 use crate::records::{Memory, MemoryError};
+use crate::slots::CallSlot;
 use crate::state::State;
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use spline_files::ToMount;
@@ -96,8 +97,7 @@ impl<K: Kernel> EventLoop<K> {
 
             let client = &mut self.client;
             let has_room = self.ending_since.is_none() && client.state.has_room();
-            let is_waiting =
-                self.ending_since.is_some() || client.invalidations.has_confirmations();
+            let is_waiting = self.ending_since.is_some() || client.invalidations.are_awaited();
             let message = OptionFuture::from(self.link.as_mut().map(ServerLink::next));
             tokio::select! {
                 biased;
@@ -121,9 +121,7 @@ impl<K: Kernel> EventLoop<K> {
                 .then_some(End::Stopped);
         }
 
-        let is_unsaved = slots.any(|it| {
-            (it.has_succeeded() && !it.is_reply_held) || it.request.value.early_write().is_some()
-        });
+        let is_unsaved = slots.any(CallSlot::is_acknowledged);
         if waited > LAST_CHANGES_LIMIT {
             tracing::error!(
                 "no file server has answered since the unmount; the last changes may be lost"

@@ -14,7 +14,7 @@ coded! {
         pub(crate) has_written: bool,
         /// Those who have taken locks through it.
         pub(crate) owners: Vec<LockOwner>,
-        /// Of a write that was acknowledged early, until `fsync` has reported it.
+        /// Of an early write to its file, until its `fsync` has reported that.
         pub(crate) error: Option<Errno>,
         /// An eviction may have cost it writes or locks.
         pub(crate) is_broken: bool,
@@ -64,13 +64,21 @@ impl Handles {
         self.of(ino).next().is_some()
     }
 
+    /// Whether a file has several handles.
+    pub(crate) fn is_shared(&self, ino: Ino) -> bool {
+        self.of(ino).nth(1).is_some()
+    }
+
     pub(crate) fn may_have_locks(&self, ino: Ino, owner: LockOwner) -> bool {
         self.of(ino).any(|handle| handle.owners.contains(&owner))
     }
 
+    /// The new handle gets an error of which the writer has not been told yet.
     pub(crate) fn open(&mut self, records: &mut Records, id: HandleId, ino: Ino) {
         self.close(records, id);
-        let handle = records.insert(RecordKind::Handle, Handle { id, ino, ..Handle::default() });
+        let error = self.of(ino).filter(|it| it.has_written).find_map(|it| it.error);
+        let handle =
+            records.insert(RecordKind::Handle, Handle { id, ino, error, ..Handle::default() });
         self.add(records, handle);
     }
 
@@ -92,6 +100,13 @@ impl Handles {
         change(&mut handle);
         if handle != stored.value {
             records.replace(RecordKind::Handle, stored, handle);
+        }
+    }
+
+    /// `synced_is_durable`: an `fsync` through any handle covers the writes of all.
+    pub(crate) fn note_error(&mut self, records: &mut Records, ino: Ino, errno: Errno) {
+        for id in Vec::from_iter(self.of(ino).map(|handle| handle.id)) {
+            self.update(records, id, |handle| handle.error = Some(errno));
         }
     }
 

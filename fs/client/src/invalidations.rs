@@ -17,9 +17,10 @@ struct Confirmation {
     since: Moment,
 }
 
-struct GrantedLock {
+struct HeldReply {
     number: ChangeNumber,
     after: u64,
+    deadline: Option<Moment>,
 }
 
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(crate) struct Invalidations {
     begun: u64,
     finished: u64,
     confirmations: VecDeque<Confirmation>,
-    locks: VecDeque<GrantedLock>,
+    replies: VecDeque<HeldReply>,
 }
 
 impl Invalidations {
@@ -50,17 +51,20 @@ impl Invalidations {
         self.confirmations.push_back(Confirmation { id, after: self.begun, since: now });
     }
 
-    /// The same for the reply to a lock.
-    pub(crate) fn grant_later(&mut self, number: ChangeNumber) {
-        self.locks.push_back(GrantedLock { number, after: self.begun });
+    /// The same for a reply. One whose call may block an invalidation needs a deadline.
+    pub(crate) fn reply_later(&mut self, number: ChangeNumber, deadline: Option<Moment>) {
+        self.replies.push_back(HeldReply { number, after: self.begun, deadline });
     }
 
-    pub(crate) fn next_lock(&mut self) -> Option<ChangeNumber> {
-        self.locks.pop_front_if(|lock| lock.after <= self.finished).map(|lock| lock.number)
+    pub(crate) fn next_reply(&mut self, now: Moment) -> Option<ChangeNumber> {
+        let is_due =
+            |it: &HeldReply| it.after <= self.finished || it.deadline.is_some_and(|at| at <= now);
+        self.replies.remove(self.replies.iter().position(is_due)?).map(|reply| reply.number)
     }
 
-    pub(crate) fn has_confirmations(&self) -> bool {
-        !self.confirmations.is_empty()
+    /// Whether anything waits for invalidations.
+    pub(crate) fn are_awaited(&self) -> bool {
+        !self.confirmations.is_empty() || !self.replies.is_empty()
     }
 
     /// Ids mean nothing on another connection.

@@ -4,7 +4,7 @@
 //! the next client asks again, or finds the answer and replies again.
 
 use crate::cache::{Cache, Leased};
-use crate::invalidations::Invalidations;
+use crate::invalidations::{BLOCKED_LIMIT, Invalidations};
 use crate::kernel::{Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
 use crate::slots::{Operation, Purpose, Request};
 use crate::state::State;
@@ -81,11 +81,13 @@ impl Replies<'_> {
         }
     }
 
-    /// Replies to the locks whose invalidations have finished.
-    pub(crate) fn grant_locks(&mut self) {
-        while let Some(number) = self.invalidations.next_lock() {
-            let Some(caller) = self.state.slots.hold_reply(number, false) else { continue };
-            self.kernel.reply(caller, Ok(Reply::Done));
+    /// Replies to the locks and appends whose invalidations have finished.
+    pub(crate) fn release_held(&mut self) {
+        while let Some(number) = self.invalidations.next_reply(self.now) {
+            let Some(request) = self.state.slots.hold_reply(number, false) else { continue };
+            let reply =
+                request.append().map_or(Reply::Done, |it| Reply::Written(it.data.len() as u32));
+            self.kernel.reply(request.caller, Ok(reply));
             self.state.set_durable(self.state.durable());
         }
     }
@@ -101,10 +103,24 @@ impl Replies<'_> {
 
         let number = ChangeNumber(answer.id);
         if self.invalidations.are_under_way() {
-            self.invalidations.grant_later(number);
+            self.invalidations.reply_later(number, None);
             self.state.slots.hold_reply(number, true);
         }
         self.invalidations.are_under_way()
+    }
+
+    /// An append bypasses the pages, but the kernel raises the size at its reply. Other handles
+    /// would then read zeros from the old last page. The call holds its inode locked, for which an
+    /// earlier invalidation may wait.
+    fn delays_append(&mut self, request: &Request, answer: &Answer) -> bool {
+        let is_shared = |it: &&Write| answer.result.is_ok() && self.state.handles.is_shared(it.ino);
+        let Some(append) = request.append().filter(is_shared) else { return false };
+
+        let number = ChangeNumber(answer.id);
+        self.invalidations.begin(self.kernel, Invalidation::Pages(append.ino));
+        self.invalidations.reply_later(number, Some(self.now + BLOCKED_LIMIT));
+        self.state.slots.hold_reply(number, true);
+        true
     }
 
     fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
@@ -154,8 +170,8 @@ impl Replies<'_> {
         match (request.purpose, request.change(), &answer.result) {
             (Purpose::Open, _, Ok(Value::Inode(ino))) => handles.open(records, id, *ino),
             (Purpose::Open | Purpose::Release, ..) => handles.close(records, id),
-            (Purpose::EarlyWrite, _, Err(errno)) => {
-                handles.update(records, id, |handle| handle.error = Some(*errno));
+            (Purpose::EarlyWrite, Some(Change::Write(write)), Err(errno)) => {
+                handles.note_error(records, write.ino, *errno);
             }
             (_, Some(Change::DropLocks { ino, owners }), _) => {
                 handles.forget_owners(records, *ino, owners);
@@ -178,7 +194,7 @@ impl Replies<'_> {
                 }
                 self.kernel.reply(caller, Err(Errno::Interrupted));
             }
-            _ if self.delays_lock(request, answer) => return,
+            _ if self.delays_lock(request, answer) || self.delays_append(request, answer) => return,
             Purpose::Flush => self.reply_to_flush(request, answer),
             _ => {
                 let reply = self.reply_of(request, answer, lease);
@@ -198,7 +214,8 @@ impl Replies<'_> {
         let is_sync = request.operation == Operation::Query(Query::Sync);
         let has_lost = is_sync && (known.is_loss_unreported || Some(id) <= known.last_before_loss);
 
-        let error = self.state.handles.get(id).and_then(|handle| handle.error);
+        let handle = self.state.handles.get(id).filter(|handle| is_sync || handle.has_written);
+        let error = handle.and_then(|handle| handle.error);
         let error =
             error.or(answer.result.as_ref().err().copied()).or(has_lost.then_some(Errno::Io));
         self.kernel.reply(request.caller, error.map_or(Ok(Reply::Done), Err));

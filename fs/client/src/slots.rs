@@ -65,6 +65,13 @@ impl Request {
         }
     }
 
+    pub(crate) fn append(&self) -> Option<&Write> {
+        match self.change() {
+            Some(Change::Write(write)) if write.offset.is_none() => Some(write),
+            _ => None,
+        }
+    }
+
     /// Whether the kernel may hold a directory locked until the reply.
     fn may_lock_directory(&self) -> bool {
         self.handle.is_none() || matches!(self.operation, Operation::Query(Query::List { .. }))
@@ -84,6 +91,11 @@ impl CallSlot {
     /// Whether it must be replayed unless it is durable.
     pub(crate) fn has_succeeded(&self) -> bool {
         self.answer.as_ref().is_some_and(|answer| answer.value.result.is_ok())
+    }
+
+    /// Whether a program has been told of its success.
+    pub(crate) fn is_acknowledged(&self) -> bool {
+        (self.has_succeeded() && !self.is_reply_held) || self.request.value.early_write().is_some()
     }
 
     /// Whether it waits for its next try of a lock.
@@ -211,10 +223,10 @@ impl Slots {
         }
     }
 
-    pub(crate) fn hold_reply(&mut self, number: ChangeNumber, is_held: bool) -> Option<Caller> {
+    pub(crate) fn hold_reply(&mut self, number: ChangeNumber, is_held: bool) -> Option<&Request> {
         let slot = self.all.get_mut(&number)?;
         slot.is_reply_held = is_held;
-        Some(slot.request.value.caller)
+        Some(&slot.request.value)
     }
 
     /// Notes a signal for a call, if that waits for a lock. Returns its slot's number.

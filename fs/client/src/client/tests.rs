@@ -1,11 +1,12 @@
 //! The client between a kernel and a server that the tests play.
 
 use super::*;
-use crate::kernel::{Event, HandleId, Reply};
+use crate::invalidations::BLOCKED_LIMIT;
+use crate::kernel::{Event, HandleId, Reply, WaitFor};
 use crate::records::Memory;
 use spline_files::{
     Answer, Attributes, LeasedInode, Link, Lock, LockFamily, LockOwner, LockType, Name, Query,
-    Value,
+    Value, Write,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,26 +71,31 @@ impl Client<PlayedKernel> {
 
     /// Answers all requests with success, and the file at this version. Returns the changes.
     fn answer(&mut self, version: u64) -> Vec<Change> {
+        self.answer_with(version, Ok(Value::Done))
+    }
+
+    fn answer_with(&mut self, version: u64, of_changes: Result<Value, Errno>) -> Vec<Change> {
         let mtime = Time { seconds: version.cast_signed(), nanoseconds: 0 };
         let attributes = Attributes { ino: FILE, version, mtime, ..Attributes::default() };
         let mut changes = Vec::new();
         for message in std::mem::take(&mut self.outbox) {
-            let (id, value) = match message {
-                ToServer::Query { id, .. } => (id, Value::Inode(FILE)),
+            let (id, result) = match message {
+                ToServer::Query { id, .. } => (id, Ok(Value::Inode(FILE))),
                 ToServer::Change(request) | ToServer::Replay(request) => {
                     changes.push(request.change);
-                    (request.number.0, Value::Done)
+                    (request.number.0, of_changes.clone())
                 }
                 _ => continue,
             };
-            self.replies(Moment::now()).take_answer(Answer {
+            let answer = Answer {
                 id,
-                result: Ok(value),
+                result,
                 inodes: vec![LeasedInode { attributes, has_lease: false }],
                 lease_milliseconds: 0,
                 has_name_lease: false,
                 is_space_low: false,
-            });
+            };
+            self.take_message(ToMount::Answer(answer), Moment::now());
         }
         changes
     }
@@ -104,6 +110,11 @@ impl Client<PlayedKernel> {
         let owner = LockOwner { family: LockFamily::Flock, id: 1 };
         let lock = Lock { owner, lock_type: LockType::Exclusive, first: 0, last: 0, pid: 1 };
         self.call(Call::Lock { handle, ino: FILE, lock, waits: true })
+    }
+
+    fn write(&mut self, handle: HandleId, offset: Option<u64>) -> u64 {
+        let write = Write { ino: FILE, offset, clears_setuid: false, data: "data".into() };
+        self.call(Call::Write { handle, wait_for: WaitFor::Slot, write })
     }
 
     fn sync(&mut self, handle: HandleId) -> Option<Errno> {
@@ -185,4 +196,77 @@ fn a_late_release_passes_over_a_file_that_is_being_released_too() {
     client.lock(newest);
     client.call(Call::Release(oldest));
     assert!(matches!(client.answer(0)[..], [Change::DropLocks { .. }, Change::Lock { .. }]));
+}
+
+#[test]
+fn fsync_reports_that_an_eviction_has_cost_an_unanswered_write() {
+    let mut client = Client::start(memory());
+    let [writer, other] = [(); 2].map(|()| client.open());
+    let call = client.write(writer, Some(0));
+    assert_eq!(client.kernel.replies[&call], Ok(Reply::Written(4)));
+
+    client.take_message(ToMount::Evicted, Moment::now());
+    client.connect();
+    assert_eq!(client.sync(other), Some(Errno::Io));
+}
+
+#[test]
+fn each_fsync_of_a_file_reports_once_that_an_early_write_has_failed() {
+    let mut client = Client::start(memory());
+    let [writer, older] = [(); 2].map(|()| client.open());
+    client.write(writer, Some(0));
+    client.answer_with(0, Err(Errno::NoSpace));
+    let newer = client.open();
+
+    let owner = LockOwner { family: LockFamily::Fcntl, id: 1 };
+    let close = client.call(Call::Flush { handle: older, owner });
+    client.answer(0);
+    assert_eq!(client.kernel.replies[&close], Ok(Reply::Done), "it has not written");
+
+    for error in [Some(Errno::NoSpace), None] {
+        assert_eq!([older, newer, writer].map(|handle| client.sync(handle)), [error; 3]);
+    }
+}
+
+#[test]
+fn the_first_write_of_an_idle_mount_waits_for_the_server() {
+    let mut client = Client::start(memory());
+    let handle = client.open();
+    client.heartbeat(Moment::now());
+
+    let call = client.write(handle, Some(0));
+    client.answer_with(0, Err(Errno::NoSpace));
+    assert_eq!(client.kernel.replies[&call], Err(Errno::NoSpace));
+}
+
+#[test]
+fn an_append_beside_a_reader_returns_when_old_pages_are_gone_or_their_invalidation_is_blocked() {
+    for is_blocked in [false, true] {
+        let mut client = Client::start(memory());
+        let [writer, _reader] = [(); 2].map(|()| client.open());
+        let call = client.write(writer, None);
+        client.answer(1);
+        assert_eq!(client.kernel.invalidations, [Invalidation::Pages(FILE)]);
+        assert_eq!(client.kernel.replies.get(&call), None);
+
+        if is_blocked {
+            client.confirm_invalidations(Moment::now() + BLOCKED_LIMIT);
+        } else {
+            client.invalidations.finish_one();
+            client.confirm_invalidations(Moment::now());
+        }
+        assert_eq!(client.kernel.replies[&call], Ok(Reply::Written(4)));
+    }
+}
+
+#[test]
+fn no_pages_are_kept_from_before_a_new_connection() {
+    let mut client = Client::start(memory());
+    client.open();
+    let before = client.open();
+    client.connect();
+    let after = client.open();
+
+    let replies = [before, after].map(|handle| client.kernel.replies[&handle.0].clone());
+    assert_eq!(replies, [true, false].map(|keeps_pages| Ok(Reply::Opened { keeps_pages })));
 }

@@ -37,6 +37,19 @@ data() {
 	cmp data /mnt/b/data
 }
 
+# A reader on the same mount finds no zeros in its cached last page.
+follow() {
+	: >/mnt/a/log
+	: >appending
+	{ seq 100 | while read -r line; do echo $line; done >>/mnt/a/log; rm appending; } &
+	{
+		while [ -e appending ]; do if read -r line; then echo "$line"; else printf %s "$line"; fi; done
+		cat
+	} </mnt/a/log >followed
+	wait $!
+	seq 100 | cmp - followed
+}
+
 sql() { sqlite3 -bail -cmd '.timeout 170000' "/mnt/$1/db" "$2"; }
 rows() {
 	add="begin immediate; insert into t values ('$1'); commit"
@@ -55,7 +68,7 @@ repeat() {
 }
 
 sql a 'create table t (mount)'
-for load in 'names a b' 'names b a' data 'rows a' 'rows b'; do repeat & done
+for load in 'names a b' 'names b a' data follow 'rows a' 'rows b'; do repeat & done
 echo "mounted on $(uname -r)"
 while read -r command; do
 	eval "$command"
