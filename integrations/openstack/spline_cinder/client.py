@@ -27,6 +27,7 @@ class Pool(TypedDict):
 
 class VolumeInfo(TypedDict):
     name: str
+    kind: str
     pool: str
     size_bytes: int
     block_size: int

@@ -16,6 +16,9 @@ def size_gib(found: VolumeInfo | SnapshotInfo) -> int:
 def volume_obstacle(volume: VolumeInfo) -> str | None:
     if LABEL in volume["labels"]:
         return f"it is managed already, as its label {LABEL} says"
+    # An API of an older release has no kinds.
+    if volume.get("kind") == "filesystem":
+        return "it is a shared file system"
     if volume["session"]:
         return "it is open; end its exports"
     if volume["moved_to"] or volume["moving_from"]:

@@ -254,9 +254,10 @@ class Existing(TestCase):
     def test_a_refusal_leaves_the_volume_alone(self) -> None:
         cluster.spline("volume", "create", "foreign", "1G")
         cluster.spline("volume", "create", "cinder/elsewhere", "1G", "--pool", "fast")
+        cluster.spline("fs", "create", "cinder/shared", "1G")
         managed = name(cloud.create("volume", size=1, volume_type=volume_type()))
 
-        for source in ("foreign", "cinder/elsewhere", managed, "cinder/missing"):
+        for source in ("foreign", "cinder/elsewhere", "cinder/shared", managed, "cinder/missing"):
             cloud.delete("volume", self.manage("volume", source, "error", host=f"{HOST}#default"))
             self.assertEqual(cluster.succeeds("volume", "info", source), "missing" not in source)
 
