@@ -21,6 +21,7 @@ use shared::Shared;
 use spline_files::limits::MOUNTS_MAX;
 use spline_files::{Origin, Usage};
 use spline_trust::Stream;
+use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -133,10 +134,11 @@ impl FileSystem {
             (watch::channel(Status::default()), watch::channel(None));
         let (io, stop) = (VolumeIo::new(volume), CancellationToken::new());
 
-        // The thread may be blocked on a page, and then can not stop by itself.
+        // The thread may be blocked on a page, and then can neither report nor stop by itself.
         let (end_of_io, stopped) = (io.end_on_drop(), stop.clone());
+        let watchdog = report_blocked_thread(publish.clone());
         tokio::spawn(async move {
-            stopped.cancelled().await;
+            stopped.run_until_cancelled(watchdog).await;
             sleep(STOP_LIMIT).await;
             drop(end_of_io);
         });
@@ -176,6 +178,16 @@ impl FileSystem {
     pub async fn ended(&self) -> End {
         let end = self.end.clone().wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
         end.unwrap_or_else(|| End::Failed("its thread has panicked; see the server's log".into()))
+    }
+}
+
+/// The thread's next status replaces the obstacle.
+async fn report_blocked_thread(publish: watch::Sender<Status>) -> Infallible {
+    let mut status = publish.subscribe();
+    loop {
+        if timeout(ticker::REPORTED_AFTER, status.changed()).await.is_err() {
+            publish.send_modify(|status| status.obstacle = Some(ticker::NO_ANSWER.into()));
+        }
     }
 }
 

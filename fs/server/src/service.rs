@@ -117,7 +117,6 @@ impl Service {
                             client: self.client.clone(),
                             holder: self.address.to_string(),
                             metrics: Arc::clone(&self.metrics),
-                            connected: self.connected.clone(),
                         };
                         sessions.spawn(session.run());
                     }

@@ -89,11 +89,11 @@ pub async fn is_formatted(volume: Arc<dyn Volume>) -> Result<bool, StorageError>
 /// Makes an empty file system. The superblock comes last, so an interrupted call may be repeated.
 ///
 /// # Errors
-/// If the volume fails.
+/// If the volume fails, or refuses a write: no mount has been answered yet.
 pub async fn format(volume: Arc<dyn Volume>, origin: Origin) -> Result<(), StorageError> {
     let io = VolumeIo::new(volume);
-    let _end = io.end_on_drop();
-    blocking(move || {
+    let (_end, refused) = (io.end_on_drop(), io.clone().refused());
+    let written = blocking(move || {
         let mut tree = Tree::new(&NoRows);
         tree.format(io.size(), origin, SystemTime::now().into())?;
         let areas = tree.areas()?;
@@ -103,8 +103,13 @@ pub async fn format(volume: Arc<dyn Volume>, origin: Origin) -> Result<(), Stora
         database.checkpoint(&tree.finish()?.rows, Position::default(), Vec::new())?;
         pages.offer(areas);
         Ok(pages.flush()?)
-    })
-    .await
+    });
+
+    tokio::select! {
+        biased;
+        written = written => written,
+        fault = refused => Err(fault.into()),
+    }
 }
 
 /// Checks `tree_is_whole`, and writes nothing. Counts what it has read in `progress`.

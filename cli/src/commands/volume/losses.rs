@@ -21,8 +21,8 @@ pub(super) async fn accept(
 ) -> anyhow::Result<()> {
     let next = if is_file_system(client, name).await {
         format!(
-            "its old mounts are stale: unmount them, and mount it again if spline fs check {name} \
-             finds no problem"
+            "its old mounts are stale: unmount them, mount it again if spline fs check {name} \
+             finds no problem, and verify its files before you use them"
         )
     } else {
         "restart its exports, and check its file systems first".to_owned()
@@ -49,9 +49,9 @@ fn human(name: &VolumeName, losses: &Losses, is_file_system: bool) -> String {
     } else if is_file_system {
         // Once the loss is accepted, any connection makes a server write to the volume.
         format!(
-            "End its mounts with umount -f, and run spline fs check {name}. If that finds a \
-             problem, restore a backup. Otherwise you may go on with what is there: spline volume \
-             accept-loss {name}"
+            "End its mounts with umount -f, and restore a backup. Or, if spline fs check {name} \
+             finds no problem, go on with what is there: spline volume accept-loss {name}\n\
+             That check proves only the metadata: any file may have such bytes."
         )
     } else {
         format!("Restore a backup, or go on with what is there: spline volume accept-loss {name}")

@@ -199,6 +199,14 @@ pub(crate) fn obstacle(context: &Context, volume: &Volume) -> Option<String> {
     context.meta_log.peek(|state| decide(context, state, None).status(volume).obstacle)
 }
 
+/// Whether a file system is open only because its server has not closed it yet.
+pub(crate) fn is_closing(context: &Context, volume: &Volume) -> bool {
+    volume.is_file_system() && volume.session.is_some() && {
+        let status = context.meta_log.peek(|state| decide(context, state, None).status(volume));
+        status.stage == Stage::Serving && status.mounts == 0
+    }
+}
+
 /// Gives the server of a file system time to close it, as it does soon after the last unmount.
 /// Returns at once for a block volume.
 pub(crate) async fn await_closed(context: &Context, find: impl Fn(&MetaState) -> Option<&Volume>) {

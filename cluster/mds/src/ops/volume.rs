@@ -497,6 +497,13 @@ impl Volumes {
 
         // Servers that keep trying renew the lease, and none of them can evict a mount.
         match file_systems::obstacle(&self.context, &info.volume) {
+            None if file_systems::is_closing(&self.context, &info.volume) => {
+                Err(Refusal::in_use(format!(
+                    "the file system has no mounts, but its server still frees the space of \
+                     deleted files; try again when spline fs ls shows it as closed: name={}",
+                    info.volume.name
+                )))
+            }
             None => require_unused(info, force),
             Some(_) if force => Ok(()),
             Some(obstacle) => Err(Refusal::in_use(format!(

@@ -23,10 +23,12 @@ const PROOF_PERIOD: Duration = Duration::from_secs(1);
 const PROOF_VALIDITY: Duration = Duration::from_millis(4500);
 /// Longest grace period for a mount that has returned, and still replays.
 const REPLAY_LIMIT: Duration = Duration::from_secs(30);
-/// A mount or a commit is reported after so long.
-const REPORTED_AFTER: Duration = Duration::from_secs(5);
+/// A mount, a commit or a blocked thread is reported after so long.
+pub(super) const REPORTED_AFTER: Duration = Duration::from_secs(5);
 /// A mount that has been silent for so long is evicted, although nobody needs what it holds.
 const SILENCE_LIMIT: Duration = Duration::from_secs(600);
+
+pub(super) const NO_ANSWER: &str = "its volume does not answer; see `spline cluster status`";
 
 /// Proves again and again that no newer server has the volume.
 pub(super) async fn prove(shared: Rc<Shared>) -> Result<Infallible, StorageError> {
@@ -153,9 +155,9 @@ impl Ticker {
     fn report(&self, engine: &mut Engine, now: Moment) -> Result<(), StorageError> {
         let obstacle = match engine.store.io().refusal() {
             Some(fault) => Some(format!("commits wait: {fault}: {}", fault.remedy())),
-            None => (self.stall >= REPORTED_AFTER || !engine.is_proven(now)).then(|| {
-                "its volume does not answer; see `spline cluster status --copysets`".into()
-            }),
+            None => {
+                (self.stall >= REPORTED_AFTER || !engine.is_proven(now)).then(|| NO_ANSWER.into())
+            }
         };
         if obstacle.is_some() && obstacle != engine.status.obstacle {
             tracing::warn!(volume = engine.opening.name, obstacle, "mounts wait");

@@ -8,9 +8,10 @@ use super::assignments::{Assignment, Phase};
 use crate::file_system::{End, FileSystem, Opening, State, Status};
 use crate::metrics::Metrics;
 use crate::storage;
-use prometheus_client::metrics::gauge::Gauge;
 use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions, VolumeWriter};
 use spline_files::Origin;
+use spline_rpc::mds::{self as pb, volumes_client::VolumesClient};
+use spline_rpc::metadata_leader::{Call, Repeat};
 use spline_types::{AssignmentId, Fault, VolumeName};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +39,6 @@ pub(super) struct Session {
     pub(super) client: ClusterClient,
     pub(super) holder: String,
     pub(super) metrics: Arc<Metrics>,
-    /// Not 0 while the metadata server answers polls.
-    pub(super) connected: Gauge,
 }
 
 impl Session {
@@ -109,9 +108,20 @@ impl Session {
         while failures < FAILED_PROOFS_MAX {
             let next = Instant::now() + PROOF_PERIOD;
             let is_proven = timeout(PROOF_PERIOD, writer.prove()).await == Ok(Ok(()));
-            failures = if is_proven || self.connected.get() == 0 { 0 } else { failures + 1 };
+            failures = if is_proven || !self.has_quorums().await { 0 } else { failures + 1 };
             tokio::time::sleep_until(next).await;
         }
+    }
+
+    /// Whether the metadata server sees a quorum in each copyset of the volume. Without that no
+    /// other server could take over, and a salvage needs this session's evidence.
+    async fn has_quorums(&self) -> bool {
+        let (request, cluster) =
+            (pb::GetVolumeRequest { name: self.name() }, self.client.cluster_id());
+        let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
+        let send = |to, request| async move { VolumesClient::new(to).get(request).await };
+        let answer = self.client.metadata_leader().ask(call, request, send).await;
+        answer.is_ok_and(|it| !matches!(&*it.message.health, "unavailable" | "unknown"))
     }
 
     async fn start(
@@ -230,7 +240,7 @@ impl Session {
 fn may_close(end: &End, last: &Status, given_back: bool) -> bool {
     match (end, last.state) {
         (End::Idle, _) => true,
-        (End::Stopped, State::Serving) => last.mounts == 0,
+        (End::Stopped | End::Damaged(_), State::Serving) => last.mounts == 0,
         (End::Failed(_), State::Opening) => given_back,
         // No server could take replays, and a check needs a cut.
         (End::Damaged(_), State::Opening) => true,

@@ -42,6 +42,12 @@ impl VolumeIo {
         *self.refusal.borrow()
     }
 
+    /// Waits until a change is refused.
+    pub(super) async fn refused(self) -> Fault {
+        let refusal = self.refusal.subscribe().wait_for(Option::is_some).await.map(|it| *it);
+        refusal.ok().flatten().unwrap_or(Fault::Internal)
+    }
+
     /// After the drop, all requests fail with `Fenced`, also those that wait.
     pub(crate) fn end_on_drop(&self) -> DropGuard {
         self.end.clone().drop_guard()

@@ -1,6 +1,7 @@
 //! One file system on a volume in memory, with mounts that the tests play message by message.
 
 mod memory_volume;
+mod obstacles;
 mod protocol;
 mod rig;
 mod storage;

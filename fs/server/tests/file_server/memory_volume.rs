@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use spline_fileserver::Volume;
 use spline_types::{ByteRange, Fault};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
@@ -20,6 +21,8 @@ pub(crate) struct MemoryVolume {
     pub(crate) size: u64,
     blocks: Mutex<Blocks>,
     pub(crate) is_frozen: watch::Sender<bool>,
+    pub(crate) do_reads_hang: watch::Sender<bool>,
+    pub(crate) is_pool_full: AtomicBool,
     /// If there is a list, it gets a copy in the middle and at the end of each write.
     pub(crate) crashes: Mutex<Option<Vec<Arc<Self>>>>,
 }
@@ -61,13 +64,19 @@ impl Volume for MemoryVolume {
         let parts = Vec::from_iter(indexes.map(|at| blocks.get(&at).map_or(&GARBAGE[..], |it| it)));
         let data =
             Bytes::from(parts.concat()).slice(offset % BLOCK..).slice(..range.length() as usize);
-        Box::pin(async { Ok(data) })
+        Box::pin(async {
+            self.do_reads_hang.subscribe().wait_for(|hang| !hang).await.unwrap();
+            Ok(data)
+        })
     }
 
     fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
         assert!(offset + data.len() as u64 <= self.size);
         Box::pin(async move {
             self.thawed().await;
+            if self.is_pool_full.load(Ordering::Relaxed) {
+                return Err(Fault::NoSpace);
+            }
             let half = data.len() / 2 / BLOCK * BLOCK;
             if half > 0 {
                 self.put(offset as usize, &data[..half]);

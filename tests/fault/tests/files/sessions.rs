@@ -9,6 +9,7 @@ use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
 use spline_harness::{Cluster, Mount, Process, wait_calmly};
 use std::fs;
+use std::time::Duration;
 
 fn wait_for_log(server: &Process, words: &[&str]) -> Result<()> {
     let has_all = |line: &str| words.iter().all(|word| line.contains(word));
@@ -94,10 +95,30 @@ mod soak {
     fn force_deletes_a_file_system_whose_copysets_are_lost() -> Result<()> {
         let mut fixture = Fixture::start()?;
         fixture.cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
-        wait_for_failure(&fixture.server, "no chunkserver")?;
+        wait_for_log(&fixture.server, &["mounts wait", "does not answer"])?;
 
         ensure_refused(&fixture.cluster, &["volume", "rm", "shared", "--yes"], "--force")?;
         spline(&fixture.cluster, "volume rm shared --yes --force").map(drop)
+    }
+
+    #[test]
+    fn mounts_go_on_after_a_salvage_that_has_lost_nothing() -> Result<()> {
+        /// Longer than a server that is cut off keeps its session.
+        const OUTAGE: Duration = Duration::from_secs(20);
+        let mut fixture = Fixture::start()?;
+        shell(fixture.a.path(), "echo old >file; sync file; sleep 3")?;
+        let lost = [fixture.cluster.chunkserver_id(1)?, fixture.cluster.chunkserver_id(2)?];
+        fixture.cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
+        std::thread::sleep(OUTAGE);
+
+        let cluster = &fixture.cluster;
+        for id in lost {
+            spline(cluster, &format!("cluster rm {id} --lost --force"))?;
+        }
+        let done = spline(cluster, &format!("cluster salvage {} {} --yes", lost[0], lost[1]))?;
+        ensure!(done["volumes"][0]["verdict"] == "intact", "{done}");
+        shell(fixture.b.path(), "prints old cat file; echo new >file; sync file")?;
+        fixture.finish()
     }
 
     #[test]

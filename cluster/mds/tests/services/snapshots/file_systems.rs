@@ -106,6 +106,7 @@ impl Server {
             assignment,
             epoch,
             state: state.into(),
+            mounts: 1,
             ..Default::default()
         };
         self.report(report.clone()).await;

@@ -118,6 +118,9 @@ async fn a_rollback_waits_for_the_close_and_raises_the_generation() {
     in_use(rolled_back, "spline fs evict f");
     in_use(removed, "umount");
 
+    server.report(pb::FileSystemReport { mounts: 0, ..open.clone() }).await;
+    in_use(roll_back().await, "still frees");
+
     let (rolled_back, ()) = tokio::join!(roll_back(), async {
         tokio::time::sleep(SHORT).await;
         server.close(&lab, &open).await;
