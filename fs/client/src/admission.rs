@@ -10,6 +10,7 @@ use bytes::Bytes;
 use spline_files::limits::{EARLY_WRITE_BYTES_MAX, FILE_BYTES_MAX, MOUNT_REQUESTS_MAX};
 use spline_files::{Change, Errno, Ino, Lock, LockOwner, LockType, Query, Write};
 use spline_process::clock::Moment;
+use std::time::Duration;
 
 /// Most open files of a mount: an eighth of its memory.
 const HANDLES_MAX: usize = 32_768;
@@ -93,6 +94,10 @@ impl Admission<'_> {
             return Ok(Verdict::Reply(Reply::Attributes { attributes, timeout }));
         }
         match query {
+            // The name has no lease of its own, so the kernel must ask each time.
+            Query::Lookup(link) if self.cache.lacks(&link, self.now) => {
+                Ok(Verdict::Reply(Reply::Missing(Duration::ZERO)))
+            }
             Query::Xattr { ino, .. } if lacks_xattrs(ino) => Err(Errno::NoXattr),
             Query::XattrNames(ino) if lacks_xattrs(ino) => {
                 Ok(Verdict::Reply(Reply::Bytes(Bytes::new())))

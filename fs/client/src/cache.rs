@@ -1,7 +1,8 @@
 //! Attributes under a lease, and which version of a file the kernel has pages of. All of it may be
 //! lost at any time. Pure.
 
-use spline_files::{Attributes, Ino, Time};
+use crate::new_directories::NewDirectories;
+use spline_files::{Attributes, Ino, Link, Time};
 use spline_process::clock::Moment;
 use std::collections::HashMap;
 
@@ -26,6 +27,7 @@ struct Content {
 pub(crate) struct Cache {
     leased: HashMap<Ino, Leased>,
     contents: HashMap<Ino, Content>,
+    pub(crate) new_directories: NewDirectories,
 }
 
 impl Cache {
@@ -33,7 +35,16 @@ impl Cache {
         self.leased.get(&ino).filter(|leased| now < leased.until)
     }
 
-    pub(crate) fn insert(&mut self, leased: Leased) {
+    /// Whether a name is known not to exist.
+    pub(crate) fn lacks(&self, link: &Link, now: Moment) -> bool {
+        self.get(link.directory, now).is_some() && self.new_directories.lacks(link)
+    }
+
+    pub(crate) fn insert(&mut self, leased: Leased, now: Moment) {
+        // Without a lease, this mount was told of no change.
+        if self.get(leased.attributes.ino, now).is_none() {
+            self.new_directories.forget(leased.attributes.ino);
+        }
         if self.leased.len() >= INODES_MAX {
             self.leased.clear();
         }
@@ -69,7 +80,10 @@ impl Cache {
         self.contents.get(&ino).is_some_and(|content| content.has_valid_pages)
     }
 
-    pub(crate) fn distrust_all_pages(&mut self) {
+    /// For a new connection. A server that has died may have overwritten data without raising the
+    /// file's version, or have made a name without sending its invalidation.
+    pub(crate) fn distrust_contents(&mut self) {
+        self.new_directories = NewDirectories::default();
         self.contents.values_mut().for_each(|content| content.has_valid_pages = false);
     }
 

@@ -112,6 +112,10 @@ impl<K: Kernel> Client<K> {
     }
 
     fn ask(&mut self, request: Request, now: Moment) {
+        if let Some(link) = request.new_name() {
+            self.cache.new_directories.add_name(link);
+        }
+
         let number = self.state.slots.insert(&mut self.state.records, request);
         self.replies(now).resume(number);
         if self.is_welcomed() {
@@ -179,8 +183,7 @@ impl<K: Kernel> Client<K> {
             known.address = address.to_string();
         });
         self.state.set_durable(durable);
-        // A server that has died may have overwritten data without raising the file's version.
-        self.cache.distrust_all_pages();
+        self.cache.distrust_contents();
 
         let slots = &mut self.state.slots;
         let mut replays = slots.numbers_of(CallSlot::has_succeeded);

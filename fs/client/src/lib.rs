@@ -20,6 +20,7 @@ mod invalidations;
 mod kernel;
 mod link;
 mod locator;
+mod new_directories;
 mod records;
 mod replies;
 mod slots;

@@ -140,13 +140,20 @@ impl Replies<'_> {
             }
 
             if inode.has_lease {
-                self.cache.insert(Leased { attributes, until });
+                self.cache.insert(Leased { attributes, until }, self.now);
             } else {
                 self.cache.remove(ino);
             }
             if self.cache.observe(&attributes, is_own) && self.state.handles.is_open(ino) {
                 self.invalidations.begin(self.kernel, Invalidation::Pages(ino));
             }
+        }
+
+        if let (Some(Change::Create(create)), Ok(Value::Inode(ino))) =
+            (request.change(), &answer.result)
+            && create.mode.is(FileType::Directory)
+        {
+            self.cache.new_directories.add_empty(*ino);
         }
 
         // The kernel may move a stale name, which the invalidation then does not find.

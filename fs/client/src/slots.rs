@@ -6,8 +6,8 @@ use crate::records::{Record, RecordKind, Records, Stored};
 use spline_files::codec::Malformed;
 use spline_files::limits::{BLOCK_BYTES, REQUEST_WEIGHT_MIN};
 use spline_files::{
-    Answer, Change, ChangeNumber, ChangeRequest, Errno, Ino, Lock, Query, Time, ToServer, Write,
-    coded,
+    Answer, Change, ChangeNumber, ChangeRequest, Errno, Ino, Link, Lock, Query, Time, ToServer,
+    Write, coded,
 };
 use spline_process::clock::Moment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +61,14 @@ impl Request {
     pub(crate) fn early_write(&self) -> Option<&Write> {
         match self.change() {
             Some(Change::Write(write)) if self.purpose == Purpose::EarlyWrite => Some(write),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn new_name(&self) -> Option<&Link> {
+        match self.change()? {
+            Change::Create(create) => Some(&create.link),
+            Change::Link { link, .. } | Change::Rename { to: link, .. } => Some(link),
             _ => None,
         }
     }

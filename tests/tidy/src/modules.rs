@@ -35,7 +35,7 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "fs/client/src/",
         "admin event_loop link locator client admission replies state slots handles invalidations \
-         cache records kernel",
+         cache new_directories records kernel",
     ),
     (
         "fs/server/src/",

@@ -5,8 +5,8 @@ use crate::invalidations::BLOCKED_LIMIT;
 use crate::kernel::{Event, HandleId, Reply, WaitFor};
 use crate::records::Memory;
 use spline_files::{
-    Answer, Attributes, LeasedInode, Link, Lock, LockFamily, LockOwner, LockType, Name, Query,
-    Value, Write,
+    Answer, Attributes, Create, FileType, IfExists, LeasedInode, Link, Lock, LockFamily, LockOwner,
+    LockType, Mode, Name, Query, Value, Write,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,8 @@ use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll};
 
 const FILE: Ino = Ino(7);
+/// Of a lease, in milliseconds.
+const HOUR: u32 = 3_600_000;
 
 #[derive(Default)]
 struct PlayedKernel {
@@ -46,6 +48,10 @@ impl Kernel for PlayedKernel {
 
 fn memory() -> Memory {
     Arc::new(Vec::from_iter((0..10_000).map(|_| AtomicU64::new(0))))
+}
+
+fn link(name: &'static str) -> Link {
+    Link { directory: FILE, name: Name::new(name.into()).expect("a name") }
 }
 
 impl Client<PlayedKernel> {
@@ -117,6 +123,30 @@ impl Client<PlayedKernel> {
         self.call(Call::Write { handle, wait_for: WaitFor::Slot, write })
     }
 
+    /// The answer names the file, with a lease.
+    fn create(&mut self, link: Link, file_type: FileType, lease_milliseconds: u32) {
+        let (mode, if_exists) = (Mode::new(file_type, 0), IfExists::Fail);
+        let (umask, user, device, target) = Default::default();
+        let create = Create { link, mode, umask, user, device, target, if_exists };
+        self.call(Call::Change { handle: None, change: Change::Create(create) });
+
+        let Some(ToServer::Change(request)) = self.outbox.pop() else { panic!("not sent") };
+        let attributes = Attributes { ino: FILE, ..Attributes::default() };
+        self.replies(Moment::now()).take_answer(Answer {
+            id: request.number.0,
+            result: Ok(Value::Inode(FILE)),
+            inodes: vec![LeasedInode { attributes, has_lease: true }],
+            lease_milliseconds,
+            has_name_lease: false,
+            is_space_low: false,
+        });
+    }
+
+    fn knows_as_missing(&mut self, name: &'static str) -> bool {
+        let id = self.call(Call::Query { handle: None, query: Query::Lookup(link(name)) });
+        matches!(self.kernel.replies.get(&id), Some(Ok(Reply::Missing(_))))
+    }
+
     fn sync(&mut self, handle: HandleId) -> Option<Errno> {
         let id = self.call(Call::Query { handle: Some(handle), query: Query::Sync });
         self.answer(0);
@@ -153,8 +183,7 @@ fn a_lock_is_granted_when_old_pages_are_gone_also_by_the_next_client() {
 fn fsync_reports_that_an_eviction_has_cost_a_change_of_names() {
     let mut client = Client::start(memory());
     let older = client.open();
-    let link = Link { directory: FILE, name: Name::new("a".into()).expect("a name") };
-    client.call(Call::Change { handle: None, change: Change::Unlink(link) });
+    client.call(Call::Change { handle: None, change: Change::Unlink(link("a")) });
     client.answer(0);
 
     client.take_message(ToMount::Evicted, Moment::now());
@@ -269,4 +298,23 @@ fn no_pages_are_kept_from_before_a_new_connection() {
 
     let replies = [before, after].map(|handle| client.kernel.replies[&handle.0].clone());
     assert_eq!(replies, [true, false].map(|keeps_pages| Ok(Reply::Opened { keeps_pages })));
+}
+
+#[test]
+fn a_mount_knows_the_missing_names_of_its_new_directory_until_its_lease_is_interrupted() {
+    let interruptions: [fn(&mut Client<PlayedKernel>); 3] = [
+        |client| client.invalidate(1, vec![Subject::Inode(FILE)], Moment::now()),
+        |client| client.create(link("b"), FileType::Fifo, 0),
+        Client::connect,
+    ];
+    for interrupt in interruptions {
+        let mut client = Client::start(memory());
+        client.create(Link { directory: Ino::ROOT, ..link("new") }, FileType::Directory, HOUR);
+        client.create(link("a"), FileType::Fifo, HOUR);
+        assert_eq!(["a", "z"].map(|name| client.knows_as_missing(name)), [false, true]);
+
+        interrupt(&mut client);
+        client.create(link("c"), FileType::Fifo, HOUR);
+        assert!(!client.knows_as_missing("z"));
+    }
 }

@@ -42,6 +42,11 @@ fn names(dir: &Directory) -> Result<()> {
         echo new >$A/new
         prints new cat $B/new
 
+        mkdir $A/own
+        fails 'No such file' stat $A/own/foreign
+        touch $B/own/foreign $A/own/mine
+        stat $A/own/foreign
+
         mkdir -p $A/dir/sub $A/other
         touch $A/gone
         ls -lR $B
