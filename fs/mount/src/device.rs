@@ -2,15 +2,17 @@
 
 use crate::fuse::{self, Request};
 use crate::memfd::Inbox;
+use crate::polling::Polling;
 use crate::sys;
 use rustix::io::{Errno as SystemError, write};
 use spline_fileclient::{Caller, Event, Invalidation, Kernel, Reply};
 use spline_files::{Errno, Ino, Time};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::{Sender, UnboundedReceiver};
 
@@ -24,6 +26,7 @@ pub(crate) struct Device {
     unfinished: usize,
     /// Invalidations that found the queue full. They count as finished when all others are.
     dropped: usize,
+    polling: Polling,
 }
 
 impl Device {
@@ -42,7 +45,18 @@ impl Device {
             inbox.clear();
         }
 
-        Self { descriptor, inbox, outbox, events, invalidations, unfinished: 0, dropped: 0 }
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let polling = Polling::new(processors, Instant::now());
+        Self {
+            descriptor,
+            inbox,
+            outbox,
+            events,
+            invalidations,
+            unfinished: 0,
+            dropped: 0,
+            polling,
+        }
     }
 
     fn poll_call(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Event>> {
@@ -50,6 +64,7 @@ impl Device {
             match self.inbox.request().map(|request| fuse::decode(request, now)) {
                 Some(Request::Call(caller, call)) => {
                     tracing::trace!(caller.id, caller.opcode, "call");
+                    self.polling.note_call(Instant::now());
                     return Poll::Ready(Ok(Event::Call(caller, call)));
                 }
                 Some(Request::Refused { id, errno }) => {
@@ -83,7 +98,12 @@ impl Kernel for Device {
             return Poll::Ready(Ok(Event::Invalidated));
         }
 
-        if has_room { self.poll_call(cx) } else { Poll::Pending }
+        let call = if has_room { self.poll_call(cx) } else { Poll::Pending };
+        if call.is_pending() && self.polling.is_due(Instant::now()) {
+            // The runtime then looks at all descriptors without sleeping, and polls again.
+            let _ = pin!(tokio::task::yield_now()).poll(cx);
+        }
+        call
     }
 
     fn unacknowledged(&self) -> Option<u64> {
@@ -97,6 +117,7 @@ impl Kernel for Device {
     fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>) {
         tracing::trace!(caller.id, error = ?reply.as_ref().err(), "reply");
         send(&self.descriptor, fuse::encode_reply(self.outbox, caller, &reply));
+        self.polling.note_reply(Instant::now());
     }
 
     fn invalidate_attributes(&mut self, ino: Ino) {

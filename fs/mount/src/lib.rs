@@ -20,5 +20,6 @@ pub mod memfd;
 mod mount_point;
 pub mod options;
 pub mod pair;
+mod polling;
 mod scope;
 mod sys;
