@@ -9,7 +9,7 @@ mod workloads;
 use crate::builds::Build;
 use crate::report;
 use anyhow::{Context, ensure};
-use systems::System;
+use systems::{KINDS, Kind};
 use workloads::{Job, WORKLOADS, Workload};
 
 /// The extent of the measurement.
@@ -36,11 +36,8 @@ pub fn section(filter: &str, build: &Build, has_peers: bool, run: &Run) -> anyho
 
     let mut text = "\n## Shared file systems\n".to_owned();
     if !workloads.is_empty() {
-        let mut systems = vec![System::spline(build)?];
-        if has_peers {
-            systems.extend([System::ceph()?, System::moosefs()?]);
-        }
-        text += &table(&workloads, &systems, run)?;
+        let kinds = if has_peers { &KINDS[..] } else { &KINDS[..1] };
+        text += &table(&workloads, kinds, build, run)?;
     }
     if has_pauses {
         text += &pauses::table(build, run.rounds)?;
@@ -48,44 +45,56 @@ pub fn section(filter: &str, build: &Build, has_peers: bool, run: &Run) -> anyho
     Ok(text)
 }
 
-fn table(workloads: &[&Workload], systems: &[System], run: &Run) -> anyhow::Result<String> {
-    let names = String::from_iter(systems.iter().map(|it| format!(" {} |", it.name)));
-    let ratios = report::ratio_heads(systems[1..].iter().map(|it| it.name));
+fn table(
+    workloads: &[&Workload],
+    kinds: &[Kind],
+    build: &Build,
+    run: &Run,
+) -> anyhow::Result<String> {
+    let names = String::from_iter(kinds.iter().map(|it| format!(" {} |", it.name)));
+    let ratios = report::ratio_heads(kinds[1..].iter().map(|it| it.name));
     let mut text = format!(
         "\n{}\n\n{}",
         workloads::method(run),
         report::head(&format!("| workload | unit |{names}{ratios}"))
     );
 
-    for workload in workloads {
-        for (row, figures) in workload.rows.iter().zip(rounds(workload, systems, run)?) {
-            let ratio = |peer: &Vec<f64>| report::each(&figures[0], peer, |a, b| a / b);
-            text += &format!("| {row} | {} |", workload.unit);
-            text.extend(figures.iter().map(|it| format!(" {:.0} |", report::median(it))));
-            text.extend(figures[1..].iter().map(|peer| format!(" {:.2} |", ratio(peer))));
-            text += "\n";
-        }
+    // By row, system and round.
+    let rows =
+        Vec::from_iter(workloads.iter().flat_map(|it| it.rows.iter().map(|row| (row, it.unit))));
+    let mut figures = vec![vec![Vec::new(); kinds.len()]; rows.len()];
+    for at in report::turns(run.rounds, kinds.len()) {
+        let measured = round(workloads, &kinds[at], build, run)?;
+        figures.iter_mut().zip(measured).for_each(|(row, figure)| row[at].push(figure));
+    }
+
+    for ((row, unit), figures) in rows.into_iter().zip(figures) {
+        let ratio = |peer: &Vec<f64>| report::each(&figures[0], peer, |a, b| a / b);
+        text += &format!("| {row} | {unit} |");
+        text.extend(figures.iter().map(|it| format!(" {:.0} |", report::median(it))));
+        text.extend(figures[1..].iter().map(|peer| format!(" {:.2} |", ratio(peer))));
+        text += "\n";
     }
     Ok(text)
 }
 
-/// The figures by row, system and round.
-fn rounds(
-    workload: &Workload,
-    systems: &[System],
+/// A figure for each row. The system runs alone: the peers work in the background for minutes.
+fn round(
+    workloads: &[&Workload],
+    kind: &Kind,
+    build: &Build,
     run: &Run,
-) -> anyhow::Result<Vec<Vec<Vec<f64>>>> {
-    let mut figures = vec![vec![Vec::new(); systems.len()]; workload.rows.len()];
-    for at in report::turns(run.rounds, systems.len()) {
-        let system = &systems[at];
-        systems::wait_until_idle(systems);
-        let measured = (workload.run)(&Job::new(system, run)?)
-            .with_context(|| format!("{} on {}", workload.rows[0], system.name))?;
+) -> anyhow::Result<Vec<f64>> {
+    let (system, mut figures) = ((kind.start)(build)?, Vec::new());
+    for workload in workloads {
+        system.wait_until_idle();
+        let measured = (workload.run)(&Job::new(&system, run)?)
+            .with_context(|| format!("{} on {}", workload.rows[0], kind.name))?;
 
-        for (row, figure) in measured.into_iter().enumerate() {
-            eprintln!("{}, {}: {figure:.0} {}", workload.rows[row], system.name, workload.unit);
-            figures[row][at].push(figure);
+        for (row, figure) in workload.rows.iter().zip(&measured) {
+            eprintln!("{row}, {}: {figure:.0} {}", kind.name, workload.unit);
         }
+        figures.extend(measured);
     }
     Ok(figures)
 }

@@ -18,9 +18,21 @@ const REPLICAS: usize = 3;
 const MASTER_PORT: u16 = 9421;
 const CHUNKSERVER_PORT: usize = 9422;
 
+/// A file system that can be started.
+pub(super) struct Kind {
+    pub(super) name: &'static str,
+    pub(super) start: fn(&Build) -> anyhow::Result<System>,
+}
+
+/// Ours, and then the peers.
+pub(super) const KINDS: [Kind; 3] = [
+    Kind { name: "Spline", start: System::spline },
+    Kind { name: "ceph-fuse", start: |_| System::ceph() },
+    Kind { name: "MooseFS", start: |_| System::moosefs() },
+];
+
 /// A running file system with two mounts.
 pub(super) struct System {
-    pub(super) name: &'static str,
     pub(super) mounts: Vec<PathBuf>,
     pids: Vec<u32>,
     /// Its processes and mounts, which end in this order.
@@ -29,8 +41,8 @@ pub(super) struct System {
 }
 
 impl System {
-    pub(super) fn spline(build: &Build) -> anyhow::Result<Self> {
-        let (mut system, cluster) = (Self::new("Spline")?, build.start()?);
+    fn spline(build: &Build) -> anyhow::Result<Self> {
+        let (mut system, cluster) = (Self::new()?, build.start()?);
         let server = cluster.start_file_server()?.process;
         cluster.spline(&["fs", "create", "bench", "20G"])?;
         let mount = |host| Mount::new(&cluster, "bench", host, &[]);
@@ -42,8 +54,8 @@ impl System {
         Ok(system)
     }
 
-    pub(super) fn ceph() -> anyhow::Result<Self> {
-        let (mut system, mut ceph) = (Self::new("ceph-fuse")?, Ceph::start(REPLICAS)?);
+    fn ceph() -> anyhow::Result<Self> {
+        let (mut system, mut ceph) = (Self::new()?, Ceph::start(REPLICAS)?);
         ceph.add_file_system()?;
         let config = ceph.config().display().to_string();
         system.pids = ceph.pids();
@@ -54,10 +66,28 @@ impl System {
     }
 
     /// It refuses addresses of the loopback, so it gets a network namespace.
-    pub(super) fn moosefs() -> anyhow::Result<Self> {
-        let (mut system, network) = (Self::new("MooseFS")?, Namespace::with_switch()?);
+    fn moosefs() -> anyhow::Result<Self> {
+        let (mut system, network) = (Self::new()?, Namespace::with_switch()?);
         network.within(|| system.start_moosefs(&network.address().to_string()))?;
         Ok(system)
+    }
+
+    /// Lets work in the background end, such as a deletion, which would slow the next workload.
+    pub(super) fn wait_until_idle(&self) {
+        const SAMPLE: Duration = Duration::from_millis(500);
+        const LIMIT: Duration = Duration::from_secs(20);
+        /// Of one processor.
+        const IDLE_SHARE: f64 = 0.15;
+
+        let waited = wait_until("idle servers", LIMIT, || {
+            let before = cpu::seconds(&self.pids)?;
+            std::thread::sleep(SAMPLE);
+            Ok((cpu::seconds(&self.pids)? - before < IDLE_SHARE * SAMPLE.as_secs_f64())
+                .then_some(()))
+        });
+        if let Err(error) = waited {
+            eprintln!("the next figure may be too low: {error:#}");
+        }
     }
 
     /// Drops the large files of its servers from the page cache. Only MooseFS has some there.
@@ -66,9 +96,9 @@ impl System {
         find.args("-size +1M -exec dd if={} iflag=nocache count=0 ;".split(' ')).run().map(drop)
     }
 
-    fn new(name: &'static str) -> anyhow::Result<Self> {
+    fn new() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
-        Ok(Self { name, mounts: Vec::new(), pids: Vec::new(), parts: Vec::new(), dir })
+        Ok(Self { mounts: Vec::new(), pids: Vec::new(), parts: Vec::new(), dir })
     }
 
     fn start_moosefs(&mut self, address: &str) -> anyhow::Result<()> {
@@ -142,23 +172,5 @@ impl System {
 
     fn keep(&mut self, part: impl Any) {
         self.parts.insert(0, Box::new(part));
-    }
-}
-
-/// Lets work in the background end, such as a deletion, which would slow the next system.
-pub(super) fn wait_until_idle(systems: &[System]) {
-    const SAMPLE: Duration = Duration::from_millis(500);
-    const LIMIT: Duration = Duration::from_secs(20);
-    /// Of one processor.
-    const IDLE_SHARE: f64 = 0.15;
-
-    let pids = Vec::from_iter(systems.iter().flat_map(|system| system.pids.clone()));
-    let waited = wait_until("idle servers", LIMIT, || {
-        let before = cpu::seconds(&pids)?;
-        std::thread::sleep(SAMPLE);
-        Ok((cpu::seconds(&pids)? - before < IDLE_SHARE * SAMPLE.as_secs_f64()).then_some(()))
-    });
-    if let Err(error) = waited {
-        eprintln!("the next figure may be too low: {error:#}");
     }
 }

@@ -55,7 +55,7 @@ impl Run {
 
 pub(super) fn method(run: &Run) -> String {
     format!(
-        "One process, and three replicas on one disk. All have their default settings, but the \
+        "One process, and three replicas on one disk. Each system is started for its turn. All have their default settings, but the \
          chunkservers of MooseFS sync; its metadata has one copy, which is not synced. `tar x` \
          unpacks {} files of up to {} KiB, and {} such files get an fsync each. Create makes {} \
          empty files in one directory. A large file has {} MiB. `ls -l` and reads use a second \
