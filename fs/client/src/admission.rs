@@ -61,7 +61,11 @@ impl Admission<'_> {
                 self.ensure_free_handle()?;
                 Ok(ask_change(None, Purpose::Open, Change::Create(create)))
             }
-            Call::Write { handle, wait_for, write } => self.write(handle, wait_for, write),
+            Call::Write { handle, wait_for, bypasses_pages, write } => {
+                let State { handles, records, .. } = self.state;
+                handles.update(records, handle, |it| it.bypasses_pages = bypasses_pages);
+                self.write(handle, wait_for, write)
+            }
             Call::Lock { handle, ino, lock, waits } => self.lock(handle, ino, lock, waits),
             Call::Flush { handle, owner } => self.flush(handle, owner),
         }
@@ -130,8 +134,8 @@ impl Admission<'_> {
         let keeps_mode = !write.clears_setuid || mode.is_some_and(|it| it.0 & SET_ID_BITS == 0);
         let may_be_early = self.may_write_early
             && keeps_mode
-            && (write.offset.is_some() || !self.state.handles.is_shared(write.ino))
-            && self.handle(id)?.error.is_none()
+            && (write.offset.is_some() || !self.state.handles.bypasses_other_handles(id))
+            && !self.handle(id)?.has_failed_write
             && self.state.slots.early_write_bytes() < EARLY_WRITE_BYTES_MAX
             && write.offset <= Some(FILE_BYTES_MAX - write.data.len() as u64);
         let purpose = match wait_for {
@@ -155,10 +159,10 @@ impl Admission<'_> {
     }
 
     fn flush(&self, id: HandleId, owner: LockOwner) -> Result<Verdict, Errno> {
-        let &Handle { ino, error, .. } = self.handle(id)?;
+        let &Handle { ino, has_failed_write, .. } = self.handle(id)?;
         Ok(if self.state.handles.may_have_locks(ino, owner) {
             ask_change(Some(id), Purpose::Flush, Change::DropLocks { ino, owners: vec![owner] })
-        } else if error.is_some() || self.state.slots.has_early_writes(ino) {
+        } else if has_failed_write || self.state.slots.has_early_writes(ino) {
             // Any request will do: its answer follows those of the writes.
             ask_query(Some(id), Purpose::Flush, Query::Attributes(ino))
         } else {

@@ -12,10 +12,14 @@ coded! {
         pub(crate) id: HandleId,
         pub(crate) ino: Ino,
         pub(crate) has_written: bool,
+        /// As its last write did.
+        pub(crate) bypasses_pages: bool,
         /// Those who have taken locks through it.
         pub(crate) owners: Vec<LockOwner>,
         /// Of an early write to its file, until its `fsync` has reported that.
         pub(crate) error: Option<Errno>,
+        /// That write was its own, and no `fsync` of the file has reported it yet.
+        pub(crate) has_failed_write: bool,
         /// An eviction may have cost it writes or locks.
         pub(crate) is_broken: bool,
     }
@@ -64,19 +68,20 @@ impl Handles {
         self.of(ino).next().is_some()
     }
 
-    /// Whether a file has several handles.
-    pub(crate) fn is_shared(&self, ino: Ino) -> bool {
-        self.of(ino).nth(1).is_some()
+    /// Whether a handle's writes bypass pages that other handles may read.
+    pub(crate) fn bypasses_other_handles(&self, id: HandleId) -> bool {
+        self.get(id).is_some_and(|it| it.bypasses_pages && self.of(it.ino).nth(1).is_some())
     }
 
     pub(crate) fn may_have_locks(&self, ino: Ino, owner: LockOwner) -> bool {
         self.of(ino).any(|handle| handle.owners.contains(&owner))
     }
 
-    /// The new handle gets an error of which the writer has not been told yet.
+    /// The new handle gets an error that no `fsync` has reported yet, as on ext4.
     pub(crate) fn open(&mut self, records: &mut Records, id: HandleId, ino: Ino) {
         self.close(records, id);
-        let error = self.of(ino).filter(|it| it.has_written).find_map(|it| it.error);
+        let error =
+            self.of(ino).find(|it| it.has_failed_write && !it.is_broken).and_then(|it| it.error);
         let handle =
             records.insert(RecordKind::Handle, Handle { id, ino, error, ..Handle::default() });
         self.add(records, handle);
@@ -104,9 +109,33 @@ impl Handles {
     }
 
     /// `synced_is_durable`: an `fsync` through any handle covers the writes of all.
-    pub(crate) fn note_error(&mut self, records: &mut Records, ino: Ino, errno: Errno) {
-        for id in Vec::from_iter(self.of(ino).map(|handle| handle.id)) {
-            self.update(records, id, |handle| handle.error = Some(errno));
+    pub(crate) fn note_error(&mut self, records: &mut Records, writer: HandleId, errno: Errno) {
+        self.update_all_beside(records, writer, |handle| {
+            handle.error = Some(errno);
+            handle.has_failed_write |= handle.id == writer;
+        });
+    }
+
+    /// After an `fsync` through a handle.
+    pub(crate) fn clear_error(&mut self, records: &mut Records, synced: HandleId) {
+        if self.get(synced).is_some_and(|handle| handle.error.is_some()) {
+            self.update_all_beside(records, synced, |handle| {
+                handle.error = handle.error.filter(|_| handle.id != synced);
+                handle.has_failed_write = false;
+            });
+        }
+    }
+
+    /// Changes a handle, and all others of its file.
+    fn update_all_beside(
+        &mut self,
+        records: &mut Records,
+        id: HandleId,
+        change: impl Fn(&mut Handle),
+    ) {
+        let all = self.get(id).into_iter().flat_map(|handle| self.of(handle.ino));
+        for id in Vec::from_iter(all.map(|handle| handle.id)) {
+            self.update(records, id, &change);
         }
     }
 

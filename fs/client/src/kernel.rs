@@ -45,7 +45,8 @@ coded! {
         Change { handle: Option<HandleId>, change: Change } = 2,
         Open(ino: Ino) = 3,
         CreateAndOpen(create: Create) = 4,
-        Write { handle: HandleId, wait_for: WaitFor, write: Write } = 5,
+        /// One that `bypasses_pages` leaves the kernel's cached pages as they are.
+        Write { handle: HandleId, wait_for: WaitFor, bypasses_pages: bool, write: Write } = 5,
         Lock { handle: HandleId, ino: Ino, lock: Lock, waits: bool } = 6,
         /// Each `close`.
         Flush { handle: HandleId, owner: LockOwner } = 7,

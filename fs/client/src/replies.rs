@@ -113,8 +113,11 @@ impl Replies<'_> {
     /// would then read zeros from the old last page. The call holds its inode locked, for which an
     /// earlier invalidation may wait.
     fn delays_append(&mut self, request: &Request, answer: &Answer) -> bool {
-        let is_shared = |it: &&Write| answer.result.is_ok() && self.state.handles.is_shared(it.ino);
-        let Some(append) = request.append().filter(is_shared) else { return false };
+        let is_seen =
+            request.handle.is_some_and(|id| self.state.handles.bypasses_other_handles(id));
+        let Some(append) = request.append().filter(|_| is_seen && answer.result.is_ok()) else {
+            return false;
+        };
 
         let number = ChangeNumber(answer.id);
         self.invalidations.begin(self.kernel, Invalidation::Pages(append.ino));
@@ -177,9 +180,7 @@ impl Replies<'_> {
         match (request.purpose, request.change(), &answer.result) {
             (Purpose::Open, _, Ok(Value::Inode(ino))) => handles.open(records, id, *ino),
             (Purpose::Open | Purpose::Release, ..) => handles.close(records, id),
-            (Purpose::EarlyWrite, Some(Change::Write(write)), Err(errno)) => {
-                handles.note_error(records, write.ino, *errno);
-            }
+            (Purpose::EarlyWrite, _, Err(errno)) => handles.note_error(records, id, *errno),
             (_, Some(Change::DropLocks { ino, owners }), _) => {
                 handles.forget_owners(records, *ino, owners);
             }
@@ -221,14 +222,14 @@ impl Replies<'_> {
         let is_sync = request.operation == Operation::Query(Query::Sync);
         let has_lost = is_sync && (known.is_loss_unreported || Some(id) <= known.last_before_loss);
 
-        let handle = self.state.handles.get(id).filter(|handle| is_sync || handle.has_written);
+        let handle = self.state.handles.get(id).filter(|handle| is_sync || handle.has_failed_write);
         let error = handle.and_then(|handle| handle.error);
         let error =
             error.or(answer.result.as_ref().err().copied()).or(has_lost.then_some(Errno::Io));
         self.kernel.reply(request.caller, error.map_or(Ok(Reply::Done), Err));
 
         if is_sync {
-            self.state.handles.update(&mut self.state.records, id, |handle| handle.error = None);
+            self.state.handles.clear_error(&mut self.state.records, id);
         }
         if has_lost {
             self.state.update_registration(|known| known.is_loss_unreported = false);

@@ -225,14 +225,18 @@ impl Thread {
         tasks.spawn_local(ticker::prove(shared.clone()));
         tasks.spawn_local(ticker::run(shared.clone(), self.publish.clone()));
 
-        tokio::select! {
+        let end = tokio::select! {
             end = self.obey(&shared) => end,
             error = shared.failure() => self.end_after(&error),
             Some(ended) = tasks.join_next() => match ended {
                 Ok(Err(error)) => self.end_after(&error),
                 Err(panic) => End::Failed(panic.to_string()),
             },
-        }
+        };
+
+        // It decides whether the session is closed, and the last tick may have missed a mount.
+        self.publish.send_modify(|status| status.mounts = shared.engine().mounts.all.len() as u32);
+        end
     }
 
     /// Takes commands until the file system is idle or stopped.
@@ -264,8 +268,6 @@ impl Thread {
 
         shared.update(|engine| engine.holds += 1);
         drop(timeout(STOP_LIMIT, shared.sync()).await);
-        // It decides whether the session is closed, and the last tick may have missed a mount.
-        self.publish.send_modify(|status| status.mounts = shared.engine().mounts.all.len() as u32);
         end
     }
 

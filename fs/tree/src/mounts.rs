@@ -109,13 +109,14 @@ pub(crate) fn record(
     let mut counters: Counters = tx.get(RowId::Counters(mount))?.ok_or(Errno::Stale)?;
     ensure(answer.is_none() || number > counters.executed, Errno::Invalid)?;
 
-    let received = received.min(counters.executed);
+    let (received, kept) = (received.min(counters.executed), counters.answers);
     delete_answers(tx, mount, &mut counters, received, STEP_ITEMS_MAX)?;
     if let Some(answer) = answer {
         ensure(counters.answers < ANSWERS_MAX, Errno::Invalid)?;
-        let has_room =
-            counters.answers < ANSWERS_WHEN_FULL_MAX || !areas::is_overdrawn(tx.totals()?);
-        ensure(has_room, Errno::NoSpace)?;
+        // Answers to locks are short, and a refused unlock would leave its lock for ever.
+        let piles_up =
+            counters.answers >= kept.max(ANSWERS_WHEN_FULL_MAX) && !answer.changed.is_empty();
+        ensure(!piles_up || !areas::is_overdrawn(tx.totals()?), Errno::NoSpace)?;
         counters.answers += 1;
         tx.insert(RowId::Answer { mount, number }, answer)?;
     }

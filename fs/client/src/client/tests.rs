@@ -120,7 +120,12 @@ impl Client<PlayedKernel> {
 
     fn write(&mut self, handle: HandleId, offset: Option<u64>) -> u64 {
         let write = Write { ino: FILE, offset, clears_setuid: false, data: "data".into() };
-        self.call(Call::Write { handle, wait_for: WaitFor::Slot, write })
+        self.call(Call::Write {
+            handle,
+            wait_for: WaitFor::Slot,
+            bypasses_pages: offset.is_none(),
+            write,
+        })
     }
 
     /// The answer names the file, with a lease.
@@ -252,8 +257,11 @@ fn each_fsync_of_a_file_reports_once_that_an_early_write_has_failed() {
     client.answer(0);
     assert_eq!(client.kernel.replies[&close], Ok(Reply::Done), "it has not written");
 
+    assert_eq!([newer, newer].map(|handle| client.sync(handle)), [Some(Errno::NoSpace), None]);
+    let newest = client.open();
+    assert_eq!(client.sync(newest), None, "it was reported before this open");
     for error in [Some(Errno::NoSpace), None] {
-        assert_eq!([older, newer, writer].map(|handle| client.sync(handle)), [error; 3]);
+        assert_eq!([older, writer].map(|handle| client.sync(handle)), [error; 2]);
     }
 }
 
@@ -286,6 +294,17 @@ fn an_append_beside_a_reader_returns_when_old_pages_are_gone_or_their_invalidati
         }
         assert_eq!(client.kernel.replies[&call], Ok(Reply::Written(4)));
     }
+}
+
+/// Its call may hold a page locked, which an invalidation would wait for.
+#[test]
+fn an_append_through_the_pages_waits_for_nothing() {
+    let mut client = Client::start(memory());
+    let [handle, _reader] = [(); 2].map(|()| client.open());
+    let write = Write { ino: FILE, offset: None, clears_setuid: false, data: "data".into() };
+    let call =
+        client.call(Call::Write { handle, wait_for: WaitFor::Slot, bypasses_pages: false, write });
+    assert_eq!(client.kernel.replies[&call], Ok(Reply::Written(4)));
 }
 
 #[test]

@@ -25,6 +25,7 @@ const FATTR_ATIME_NOW: u32 = 1 << 7;
 const FATTR_MTIME_NOW: u32 = 1 << 8;
 const FATTR_KILL_SUIDGID: u32 = 1 << 11;
 const WRITE_CACHE: u32 = 1 << 0;
+const WRITE_LOCKOWNER: u32 = 1 << 1;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 const LK_FLOCK: u32 = 1 << 0;
 const SETXATTR_ACL_KILL_SGID: u32 = 1 << 0;
@@ -284,7 +285,9 @@ impl Decoder<'_> {
             clears_setuid: fuse_flags & WRITE_KILL_SUIDGID != 0,
             data: self.fields.bytes(length)?,
         };
-        Ok(Call::Write { handle: HandleId(handle), wait_for, write })
+        // Only direct IO names its owner.
+        let bypasses_pages = fuse_flags & WRITE_LOCKOWNER != 0;
+        Ok(Call::Write { handle: HandleId(handle), wait_for, bypasses_pages, write })
     }
 
     fn lock(&mut self) -> Result<Call, Errno> {

@@ -130,13 +130,18 @@ fn changes_of_data() {
     for (fuse_flags, flags, wait_for, offset) in [
         (4, libc::O_WRONLY, WaitFor::Slot, Some(1)),
         (0, libc::O_APPEND, WaitFor::Slot, None),
+        (2, libc::O_APPEND, WaitFor::Slot, None),
         (0, libc::O_DIRECT, WaitFor::Server, Some(1)),
         (0, libc::O_DIRECT | libc::O_DSYNC, WaitFor::Commit, Some(1)),
         (1, libc::O_APPEND | libc::O_SYNC, WaitFor::Server, Some(1)),
     ] {
         let write = Write { ino: INO, offset, clears_setuid: fuse_flags == 4, data: "xyz".into() };
         let body = format!("8:9 8:1 4:3 4:{fuse_flags} 8:0 4:{flags:x} 4:0 xyz");
-        check(16, &body, Call::Write { handle: HANDLE, wait_for, write });
+        check(
+            16,
+            &body,
+            Call::Write { handle: HANDLE, wait_for, bypasses_pages: fuse_flags == 2, write },
+        );
     }
 
     for (mode, punches, keeps_size) in [(0, false, false), (3, true, true), (0x10, true, false)] {

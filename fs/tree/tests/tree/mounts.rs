@@ -42,14 +42,19 @@ fn a_full_file_system_keeps_few_answers_of_a_mount_that_confirms_none() {
     let (free, ino) = (fs.free_bytes(), fs.file("a"));
     (0..free / MIB).for_each(|at| fs.apply(write(ino, at * MIB, vec![1; MIB as usize])));
 
-    let result = Ok(Value::Bytes(vec![0; BLOCK].into()));
-    let answer = StoredAnswer { result, inodes: vec![], changed: vec![] };
-    let mut keep = |mount, number| {
-        fs.run(|tree| tree.record(mount, ChangeNumber(number), ChangeNumber(0), Some(&answer)))
+    let mut keep = |mount, number, received, changed| {
+        let result = Ok(Value::Bytes(vec![0; BLOCK / 2].into()));
+        let answer = StoredAnswer { result, inodes: vec![], changed };
+        fs.run(|tree| {
+            tree.record(mount, ChangeNumber(number), ChangeNumber(received), Some(&answer))
+        })
     };
-    assert_eq!((1..1000).try_for_each(|number| keep(A, number)), Err(Errno::NoSpace));
-    assert_eq!(keep(B, 1), Ok(()));
-    assert_eq!(record(&mut fs, 1000, 999), Ok(()));
+    let file = || vec![Subject::Inode(ino)];
+    assert_eq!((1..3000).try_for_each(|number| keep(A, number, 0, file())), Err(Errno::NoSpace));
+
+    assert_eq!(keep(B, 1, 0, file()), Ok(()), "another mount");
+    (3000..3100).for_each(|number| keep(A, number, 0, vec![]).expect("an unlock"));
+    assert_eq!(keep(A, 3100, 1, file()), Ok(()), "it confirms one");
     fs.assert_whole();
 }
 

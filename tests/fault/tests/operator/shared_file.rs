@@ -29,7 +29,9 @@ impl SharedFile {
         let Self { handle, ino, .. } = *self;
         let write =
             Write { ino, offset: Some(offset), clears_setuid: false, data: data.to_vec().into() };
-        self.client.call(Call::Write { handle, wait_for: WaitFor::Server, write }).map(drop)
+        self.client
+            .call(Call::Write { handle, wait_for: WaitFor::Server, bypasses_pages: false, write })
+            .map(drop)
     }
 
     /// Leaves the part of `data` alone that lies behind the end of the file.

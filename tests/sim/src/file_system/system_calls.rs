@@ -227,7 +227,11 @@ impl File<'_> {
     ) -> Result<(), Errno> {
         let data = Bytes::copy_from_slice(data);
         let write = Write { ino: self.ino, offset, clears_setuid: false, data };
-        self.program.call(Call::Write { handle: self.handle, wait_for, write }).await.map(drop)
+        let bypasses_pages = write.offset.is_none();
+        self.program
+            .call(Call::Write { handle: self.handle, wait_for, bypasses_pages, write })
+            .await
+            .map(drop)
     }
 
     /// Its success counts even after an eviction.
