@@ -142,10 +142,9 @@ fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
 mod soak {
     use super::*;
 
-    /// These seeds have found no bug. They have the steps that the others lack.
+    /// This seed has found no bug. It has the steps that the others lack.
     #[test]
     fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
-        reach(2401, &["step.RollBack", "step.Flatten", "step.BackUp"]);
-        reach(1759, &["step.RollBack", "step.Flatten", "step.RestoreMetadata"]);
+        reach(413, &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"]);
     }
 }
