@@ -6,18 +6,20 @@ mod check;
 mod info;
 mod list;
 mod mount;
+mod quota;
 mod server;
+mod virtiofs;
 
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::{Global, KeyDirFlag, value};
 use crate::mds_connection;
 use crate::transfer::Cluster;
-use crate::ui::exit_status::{self, Refusal};
+use crate::ui::exit_status;
 use crate::ui::output::{Output, counted};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
 use crate::volume_names::warn_of_pool;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::volumes::{Volume, VolumeSpec};
 use spline_types::{ByteSize, VolumeKind, VolumeName};
@@ -50,10 +52,23 @@ pub(crate) enum FsCommand {
         #[arg(value_parser = value::volume)]
         name: VolumeName,
     },
-    /// Mount a file system on this host, until umount. Needs root, or fusermount3
-    #[command(after_help = "Example:\n  spline fs mount shared /mnt/shared\n\n\
+    /// Mount a file system or a snapshot on this host, until umount. Needs root, or fusermount3
+    #[command(after_help = "Examples:\n  spline fs mount shared /mnt/shared\n  \
+                            spline fs mount shared /home/alice --path /home/alice\n  \
+                            spline fs mount shared@monday /mnt/monday\n\n\
                             In /etc/fstab:\n  shared /mnt/shared spline _netdev 0 0")]
     Mount(mount::MountFlags),
+    /// Limit the bytes and files below a directory, or show such limits. A directory must be empty
+    /// for its first limit. A limit that is not named stays as it is
+    #[command(after_help = "Examples:\n  \
+                            spline fs quota shared /home/alice --size 10G --files 100000\n  \
+                            spline fs quota shared /home/alice --files none\n  \
+                            spline fs quota shared")]
+    Quota(quota::QuotaFlags),
+    /// Print what gives a guest a mounted directory over virtio-fs, for QEMU or libvirt
+    #[command(after_help = "Examples:\n  spline fs virtiofs /mnt/shared\n  \
+                            spline fs virtiofs /mnt/shared/web --tag web --xml")]
+    Virtiofs(virtiofs::VirtiofsFlags),
     /// Take the locks and open files from the mounts of a host that is down
     #[command(after_help = format!("Example:\n  spline fs evict shared host3\n\n{}", exit_status::HELP))]
     Evict {
@@ -94,22 +109,27 @@ pub(crate) enum FsCommand {
 /// # Errors
 /// What a server says, or that it does not answer.
 pub(crate) async fn run(command: FsCommand, global: &Global, output: Output) -> anyhow::Result<()> {
-    let client = mds_connection::connect_as(global, output).await?;
+    let connect = || mds_connection::connect_as(global, output);
     match command {
         FsCommand::Create { name, size, size_flag, attributes } => {
             let size = size.or(size_flag).context("name a size, such as 100G")?;
             let spec = VolumeSpec { attributes: attributes.get(), ..spec(size) };
-            create(&client, &name, &spec, output).await
+            create(&connect().await?, &name, &spec, output).await
         }
-        FsCommand::Ls => output.print(&client.file_systems().await?, list::human),
-        FsCommand::Info { name } => info::run(&client, &name, output).await,
-        FsCommand::Mount(flags) => mount::run(&client, flags, global, output).await,
-        FsCommand::Evict { name, host, force } => evict(&client, &name, &host, force, output).await,
+        FsCommand::Ls => output.print(&connect().await?.file_systems().await?, list::human),
+        FsCommand::Info { name } => info::run(&connect().await?, &name, output).await,
+        FsCommand::Mount(flags) => mount::run(&connect().await?, flags, global, output).await,
+        FsCommand::Quota(flags) => quota::run(&connect().await?, flags, output).await,
+        FsCommand::Virtiofs(flags) => virtiofs::run(flags, output),
+        FsCommand::Evict { name, host, force } => {
+            evict(&connect().await?, &name, &host, force, output).await
+        }
         FsCommand::Check { name, keys, progress } => {
-            check::run(&Cluster::connect(client, &keys).await?, &name, progress, output).await
+            let cluster = Cluster::connect(connect().await?, &keys).await?;
+            check::run(&cluster, &name, progress, output).await
         }
         FsCommand::Adopt { name, keys } => {
-            adopt(&Cluster::connect(client, &keys).await?, &name, output).await
+            adopt(&Cluster::connect(connect().await?, &keys).await?, &name, output).await
         }
     }
 }
@@ -148,7 +168,7 @@ async fn create(
     super::volume::warn_of_size(client, &volume, output).await;
 
     // Its first server formats it. Until then it can have no snapshot.
-    if let Err(error) = server::info(client, name).await {
+    if let Err(error) = server::inspect(client, name).await {
         output.warn(&format!(
             "it is created, but will be formatted only when it is mounted: {error:#}"
         ));
@@ -164,23 +184,9 @@ async fn evict(
     output: Output,
 ) -> anyhow::Result<()> {
     client.file_system(name).await?;
-    let mut mounts = server::info(client, name).await?.mounts;
-    mounts.retain(|mount| mount.host == host);
-    ensure!(
-        !mounts.is_empty(),
-        Refusal::NotFound(format!(
-            "this host has no mount, see spline fs info {name}: host={host}"
-        ))
-    );
-    if !force && let Some(mount) = mounts.iter().find(|mount| mount.is_connected) {
-        bail!(Refusal::InUse(format!(
-            "a mount of this host is connected, and its programs would get errors; unmount it \
-             there, or add --force: host={host} path={:?}",
-            mount.path
-        )));
-    }
+    server::ensure_running(client).await?;
 
-    let count = server::evict(client, name, host).await?;
+    let count = client.evict_mounts(name, host, force).await?;
     let json = serde_json::json!({ "name": name.as_str(), "host": host, "evicted": count });
     output.print(&json, |_| format!("evicted {} of {host}", counted(count.into(), "mount")))
 }

@@ -9,20 +9,22 @@ use crate::commands::cluster::close_open;
 use crate::flags::value;
 use crate::mds_connection;
 use crate::setup::steps::DryRun;
-use crate::ui::output::{Output, ago, list, table, unix_ms};
+use crate::ui::output::{Output, WrongUsage, ago, list, table, unix_ms};
 use anyhow::{anyhow, ensure};
 use clap::Subcommand;
 use invitation::Invitation;
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::hosts::{Host, Hosts, RemovedHost};
+use spline_trust::{Role, VolumePrefix};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The roles that a host has unless `--only` is given.
 const USUAL_ROLES: [&str; 2] = ["gateway", "chunkserver"];
 const WORKER: &str = "worker";
-const ROLES: [&str; 5] = ["gateway", "chunkserver", "mds", "admin", WORKER];
+const MOUNT: &str = "mount";
+const ROLES: [&str; 6] = ["gateway", "chunkserver", "mds", "admin", WORKER, MOUNT];
 /// Time between two calls while waiting for hosts, which report each second.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
@@ -37,6 +39,7 @@ pub(crate) enum HostCommand {
                             spline host add host2 --role worker    also for a host that has \
                             joined\n  \
                             spline host add guests1 --only gateway\n  \
+                            spline host add app1 --role mount --prefix team-a/\n  \
                             spline host add --all                  in a cluster that is still \
                             open")]
     Add {
@@ -45,7 +48,7 @@ pub(crate) enum HostCommand {
         names: Vec<String>,
         /// A role besides gateway and chunkserver. admin: its admins may change the cluster. mds:
         /// it may run a metadata server too. worker: it may run a worker; a host that has joined
-        /// keeps its other roles
+        /// keeps its other roles. mount: it gets no other role, and only mounts file systems
         #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', value_parser = ROLES)]
         roles: Vec<String>,
         /// Give these roles, separated by commas, and no others
@@ -57,6 +60,9 @@ pub(crate) enum HostCommand {
             conflicts_with_all = ["roles", "all"]
         )]
         only: Vec<String>,
+        /// With the role mount: only the file systems whose names begin like this
+        #[arg(long, conflicts_with = "all")]
+        prefix: Option<VolumePrefix>,
         /// Every host that runs a server of the cluster and has not joined, with the roles that it
         /// needs
         #[arg(long)]
@@ -125,13 +131,30 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
+        HostCommand::Add { names, roles, only, prefix, all, start }
+            if prefix.is_some() || roles.iter().chain(&only).any(|role| role == MOUNT) =>
+        {
+            ensure!(
+                [roles, only].concat() == [MOUNT] && !all && !start,
+                WrongUsage(
+                    "the role mount stands alone, starts no service, and is the only one with a \
+                     prefix; write: spline host add NAME --role mount --prefix PREFIX"
+                        .into()
+                )
+            );
+            let role = prefix.map_or_else(|| MOUNT.into(), |it| Role::Mount(it).to_string());
+            let known = client.hosts().await?.hosts;
+            let tokens = client.add_hosts(names, vec![role], false).await?.into_iter();
+            let invited = Vec::from_iter(tokens.map(|token| Invitation::new(token, &known, false)));
+            output.print(&invited, |all| invitation::describe(all))
+        }
         HostCommand::Add { names, roles, only, start: true, .. }
             if roles.is_empty() && only.is_empty() =>
         {
             let invited = invitation::for_start(&client, &names, true).await?;
             output.print(&invited, |all| invitation::describe(all))
         }
-        HostCommand::Add { names, roles, only, all, start } => {
+        HostCommand::Add { names, roles, only, all, start, .. } => {
             let known = client.hosts().await?.hosts;
             let wanted = |had: &[String]| {
                 if roles.is_empty() { only.clone() } else { with_further(had, &roles) }

@@ -8,9 +8,10 @@ use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::file_systems_client::FileSystemsClient;
 use spline_types::VolumeName;
+use utoipa::ToSchema;
 
 /// The file systems of a cluster, and its file servers.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct FileSystems {
     /// By name.
     pub file_systems: Vec<FileSystem>,
@@ -19,7 +20,7 @@ pub struct FileSystems {
 }
 
 /// A file system, as the metadata leader sees it.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct FileSystem {
     /// The name of its volume.
     pub name: String,
@@ -50,6 +51,57 @@ pub struct FileSystem {
 plain_message!(FileSystemUsage { used_bytes: u64, total_bytes: u64, files: u64 });
 plain_message!(FileServer { address: String, state: String, file_systems: u32, version: String });
 plain_message!(WaitingMount { host: String, path: String, seconds: u64 });
+plain_message!(FileSystemMount {
+    id: String,
+    host: String,
+    path: String,
+    connected: bool,
+    silent_seconds: u64,
+    open_files: u32,
+    waiting_locks: u32
+});
+plain_message!(FileLock {
+    inode: u64,
+    mount: String,
+    pid: u32,
+    family: String,
+    exclusive: bool,
+    first: u64,
+    last: Option<u64>
+});
+plain_message!(DirectoryQuota {
+    path: String,
+    inode: u64,
+    moved: bool,
+    bytes_max: Option<u64>,
+    files_max: Option<u64>,
+    bytes: u64,
+    files: u64
+});
+
+/// What only the server of a file system knows.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct FileSystemDetails {
+    /// Newer than the server's last report.
+    pub usage: FileSystemUsage,
+    /// Of the journal and the database, with their reserve.
+    pub metadata_bytes: u64,
+    /// All that it has on record.
+    pub mounts: Vec<FileSystemMount>,
+    /// The first thousand.
+    pub locks: Vec<FileLock>,
+    /// The number of all locks.
+    pub lock_count: u64,
+}
+
+/// New limits for a directory. `None` keeps a limit, and 0 lifts it.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectoryLimits {
+    /// Of the blocks of its files.
+    pub bytes_max: Option<u64>,
+    /// Of all types.
+    pub files_max: Option<u64>,
+}
 
 impl From<pb::FileSystem> for FileSystem {
     fn from(told: pb::FileSystem) -> Self {
@@ -99,6 +151,57 @@ impl MdsClient {
             FileSystemsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
         })
         .await
+    }
+
+    /// Asks the server of a file system. That opens a closed one, and formats a new one.
+    pub async fn inspect_file_system(&self, name: &VolumeName) -> Result<FileSystemDetails> {
+        let request = pb::InspectFileSystemRequest { name: name.to_string() };
+        let send = |to, request| async { FileSystemsClient::new(to).inspect(request).await };
+        let told = self.look(request, send).await?;
+        Ok(FileSystemDetails {
+            usage: told.usage.unwrap_or_default().into(),
+            metadata_bytes: told.metadata_bytes,
+            mounts: plain_list(told.mounts),
+            locks: plain_list(told.locks),
+            lock_count: told.lock_count,
+        })
+    }
+
+    /// Evicts the mounts of a host, and returns their number. Connected ones need `force`.
+    pub async fn evict_mounts(&self, name: &VolumeName, host: &str, force: bool) -> Result<u32> {
+        let request = pb::EvictMountsRequest { name: name.to_string(), host: host.into(), force };
+        let send = |to, request| async { FileSystemsClient::new(to).evict(request).await };
+        Ok(self.change(request, send).await?.evicted)
+    }
+
+    /// All directory quotas of a file system, by path.
+    pub async fn directory_quotas(&self, name: &VolumeName) -> Result<Vec<DirectoryQuota>> {
+        let mut all = Vec::<DirectoryQuota>::new();
+        loop {
+            let after = all.last().map_or(0, |last| last.inode);
+            let request = pb::ListDirectoryQuotasRequest { name: name.to_string(), after };
+            let send =
+                |to, request| async { FileSystemsClient::new(to).list_quotas(request).await };
+            let page = self.look(request, send).await?.quotas;
+            if page.last().is_none_or(|last| last.inode <= after) {
+                all.sort_by(|one, other| one.path.cmp(&other.path));
+                return Ok(all);
+            }
+            all.extend(page.into_iter().map(DirectoryQuota::from));
+        }
+    }
+
+    /// Changes the limits of a directory. Its first quota needs it empty.
+    pub async fn set_directory_quota(
+        &self,
+        name: &VolumeName,
+        path: &str,
+        DirectoryLimits { bytes_max, files_max }: DirectoryLimits,
+    ) -> Result<DirectoryQuota> {
+        let (name, path) = (name.to_string(), path.to_owned());
+        let request = pb::SetDirectoryQuotaRequest { name, path, bytes_max, files_max };
+        let send = |to, request| async { FileSystemsClient::new(to).set_quota(request).await };
+        self.ensure(request, send).await.map(Into::into)
     }
 
     /// Makes a closed volume a file system. The caller has checked its superblock.

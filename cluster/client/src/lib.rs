@@ -24,7 +24,8 @@
 //! `era_follower` brings the orders by which `eras` cuts a session. `volume::clone_layers` reads
 //! through to each `layer` below a clone.
 //! `snapshot_reader`, `flatten` and `volume_writer` serve worker, file server and command line;
-//! `lease_renewal` keeps their leases. `takeover_waiter` reads a volume whose session another
+//! `lease_renewal` keeps their leases. `lent_volume` serves the mounts of a file system.
+//! `takeover_waiter` reads a volume whose session another
 //! gateway has. `encryption` lies between `range_lock` and all below; `keyring` has its keys.
 
 mod attempt;
@@ -38,6 +39,7 @@ mod flatten;
 mod keyring;
 mod layer;
 mod lease_renewal;
+mod lent_volume;
 mod local_reads;
 mod mds_types;
 mod metrics;
@@ -65,6 +67,7 @@ pub use fencing::NotFenced;
 pub use flatten::Flattener;
 pub use keyring::UnlockedKey;
 pub use layer::Layer;
+pub use lent_volume::LentVolume;
 pub use mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, SessionOptions, SessionState,
 };

@@ -57,6 +57,7 @@ struct CopysetChanges {
     /// The last change of each chunk, for those that the list had no room for.
     merged: BTreeMap<ChunkIndex, LogPosition>,
     last_merged: Option<LogPosition>,
+    last_change: Option<Replication>,
 }
 
 impl UnsyncedChanges {
@@ -68,6 +69,9 @@ impl UnsyncedChanges {
         replication: Option<Replication>,
     ) {
         let changes = self.copysets.entry(copyset).or_default();
+        if change.is_some() {
+            changes.last_change = replication;
+        }
         let Some(Replication { answered, synced }) = replication else {
             changes.has_gap |= change.is_some();
             return;
@@ -84,6 +88,26 @@ impl UnsyncedChanges {
         }
         changes.list.extend(change.map(|change| (answered, change)));
         self.listed += changes.list.len();
+    }
+
+    /// What the answer to the last change has told of a copyset's log.
+    pub(crate) fn last_change(&self, copyset: CopysetId) -> Option<Replication> {
+        self.copysets.get(&copyset)?.last_change
+    }
+
+    /// Notes a change that a mount has made. Its epoch may be an earlier one, so its position does
+    /// not count as the first, and does not end a gap.
+    pub(crate) fn note_lent(
+        &mut self,
+        copyset: CopysetId,
+        change: Change,
+        replication: Option<Replication>,
+    ) {
+        let CopysetChanges { first, has_gap, .. } = *self.copysets.entry(copyset).or_default();
+        self.note(copyset, Some(change), replication);
+
+        let changes = self.copysets.entry(copyset).or_default();
+        (changes.first, changes.has_gap) = (first, changes.has_gap || has_gap);
     }
 
     /// Compares the lists with the logs of survivors.

@@ -69,6 +69,17 @@ impl ChunkView {
     }
 }
 
+/// Who writes under the epoch of a session. The cache of clone bitmaps and local reads need a sole
+/// writer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Writers {
+    Sole,
+    /// It is a file server's, whose mounts write too.
+    Lender,
+    /// It is such a mount's. Its commands have the highest seq and no floor.
+    Borrower,
+}
+
 /// The state that all spans of one session share.
 pub(crate) struct Session<N> {
     pub(crate) config: Arc<ClientConfig>,
@@ -88,6 +99,7 @@ pub(crate) struct Session<N> {
     /// `None` without a session.
     pub(crate) volume: Option<VolumeId>,
     pub(crate) read_only: bool,
+    pub(crate) writers: Writers,
     pub(crate) unsynced: Unsynced,
     pub(crate) local_reads: Mutex<LocalReads>,
     /// Earlier sessions whose grants this one need not wait for.
@@ -155,6 +167,7 @@ impl<N: Network> Session<N> {
             key: None,
             volume,
             read_only: false,
+            writers: Writers::Sole,
             unsynced: Unsynced::default(),
             local_reads: Mutex::default(),
             ended: None,
@@ -362,7 +375,11 @@ impl<N: Network> Session<N> {
             ),
             ChunkView::Anybody(view) => (None, view),
         };
-        let fence = attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence);
+        let is_lent = attempt.is_some() && self.writers == Writers::Borrower;
+        let fence = match attempt.as_ref().map_or(NO_SESSION, |attempt| attempt.fence) {
+            own if is_lent => FenceTag { seq: Seq::new(u64::MAX), floor: Seq::new(0), ..own },
+            own => own,
+        };
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };
         let grant_request = self.grant_request(span, progress.aim);
         let terms = ReadTerms {
@@ -397,6 +414,11 @@ impl<N: Network> Session<N> {
         }
 
         let judgement = judge(op, outcome);
+        if judgement.abandoned && is_lent {
+            // No floor will ever pass it, so it could overwrite what follows a second attempt.
+            self.routes.doubt(copyset, server);
+            return Step::Finish(Err(Fault::Unavailable(Unavailable::Unreachable)));
+        }
         if judgement.abandoned && attempt.is_some() {
             self.metrics.abandoned.inc();
             progress.abandoned = Some(fence.seq);

@@ -10,9 +10,9 @@ use crate::recovery_report::RecoveryReport;
 use crate::retry::Backoff;
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Transport;
-use crate::volume::{SLOW, Session, passed, until};
+use crate::volume::{SLOW, Session, Writers, passed, until};
 use bytes::Bytes;
-use spline_types::{CopysetId, Epoch, Fault, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Epoch, Fault, SegmentIndex, VolumeId, VolumeKind};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -54,7 +54,9 @@ impl VolumeClient {
         let key = opened.key.as_ref().map(|it| it.key.clone());
         let parent = cluster.parent_cache().of(opened.history, opened.volume, &opened.layers);
         let (read_only, ended) = (opened.read_only, opened.ended);
-        let session = Session { key, read_only, ended, parent, ..session };
+        let writers =
+            if opened.kind == VolumeKind::FileSystem { Writers::Lender } else { Writers::Sole };
+        let session = Session { key, read_only, writers, ended, parent, ..session };
         let volume = opened.volume;
         let epoch = opened.epoch;
         let targets = Arc::new(FenceTargets::new(opened));

@@ -8,13 +8,14 @@ use crate::fencing::NotFenced;
 use crate::lease_renewal::{RenewalTask, renewal_period};
 use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use crate::span::Span;
+use crate::unsynced_changes::Change;
 use crate::volume_client::VolumeClient;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{
-    BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault,
-    Geometry, Invalid, OnUnavailable, SegmentIndex, Unavailable, VolumeId, VolumeName,
+    BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault,
+    Geometry, Invalid, OnUnavailable, Replication, SegmentIndex, Unavailable, VolumeId, VolumeName,
 };
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -165,6 +166,69 @@ impl VolumeWriter {
             geometry: opened.geometry,
             grown: AtomicU64::new(0),
             segments: Mutex::new(segments.collect()),
+        }
+    }
+
+    /// Opens the session that follows this one of a file server. Until
+    /// [`VolumeWriter::fence_off_older`] has returned, copysets may accept both.
+    ///
+    /// # Errors
+    /// As [`ClusterClient::open_session`]; `Refused` with `Fault::Fenced` if the volume may have
+    /// changed in between.
+    pub async fn successor(
+        &self,
+        name: &VolumeName,
+        holder: &str,
+        options: SessionOptions,
+    ) -> Result<Self, MetaError> {
+        let cluster = &self.client.cluster;
+        let opened = cluster.open_session(name, holder, options).await?;
+        let follows = opened.volume == self.volume()
+            && (opened.run_since..opened.epoch).contains(&self.epoch())
+            && !opened.read_only;
+        if !follows {
+            let message = format!("another session or a salvage has come between: volume={name}");
+            return Err(cluster.refusal(Fault::Fenced, message));
+        }
+
+        let opened = OpenedSession { on_unavailable: OnUnavailable::Wait, ..opened };
+        let successor = Self::new(cluster, &opened, holder);
+        successor.grown_to(self.geometry().size);
+        Ok(successor)
+    }
+
+    /// Waits until all copysets refuse older epochs, however long that takes.
+    ///
+    /// # Errors
+    /// `Fenced` if this session ends first.
+    pub async fn fence_off_older(&self) -> Result<(), Fault> {
+        self.client.fence_off_older_meanwhile().await;
+        if self.client.is_fenced() { Err(Fault::Fenced) } else { Ok(()) }
+    }
+
+    /// Allocates the segments of a range, for mounts that write it under this epoch. Returns the
+    /// era that their writes must carry.
+    ///
+    /// # Errors
+    /// As [`VolumeWriter::write`].
+    pub async fn allocate(&self, range: ByteRange) -> Result<Era, Fault> {
+        self.geometry().check(BlockOp::Discard, range)?;
+        for (index, range) in chunk_ranges(range) {
+            self.span(ChunkOp::Write, index, range).await?;
+        }
+        Ok(self.client.session.eras.now())
+    }
+
+    /// Counts a write of a mount as the session's own, for a salvage (`loss_is_listed`). `logged` is
+    /// from [`LentVolume::write`](crate::LentVolume::write).
+    pub fn note_lent_write(&self, range: ByteRange, logged: &[Replication]) {
+        for (at, (chunk, range)) in chunk_ranges(range).enumerate() {
+            let (segment, position) = segment_of(chunk);
+            let copysets = self.segments().get(&segment).and_then(|it| it.get().cloned());
+            if let Some(&copyset) = copysets.as_ref().and_then(|it| it.get(position as usize)) {
+                let mut unsynced = self.client.session.unsynced.lock();
+                unsynced.note_lent(copyset, Change { chunk, range }, logged.get(at).copied());
+            }
         }
     }
 

@@ -250,7 +250,7 @@ fn name(text: &str) -> Result<VolumeName, Refusal> {
         return Ok(name);
     }
     Err(Refusal::denied(format!(
-        "this token is only for names that begin with {}: name={name}",
+        "this token or host is only for names that begin with {}: name={name}",
         token::prefix()
     )))
 }

@@ -217,7 +217,7 @@ impl MetaState {
     }
 
     /// Refuses `what` until all processes know it, and while the rows may be out of date.
-    fn require_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
+    pub(crate) fn require_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
         self.require_recovered()?;
         self.ensure_reached(self.level(), needed, what)
     }

@@ -1,8 +1,8 @@
-//! An operator's requests to the server of a file system.
+//! The requests to the server of a file system that need no mount.
 
 use crate::link::ServerLink;
-use crate::locator::{LocateError, Locator};
-use spline_files::{Info, ToMount, ToServer};
+use crate::locator::{LocateError, Locator, Target};
+use spline_files::{DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, ToMount, ToServer};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -38,18 +38,24 @@ impl Admin {
     ///
     /// # Errors
     /// At once if there is no server; after some seconds if it does not answer.
-    pub async fn connect(locator: &mut Locator) -> Result<Self, AdminError> {
-        let begun = Instant::now();
+    pub async fn connect(locator: &Locator) -> Result<Self, AdminError> {
+        let (begun, mut attempt) = (Instant::now(), 0);
         loop {
-            let address = locator.locate(None).await?;
-            match ServerLink::connect(address, locator.target()).await {
-                Ok(link) => return Ok(Self(link)),
+            match Self::connect_to(locator.locate(None, attempt).await?, locator.target()).await {
                 Err(_) if begun.elapsed() < WAIT_LIMIT => sleep(RETRY_PAUSE).await,
-                Err(error) => {
-                    return Err(AdminError::Server { address, reason: error.to_string() });
-                }
+                connected => return connected,
             }
+            attempt += 1;
         }
+    }
+
+    /// Makes one attempt at a server that is known.
+    ///
+    /// # Errors
+    /// If it does not answer, or does not serve the file system now.
+    pub async fn connect_to(address: SocketAddr, target: Target) -> Result<Self, AdminError> {
+        let link = ServerLink::connect(address, target).await;
+        link.map(Self).map_err(|error| AdminError::Server { address, reason: error.to_string() })
     }
 
     /// Its space, mounts and locks.
@@ -59,7 +65,7 @@ impl Admin {
     pub async fn info(&mut self) -> Result<Info, AdminError> {
         match self.ask(&ToServer::Info).await? {
             ToMount::Info(info) => Ok(info),
-            _ => Err(self.error("it has answered another question")),
+            other => Err(self.unexpected(other)),
         }
     }
 
@@ -70,7 +76,54 @@ impl Admin {
     pub async fn evict(&mut self, host: &str) -> Result<u32, AdminError> {
         match self.ask(&ToServer::Evict { host: host.to_owned() }).await? {
             ToMount::EvictedMounts(count) => Ok(count),
-            _ => Err(self.error("it has answered another question")),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// The directory at a path, or why there is none.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn resolve(
+        &mut self,
+        path: &DirectoryPath,
+    ) -> Result<Result<Ino, Errno>, AdminError> {
+        match self.ask(&ToServer::Resolve(path.clone())).await? {
+            ToMount::Resolved(directory) => Ok(directory),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// The next quotas, by the numbers of their directories.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn quotas(&mut self, after: Ino) -> Result<Vec<QuotaInfo>, AdminError> {
+        match self.ask(&ToServer::Quotas { after }).await? {
+            ToMount::Quotas(quotas) => Ok(quotas),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// Changes the limits of a directory, durably, or tells why it can have none.
+    ///
+    /// # Errors
+    /// If the server does not answer. They may have been changed all the same.
+    pub async fn set_quota(
+        &mut self,
+        path: &DirectoryPath,
+        change: QuotaChange,
+    ) -> Result<Result<QuotaInfo, Errno>, AdminError> {
+        match self.ask(&ToServer::SetQuota { path: path.clone(), change }).await? {
+            ToMount::QuotaSet(quota) => Ok(quota),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    fn unexpected(&self, answer: ToMount) -> AdminError {
+        match answer {
+            ToMount::Refused { reason } => self.error(reason),
+            _ => self.error("it has answered another question"),
         }
     }
 

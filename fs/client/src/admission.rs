@@ -130,10 +130,12 @@ impl Admission<'_> {
     fn write(&mut self, id: HandleId, wait_for: WaitFor, write: Write) -> Result<Verdict, Errno> {
         self.note_write(id)?;
 
-        let mode = self.cache.get(write.ino, self.now).map(|it| it.attributes.mode);
+        let leased = self.cache.get(write.ino, self.now);
+        let mode = leased.map(|it| it.attributes.mode);
         let keeps_mode = !write.clears_setuid || mode.is_some_and(|it| it.0 & SET_ID_BITS == 0);
         let may_be_early = self.may_write_early
             && keeps_mode
+            && !leased.is_some_and(|it| it.is_space_low)
             && (write.offset.is_some() || !self.state.handles.bypasses_other_handles(id))
             && !self.handle(id)?.has_failed_write
             && self.state.slots.early_write_bytes() < EARLY_WRITE_BYTES_MAX

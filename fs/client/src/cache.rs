@@ -13,6 +13,8 @@ const INODES_MAX: usize = 100_000;
 pub(crate) struct Leased {
     pub(crate) attributes: Attributes,
     pub(crate) until: Moment,
+    /// As its answer has said, which may be about its quota.
+    pub(crate) is_space_low: bool,
 }
 
 /// The last that was seen of a file that has been opened.

@@ -3,14 +3,15 @@
 
 use crate::admission::{Admission, Verdict};
 use crate::cache::Cache;
+use crate::direct_path::{Context, DirectPath, Transferred};
 use crate::invalidations::Invalidations;
 use crate::kernel::{Call, Caller, Invalidation, Kernel};
 use crate::replies::Replies;
 use crate::slots::{CallSlot, Request};
 use crate::state::State;
 use spline_files::{
-    Change, ChangeNumber, Errno, Hello, Ino, MountId, Origin, Subject, Time, ToMount, ToServer,
-    User,
+    Answer, Change, ChangeNumber, Errno, Hello, Ino, MountId, Origin, Subject, Time, ToMount,
+    ToServer, User, Value,
 };
 use spline_process::clock::Moment;
 use std::net::SocketAddr;
@@ -24,6 +25,8 @@ pub struct Settings {
     pub path: String,
     /// Who has mounted it.
     pub user: User,
+    /// The server is to refuse its changes.
+    pub is_read_only: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,6 +45,7 @@ pub(crate) struct Client<K> {
     pub(crate) state: State,
     pub(crate) outbox: Vec<ToServer>,
     pub(crate) invalidations: Invalidations,
+    pub(crate) direct_path: DirectPath,
     pub(crate) is_unmounted: bool,
     cache: Cache,
     phase: Phase,
@@ -51,12 +55,13 @@ pub(crate) struct Client<K> {
 
 impl<K: Kernel> Client<K> {
     /// Continues where the last client has ended.
-    pub(crate) fn new(kernel: K, state: State, now: Moment) -> Self {
+    pub(crate) fn new(kernel: K, state: State, direct_path: DirectPath, now: Moment) -> Self {
         let mut client = Self {
             kernel,
             state,
             outbox: Vec::new(),
             invalidations: Invalidations::default(),
+            direct_path,
             is_unmounted: false,
             cache: Cache::default(),
             phase: Phase::Disconnected,
@@ -80,6 +85,15 @@ impl<K: Kernel> Client<K> {
     fn replies(&mut self, now: Moment) -> Replies<'_> {
         let Self { state, cache, invalidations, kernel, .. } = self;
         Replies { state, cache, invalidations, kernel, now }
+    }
+
+    fn with_direct_path<T>(
+        &mut self,
+        now: Moment,
+        step: impl FnOnce(&mut DirectPath, &Cache, &mut Context) -> T,
+    ) -> T {
+        let Self { direct_path, cache, state, outbox, .. } = self;
+        step(direct_path, cache, &mut Context { slots: &mut state.slots, outbox, now })
     }
 
     pub(crate) fn is_welcomed(&self) -> bool {
@@ -119,7 +133,7 @@ impl<K: Kernel> Client<K> {
         let number = self.state.slots.insert(&mut self.state.records, request);
         self.replies(now).resume(number);
         if self.is_welcomed() {
-            self.outbox.extend(self.state.slots.message(number, now));
+            self.with_direct_path(now, |path, cache, cx| path.begin(number, cache, cx));
         }
     }
 
@@ -128,7 +142,8 @@ impl<K: Kernel> Client<K> {
         self.disconnect();
         self.phase = Phase::Greeting(address);
 
-        let (Settings { host, path, user }, known) = (settings.clone(), self.state.registration());
+        let Settings { host, path, user, is_read_only } = settings.clone();
+        let known = self.state.registration();
         self.outbox.push(ToServer::Hello(Hello {
             mount: known.mount,
             is_new: !known.is_welcomed,
@@ -143,20 +158,22 @@ impl<K: Kernel> Client<K> {
             host,
             path,
             user,
+            is_read_only,
         }));
     }
 
     pub(crate) fn disconnect(&mut self) {
         self.phase = Phase::Disconnected;
         self.outbox.clear();
+        self.direct_path.reset();
         self.invalidations.forget_confirmations();
     }
 
     pub(crate) fn take_message(&mut self, message: ToMount, now: Moment) {
         match message {
-            ToMount::Answer(answer) => {
-                self.is_space_low = answer.is_space_low;
-                self.replies(now).take_answer(answer);
+            ToMount::Answer(answer) => self.take_answer(answer, now),
+            ToMount::Granted(grant) => {
+                self.with_direct_path(now, |path, _, cx| path.take_grant(grant, cx));
             }
             ToMount::Durable(number) => self.state.set_durable(number.max(self.state.durable())),
             ToMount::Invalidate { id, subjects } => self.invalidate(id, subjects, now),
@@ -170,7 +187,33 @@ impl<K: Kernel> Client<K> {
             ToMount::Evicted => self.register_anew(now),
             ToMount::Stale => self.become_stale(now),
             ToMount::Refused { reason } => tracing::warn!(reason, "the server refuses this mount"),
-            ToMount::Heartbeat | ToMount::Info(_) | ToMount::EvictedMounts(_) => {}
+            ToMount::Heartbeat
+            | ToMount::Info(_)
+            | ToMount::EvictedMounts(_)
+            | ToMount::Resolved(_)
+            | ToMount::Quotas(_)
+            | ToMount::QuotaSet(_) => {}
+        }
+    }
+
+    fn take_answer(&mut self, answer: Answer, now: Moment) {
+        let (number, has_failed) = (ChangeNumber(answer.id), answer.result.is_err());
+        self.is_space_low = answer.is_space_low;
+        self.with_direct_path(now, |path, _, cx| path.note_answer(number, has_failed, cx));
+
+        if !matches!(answer.result, Ok(Value::Extents(_))) {
+            return self.replies(now).take_answer(answer);
+        }
+        self.replies(now).take_leases(&answer);
+        if let Ok(Value::Extents(list)) = answer.result {
+            self.with_direct_path(now, |path, _, cx| path.take_extents(number, list, cx));
+        }
+    }
+
+    pub(crate) fn take_transfer(&mut self, ended: Transferred, now: Moment) {
+        let number = ended.slot;
+        if let Some(data) = self.with_direct_path(now, |path, _, cx| path.finish(ended, cx)) {
+            self.replies(now).take_result(number, Ok(Value::Bytes(data)));
         }
     }
 
@@ -232,7 +275,8 @@ impl<K: Kernel> Client<K> {
         if self.phase != Phase::Disconnected {
             let open_files = self.state.handles.count() as u32;
             let waiting_locks = self.state.slots.parked().count() as u32;
-            self.outbox.push(ToServer::Heartbeat { open_files, waiting_locks });
+            let direct_read_bytes = self.with_direct_path(now, |path, _, cx| path.heartbeat(cx));
+            self.outbox.push(ToServer::Heartbeat { open_files, waiting_locks, direct_read_bytes });
         }
         self.retry_locks(None, now);
     }
@@ -306,6 +350,7 @@ impl<K: Kernel> Client<K> {
 
     fn break_handles(&mut self) {
         self.cache = Cache::default();
+        self.direct_path.reset();
         for ino in self.state.handles.evict(&mut self.state.records) {
             self.invalidations.begin(&mut self.kernel, Invalidation::Pages(ino));
         }

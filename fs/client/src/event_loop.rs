@@ -1,6 +1,8 @@
-//! Brings the events of kernel, server and clock to the client, and keeps it connected.
+//! Brings the events of kernel, servers and clock to the client, and keeps it connected.
 
+use crate::chunkservers::Chunkservers;
 use crate::client::{Client, Settings};
+use crate::direct_path::DirectPath;
 use crate::invalidations::BLOCKED_LIMIT;
 use crate::kernel::{Event, Kernel};
 use crate::link::{LinkError, Search, ServerLink};
@@ -9,6 +11,7 @@ use crate::records::{Memory, MemoryError};
 use crate::slots::CallSlot;
 use crate::state::State;
 use futures_util::future::{LocalBoxFuture, OptionFuture};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_files::ToMount;
 use spline_process::clock::Moment;
 use std::future::poll_fn;
@@ -46,7 +49,8 @@ pub enum ClientError {
     Kernel(#[from] std::io::Error),
 }
 
-/// Serves a mount, from where the last client with this memory has ended.
+/// Serves a mount, from where the last client with this memory has ended. Without
+/// `chunkservers`, all data passes the file server.
 ///
 /// # Errors
 /// Never for a fault of the cluster, for which calls wait.
@@ -54,10 +58,12 @@ pub async fn run(
     kernel: impl Kernel,
     memory: Memory,
     locator: Locator,
+    chunkservers: Option<Box<dyn Chunkservers>>,
     settings: Settings,
 ) -> Result<End, ClientError> {
     let now = Moment::now();
-    let client = Client::new(kernel, State::load(memory, now)?, now);
+    let direct_path = DirectPath::new(chunkservers.is_some());
+    let client = Client::new(kernel, State::load(memory, now)?, direct_path, now);
     let (link, search, ending_since) = (None, None, None);
     EventLoop {
         client,
@@ -69,7 +75,7 @@ pub async fn run(
         served_at: now,
         ending_since,
     }
-    .run()
+    .run(chunkservers.as_deref())
     .await
 }
 
@@ -87,8 +93,9 @@ struct EventLoop<K> {
 }
 
 impl<K: Kernel> EventLoop<K> {
-    async fn run(mut self) -> Result<End, ClientError> {
+    async fn run(mut self, chunkservers: Option<&dyn Chunkservers>) -> Result<End, ClientError> {
         let (mut heartbeats, mut checks) = (ticks(HEARTBEAT_PERIOD), ticks(BLOCKED_LIMIT / 4));
+        let mut transfers = FuturesUnordered::new();
         loop {
             if let Some(end) = self.end() {
                 return Ok(end);
@@ -96,6 +103,11 @@ impl<K: Kernel> EventLoop<K> {
             self.send();
 
             let client = &mut self.client;
+            if let Some(chunkservers) = chunkservers {
+                transfers
+                    .extend(client.direct_path.transfers.drain(..).map(|it| it.run(chunkservers)));
+            }
+
             let has_room = self.ending_since.is_none() && client.state.has_room();
             let is_waiting = self.ending_since.is_some() || client.invalidations.are_awaited();
             let message = OptionFuture::from(self.link.as_mut().map(ServerLink::next));
@@ -104,6 +116,7 @@ impl<K: Kernel> EventLoop<K> {
                 _ = heartbeats.tick() => self.tick(Moment::now()),
                 _ = checks.tick(), if is_waiting => client.confirm_invalidations(Moment::now()),
                 Some(message) = message => self.take_message(message, Moment::now()),
+                Some(ended) = transfers.next() => client.take_transfer(ended, Moment::now()),
                 Some(link) = OptionFuture::from(self.search.as_mut()) => self.take_link(link),
                 event = poll_fn(|cx| client.kernel.poll(cx, has_room)), if !client.is_unmounted => {
                     self.take_event(event?, Moment::now());

@@ -42,8 +42,9 @@ pub(crate) struct ServerLink {
 impl ServerLink {
     pub(crate) async fn connect(address: SocketAddr, target: Target) -> Result<Self, WireError> {
         let trust = spline_trust::current();
-        let preamble = Preamble { version: *VERSIONS.end(), volume: target.volume };
-        let from = Identity { cluster: target.cluster, ..Identity::default() };
+        let Target { cluster, volume, snapshot } = target;
+        let preamble = Preamble { version: *VERSIONS.end(), volume, snapshot };
+        let from = Identity { cluster, ..Identity::default() };
         let greeting = Greeting { from, ..Greeting::default() };
 
         let connected = timeout(CONNECT_LIMIT, async {
@@ -84,12 +85,13 @@ impl Search {
     /// Returns `None` if the file system does not exist any more.
     pub(crate) async fn run(self) -> Option<ServerLink> {
         let (mut existed_at, mut logged) = (Moment::now(), String::new());
-        loop {
+        for attempt in (0..u32::MAX).cycle() {
             let waited = self.since.elapsed();
             sleep((waited / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
 
             let waiting = Waiting { host: self.host.clone(), path: self.path.clone(), waited };
-            let located = self.locator.locate((waited >= REPORTED_AFTER).then_some(waiting)).await;
+            let waiting = (waited >= REPORTED_AFTER).then_some(waiting);
+            let located = self.locator.locate(waiting, attempt).await;
             let address = located.as_ref().ok().or(self.last.as_ref()).copied();
             let mut reason = "its server is silent".to_owned();
             if let Some(address) = address.filter(|_| address != self.silent) {
@@ -102,7 +104,7 @@ impl Search {
             if !located.as_ref().is_err_and(|error| error.is_gone()) {
                 existed_at = Moment::now();
             } else if existed_at.elapsed() > GONE_AFTER {
-                return None;
+                break;
             }
             let reason = located.err().map_or(reason, |error| error.to_string());
             if waited >= REPORTED_AFTER && reason != logged {
@@ -113,5 +115,6 @@ impl Search {
                 logged = reason;
             }
         }
+        None
     }
 }

@@ -18,13 +18,15 @@ const CALL_LIMIT: Duration = Duration::from_secs(1);
 /// The same for the first call, which nobody repeats: long enough for an election.
 const FIND_LIMIT: Duration = Duration::from_secs(5);
 
-/// A file system, whatever its name becomes.
+/// A file system or a snapshot, whatever its name becomes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Target {
     /// The id of its cluster.
     pub cluster: String,
     /// The id of its volume.
     pub volume: u64,
+    /// The era of the snapshot.
+    pub snapshot: Option<u64>,
 }
 
 /// A mount that has no server, for the cluster's status.
@@ -98,7 +100,7 @@ pub struct Locator {
 }
 
 impl Locator {
-    /// Looks a file system up by its name.
+    /// Looks a file system or a snapshot up by its name.
     ///
     /// # Errors
     /// Also if no file server can serve it now.
@@ -107,7 +109,8 @@ impl Locator {
         let answer = ask(&Leader::new(mds.clone(), FIND_LIMIT), None, request).await?;
 
         let cluster = answer.cluster.map(|id| id.to_string()).unwrap_or_default();
-        Ok(Self::new(mds, Target { cluster, volume: answer.message.volume_id }))
+        let (volume, era) = (answer.message.volume_id, answer.message.snapshot_era);
+        Ok(Self::new(mds, Target { cluster, volume, snapshot: (era > 0).then_some(era) }))
     }
 
     /// For a file system that was found before. Makes no call.
@@ -126,13 +129,19 @@ impl Locator {
     }
 
     /// The address of its server, which is assigned now if there is none. If that server refuses
-    /// the connection, ask again.
+    /// the connection, ask again with the next `attempt`.
     ///
     /// # Errors
     /// Why there is none. Answers of another cluster are ignored.
-    pub async fn locate(&self, waiting: Option<Waiting>) -> Result<SocketAddr, LocateError> {
+    pub async fn locate(
+        &self,
+        waiting: Option<Waiting>,
+        attempt: u32,
+    ) -> Result<SocketAddr, LocateError> {
         let request = pb::LocateFileSystemRequest {
             volume_id: self.target.volume,
+            snapshot_era: self.target.snapshot.unwrap_or(0),
+            attempt,
             waiting: waiting.map(|Waiting { host, path, waited }| pb::WaitingMount {
                 host,
                 path,

@@ -27,16 +27,7 @@ pub(crate) struct Replies<'a> {
 
 impl Replies<'_> {
     pub(crate) fn take_answer(&mut self, answer: Answer) {
-        let number = ChangeNumber(answer.id);
-        let Some(slot) = self.state.slots.get(number).filter(|it| it.answer.is_none()) else {
-            return;
-        };
-        let request = slot.request.value.clone();
-
-        // A tenth is left for clocks that differ in speed, and for the kernel's ticks.
-        let lease = Duration::from_millis(answer.lease_milliseconds.into()) / 10 * 9;
-        let until = slot.sent_at.unwrap_or(self.now) + lease;
-        self.update_caches(&request, &answer, until);
+        let Some((request, until)) = self.take_leases(&answer) else { return };
         self.update_handles(&request, &answer);
 
         if request.change().is_some() {
@@ -45,20 +36,39 @@ impl Replies<'_> {
         self.conclude(&request, &answer, until.since(self.now));
     }
 
+    /// Updates the caches. Returns the request, if that waits for this answer, and the end of the
+    /// leases.
+    pub(crate) fn take_leases(&mut self, answer: &Answer) -> Option<(Request, Moment)> {
+        let slot =
+            self.state.slots.get(ChangeNumber(answer.id)).filter(|it| it.answer.is_none())?;
+        let request = slot.request.value.clone();
+
+        // A tenth is left for clocks that differ in speed, and for the kernel's ticks.
+        let lease = Duration::from_millis(answer.lease_milliseconds.into()) / 10 * 9;
+        let until = slot.sent_at.unwrap_or(self.now) + lease;
+        self.update_caches(&request, answer, until);
+        Some((request, until))
+    }
+
+    /// Gives a request a result that does not come from the server.
+    pub(crate) fn take_result(&mut self, number: ChangeNumber, result: Result<Value, Errno>) {
+        self.take_answer(Answer {
+            id: number.0,
+            result,
+            inodes: Vec::new(),
+            lease_milliseconds: 0,
+            has_name_lease: false,
+            is_space_low: true,
+        });
+    }
+
     /// Ends a request without the server.
     pub(crate) fn fail(&mut self, number: ChangeNumber, errno: Errno) {
         let Some(slot) = self.state.slots.get(number) else { return };
         if slot.is_parked() || slot.is_reply_held {
             self.kernel.reply(slot.request.value.caller, Err(errno));
         }
-        self.take_answer(Answer {
-            id: number.0,
-            result: Err(errno),
-            inodes: Vec::new(),
-            lease_milliseconds: 0,
-            has_name_lease: false,
-            is_space_low: true,
-        });
+        self.take_result(number, Err(errno));
         self.state.slots.remove(&mut self.state.records, number);
     }
 
@@ -143,7 +153,8 @@ impl Replies<'_> {
             }
 
             if inode.has_lease {
-                self.cache.insert(Leased { attributes, until }, self.now);
+                let is_space_low = answer.is_space_low;
+                self.cache.insert(Leased { attributes, until, is_space_low }, self.now);
             } else {
                 self.cache.remove(ino);
             }
@@ -285,6 +296,7 @@ impl Replies<'_> {
             (_, Ok(Value::Lock(lock))) => Reply::Lock(*lock),
             (_, Ok(Value::Offset(offset))) => Reply::Offset(*offset),
             (_, Ok(Value::Usage(usage))) => Reply::Usage(*usage),
+            (_, Ok(Value::Extents(_))) => return Err(Errno::Io),
         })
     }
 }

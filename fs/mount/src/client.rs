@@ -2,14 +2,16 @@
 //! the holder then starts the installed build. Must never touch its own mount.
 
 use crate::device::Device;
+use crate::fuse::Root;
 use crate::holder_link::{HolderLink, UNFINISHED_MAX};
 use crate::memfd::Mapped;
 use crate::pair::{Member, Mount, Role, Starter};
-use crate::{cluster, sys};
+use crate::{cluster, direct_path, sys};
 use anyhow::Context;
 use rustix::process::{getgid, getuid};
+use spline_client::ClientConfig;
 use spline_fileclient::{End, Event, Locator, Settings, Target};
-use spline_files::User;
+use spline_files::{Ino, User};
 use spline_process::{allocator, readiness};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -45,23 +47,32 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
     watch_for_end(Arc::clone(&descriptor), event_sender.clone())?;
     let starter = Starter::new(mount.clone(), Role::Holder, descriptors);
     let link = tokio::spawn(HolderLink::new(queued, event_sender).run(socket, starter));
-    let device = Device::new(descriptor, inbox, outbox, events, invalidations);
+    let device =
+        Device::new(descriptor, Root(Ino(mount.root)), inbox, outbox, events, invalidations);
 
     let mds = cluster::prepare(&mount.mds, &mount.trust_dir)?;
-    let locator =
-        Locator::new(mds, Target { cluster: mount.cluster.clone(), volume: mount.volume });
+    let Mount { volume, snapshot, .. } = *mount;
+    let target = Target { cluster: mount.cluster.clone(), volume, snapshot };
+    let locator = Locator::new(mds.clone(), target.clone());
     cluster::follow_policy(&locator);
+
+    let mut config = ClientConfig { mds, ..ClientConfig::default() };
+    config.key_dir = mount.key_dir.clone().unwrap_or(config.key_dir);
+    let is_confined = spline_trust::current().host().is_some_and(|it| it.mount_prefix().is_some());
+    let has_direct_path = !mount.no_direct_path && !is_confined;
+    let chunkservers = has_direct_path.then(|| direct_path::open(config, &target)).flatten();
 
     let settings = Settings {
         host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         path: mount.dir.to_string_lossy().into_owned(),
         user: User { uid: getuid().as_raw(), gid: getgid().as_raw() },
+        is_read_only: mount.read_only,
     };
     let _announced = readiness::announce(&format!("{} on {}", mount.name, settings.path), None)?;
 
     let end = tokio::select! {
         biased;
-        end = spline_fileclient::run(device, memory, locator, settings) => end?,
+        end = spline_fileclient::run(device, memory, locator, chunkservers, settings) => end?,
         error = link => return Err(error?).context("can not reach the holder"),
     };
     if matches!(end, End::Unmounted) {

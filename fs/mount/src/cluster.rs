@@ -4,6 +4,7 @@
 
 use anyhow::bail;
 use spline_fileclient::{Admin, AdminError, LocateError, Locator, Target};
+use spline_files::{DirectoryPath, Errno, Ino};
 use spline_rpc::policy_follower::{self, Process};
 use spline_trust::{HostDir, Settings, Trust};
 use std::path::Path;
@@ -38,17 +39,29 @@ fn process(locator: &Locator) -> Process {
     Process { name: policy_follower::COMMAND, listen: None, cluster }
 }
 
+/// What is to be mounted.
+pub(crate) struct Found {
+    pub(crate) target: Target,
+    pub(crate) root: Ino,
+}
+
 /// Waits until a file server has opened the file system, and tells the user if that takes time.
 pub(crate) async fn wait_for(
     mds: &[String],
     name: &str,
+    path: &DirectoryPath,
     limit: Duration,
-) -> anyhow::Result<Target> {
+) -> anyhow::Result<Found> {
     let (deadline, seconds) = (Instant::now() + limit, limit.as_secs());
     let mut last = None;
-    while let Ok(result) = timeout_at(deadline, reach(mds, name)).await {
+    while let Ok(result) = timeout_at(deadline, reach(mds, name, path)).await {
         let error = match result {
-            Ok(target) => return Ok(target),
+            Ok(Ok(found)) => return Ok(found),
+            Ok(Err(Errno::NotFound)) => bail!("the file system has no such directory: path={path}"),
+            Ok(Err(Errno::Io)) => bail!("the path is damaged, see spline fs check: path={path}"),
+            Ok(Err(_)) => {
+                bail!("the path has a file or a symbolic link, name a directory: path={path}")
+            }
             Err(AdminError::Locate(error)) if error.is_permanent() => bail!(error),
             Err(AdminError::Locate(LocateError::Unreachable(why))) if why.contains(NO_RIGHT) => {
                 bail!(why)
@@ -66,11 +79,15 @@ pub(crate) async fn wait_for(
     bail!("gave up after {seconds} s (option timeout=): {why}")
 }
 
-async fn reach(mds: &[String], name: &str) -> Result<Target, AdminError> {
-    let mut locator = Locator::find(mds.to_vec(), name).await?;
+async fn reach(
+    mds: &[String],
+    name: &str,
+    path: &DirectoryPath,
+) -> Result<Result<Found, Errno>, AdminError> {
+    let locator = Locator::find(mds.to_vec(), name).await?;
     let followed = policy_follower::follow_once(&locator.leader(), &process(&locator)).await;
     followed.map_err(LocateError::from)?;
 
-    Admin::connect(&mut locator).await?.info().await?;
-    Ok(locator.target())
+    let root = Admin::connect(&locator).await?.resolve(path).await?;
+    Ok(root.map(|root| Found { target: locator.target(), root }))
 }

@@ -1,20 +1,23 @@
 //! `spline-mount NAME DIR`: finds the file system, mounts it, and starts holder and client. Flags
 //! and exit codes are those of a helper of mount(8).
 
+use crate::cluster::Found;
 use crate::fuse::{Init, MESSAGE_BYTES_MAX};
+use crate::handover::{self, Offer};
 use crate::memfd::Memfd;
 use crate::mount_point::{self, Mounted};
 use crate::options::Options;
 use crate::pair::{self, Descriptors, Mount, Role};
 use crate::{cluster, scope, sys};
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Parser;
 use spline_fileclient::Target;
+use spline_files::{DirectoryPath, Ino};
 use spline_process::environment::variable;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitCode};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
 const WRONG_USAGE: u8 = 1;
@@ -24,11 +27,15 @@ const FIRST_ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
 const HELP: &str = "\
 Mount options:
-  ro              Read only
+  ro              Read only, as a snapshot always is
+  path=DIR        Mount this directory of the file system
   mds=HOST:PORT   A metadata server; may be repeated. A host that has joined knows them
                   [env: SPLINE_MDS]
   trust_dir=DIR   Directory of this host's key and certificate
                   [env: SPLINE_TRUST_DIR] [default: /var/lib/spline/trust]
+  key_dir=DIR     Directory of the wrapping keys. Without its key, the data of an
+                  encrypted file system passes the file server [default: /etc/spline/keys]
+  no_direct_path  Send all data through the file server, not to the chunkservers
   log=FILE        Append the log to FILE instead of the system's log
   timeout=TIME    Wait so long for the cluster and a file server [default: 80s]
   allow_other     Let other users in; root's mounts always do
@@ -37,6 +44,7 @@ Mount options:
 Examples:
   sudo spline-mount shared /mnt/shared
   sudo mount -t spline -o ro,mds=10.0.0.1:6700 shared /mnt/shared
+  sudo mount -t spline -o path=/home/alice shared@monday /mnt/monday
   sudo umount /mnt/shared
 
 In /etc/fstab:
@@ -47,7 +55,7 @@ In /etc/fstab:
 #[command(name = "spline-mount", after_help = HELP)]
 #[command(version = spline_process::build!().text())]
 struct Flags {
-    /// The file system
+    /// The file system, or NAME@SNAPSHOT
     name: String,
     /// The directory to mount it on
     dir: PathBuf,
@@ -84,8 +92,14 @@ pub fn run() -> ExitCode {
     };
 
     match Options::parse(&flags.options.join(","), flags.sloppy) {
-        Ok(options) => mount(name, &flags, &options)
-            .map_or_else(|error| fail(error, MOUNT_FAILED), |()| ExitCode::SUCCESS),
+        Ok(mut options) => {
+            // mount(8) passes `rw` by default. A remount says what it means.
+            if name.contains('@') && !options.remounts {
+                options.flags |= libc::MS_RDONLY;
+            }
+            let mounted = mount(name, &flags, &options);
+            mounted.map_or_else(|error| fail(error, MOUNT_FAILED), |()| ExitCode::SUCCESS)
+        }
         Err(error) => fail(error, WRONG_USAGE),
     }
 }
@@ -100,6 +114,10 @@ fn mount(name: &str, flags: &Flags, options: &Options) -> anyhow::Result<()> {
     let dir = directory(&flags.dir)?;
     if options.remounts {
         ensure!(Mounted::at(&dir)?.is_some(), "nothing is mounted there, leave remount out");
+        ensure!(
+            options.is_read_only() || !pair::running_at(&dir).is_some_and(|it| it.read_only),
+            "it was mounted read-only, so its server refuses changes; run umount, and mount again"
+        );
         return if flags.fake { Ok(()) } else { mount_point::remount(name, &dir, options) };
     }
     if is_mounted(name, &dir, options)? {
@@ -136,7 +154,7 @@ fn directory(given: &Path) -> anyhow::Result<PathBuf> {
 
     if Mounted::at(&dir)?.is_none() {
         ensure!(fs::metadata(&dir).map_err(explain)?.is_dir(), "that is not a directory");
-    } else if !pair::is_running(&dir) {
+    } else if pair::running_at(&dir).is_none() {
         // Unlike `stat`, this is never cached.
         rustix::fs::statfs(&dir).map_err(|error| explain(error.into()))?;
     }
@@ -146,8 +164,11 @@ fn directory(given: &Path) -> anyhow::Result<PathBuf> {
 /// Whether the work is done already, as for a second `mount -a`.
 fn is_mounted(name: &str, dir: &Path, options: &Options) -> anyhow::Result<bool> {
     let Some(mounted) = Mounted::at(dir)? else { return Ok(false) };
+    if let Some(other) = pair::running_at(dir).filter(|other| other.path != options.path) {
+        bail!("{} is mounted there with path={}, run umount first", mounted.name, other.path);
+    }
     ensure!(
-        mounted.name == name && mounted.is_read_only == (options.flags & libc::MS_RDONLY != 0),
+        mounted.name == name && mounted.is_read_only == options.is_read_only(),
         "{} is mounted there {}, run umount first",
         mounted.name,
         if mounted.is_read_only { "read-only" } else { "read-write" }
@@ -174,6 +195,8 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         outside(path)
     };
     let log = options.log.as_deref().map(open_log).transpose()?;
+    let key_dir = options.key_dir.clone().or(variable("SPLINE_KEY_DIR").map(PathBuf::from));
+    let key_dir = key_dir.as_deref().map(outside).transpose()?;
 
     let mds = match variable("SPLINE_MDS") {
         Some(list) if options.mds.is_empty() => {
@@ -181,20 +204,61 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         }
         _ => options.mds.clone(),
     };
-    let servers = cluster::prepare(&mds, &trust_dir)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let found = runtime.block_on(cluster::wait_for(&servers, name, options.timeout));
-    runtime.shutdown_background();
+    let Found { target: Target { cluster, volume, snapshot }, root } = match given(name, options)? {
+        Some(found) => found,
+        None => {
+            let servers = cluster::prepare(&mds, &trust_dir)?;
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let wait = cluster::wait_for(&servers, name, &options.path, options.timeout);
+            let found = runtime.block_on(wait);
+            runtime.shutdown_background();
+            found?
+        }
+    };
 
-    let Target { cluster, volume } = found?;
-    Ok(Mount { name: name.to_owned(), dir, cluster, volume, mds, trust_dir, log, program })
+    Ok(Mount {
+        name: name.to_owned(),
+        dir,
+        cluster,
+        volume,
+        snapshot,
+        root: root.0,
+        path: options.path.clone(),
+        read_only: options.is_read_only(),
+        no_direct_path: options.no_direct_path,
+        key_dir,
+        mds,
+        trust_dir,
+        log,
+        pair_dir: options.pair_dir.clone(),
+        program,
+    })
+}
+
+/// The file system, if the caller has looked it up already.
+fn given(name: &str, options: &Options) -> anyhow::Result<Option<Found>> {
+    let (cluster, volume) = match (&options.cluster, options.volume_id) {
+        (None, None) => return Ok(None),
+        (Some(cluster), Some(volume)) => (cluster.clone(), volume),
+        _ => bail!("give both cluster= and volume_id=, or neither"),
+    };
+    ensure!(
+        options.path == DirectoryPath::default() && !name.contains('@'),
+        "with volume_id=, only a whole file system can be mounted: leave out path= and the snapshot"
+    );
+    Ok(Some(Found { target: Target { cluster, volume, snapshot: None }, root: Ino::ROOT }))
 }
 
 /// Makes a new mount work.
 fn start(mount: &Mount, device: OwnedFd) -> anyhow::Result<()> {
-    let memfd = Memfd::create(answer_init(&device)?.flags).context("can not create a memfd")?;
+    let memfd =
+        Memfd::create(answer_init(mount, &device)?.flags).context("can not create a memfd")?;
     let descriptors = Descriptors { device, memfd };
     Mounted::at(&mount.dir)?.inspect(Mounted::raise_read_ahead);
+
+    if let Some(dir) = &mount.pair_dir {
+        return hand_over(mount, dir, descriptors);
+    }
 
     sys::close_all_at_exec()?;
     let [of_holder, of_client] = sys::socket_pair()?;
@@ -221,13 +285,30 @@ fn start(mount: &Mount, device: OwnedFd) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn answer_init(device: &OwnedFd) -> anyhow::Result<Init> {
+/// Gives the mount to a holder, which then asks for a client.
+fn hand_over(mount: &Mount, dir: &Path, descriptors: Descriptors) -> anyhow::Result<()> {
+    let no_keeper = || format!("no holder has come, start its keeper: pair_dir={}", dir.display());
+    let offer = Offer::make(dir, Role::Holder).with_context(no_keeper)?;
+    let begun = Instant::now();
+    while offer.hand_over(mount, &descriptors).with_context(no_keeper)?.is_none() {
+        ensure!(begun.elapsed() < FIRST_ANSWER_LIMIT, no_keeper());
+        std::thread::sleep(handover::POLL);
+    }
+
+    drop((offer, descriptors));
+    wait_for_answer(mount.dir.clone())
+        .context("the new mount does not answer, see its client's log")
+}
+
+fn answer_init(mount: &Mount, device: &OwnedFd) -> anyhow::Result<Init> {
     // The request is there before mount(2) returns.
     rustix::io::ioctl_fionbio(device, true)?;
     let mut buffer = vec![0; MESSAGE_BYTES_MAX];
     let length = rustix::io::read(device, &mut buffer[..]).context("can not read INIT")?;
 
+    // The mounts of a snapshot may have different servers, which keep nothing.
     let init = Init::decode(&buffer[..length])?;
+    let init = if mount.snapshot.is_some() { init.with_local_locks() } else { init };
     let reply = init.encode(&mut buffer, rustix::param::page_size());
     rustix::io::write(device, reply).context("can not answer INIT")?;
     Ok(init)

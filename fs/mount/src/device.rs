@@ -1,6 +1,6 @@
 //! The client's [`Kernel`] on `/dev/fuse`. Must not know processes, or what a call means.
 
-use crate::fuse::{self, Request};
+use crate::fuse::{self, Request, Root};
 use crate::memfd::Inbox;
 use crate::polling::Polling;
 use crate::sys;
@@ -18,6 +18,7 @@ use tokio::sync::mpsc::{Sender, UnboundedReceiver};
 
 pub(crate) struct Device {
     descriptor: Arc<AsyncFd<OwnedFd>>,
+    root: Root,
     inbox: Inbox,
     outbox: &'static mut [u8],
     /// All but calls.
@@ -32,6 +33,7 @@ pub(crate) struct Device {
 impl Device {
     pub(crate) fn new(
         descriptor: Arc<AsyncFd<OwnedFd>>,
+        root: Root,
         mut inbox: Inbox,
         outbox: &'static mut [u8],
         events: UnboundedReceiver<Event>,
@@ -49,6 +51,7 @@ impl Device {
         let polling = Polling::new(processors, Instant::now());
         Self {
             descriptor,
+            root,
             inbox,
             outbox,
             events,
@@ -61,7 +64,7 @@ impl Device {
 
     fn poll_call(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Event>> {
         loop {
-            match self.inbox.request().map(|request| fuse::decode(request, now)) {
+            match self.inbox.request().map(|request| fuse::decode(request, self.root, now)) {
                 Some(Request::Call(caller, call)) => {
                     tracing::trace!(caller.id, caller.opcode, "call");
                     self.polling.note_call(Instant::now());
@@ -121,11 +124,12 @@ impl Kernel for Device {
     }
 
     fn invalidate_attributes(&mut self, ino: Ino) {
-        send(&self.descriptor, fuse::encode_attribute_invalidation(self.outbox, ino));
+        let node = self.root.node_of(ino);
+        send(&self.descriptor, fuse::encode_attribute_invalidation(self.outbox, node));
     }
 
     fn invalidate(&mut self, invalidation: Invalidation) {
-        if self.invalidations.try_send(invalidation).is_ok() {
+        if self.invalidations.try_send(self.root.for_kernel(invalidation)).is_ok() {
             self.unfinished += 1;
         } else {
             self.dropped += 1;

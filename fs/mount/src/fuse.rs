@@ -1,18 +1,21 @@
 //! The messages of FUSE, as in `linux/fuse.h` from version 7.37 (Linux 6.1).
 //!
 //! Called by the device and the holder. Must not know descriptors. A node id is an inode number,
-//! and a file handle is the id of the call that opened it, so there is no state here.
+//! but for that of the [`Root`]. A file handle is the id of the call that opened it. So there is no
+//! state here.
 
 mod fields;
 mod init;
 mod opcode;
 mod reply;
 mod request;
+mod root;
 
 pub use init::Init;
 pub use reply::{encode_attribute_invalidation, encode_invalidation, encode_probe};
 pub use reply::{encode_refusal, encode_reply};
 pub use request::{Request, decode, id_of};
+pub use root::Root;
 
 /// Room for any message without its data, bytes.
 pub const HEADERS_BYTES_MAX: usize = 4096;

@@ -5,7 +5,7 @@
 //!
 //! The [`command`] mounts, and leaves a [`pair`] of processes: the [`client`] answers the kernel,
 //! and the [`holder`] writes the invalidations that can block. Both have the device and the
-//! [`memfd`], and each starts the other again.
+//! [`memfd`], and each starts the other again. Between containers, that takes a [`handover`].
 
 #![deny(unsafe_code)]
 
@@ -13,7 +13,9 @@ pub mod client;
 mod cluster;
 pub mod command;
 mod device;
+pub mod direct_path;
 pub mod fuse;
+pub mod handover;
 pub mod holder;
 mod holder_link;
 pub mod memfd;

@@ -2,6 +2,7 @@
 
 use anyhow::{Error, anyhow, bail, ensure};
 use libc::c_ulong;
+use spline_files::DirectoryPath;
 use spline_process::config::{address, duration};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -44,10 +45,23 @@ pub struct Options {
     pub mds: Vec<String>,
     /// The directory with the host's key.
     pub trust_dir: Option<PathBuf>,
+    /// The directory with the wrapping keys, for the direct path.
+    pub key_dir: Option<PathBuf>,
+    /// The directory of the file system that is to be mounted.
+    pub path: DirectoryPath,
+    /// All data is to pass the file server.
+    pub no_direct_path: bool,
     /// A file to use instead of the system's log.
     pub log: Option<PathBuf>,
     /// Longest wait for the cluster.
     pub timeout: Duration,
+    /// Where [keepers](crate::handover) look for mounts. This and the next two are for programs
+    /// that mount in a container without the host's key.
+    pub pair_dir: Option<PathBuf>,
+    /// The id of the cluster.
+    pub cluster: Option<String>,
+    /// The id of the file system's volume.
+    pub volume_id: Option<u64>,
 }
 
 impl Options {
@@ -61,6 +75,11 @@ impl Options {
             options.add(option, is_sloppy).map_err(|why| anyhow!("option {option}: {why}"))?;
         }
         Ok(options)
+    }
+
+    /// Whether `ro` counts.
+    pub fn is_read_only(&self) -> bool {
+        self.flags & libc::MS_RDONLY != 0
     }
 
     /// The options that stand for `flags`.
@@ -77,7 +96,15 @@ impl Options {
         match option.split_once('=').unwrap_or((option, "")) {
             ("remount", "") => self.remounts = true,
             ("allow_other", "") => self.allows_others = true,
-            (key @ ("mds" | "trust_dir" | "log" | "timeout"), "") => bail!("write {key}=VALUE"),
+            ("no_direct_path", "") => self.no_direct_path = true,
+            (key @ ("mds" | "trust_dir" | "key_dir" | "path" | "log" | "timeout"), "") => {
+                bail!("write {key}=VALUE")
+            }
+            ("path", path) => self.path = path.parse().map_err(Error::msg)?,
+            ("pair_dir", path) => self.pair_dir = Some(path.into()),
+            ("cluster", id) => self.cluster = Some(id.to_owned()),
+            ("volume_id", id) => self.volume_id = Some(id.parse()?),
+            ("key_dir", path) => self.key_dir = Some(path.into()),
             ("mds", socket) if socket.starts_with('/') => self.mds.push(socket.to_owned()),
             ("mds", server) => self.mds.push(address::server(server).map_err(Error::msg)?),
             ("trust_dir", path) => self.trust_dir = Some(path.into()),

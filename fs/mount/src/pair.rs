@@ -3,10 +3,12 @@
 //! Each gets a socket to the other as its standard input. The first message there has the
 //! [`Descriptors`], and the end of the socket is the death of the other. Must not know FUSE.
 
+use crate::handover::{self, Offer};
 use crate::memfd::Memfd;
 use crate::sys;
 use anyhow::Context;
 use clap::{Args, Parser, ValueEnum};
+use spline_files::{DirectoryPath, Ino};
 use spline_process::{logs, standard_streams};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -42,6 +44,16 @@ pub enum Role {
     Client,
 }
 
+impl Role {
+    /// As on the command line.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Holder => "hold",
+            Self::Client => "serve",
+        }
+    }
+}
+
 /// The command line of either process.
 #[derive(Parser)]
 pub struct Arguments {
@@ -69,33 +81,68 @@ pub struct Mount {
     #[arg(long)]
     pub(crate) volume: u64,
     #[arg(long)]
+    pub(crate) snapshot: Option<u64>,
+    /// The number of the directory that is mounted, and its path at that time.
+    #[arg(long, default_value_t = Ino::ROOT.0)]
+    pub(crate) root: u64,
+    #[arg(long, default_value_t)]
+    pub(crate) path: DirectoryPath,
+    #[arg(long)]
+    pub(crate) read_only: bool,
+    #[arg(long)]
+    pub(crate) no_direct_path: bool,
+    #[arg(long)]
+    pub(crate) key_dir: Option<PathBuf>,
+    #[arg(long)]
     pub(crate) mds: Vec<String>,
     #[arg(long)]
     pub(crate) trust_dir: PathBuf,
     #[arg(long)]
     pub(crate) log: Option<PathBuf>,
+    /// With this, keepers start the processes.
+    #[arg(long)]
+    pub(crate) pair_dir: Option<PathBuf>,
     /// Where an upgrade puts the new build.
     #[arg(skip = std::env::args_os().next().unwrap_or_default())]
     pub(crate) program: PathBuf,
 }
 
 impl Mount {
+    /// The command line of a process, without the program.
+    pub(crate) fn arguments(&self, role: Role) -> Vec<OsString> {
+        let mut flags = vec![
+            format!("--cluster={}", self.cluster),
+            format!("--volume={}", self.volume),
+            format!("--root={}", self.root),
+            format!("--path={}", self.path),
+        ];
+        flags.extend(self.mds.iter().map(|address| format!("--mds={address}")));
+        flags.extend(self.snapshot.map(|era| format!("--snapshot={era}")));
+        flags.extend(self.read_only.then(|| "--read-only".into()));
+        flags.extend(self.no_direct_path.then(|| "--no-direct-path".into()));
+
+        let mut words = vec![role.word().into(), (&self.name).into(), (&self.dir).into()];
+        words.extend(flags.into_iter().map(OsString::from));
+        for (flag, path) in [
+            ("--trust-dir", Some(&self.trust_dir)),
+            ("--key-dir", self.key_dir.as_ref()),
+            ("--pair-dir", self.pair_dir.as_ref()),
+            ("--log", self.log.as_ref()),
+        ] {
+            words.extend(path.into_iter().flat_map(|path| [flag.into(), path.into()]));
+        }
+        words
+    }
+
     /// Starts a process from the file `build`.
     pub(crate) fn spawn(&self, build: &Path, role: Role, socket: OwnedFd) -> io::Result<Child> {
         let mut command = Command::new(build);
-        command.arg0(&self.program);
-        command.args(role.to_possible_value().map(|word| OsString::from(word.get_name())));
-        command.arg(&self.name).arg(&self.dir);
-        command.args(["--cluster", &self.cluster, "--volume", &self.volume.to_string()]);
-        command.args(self.mds.iter().map(|address| format!("--mds={address}")));
-        command.arg("--trust-dir").arg(&self.trust_dir);
-        if let Some(log) = &self.log {
-            command.arg("--log").arg(log);
-        }
+        command.arg0(&self.program).args(self.arguments(role));
 
         command.env_clear().current_dir("/");
         command.envs(PASSED_ON.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+        let log = if self.pair_dir.is_some() { Stdio::inherit() } else { Stdio::null() };
+        command.stdin(socket).stdout(Stdio::null()).stderr(log).spawn()
     }
 }
 
@@ -126,7 +173,8 @@ impl Member {
 
         // A mount goes on without its log.
         let file = mount.log.as_deref().and_then(|path| open_log(path).ok());
-        if let Some(log) = file.or_else(|| open_syslog().ok()) {
+        let has_keepers_log = mount.pair_dir.is_some();
+        if let Some(log) = file.or_else(|| open_syslog().ok().filter(|_| !has_keepers_log)) {
             standard_streams::replace_stderr(log.as_fd())?;
         }
         let _ = logs::init(process, false);
@@ -139,13 +187,16 @@ impl Member {
     }
 }
 
-/// Whether a holder or a client of `dir` is among the visible processes.
-pub(crate) fn is_running(dir: &Path) -> bool {
+/// The mount at `dir`, if its holder or its client is among the visible processes.
+pub(crate) fn running_at(dir: &Path) -> Option<Mount> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok()).any(|line| {
-        let words = line.strip_suffix(&[0]).unwrap_or_default().split(|byte| *byte == 0);
-        Arguments::try_parse_from(words.map(OsStr::from_bytes)).is_ok_and(|it| it.mount.dir == dir)
-    })
+    let lines = processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
+    let mounts = lines.filter_map(|line| {
+        let words = line.strip_suffix(&[0])?.split(|byte| *byte == 0);
+        Arguments::try_parse_from(words.map(OsStr::from_bytes)).ok().map(|it| it.mount)
+    });
+    // The processes of an earlier mount may still be saying goodbye.
+    mounts.filter(|mount| mount.dir == dir).last()
 }
 
 pub(crate) fn open_log(path: &Path) -> io::Result<OwnedFd> {
@@ -169,12 +220,14 @@ pub(crate) struct Starter {
     failures: Arc<AtomicU32>,
     started: Instant,
     uses_own_build: bool,
+    /// While no keeper has come.
+    offer: Option<Offer>,
 }
 
 impl Starter {
     pub(crate) fn new(mount: Mount, role: Role, descriptors: &'static Descriptors) -> Self {
         let (failures, started) = (Arc::default(), Instant::now());
-        Self { mount, role, descriptors, failures, started, uses_own_build: false }
+        Self { mount, role, descriptors, failures, started, uses_own_build: false, offer: None }
     }
 
     pub(crate) fn failures(&self) -> u32 {
@@ -186,11 +239,19 @@ impl Starter {
 
     /// How long to wait before the next start.
     pub(crate) fn pause(&self) -> Duration {
+        if self.offer.is_some() {
+            return handover::POLL;
+        }
         (PAUSE_STEP * self.failures().saturating_sub(1)).min(PAUSE_MAX)
     }
 
     /// Returns the socket to the new process, or logs why there is none.
     pub(crate) fn start(&mut self) -> Option<OwnedFd> {
+        if let Some(dir) = self.mount.pair_dir.clone() {
+            let failed = |error: &io::Error| tracing::warn!(%error, "can not reach a keeper");
+            return self.hand_over(&dir).inspect_err(failed).ok().flatten();
+        }
+
         // If the installed build is missing or keeps failing, every second attempt is this one's.
         self.uses_own_build = !self.uses_own_build && self.failures() > 1;
         self.started = Instant::now();
@@ -201,6 +262,22 @@ impl Starter {
             tracing::warn!(%error, path = %build.display(), "can not start the other process");
         };
         self.spawn(build).inspect_err(failed).ok()
+    }
+
+    fn hand_over(&mut self, dir: &Path) -> io::Result<Option<OwnedFd>> {
+        let offer = match self.offer.take() {
+            Some(offer) => offer,
+            None => {
+                // Only the keeper knows how the last process has ended, so each early end counts.
+                self.failures.store(self.failures() + 1, Relaxed);
+                self.started = Instant::now();
+                Offer::make(dir, self.role)?
+            }
+        };
+
+        let socket = offer.hand_over(&self.mount, self.descriptors)?;
+        self.offer = socket.is_none().then_some(offer);
+        Ok(socket)
     }
 
     fn spawn(&self, build: &Path) -> io::Result<OwnedFd> {

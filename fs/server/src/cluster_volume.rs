@@ -1,11 +1,11 @@
-//! The cluster's sessions and snapshots as a [`Volume`]. Called by `service` and by the command
-//! line. Must never know what the bytes mean.
+//! The cluster's snapshots as a [`Volume`]. Called by `service` and by the command line.
+//! Must never know what the bytes mean.
 
 use crate::storage;
 use crate::volume::Volume;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use spline_client::{SnapshotReader, VolumeWriter};
+use spline_client::SnapshotReader;
 use spline_tree::CheckReport;
 use spline_types::{ByteRange, Fault};
 use std::future::ready;
@@ -29,28 +29,6 @@ pub async fn check_snapshot(
 /// If the snapshot can not be read.
 pub async fn has_superblock(snapshot: SnapshotReader) -> anyhow::Result<bool> {
     Ok(storage::is_formatted(Arc::new(snapshot)).await?)
-}
-
-impl Volume for VolumeWriter {
-    fn size(&self) -> u64 {
-        self.geometry().size
-    }
-
-    fn read(&self, range: ByteRange) -> BoxFuture<'_, Result<Bytes, Fault>> {
-        Box::pin(self.read(range))
-    }
-
-    fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
-        Box::pin(self.write(offset, data))
-    }
-
-    fn discard(&self, range: ByteRange) -> BoxFuture<'_, Result<(), Fault>> {
-        Box::pin(self.discard(range))
-    }
-
-    fn prove(&self) -> BoxFuture<'_, Result<(), Fault>> {
-        Box::pin(self.prove())
-    }
 }
 
 impl Volume for SnapshotReader {

@@ -4,10 +4,11 @@
 
 use anyhow::{Error, ensure};
 use serde::{Deserialize, Serialize};
-use spline_process::config::address;
+use spline_process::config::{address, duration};
 use spline_rpc::listen_address;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Settings of one file server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,6 +33,10 @@ pub struct Config {
     pub local_tls: bool,
     /// The directory with the wrapping keys of encrypted file systems.
     pub key_dir: PathBuf,
+    /// Time between two fences that free the space of deleted files, unless that space is needed.
+    /// Each costs a log entry in every copyset of the file system.
+    #[serde(with = "duration")]
+    pub fence_every: Duration,
 }
 
 impl Default for Config {
@@ -44,6 +49,7 @@ impl Default for Config {
             trust_dir: spline_trust::DEFAULT_DIR.into(),
             local_tls: false,
             key_dir: spline_keys::DEFAULT_DIR.into(),
+            fence_every: Duration::from_secs(60),
         }
     }
 }

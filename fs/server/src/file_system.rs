@@ -2,18 +2,21 @@
 //! pages which are not cached. Must never know the metadata servers.
 //!
 //! The tasks of that thread share one [`engine`]. Each [`connection`] brings requests, which
-//! [`requests`] executes. The [`committer`] makes them durable, the [`cleaner`] frees space, and
-//! the [`ticker`] keeps time.
+//! [`requests`] executes, or [`operators`]. The [`committer`] makes them durable, the [`cleaner`]
+//! frees space, and the [`ticker`] keeps time. [`lending`] is the direct path.
 
 mod cleaner;
 mod committer;
 mod connection;
 mod engine;
+mod lending;
+mod operators;
 mod requests;
 mod shared;
 mod ticker;
 
 use crate::metrics::Metrics;
+use crate::rights::Admission;
 use crate::storage::{self, StorageError, VolumeIo};
 use crate::volume::Volume;
 use engine::Engine;
@@ -48,6 +51,10 @@ pub struct Opening {
     pub cluster: String,
     /// If the file system has had another, its mounts and locks are dropped.
     pub origin: Origin,
+    /// Its mounts change nothing, and need no record.
+    pub is_snapshot: bool,
+    /// As in the [`Config`](crate::Config).
+    pub fence_every: Duration,
     /// Where it counts.
     pub metrics: Arc<Metrics>,
 }
@@ -81,9 +88,9 @@ pub struct Status {
     pub queries: u64,
     /// All other requests.
     pub changes: u64,
-    /// Data of reads.
+    /// Data of reads, also on the direct path.
     pub read_bytes: u64,
-    /// Data of writes.
+    /// The same of writes.
     pub written_bytes: u64,
 }
 
@@ -109,7 +116,7 @@ pub struct Hold {
 }
 
 enum Command {
-    Admit(Box<Stream>),
+    Admit(Box<Stream>, Admission),
     Hold(oneshot::Sender<Hold>),
 }
 
@@ -153,8 +160,8 @@ impl FileSystem {
     }
 
     /// Takes a connection whose preamble has been read. If too many wait, it is closed.
-    pub fn admit(&self, stream: Stream) {
-        drop(self.commands.try_send(Command::Admit(Box::new(stream))));
+    pub fn admit(&self, stream: Stream, admission: Admission) {
+        drop(self.commands.try_send(Command::Admit(Box::new(stream), admission)));
     }
 
     /// Its status, as it changes.
@@ -257,9 +264,9 @@ impl Thread {
                 },
                 command = self.inbox.recv() => match command {
                     None => break End::Stopped,
-                    Some(Command::Admit(_)) if tasks.len() >= CONNECTIONS_MAX => {}
-                    Some(Command::Admit(stream)) => {
-                        tasks.spawn_local(connection::serve(shared.clone(), *stream));
+                    Some(Command::Admit(..)) if tasks.len() >= CONNECTIONS_MAX => {}
+                    Some(Command::Admit(stream, admission)) => {
+                        tasks.spawn_local(connection::serve(shared.clone(), *stream, admission));
                     }
                     Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant))),
                 },

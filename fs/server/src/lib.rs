@@ -4,9 +4,9 @@
 //! Knows: the cluster client, the messages of mounts, how a file system lies in its volume. Must
 //! never know: FUSE, raft, how chunks are stored, which server should have a file system.
 //!
-//! Modules in the order of a request: `listener` → `file_system` → `mounts` → `storage` → `volume`,
-//! which `cluster_volume` implements. `service` opens and closes file systems as the metadata
-//! server orders.
+//! Modules in the order of a request: `listener` → `file_system` → `mounts` → `storage` → `volume`.
+//! `service` opens and closes file systems as the metadata server orders, and snapshots as mounts
+//! ask for them.
 
 #![forbid(unsafe_code)]
 
@@ -16,6 +16,7 @@ mod file_system;
 mod listener;
 mod metrics;
 mod mounts;
+mod rights;
 mod service;
 mod storage;
 mod volume;
@@ -24,8 +25,9 @@ pub use cluster_volume::{check_snapshot, has_superblock};
 pub use config::Config;
 pub use file_system::{End, FileSystem, Hold, Opening, State, Status};
 pub use metrics::Metrics;
+pub use rights::{Admission, Rights};
 pub use storage::{StorageError, check, format, is_formatted};
-pub use volume::Volume;
+pub use volume::{Lender, Volume};
 
 use anyhow::Context;
 use futures_util::future::BoxFuture;
@@ -59,7 +61,7 @@ impl FileServer {
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
 
-        let Config { mds, listen, advertise, key_dir, .. } = config;
+        let Config { mds, listen, advertise, key_dir, fence_every, .. } = config;
         let listen = match listen {
             Some(listen) => listen,
             None => service::usual_address(&mds, advertise, listener::PORT).await?,
@@ -71,10 +73,11 @@ impl FileServer {
         spline_trust::current().register(registry);
         let client =
             ClusterClient::new(ClientConfig { mds, key_dir, ..Default::default() }, registry);
-        let service = Arc::new(Service::new(client, advertise.unwrap_or(address), registry));
+        let service =
+            Arc::new(Service::new(client, advertise.unwrap_or(address), fence_every, registry));
 
         let stop = CancellationToken::new();
-        let listener = listener::run(service.assignments(), socket);
+        let listener = listener::run(Arc::clone(&service), socket);
         let listening = JoinSet::from_iter([Arc::clone(&service).under_policy(listener)]);
         let polling = JoinSet::from_iter([service.run(stop.clone())]);
         Ok(Self { address, stop, polling, listening })

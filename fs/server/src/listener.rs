@@ -4,12 +4,14 @@
 //! room from those with it), `guest_cannot_crash_us`.
 
 use crate::file_system::FileSystem;
-use crate::service::Assignments;
+use crate::rights::{Admission, Rights};
+use crate::service::{Service, SnapshotId};
 use spline_files::{Preamble, VERSIONS};
 use spline_trust::{Acceptor, PeerKind, Refusal, Role, Stream};
-use spline_types::{Level, VolumeId};
+use spline_types::{Era, Level, VolumeId};
 use spline_wire::Identity;
 use spline_wire::access::REJECTIONS_MAX;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -23,7 +25,7 @@ const ARRIVALS_MAX: usize = 4096;
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
 
 /// Serves until it is dropped.
-pub(crate) async fn run(assignments: Assignments, listener: TcpListener) {
+pub(crate) async fn run(service: Arc<Service>, listener: TcpListener) {
     let mut acceptor = Acceptor::new(listener, spline_trust::current());
     let (mut arrivals, mut rejections) = (JoinSet::new(), JoinSet::new());
     loop {
@@ -32,8 +34,8 @@ pub(crate) async fn run(assignments: Assignments, listener: TcpListener) {
             Some(_) = rejections.join_next() => continue,
             accepted = acceptor.accept(), if arrivals.len() < ARRIVALS_MAX => accepted,
         };
-        if peer.may_act_as(Role::Gateway) {
-            arrivals.spawn(pass_on(assignments.clone(), stream));
+        if let Some(rights) = Rights::of(&peer) {
+            arrivals.spawn(pass_on(Arc::clone(&service), stream, rights));
             continue;
         }
 
@@ -44,23 +46,31 @@ pub(crate) async fn run(assignments: Assignments, listener: TcpListener) {
     }
 }
 
-async fn pass_on(assignments: Assignments, mut stream: Stream) {
+async fn pass_on(service: Arc<Service>, mut stream: Stream, rights: Rights) {
     let Some(preamble) = read_preamble(&mut stream).await else { return };
-    match find(&assignments, preamble).await {
-        Ok(file_system) => file_system.admit(stream),
+    match find(&service, preamble, rights).await {
+        Ok((file_system, admission)) => file_system.admit(stream, admission),
         Err(reason) => refuse(stream, reason).await,
     }
 }
 
-async fn find(assignments: &Assignments, preamble: Preamble) -> Result<FileSystem, String> {
-    let Preamble { version, volume } = preamble;
+async fn find(
+    service: &Service,
+    Preamble { version, volume, snapshot }: Preamble,
+    rights: Rights,
+) -> Result<(FileSystem, Admission), String> {
     if !VERSIONS.contains(&version) {
         return Err(format!(
             "the file server does not know the mount's protocol, upgrade the older of the two: \
              version={version} known={VERSIONS:?}"
         ));
     }
-    assignments.wait_until_open(VolumeId::new(volume)).await
+
+    let volume = VolumeId::new(volume);
+    match snapshot.map(Era::new) {
+        Some(era) => service.snapshots.admit(SnapshotId { volume, era }, rights).await,
+        None => service.assignments.admit(volume, rights).await,
+    }
 }
 
 fn count_rejection(stream: &Stream) {

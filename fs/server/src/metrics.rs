@@ -1,6 +1,6 @@
 //! The file server's own metrics, summed over its file systems. The cluster client has its own.
 
-use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge, histogram::Histogram};
 use prometheus_client::registry::Registry;
 use spline_process::metrics::latency_histogram;
 
@@ -11,6 +11,10 @@ pub struct Metrics {
     pub(crate) changes: Counter,
     pub(crate) read_bytes: Counter,
     pub(crate) written_bytes: Counter,
+    pub(crate) direct_read_bytes: Counter,
+    pub(crate) direct_written_bytes: Counter,
+    pub(crate) fences: Counter,
+    pub(crate) snapshots: Gauge,
     pub(crate) replays: Counter,
     pub(crate) repeats: Counter,
     pub(crate) commit_waits: Counter,
@@ -30,6 +34,8 @@ impl Metrics {
         let (commit_seconds, checkpoint_seconds) = (latency_histogram(), latency_histogram());
         registry.register("commit_seconds", "Time of a commit", commit_seconds.clone());
         registry.register("checkpoint_seconds", "Time of a checkpoint", checkpoint_seconds.clone());
+        let snapshots = Gauge::default();
+        registry.register("snapshots", "Snapshots that are open for mounts", snapshots.clone());
 
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
@@ -41,6 +47,13 @@ impl Metrics {
             changes: counter("changes", "Changes that mounts have asked for"),
             read_bytes: counter("read_bytes", "Bytes that mounts have read"),
             written_bytes: counter("written_bytes", "Bytes that mounts have written"),
+            direct_read_bytes: counter("direct_read_bytes", "Of those read, from chunkservers"),
+            direct_written_bytes: counter(
+                "direct_written_bytes",
+                "Of those written, to chunkservers",
+            ),
+            fences: counter("fences", "Lent epochs that were fenced, so that space is freed"),
+            snapshots,
             replays: counter("replays", "Changes that were replayed in a grace period"),
             repeats: counter("repeats", "Changes that came again and got their stored answer"),
             commit_waits: counter("commit_waits", "Answers that have waited for a commit"),

@@ -14,8 +14,8 @@ use prometheus_client::metrics::counter::Counter;
 use spline_files::limits::MOUNT_REQUESTS_MAX;
 use spline_files::{Ino, Link, MountId, Subject, ToMount};
 use spline_process::clock::Moment;
-use spline_tree::MountRow;
-use std::collections::{BTreeMap, HashMap};
+use spline_tree::{Grantee, MountRow};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 /// How long a new server waits for the mounts of the one before, and honours their leases.
@@ -67,6 +67,21 @@ impl Mounts {
     pub(crate) fn shared_batch(&self, id: MountId, inodes: &[Ino]) -> BatchNumber {
         let marks = inodes.iter().filter_map(|ino| self.marks.get(ino));
         marks.filter(|mark| mark.mount != id).map(|mark| mark.batch).max().unwrap_or_default()
+    }
+
+    /// Whether the volume may still lack data of an inode.
+    pub(crate) fn is_marked(&self, ino: Ino) -> bool {
+        self.marks.contains_key(&ino)
+    }
+
+    /// Drops the connections that have ended or are silent, and returns the grantees of the others.
+    pub(crate) fn keep_live_connections(&mut self) -> BTreeSet<Grantee> {
+        for mount in self.all.values_mut() {
+            if !mount.is_connected() || mount.is_presumed_dead() {
+                mount.replace_connection(None);
+            }
+        }
+        self.all.values().filter_map(|mount| Some(mount.connection()?.grantee)).collect()
     }
 
     pub(crate) fn mark(&mut self, mount: MountId, inodes: &[Ino], batch: BatchNumber) {

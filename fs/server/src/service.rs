@@ -1,5 +1,5 @@
 //! Works for the metadata server: polls it for orders, starts a `session` for each, and reports
-//! what has become of these `assignments`. `activity` reports their load.
+//! what has become of these `assignments`. `activity` reports their load. `snapshots` need no order.
 //!
 //! Called by `FileServer`. Generated types stop here and in the modules below. File systems are
 //! served on while the metadata server is away: a server that gets one meanwhile fences this one.
@@ -7,15 +7,19 @@
 mod activity;
 mod address;
 mod assignments;
+mod renewable_volume;
 mod session;
+mod snapshots;
 
 pub(crate) use address::usual_address;
-pub(crate) use assignments::Assignments;
+pub(crate) use snapshots::SnapshotId;
 
 use crate::metrics::Metrics;
+use assignments::Assignments;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use session::Session;
+use snapshots::Snapshots;
 use spline_client::ClusterClient;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::fault_of;
@@ -41,28 +45,34 @@ pub(crate) struct Service {
     address: SocketAddr,
     /// The first that has answered. Ids mean something else in every other cluster.
     cluster: OnceLock<ClusterId>,
-    assignments: Assignments,
+    pub(crate) assignments: Assignments,
+    pub(crate) snapshots: Snapshots,
+    fence_every: Duration,
     metrics: Arc<Metrics>,
     connected: Gauge,
 }
 
 impl Service {
-    pub(crate) fn new(client: ClusterClient, address: SocketAddr, registry: &mut Registry) -> Self {
+    pub(crate) fn new(
+        client: ClusterClient,
+        address: SocketAddr,
+        fence_every: Duration,
+        registry: &mut Registry,
+    ) -> Self {
         let connected = Gauge::default();
         let help = "1 while the metadata server answers the polls of this file server";
         registry.register("spline_fileserver_connected", help, connected.clone());
+        let metrics = Arc::new(Metrics::register(registry));
         Self {
+            snapshots: Snapshots::new(client.clone(), Arc::clone(&metrics)),
             client,
             address,
             cluster: OnceLock::new(),
             assignments: Assignments::default(),
-            metrics: Arc::new(Metrics::register(registry)),
+            fence_every,
+            metrics,
             connected,
         }
-    }
-
-    pub(crate) fn assignments(&self) -> Assignments {
-        self.assignments.clone()
     }
 
     /// Follows the cluster's policy, and runs `listener` once there is one.
@@ -85,6 +95,7 @@ impl Service {
         }
 
         self.assignments.follow(Vec::new());
+        self.snapshots.stop().await;
         while sessions.join_next().await.is_some() {}
 
         let leave = self.poll(pb::FileServerPollRequest { leaving: true, ..Default::default() });
@@ -116,6 +127,7 @@ impl Service {
                             assignment,
                             client: self.client.clone(),
                             holder: self.address.to_string(),
+                            fence_every: self.fence_every,
                             metrics: Arc::clone(&self.metrics),
                         };
                         sessions.spawn(session.run());

@@ -9,10 +9,12 @@ mod dirty_data;
 mod journal;
 mod pages;
 mod record;
+mod scratch;
 mod store;
 mod superblock;
 mod volume_io;
 
+pub(crate) use scratch::ScratchVolume;
 pub(crate) use store::{BatchNumber, Store};
 pub(crate) use volume_io::VolumeIo;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use spline_types::{ByteRange, Fault};
+use spline_types::{ByteRange, Epoch, Era, Fault, Replication};
 
 /// A session of a volume, or a snapshot. A request waits while the cluster can not serve it.
 pub trait Volume: Send + Sync + 'static {
@@ -20,4 +20,24 @@ pub trait Volume: Send + Sync + 'static {
 
     /// Checks that no newer session served the volume when this was called.
     fn prove(&self) -> BoxFuture<'_, Result<(), Fault>>;
+
+    /// `None` if all data must pass the server.
+    fn lender(&self) -> Option<&dyn Lender> {
+        None
+    }
+}
+
+/// A volume that mounts can read and write under its session's epoch.
+pub trait Lender: Sync {
+    /// That of the present session.
+    fn epoch(&self) -> Epoch;
+
+    /// Prepares a range for their writes, and returns the era that these carry.
+    fn allocate(&self, range: ByteRange) -> BoxFuture<'_, Result<Era, Fault>>;
+
+    /// Takes note of such a write, and of where the copyset of each chunk has logged it.
+    fn note_write(&self, range: ByteRange, logged: &[Replication]);
+
+    /// Goes on under a new epoch. Returns that when every copyset refuses the older ones.
+    fn renew_epoch(&self) -> BoxFuture<'_, Result<Epoch, Fault>>;
 }

@@ -6,9 +6,9 @@ use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::space::{self, RESERVED_BYTES, Runs};
 use crate::transaction::{STEP_ITEMS_MAX, Transaction};
-use crate::values::{Empty, Header, Span, Totals, subtract};
+use crate::values::{Empty, Header, Totals, subtract};
 use spline_files::limits::EARLY_WRITE_BYTES_MAX;
-use spline_files::{Errno, Usage};
+use spline_files::{Errno, Span, Usage};
 use std::collections::BTreeSet;
 
 /// Bytes of the unit in which the database gets space.
@@ -41,9 +41,13 @@ fn wanted(totals: &Totals) -> u64 {
     needed(totals) + SPARE_AREAS
 }
 
+/// Room for all writes that mounts may acknowledge before they hear that space is low.
+pub(crate) fn early_bytes(totals: &Totals) -> u64 {
+    (2 * EARLY_WRITE_BYTES_MAX).saturating_mul(totals.mounts + 1)
+}
+
 pub(crate) fn is_space_low(totals: &Totals) -> bool {
-    let early_bytes = (2 * EARLY_WRITE_BYTES_MAX).saturating_mul(totals.mounts + 1);
-    totals.free_bytes < early_bytes || totals.areas < wanted(totals)
+    totals.free_bytes < early_bytes(totals) || totals.areas < wanted(totals)
 }
 
 /// Whether rows that are never refused have outgrown the areas, and eat into [`BASE_BYTES`].
@@ -51,13 +55,14 @@ pub(crate) fn is_overdrawn(totals: &Totals) -> bool {
     needed(totals) > totals.areas + SPARE_AREAS
 }
 
-pub(crate) fn usage(header: &Header) -> Usage {
+pub(crate) fn usage(header: Header, granted_bytes: u64) -> Usage {
     let totals = header.totals;
     Usage {
         total_bytes: header.size,
-        free_bytes: totals.free_bytes + totals.retired_bytes,
+        free_bytes: (totals.free_bytes + totals.retired_bytes).saturating_add(granted_bytes),
         metadata_bytes: totals.areas.saturating_mul(AREA_BYTES).saturating_add(RESERVED_BYTES),
         inodes: totals.inodes,
+        inodes_max: None,
     }
 }
 

@@ -16,16 +16,16 @@ use crate::keys::RowId;
 use crate::mounts::RANGE_INODES;
 use crate::rows::{RowError, Rows};
 use crate::values::{
-    Counters, Empty, Extent, Header, HeldLock, Inode, Mount, Named, Span, StoredAnswer, Totals,
-    row_bytes,
+    Counters, Empty, Extent, Granted, Header, HeldLock, Inode, Mount, Named, Share, StoredAnswer,
+    Totals, is_whole_blocks, row_bytes, run_of,
 };
 use blocks::Unowned;
 use bytes::Bytes;
 use inode_rows::InodeRows;
 use links::Links;
 use spline_files::codec::Codec;
-use spline_files::{ChangeNumber, Ino, LockType, MountId};
-use std::collections::BTreeSet;
+use spline_files::{ChangeNumber, Ino, LockType, MountId, Quota, Span};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use verdict::{Finding, Verdict, get, require};
 
@@ -50,6 +50,7 @@ pub fn check(rows: &dyn Rows, progress: &AtomicU64) -> Result<CheckReport, RowEr
         unowned: Unowned::new(header.size),
         links: Links::default(),
         range_ends: BTreeSet::new(),
+        shares: BTreeMap::new(),
         current: None,
     };
 
@@ -82,6 +83,8 @@ struct Checker<'a> {
     links: Links,
     /// Of the mounts' ranges of inode numbers.
     range_ends: BTreeSet<Ino>,
+    /// The sums of the inodes of each quota, until its row comes.
+    shares: BTreeMap<Ino, Share>,
     current: Option<InodeRows>,
 }
 
@@ -102,13 +105,20 @@ impl Checker<'_> {
                 require(get(rows, RowId::Free { end })? == Some(length), "is only in the index")?;
             }
             RowId::Free { end } => {
-                let length = self.claim(Span::run(end, u64::from_bytes(value)?)?)?;
+                let length = self.claim(run_of(end, u64::from_bytes(value)?)?)?;
                 self.totals.free_bytes += length;
                 get::<Empty>(rows, RowId::FreeBySize { length, end })?.ok_or("is not indexed")?;
             }
+            RowId::Grant { end } => {
+                self.claim(run_of(end, Granted::from_bytes(value)?.length)?)?;
+            }
+            RowId::Quota(directory) => {
+                let Quota { bytes, files, .. } = Quota::from_bytes(value)?;
+                let found = self.shares.remove(&directory).ok_or("has no inode")?;
+                require(found == Share { bytes, files }, "miscounts its bytes or files")?;
+            }
             RowId::Retired { end } => {
-                self.totals.retired_bytes +=
-                    self.claim(Span::run(end, u64::from_bytes(value)?)?)?;
+                self.totals.retired_bytes += self.claim(run_of(end, u64::from_bytes(value)?)?)?;
             }
             RowId::Inode(ino) => self.inode(Inode::from_bytes(value)?.checked(ino)?)?,
             RowId::Extent { ino, end } => {
@@ -155,7 +165,7 @@ impl Checker<'_> {
 
     /// Returns the length.
     fn claim(&mut self, span: Span) -> Verdict<u64> {
-        let is_alone = span.is_whole_blocks() && self.unowned.claim(span);
+        let is_alone = is_whole_blocks(span) && self.unowned.claim(span);
         require(is_alone, "its blocks have another owner, or lie outside the volume")?;
         Ok(span.length)
     }
@@ -169,6 +179,11 @@ impl Checker<'_> {
         self.report.directories += u64::from(inode.is_directory());
         self.links.add_inode(&inode);
         self.current = Some(InodeRows::new(inode));
+        if let Some(quota) = inode.quota.0 {
+            let (sum, share) = (self.shares.entry(quota).or_default(), inode.share());
+            sum.bytes = sum.bytes.saturating_add(share.bytes);
+            sum.files += share.files;
+        }
         require(inode.ino.0 / RANGE_INODES <= self.header.inode_ranges, "was never given out")
     }
 
@@ -237,6 +252,9 @@ impl Checker<'_> {
         self.finish_inode()?;
         self.links.finish(&mut self.report);
         self.unowned.finish(&mut self.report);
+        for directory in self.shares.keys() {
+            self.report.add(format_args!("quota of inode {}: is missing", directory.0));
+        }
 
         let (recorded, found) = (self.header.totals, self.totals);
         if recorded != found {
@@ -251,6 +269,8 @@ fn describe(id: RowId) -> String {
         RowId::Header => "header".into(),
         RowId::Area { address } => format!("area at {address}"),
         RowId::Free { end } | RowId::FreeBySize { end, .. } => format!("free run before {end}"),
+        RowId::Grant { end } => format!("grant before {end}"),
+        RowId::Quota(directory) => format!("quota of inode {}", directory.0),
         RowId::Retired { end } => format!("retired run before {end}"),
         RowId::Inode(ino) | RowId::Orphan(ino) | RowId::Trim(ino) => format!("inode {}", ino.0),
         RowId::Extent { ino, end } => format!("inode {}, extent before {end}", ino.0),

@@ -4,7 +4,7 @@ use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::Transaction;
 use crate::values::{Empty, Inode, subtract};
-use crate::{extents, locks, xattrs};
+use crate::{extents, locks, quotas, xattrs};
 use spline_files::codec::Malformed;
 use spline_files::limits::FILE_BYTES_MAX;
 use spline_files::{Errno, FileType, Ino, Subject};
@@ -15,9 +15,10 @@ pub(crate) fn orphans(tx: &Transaction, after: Ino, limit: usize) -> Result<Vec<
 }
 
 pub(crate) fn delete_orphan(tx: &mut Transaction, ino: Ino) -> Result<()> {
-    let mut inode = tx.inode(ino)?;
-    ensure(inode.links == 0, Errno::Invalid)?;
+    let stored = tx.inode(ino)?;
+    ensure(stored.links == 0, Errno::Invalid)?;
 
+    let mut inode = stored;
     trim_from(tx, &mut inode, 0)?;
     for name in xattrs::names(tx, &inode)? {
         tx.remove(RowId::Xattr { ino, name: &name })?;
@@ -29,6 +30,7 @@ pub(crate) fn delete_orphan(tx: &mut Transaction, ino: Ino) -> Result<()> {
 
     tx.remove_known(RowId::Orphan(ino), &Empty)?;
     tx.remove(RowId::Inode(ino))?;
+    quotas::release(tx, &stored)?;
     tx.mark_changed(Subject::Inode(ino));
     Ok(subtract(&mut tx.totals()?.inodes, 1)?)
 }
@@ -53,7 +55,7 @@ pub(crate) fn trim(tx: &mut Transaction, ino: Ino) -> Result<()> {
 
     let before = file.attributes();
     trim_from(tx, &mut file, offset)?;
-    if file.attributes() == before { tx.update(RowId::Inode(ino), &file) } else { tx.save(&file) }
+    if file.attributes() == before { tx.save_quietly(&file) } else { tx.save(&file) }
 }
 
 /// Removes the first extents behind `offset`, and leaves a trim row for the others.

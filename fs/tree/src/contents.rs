@@ -1,11 +1,13 @@
 //! Changes of an existing inode's data, size and attributes. Must never know its names.
 
 use crate::error::{Result, ensure};
-use crate::transaction::{Progress, Transaction};
+use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Inode, ensure_time};
-use crate::{cleanup, extents, xattrs};
-use spline_files::limits::{FILE_BYTES_MAX, IO_BYTES_MAX};
-use spline_files::{AttributeChanges, Errno, Fallocate, FileType, Ino, Mode, Time, Value, Write};
+use crate::{cleanup, extents, grants, xattrs};
+use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX, IO_BYTES_MAX};
+use spline_files::{
+    AttributeChanges, Errno, Fallocate, FileType, Ino, Map, Mode, Time, Value, Write,
+};
 
 pub(crate) fn regular_file(tx: &mut Transaction, ino: Ino) -> Result<Inode> {
     let inode = tx.inode(ino)?;
@@ -29,6 +31,24 @@ pub(crate) fn write(tx: &mut Transaction, write: &Write, now: Time) -> Result<Pr
     extents::write(tx, &mut file, offset, &write.data)?;
     drop_privileges(tx, &mut file, write.clears_setuid)?;
     file.mark_modified(now);
+    tx.save(&file)?;
+    Ok(Progress::Done(Value::Done))
+}
+
+/// Has the same result as the `write` of its data, which is what a mount replays.
+pub(crate) fn map(tx: &mut Transaction, request: Request, map: &Map) -> Result<Progress> {
+    let mut file = regular_file(tx, map.ino)?;
+    let fits = map.offset.is_multiple_of(BLOCK_BYTES) && map.span.length <= IO_BYTES_MAX as u64;
+    ensure(fits, Errno::Invalid)?;
+    if !try_grow(tx, &mut file, end_of(map.offset, map.span.length)?)? {
+        return Ok(Progress::Again);
+    }
+
+    grants::take(tx, request.grantee, map.span)?;
+    tx.effects.needs_commit |= !grants::has_room_for_replays(tx)?;
+    extents::map(tx, &mut file, map.offset, map.span)?;
+    drop_privileges(tx, &mut file, map.clears_setuid)?;
+    file.mark_modified(request.time);
     tx.save(&file)?;
     Ok(Progress::Done(Value::Done))
 }

@@ -7,7 +7,7 @@ use crate::values::{Inode, Listed, Named, subtract};
 use bytes::Bytes;
 use spline_files::codec::Malformed;
 use spline_files::limits::ENTRIES_MAX;
-use spline_files::{Entry, Errno, Ino, Link, Subject};
+use spline_files::{DirectoryPath, Entry, Errno, Ino, Link, Subject};
 
 const DOT_POSITION: u64 = 1;
 pub(crate) const DOT_DOT_POSITION: u64 = 2;
@@ -30,6 +30,14 @@ pub(crate) fn load(tx: &mut Transaction, ino: Ino) -> Result<Inode> {
 pub(crate) fn find(tx: &mut Transaction, link: &Link) -> Result<Option<Child>> {
     let Some(Named { ino, position }) = tx.get(name_id(link))? else { return Ok(None) };
     Ok(Some(Child { inode: tx.find_inode(ino)?.ok_or(Malformed("name"))?, position }))
+}
+
+/// The directory at a path. Symbolic links are not followed.
+pub(crate) fn resolve(tx: &mut Transaction, path: &DirectoryPath) -> Result<Inode> {
+    path.names().try_fold(load(tx, Ino::ROOT)?, |directory, name| {
+        let child = find(tx, &Link { directory: directory.ino, name })?.ok_or(Errno::NotFound)?;
+        ensure(child.inode.is_directory(), Errno::NotDirectory).map(|()| child.inode)
+    })
 }
 
 /// Lets a name stand for `new` instead of `old`. The caller saves the directory.

@@ -4,13 +4,13 @@
 
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
-use crate::space::{self, Demand, PART_BYTES, Runs};
+use crate::space::{self, Demand, Runs};
 use crate::transaction::{Piece, STEP_ITEMS_MAX, Transaction};
-use crate::values::{Extent, Inode, Span, round_down, round_up, subtract};
+use crate::values::{Extent, Inode, round_down, round_up, subtract};
 use bytes::Bytes;
 use spline_files::codec::Malformed;
-use spline_files::limits::BLOCK_BYTES;
-use spline_files::{Errno, Ino};
+use spline_files::limits::{BLOCK_BYTES, EXTENTS_MAX, PART_BYTES};
+use spline_files::{Errno, ExtentList, FileExtent, Ino, Span};
 use std::ops::Range;
 
 /// Behind so many extents without a hole, a seek reports the end of the file, as POSIX allows.
@@ -80,6 +80,22 @@ pub(crate) fn plan_read(tx: &Transaction, file: &Inode, at: u64, length: u32) ->
     Ok(ReadPlan { length: (end - start) as u32, parts: parts.collect::<Result<_>>()? })
 }
 
+/// The extents from `offset` on, as many as fit into an answer. The caller adds the epoch.
+pub(crate) fn list(tx: &Transaction, file: &Inode, offset: u64) -> Result<ExtentList> {
+    let (size, offset) = (file.size, offset.min(file.size));
+    let found = scan(tx, file.ino, offset..size).take(EXTENTS_MAX + 1);
+    let mut found: Vec<_> = found.collect::<Result<_>>()?;
+
+    let start = found.first().map_or(offset, |first| first.start.min(offset));
+    let end = found.get(EXTENTS_MAX).map_or(size, |next| next.start);
+    found.truncate(EXTENTS_MAX);
+    let extents = found.into_iter().map(|extent| FileExtent {
+        offset: extent.start,
+        span: extent.span(extent.start, extent.end.min(size)),
+    });
+    Ok(ExtentList { epoch: 0, version: file.version, size, start, end, extents: extents.collect() })
+}
+
 /// The next data or hole. A block counts as data as a whole.
 pub(crate) fn seek(tx: &Transaction, file: &Inode, offset: u64, finds_hole: bool) -> Result<u64> {
     ensure(offset < file.size, Errno::PastEnd)?;
@@ -145,6 +161,27 @@ pub(crate) fn write(
         new.into_iter().try_for_each(|extent| insert(tx, file.ino, extent))?;
     }
     Ok(())
+}
+
+/// Puts whole blocks that are written already in the place of those at `offset`.
+pub(crate) fn map(tx: &mut Transaction, file: &mut Inode, offset: u64, span: Span) -> Result<()> {
+    let mapped = Extent { start: offset, end: offset + span.length, address: span.address };
+    let mut rest = Some(offset);
+    while let Some(start) = rest {
+        let step = cut(tx, file.ino, start..mapped.end)?;
+        subtract(&mut file.counts.blocks, step.blocks)?;
+        rest = step.rest;
+    }
+    file.counts.blocks += span.length / BLOCK_BYTES;
+
+    let neighbours = scan(tx, file.ino, offset.saturating_sub(1)..mapped.end + 1);
+    let mut all: Vec<_> = neighbours.collect::<Result<_>>()?;
+    all.iter().try_for_each(|extent| remove(tx, file.ino, *extent))?;
+    all.insert(all.partition_point(|extent| extent.start < offset), mapped);
+
+    let mut merged = Vec::new();
+    all.into_iter().for_each(|extent| push_merged(&mut merged, extent));
+    merged.into_iter().try_for_each(|extent| insert(tx, file.ino, extent))
 }
 
 fn push_merged(extents: &mut Vec<Extent>, next: Extent) {

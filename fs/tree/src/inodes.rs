@@ -5,7 +5,7 @@ use crate::directories::{DOT_DOT_POSITION, EMPTY_LINKS};
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::{Request, Transaction};
-use crate::values::{Inode, SETGID};
+use crate::values::{Inode, SETGID, Share};
 use crate::{mounts, xattrs};
 use spline_files::limits::{BLOCK_BYTES, TARGET_BYTES_MAX};
 use spline_files::{Create, Errno, FileType, Ino, Mode, Subject, Time};
@@ -26,7 +26,7 @@ pub(crate) fn create(
     let ino = mounts::take_ino(tx, request.mount)?;
     let mut inode = blank(ino, create.mode, directory.ino, request.time);
 
-    inode.owner = create.user;
+    (inode.owner, inode.quota) = (create.user, directory.quota);
     if directory.mode.0 & SETGID != 0 {
         inode.owner.gid = directory.owner.gid;
         inode.mode.0 |= if inode.is_directory() { SETGID } else { 0 };
@@ -62,5 +62,8 @@ fn insert(tx: &mut Transaction, inode: &Inode) -> Result<()> {
     tx.touched.insert(inode.ino);
     tx.mark_changed(Subject::Inode(inode.ino));
     tx.totals()?.inodes += 1;
+    if let Some(quota) = inode.quota.0 {
+        tx.recount(quota, Share::default(), inode.share())?;
+    }
     tx.insert(RowId::Inode(inode.ino), inode)
 }

@@ -19,6 +19,8 @@ pub(crate) enum RowId<'a> {
     FreeBySize { length: u64, end: u64 },
     /// The length.
     Free { end: u64 },
+    /// `Granted`.
+    Grant { end: u64 },
     /// `Header`.
     Header,
     /// `Inode`. The next five tables follow it directly.
@@ -43,6 +45,8 @@ pub(crate) enum RowId<'a> {
     Answer { mount: MountId, number: ChangeNumber },
     /// Empty.
     Orphan(Ino),
+    /// `Quota`, by its directory. It outlasts that while orphans count against it.
+    Quota(Ino),
     /// The length.
     Retired { end: u64 },
     /// The offset from which the file's extents are still to be retired.
@@ -64,6 +68,7 @@ impl<'a> RowId<'a> {
             Self::Area { .. } => table(b'A'),
             Self::FreeBySize { .. } => table(b'B'),
             Self::Free { .. } => table(b'F'),
+            Self::Grant { .. } => table(b'G'),
             Self::Header => table(b'H'),
             Self::Inode(_) => table(b'I'),
             Self::Extent { ino, .. } => nested(b'I', ino.0, b'e'),
@@ -76,6 +81,7 @@ impl<'a> RowId<'a> {
             Self::Counters(_) => table(b'N'),
             Self::Answer { mount, .. } => nested(b'N', mount.0, b'a'),
             Self::Orphan(_) => table(b'O'),
+            Self::Quota(_) => table(b'Q'),
             Self::Retired { .. } => table(b'R'),
             Self::Trim(_) => table(b'T'),
         }
@@ -92,6 +98,7 @@ impl<'a> RowId<'a> {
             }
             Self::Area { address: number }
             | Self::Free { end: number }
+            | Self::Grant { end: number }
             | Self::Inode(Ino(number))
             | Self::Extent { end: number, .. }
             | Self::Position { position: number, .. }
@@ -100,6 +107,7 @@ impl<'a> RowId<'a> {
             | Self::Counters(MountId(number))
             | Self::Answer { number: ChangeNumber(number), .. }
             | Self::Orphan(Ino(number))
+            | Self::Quota(Ino(number))
             | Self::Retired { end: number }
             | Self::Trim(Ino(number)) => put_number(&mut key, number),
         }
@@ -118,6 +126,7 @@ impl<'a> RowId<'a> {
             (b'A', []) => Self::Area { address: first },
             (b'B', end) => Self::FreeBySize { length: first, end: number(end)? },
             (b'F', []) => Self::Free { end: first },
+            (b'G', []) => Self::Grant { end: first },
             (b'I', []) => Self::Inode(ino),
             (b'I', [b'e', end @ ..]) => Self::Extent { ino, end: number(end)? },
             (b'I', [b'n', name @ ..]) => Self::Name { directory: ino, name },
@@ -129,6 +138,7 @@ impl<'a> RowId<'a> {
             (b'N', []) => Self::Counters(mount),
             (b'N', [b'a', at @ ..]) => Self::Answer { mount, number: ChangeNumber(number(at)?) },
             (b'O', []) => Self::Orphan(ino),
+            (b'Q', []) => Self::Quota(ino),
             (b'R', []) => Self::Retired { end: first },
             (b'T', []) => Self::Trim(ino),
             _ => return Err(MALFORMED),

@@ -1,4 +1,4 @@
-//! The operations of POSIX on sorted rows: names, extents, free space, ACLs and locks.
+//! The operations of POSIX on sorted rows: names, extents, free space, quotas, ACLs and locks.
 //!
 //! Called by the file server. Must never know: IO, clocks, the journal, connections. Every request
 //! is untrusted, and the same request on the same rows has the same effects.
@@ -16,12 +16,14 @@ mod contents;
 mod directories;
 mod error;
 mod extents;
+mod grants;
 mod inodes;
 mod keys;
 mod locks;
 mod mounts;
 mod names;
 mod operations;
+mod quotas;
 mod rows;
 mod space;
 mod transaction;
@@ -38,4 +40,4 @@ pub use rows::{Changes, Key, NoRows, Overlay, Row, RowError, Rows, Scan};
 pub use space::RESERVED_BYTES;
 pub use transaction::{Effects, Piece, Progress, Request};
 pub use tree::Tree;
-pub use values::{Span, StoredAnswer};
+pub use values::{Grantee, StoredAnswer};

@@ -4,7 +4,7 @@ use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Inode, SETGID, ensure_time};
-use crate::{areas, contents, directories, extents, locks, names, xattrs};
+use crate::{areas, contents, directories, extents, locks, names, quotas, xattrs};
 use spline_files::codec::Malformed;
 use spline_files::{Change, Errno, FileType, MountId, Query, Value};
 
@@ -12,6 +12,7 @@ pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) ->
     ensure_time(request.time)?;
     let (growth, before) = (tx.growth, *tx.totals()?);
     let progress = execute(tx, request, change)?;
+    ensure(!tx.exceeds_quota || request.is_replay, Errno::QuotaExceeded)?;
 
     let needs_room = match change {
         Change::Create(_) => tx.totals()?.inodes > before.inodes,
@@ -20,7 +21,9 @@ pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) ->
         Change::Fallocate(_) => tx.has_split_extent,
         // They have a limit of their own, and programs need them to read and to delete.
         Change::Lock { .. } => false,
-        Change::Link { .. } | Change::Rename { .. } | Change::SetXattr { .. } => true,
+        Change::Link { .. } | Change::Rename { .. } | Change::SetXattr { .. } | Change::Map(_) => {
+            true
+        }
         Change::Unlink(_)
         | Change::RemoveDirectory(_)
         | Change::SetAttributes { .. }
@@ -44,6 +47,7 @@ fn execute(tx: &mut Transaction, request: Request, change: &Change) -> Result<Pr
         Change::Rename { from, to, mode } => names::rename(tx, from, to, *mode, now).map(done),
         Change::SetAttributes { ino, changes } => contents::set_attributes(tx, *ino, changes, now),
         Change::Write(write) => contents::write(tx, write, now),
+        Change::Map(map) => contents::map(tx, request, map),
         Change::Fallocate(fallocate) => contents::fallocate(tx, fallocate, now),
         Change::SetXattr { ino, name, value, mode, clears_setgid } => {
             let mut inode = Inode { ctime: now, ..tx.inode(*ino)? };
@@ -94,7 +98,9 @@ pub(crate) fn query(tx: &mut Transaction, mount: MountId, query: &Query) -> Resu
             let file = contents::regular_file(tx, ino)?;
             Value::Offset(extents::seek(tx, &file, offset, finds_hole)?)
         }
-        Query::Usage => Value::Usage(areas::usage(tx.header()?)),
-        Query::Read { .. } | Query::Sync => return Err(Errno::Invalid.into()),
+        Query::Usage(ino) => Value::Usage(quotas::usage(tx, ino)?),
+        Query::Read { .. } | Query::ReadOrLocate { .. } | Query::Sync => {
+            return Err(Errno::Invalid.into());
+        }
     })
 }

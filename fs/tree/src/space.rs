@@ -5,15 +5,13 @@
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::Transaction;
-use crate::values::{ADDRESS_MAX, Empty, Span, round_down, subtract};
-use spline_files::Errno;
+use crate::values::{ADDRESS_MAX, Empty, is_whole_blocks, round_down, run_of, subtract};
 use spline_files::codec::Malformed;
-use spline_files::limits::BLOCK_BYTES;
+use spline_files::limits::{BLOCK_BYTES, PART_BYTES};
+use spline_files::{Errno, Span};
 
 /// Bytes at the start of the volume, for the superblocks and the journal: chunk 0.
 pub const RESERVED_BYTES: u64 = 16 << 20;
-/// Chunkservers write whole, aligned parts of this size fastest.
-pub(crate) const PART_BYTES: u64 = 64 << 10;
 /// A run of this length lets the next small files lie side by side.
 const PREFERRED_RUN_BYTES: u64 = 256 << 10;
 /// Most room that other files leave behind a growing file. Without it, two logs would take turns
@@ -30,7 +28,7 @@ pub(crate) enum Runs {
 impl Runs {
     /// The runs that end at `end` or later.
     pub(crate) fn scan(self, tx: &Transaction, end: u64) -> impl Iterator<Item = Result<Span>> {
-        tx.scan(self.id(end)).map(|row| row.and_then(|row| Ok(Span::run(row.number, row.value)?)))
+        tx.scan(self.id(end)).map(|row| row.and_then(|row| Ok(run_of(row.number, row.value)?)))
     }
 
     /// Adds `span`, and merges it with its neighbours.
@@ -165,14 +163,14 @@ pub(crate) fn best_fit(tx: &Transaction, length: u64) -> Result<Option<Span>> {
         return Ok(None);
     };
     match RowId::parse(&row?.key)? {
-        RowId::FreeBySize { length, end } => Ok(Some(Span::run(end, length)?)),
+        RowId::FreeBySize { length, end } => Ok(Some(run_of(end, length)?)),
         _ => Err(Malformed("key").into()),
     }
 }
 
 /// Frees retired blocks.
 pub(crate) fn free(tx: &mut Transaction, span: Span) -> Result<()> {
-    ensure(span.is_whole_blocks(), Errno::Invalid)?;
+    ensure(is_whole_blocks(span), Errno::Invalid)?;
     let run = Runs::Retired.containing(tx, span.address)?.filter(|run| span.end() <= run.end());
 
     Runs::Retired.take(tx, run.ok_or(Errno::Invalid)?, span)?;

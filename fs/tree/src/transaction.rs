@@ -4,10 +4,10 @@
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::rows::{Changes, Key, Overlay, Row, Rows};
-use crate::values::{Header, Inode, Totals, row_bytes};
+use crate::values::{Grantee, Header, Inode, Share, Totals, row_bytes};
 use bytes::Bytes;
 use spline_files::codec::{Codec, Malformed};
-use spline_files::{Errno, Ino, MountId, Subject, Time, Value};
+use spline_files::{Errno, Ino, MountId, Quota, Subject, Time, Value};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,8 @@ pub(crate) const STEP_ITEMS_MAX: usize = 240;
 pub struct Request {
     /// Owns the change's locks, and the numbers of its new inodes.
     pub mount: MountId,
+    /// Whose grants it may map.
+    pub grantee: Grantee,
     /// By the mount's clock.
     pub time: Time,
     /// The change has succeeded before, so the limits that mounts share do not count.
@@ -75,6 +77,8 @@ pub(crate) struct Transaction<'a> {
     /// The bytes by which the rows have grown, apart from [`Self::update`].
     pub(crate) growth: i64,
     pub(crate) has_split_extent: bool,
+    /// A count of a quota has risen, and is beyond its limit.
+    pub(crate) exceeds_quota: bool,
     pub(crate) effects: Effects,
     pub(crate) touched: BTreeSet<Ino>,
     pub(crate) blocker: Option<MountId>,
@@ -89,6 +93,7 @@ impl<'a> Transaction<'a> {
             header: None,
             growth: 0,
             has_split_extent: false,
+            exceeds_quota: false,
             effects: Effects::default(),
             touched: BTreeSet::new(),
             blocker: None,
@@ -189,7 +194,38 @@ impl<'a> Transaction<'a> {
 
     pub(crate) fn save(&mut self, inode: &Inode) -> Result<()> {
         self.mark_changed(Subject::Inode(inode.ino));
+        self.save_quietly(inode)
+    }
+
+    /// For a change that no mount can see.
+    pub(crate) fn save_quietly(&mut self, inode: &Inode) -> Result<()> {
+        if let Some(quota) = inode.quota.0 {
+            let old = self.inode(inode.ino)?;
+            self.recount(quota, old.share(), inode.share())?;
+        }
         self.update(RowId::Inode(inode.ino), inode)
+    }
+
+    pub(crate) fn quota(&mut self, directory: Ino) -> Result<Quota> {
+        Ok(self.get(RowId::Quota(directory))?.ok_or(Malformed("quota"))?)
+    }
+
+    /// Replaces the share of one inode in a quota.
+    pub(crate) fn recount(&mut self, directory: Ino, old: Share, new: Share) -> Result<()> {
+        if old == new {
+            return Ok(());
+        }
+
+        let mut quota = self.quota(directory)?;
+        for (count, limit, old, new) in [
+            (&mut quota.bytes, quota.bytes_max, old.bytes, new.bytes),
+            (&mut quota.files, quota.files_max, old.files, new.files),
+        ] {
+            let rest = count.checked_sub(old).and_then(|rest| rest.checked_add(new));
+            *count = rest.ok_or(Malformed("count"))?;
+            self.exceeds_quota |= new > old && limit.is_some_and(|limit| *count > limit);
+        }
+        self.update(RowId::Quota(directory), &quota)
     }
 
     pub(crate) fn mark_changed(&mut self, subject: Subject) {

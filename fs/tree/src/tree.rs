@@ -7,12 +7,12 @@ use crate::mounts::{self, MountRow};
 use crate::rows::Rows;
 use crate::space::{self, RESERVED_BYTES, Runs};
 use crate::transaction::{Effects, Progress, Request, Transaction};
-use crate::values::{Header, Span, StoredAnswer, VERSION, ensure_time};
-use crate::{areas, cleanup, contents, inodes, locks, operations};
+use crate::values::{Grantee, Header, StoredAnswer, VERSION, ensure_time};
+use crate::{areas, cleanup, contents, directories, grants, inodes, locks, operations, quotas};
 use spline_files::limits::IO_BYTES_MAX;
 use spline_files::{
-    Attributes, Change, ChangeNumber, Errno, Hello, Ino, LockInfo, MountId, Origin, Query, Subject,
-    Time, Usage, Value,
+    Attributes, Change, ChangeNumber, DirectoryPath, Errno, ExtentList, Hello, Ino, LockInfo,
+    MountId, Origin, Query, QuotaChange, QuotaInfo, Span, Subject, Time, Usage, Value,
 };
 
 /// One transaction. It sees its own changes, and leaves the rows below as they are.
@@ -77,9 +77,9 @@ impl<'a> Tree<'a> {
         space::grow(&mut self.0, size)
     }
 
-    /// What `statfs` shows.
+    /// What `statfs` shows outside of quotas.
     pub fn usage(&mut self) -> Result<Usage> {
-        Ok(areas::usage(self.0.header()?))
+        grants::usage(&mut self.0)
     }
 
     /// See [`Effects::is_space_low`].
@@ -102,7 +102,7 @@ impl<'a> Tree<'a> {
         operations::change(&mut self.0, request, change)
     }
 
-    /// Answers any query but `Read` and `Sync`, which need IO.
+    /// Answers any query but reads and `Sync`, which need IO.
     pub fn query(&mut self, mount: MountId, query: &Query) -> Result<Value> {
         operations::query(&mut self.0, mount, query)
     }
@@ -112,6 +112,53 @@ impl<'a> Tree<'a> {
         let file = contents::regular_file(&mut self.0, ino)?;
         ensure(length as usize <= IO_BYTES_MAX, Errno::Invalid)?;
         extents::plan_read(&self.0, &file, offset, length)
+    }
+
+    /// Where a file has its bytes from `offset` on: at least those of the largest read.
+    pub fn extents(&mut self, ino: Ino, offset: u64) -> Result<ExtentList> {
+        let file = contents::regular_file(&mut self.0, ino)?;
+        extents::list(&self.0, &file, offset)
+    }
+
+    /// Reserves space for direct writes, if there is plenty.
+    pub fn grant(&mut self, grantee: Grantee) -> Result<Option<Span>> {
+        grants::reserve(&mut self.0, grantee)
+    }
+
+    /// Retires a part of a grant. `Invalid` if the grantee does not have all of it.
+    pub fn abandon(&mut self, grantee: Grantee, span: Span) -> Result<()> {
+        grants::abandon(&mut self.0, grantee, span)
+    }
+
+    /// Retires some grants of those who are not `is_connected`. Returns whether there were any.
+    pub fn revoke_grants(&mut self, is_connected: impl Fn(Grantee) -> bool) -> Result<bool> {
+        grants::revoke(&mut self.0, is_connected)
+    }
+
+    /// The directory at a path.
+    pub fn resolve(&mut self, path: &DirectoryPath) -> Result<Ino> {
+        Ok(directories::resolve(&mut self.0, path)?.ino)
+    }
+
+    /// Changes the limits of a directory. `NotEmpty` if it has names and no quota yet, and
+    /// `CrossesQuota` if it lies within another quota, or is the root.
+    pub fn set_quota(&mut self, path: &DirectoryPath, change: QuotaChange) -> Result<QuotaInfo> {
+        quotas::set(&mut self.0, path, change)
+    }
+
+    /// The next quotas whose directories exist.
+    pub fn quotas(&mut self, after: Ino) -> Result<Vec<QuotaInfo>> {
+        quotas::list(&mut self.0, after)
+    }
+
+    /// False only if there is none for sure.
+    pub fn has_quotas(&self) -> bool {
+        RowId::Quota(Ino::default()).scan(self.0.rows()).next().is_some()
+    }
+
+    /// Whether writes that were acknowledged early might not fit into an inode's quota.
+    pub fn is_quota_low(&mut self, ino: Ino) -> Result<bool> {
+        quotas::is_low(&mut self.0, ino)
     }
 
     /// What `stat` shows.
@@ -189,6 +236,12 @@ impl<'a> Tree<'a> {
     /// The first runs of retired blocks.
     pub fn retired(&mut self, limit: usize) -> Result<Vec<Span>> {
         Runs::Retired.scan(&self.0, 0).take(limit).collect()
+    }
+
+    /// Whether more space is retired than free.
+    pub fn is_mostly_retired(&mut self) -> Result<bool> {
+        let totals = self.0.totals()?;
+        Ok(totals.retired_bytes > totals.free_bytes)
     }
 
     /// Frees blocks that are retired, or else gives `Invalid`. Each span changes up to seven rows.

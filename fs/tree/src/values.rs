@@ -7,8 +7,8 @@ use bytes::Bytes;
 use spline_files::codec::{Codec, Decoded, Encoder, Malformed};
 use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use spline_files::{
-    Attributes, ChangeNumber, Errno, FileType, Ino, Lock, Mode, MountId, Name, Origin, Subject,
-    Time, User, Value, coded,
+    Attributes, ChangeNumber, Errno, FileType, Ino, Lock, Mode, MountId, Name, Origin, Span,
+    Subject, Time, User, Value, coded,
 };
 
 /// The version of keys and values, with which the header begins.
@@ -109,33 +109,42 @@ pub(crate) fn subtract(count: &mut u64, amount: u64) -> Decoded<()> {
     Ok(())
 }
 
+/// A free, retired or granted run, from the numbers of its row.
+pub(crate) fn run_of(end: u64, length: u64) -> Decoded<Span> {
+    let span = end.checked_sub(length).map(|address| Span { address, length });
+    span.filter(|span| is_whole_blocks(*span)).ok_or(Malformed("run"))
+}
+
+pub(crate) fn is_whole_blocks(span: Span) -> bool {
+    let is_aligned = (span.address | span.length).is_multiple_of(BLOCK_BYTES);
+    is_aligned && span.length > 0 && span.end() <= ADDRESS_MAX
+}
+
 coded! {
-    /// Bytes of the volume.
+    /// The connection for which space is reserved. Random.
+    pub struct Grantee(pub u64);
+}
+
+coded! {
     #[derive(Copy)]
-    pub struct Span {
-        pub address: u64,
-        pub length: u64,
+    pub(crate) struct Granted {
+        pub(crate) grantee: Grantee,
+        pub(crate) length: u64,
     }
 }
 
-impl Span {
-    pub(crate) fn between(address: u64, end: u64) -> Self {
-        Self { address, length: end - address }
+/// The directory whose quota an inode counts against. The row of an inode without one ends before
+/// this field.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct QuotaId(pub(crate) Option<Ino>);
+
+impl Codec for QuotaId {
+    fn encode(&self, out: &mut Encoder) {
+        self.0.iter().for_each(|directory| directory.encode(out));
     }
 
-    /// A free or retired run, from the numbers of its row.
-    pub(crate) fn run(end: u64, length: u64) -> Decoded<Self> {
-        let span = end.checked_sub(length).map(|address| Self { address, length });
-        span.filter(|span| span.is_whole_blocks()).ok_or(Malformed("run"))
-    }
-
-    pub(crate) fn end(self) -> u64 {
-        self.address.saturating_add(self.length)
-    }
-
-    pub(crate) fn is_whole_blocks(self) -> bool {
-        let is_aligned = (self.address | self.length).is_multiple_of(BLOCK_BYTES);
-        is_aligned && self.length > 0 && self.end() <= ADDRESS_MAX
+    fn decode(input: &mut Bytes) -> Decoded<Self> {
+        (!input.is_empty()).then(|| Ino::decode(input)).transpose().map(Self)
     }
 }
 
@@ -153,7 +162,7 @@ impl Extent {
         end.checked_sub(span.length)
             .filter(|start| start.is_multiple_of(BLOCK_BYTES) && end <= FILE_BYTES_MAX)
             .map(|start| Self { start, end, address: span.address })
-            .filter(|extent| extent.blocks().is_whole_blocks())
+            .filter(|extent| is_whole_blocks(extent.blocks()))
             .ok_or(Malformed("extent"))
     }
 
@@ -191,6 +200,7 @@ coded! {
         pub(crate) parent: Ino,
         /// Of a directory: the highest position that it has ever used.
         pub(crate) last_position: u64,
+        pub(crate) quota: QuotaId,
     }
 }
 
@@ -203,6 +213,13 @@ coded! {
         pub(crate) xattrs: u64,
         pub(crate) xattr_bytes: u64,
     }
+}
+
+/// What inodes add to a quota.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Share {
+    pub(crate) bytes: u64,
+    pub(crate) files: u64,
 }
 
 impl Inode {
@@ -218,6 +235,12 @@ impl Inode {
 
     pub(crate) fn is_directory(&self) -> bool {
         self.mode.is(FileType::Directory)
+    }
+
+    /// What it adds to its quota. The quota's own directory adds nothing.
+    pub(crate) fn share(&self) -> Share {
+        let files = u64::from(self.quota.0 != Some(self.ino));
+        Share { bytes: self.counts.blocks.saturating_mul(BLOCK_BYTES), files }
     }
 
     pub(crate) fn attributes(&self) -> Attributes {

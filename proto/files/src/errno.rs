@@ -19,12 +19,15 @@ coded! {
         Again = 11,
         AccessDenied = 13,
         Exists = 17,
+        /// A name would move into or out of a quota.
+        CrossesQuota = 18,
         NotDirectory = 20,
         IsDirectory = 21,
         Invalid = 22,
         TooManyHandles = 23,
         FileTooLarge = 27,
         NoSpace = 28,
+        ReadOnly = 30,
         TooManyLinks = 31,
         Range = 34,
         NameTooLong = 36,
@@ -35,6 +38,7 @@ coded! {
         Unsupported = 95,
         /// The inode is gone. Linux then looks its path up again, once.
         Stale = 116,
+        QuotaExceeded = 122,
         /// Programs get `ENOSPC`, as from ext4, but free space would not help.
         TooManyXattrs = 1000,
     }

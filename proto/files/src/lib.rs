@@ -8,12 +8,15 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+mod direct;
 mod errno;
 mod inode;
 pub mod limits;
 mod messages;
 mod operations;
+mod quota;
 
+pub use direct::{ExtentList, FileExtent, Map, Receipt, SpaceGrant, Span};
 pub use errno::Errno;
 pub use inode::{Attributes, FileType, Ino, Mode, Name, Time, User};
 pub use messages::{
@@ -24,3 +27,4 @@ pub use operations::{
     AttributeChanges, Change, Create, Entry, Fallocate, IfExists, Link, Lock, LockFamily,
     LockOwner, LockType, Query, RenameMode, Usage, Value, Write, XattrMode,
 };
+pub use quota::{DirectoryPath, Quota, QuotaChange, QuotaInfo};

@@ -40,3 +40,13 @@ pub const WINDOW_BYTES: usize = 40 << 20;
 pub const REQUEST_WEIGHT_MIN: usize = WINDOW_BYTES / MOUNT_REQUESTS_MAX;
 /// Most data that a mount acknowledges before the server has answered, bytes.
 pub const EARLY_WRITE_BYTES_MAX: u64 = 8 << 20;
+/// Files up to this size pass the file server. It answers them early, and writes many at once.
+pub const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+/// Chunkservers write whole, aligned parts of this size fastest. No direct write is shorter.
+pub const PART_BYTES: u64 = 64 << 10;
+/// Most bytes of one grant.
+pub const GRANT_BYTES: u64 = 32 << 20;
+/// Most extents in one answer: twice as many as a read can meet.
+pub const EXTENTS_MAX: usize = 2 * IO_BYTES_MAX / BLOCK_BYTES as usize;
+/// Most quotas in one answer.
+pub const QUOTAS_LISTED_MAX: usize = 512;

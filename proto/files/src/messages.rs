@@ -1,15 +1,18 @@
 //! What a mount and a file server say to one another.
 
 use crate::coded;
+use crate::direct::{SpaceGrant, Span};
 use crate::errno::Errno;
 use crate::inode::{Attributes, Ino, Time, User};
 use crate::operations::{Change, Link, Lock, Query, Usage, Value};
+use crate::quota::{DirectoryPath, QuotaChange, QuotaInfo};
 use std::ops::RangeInclusive;
 
 /// The versions of the messages that this build speaks.
 ///
-/// 1. The first, of level 6.
-pub const VERSIONS: RangeInclusive<u32> = 1..=1;
+/// 1. The first. No release has spoken it.
+/// 2. Of level 6: the direct path, snapshots and quotas.
+pub const VERSIONS: RangeInclusive<u32> = 2..=2;
 
 /// The first bytes of a connection, before those of `spline-wire`. They let the listener pass the
 /// connection to the thread of its file system.
@@ -19,23 +22,30 @@ pub struct Preamble {
     pub version: u32,
     /// The id of the file system's volume.
     pub volume: u64,
+    /// The era of the snapshot that is meant.
+    pub snapshot: Option<u64>,
 }
 
 impl Preamble {
-    /// Its length: magic | version u32 | volume u64, little-endian.
-    pub const BYTES: usize = 16;
+    /// Its length: magic | version u32 | volume u64 | era u64 or 0, little-endian.
+    pub const BYTES: usize = 24;
     const MAGIC: &[u8; 4] = b"SPFS";
 
     /// Its bytes.
     pub fn encode(self) -> Vec<u8> {
-        [&Self::MAGIC[..], &self.version.to_le_bytes(), &self.volume.to_le_bytes()].concat()
+        let [volume, era] = [self.volume, self.snapshot.unwrap_or(0)].map(u64::to_le_bytes);
+        [&Self::MAGIC[..], &self.version.to_le_bytes(), &volume, &era].concat()
     }
 
     /// `None` if the peer speaks another protocol.
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Option<Self> {
-        let (version, volume) = bytes.strip_prefix(Self::MAGIC)?.split_first_chunk()?;
-        let volume = u64::from_le_bytes(volume.try_into().ok()?);
-        Some(Self { version: u32::from_le_bytes(*version), volume })
+        let (version, rest) = bytes.strip_prefix(Self::MAGIC)?.split_first_chunk()?;
+        let [volume, era] = rest.as_chunks().0 else { return None };
+        Some(Self {
+            version: u32::from_le_bytes(*version),
+            volume: u64::from_le_bytes(*volume),
+            snapshot: Some(u64::from_le_bytes(*era)).filter(|era| *era > 0),
+        })
     }
 }
 
@@ -68,7 +78,7 @@ coded! {
 }
 
 coded! {
-    /// A message to a file server. A mount begins with `Hello`, an operator with `Info` or `Evict`.
+    /// A message to a file server. A mount begins with `Hello`. Those from `Info` on need none.
     pub enum ToServer {
         Hello(hello: Hello) = 1,
         /// A change that an earlier server has answered with success. It gets no answer.
@@ -81,11 +91,19 @@ coded! {
         Invalidated { id: u64 } = 6,
         /// Those of the `Orphans` that are open.
         OpenOrphans { round: u64, open: Vec<Ino> } = 7,
-        Heartbeat { open_files: u32, waiting_locks: u32 } = 8,
+        /// The bytes are those since the last heartbeat.
+        Heartbeat { open_files: u32, waiting_locks: u32, direct_read_bytes: u32 } = 8,
         /// Answered by `Evicted`, when all changes are durable.
         Unmount = 9,
+        /// Answered by `Granted`, which the next one must wait for.
+        Reserve = 12,
+        /// Gives back a part of a grant that will not be mapped.
+        Abandon(span: Span) = 13,
         Info = 10,
         Evict { host: String } = 11,
+        Resolve(path: DirectoryPath) = 14,
+        Quotas { after: Ino } = 15,
+        SetQuota { path: DirectoryPath, change: QuotaChange } = 16,
     }
 }
 
@@ -108,6 +126,12 @@ coded! {
         Heartbeat = 10,
         Info(info: Info) = 11,
         EvictedMounts(count: u32) = 12,
+        /// `None` while the server has no space to spare.
+        Granted(grant: Option<SpaceGrant>) = 13,
+        Resolved(directory: Result<Ino, Errno>) = 14,
+        /// The next ones, by their directories' numbers.
+        Quotas(quotas: Vec<QuotaInfo>) = 15,
+        QuotaSet(quota: Result<QuotaInfo, Errno>) = 16,
     }
 }
 
@@ -127,6 +151,8 @@ coded! {
         pub path: String,
         /// Gets the root directory, if this is the first mount ever.
         pub user: User,
+        /// The server refuses its changes, other than locks.
+        pub is_read_only: bool,
     }
 }
 
@@ -154,7 +180,8 @@ coded! {
         pub lease_milliseconds: u32,
         /// Whether the names that were looked up, made or listed have a lease.
         pub has_name_lease: bool,
-        /// Writes must wait for their answers, so that `write` itself can report `ENOSPC`.
+        /// Writes must wait for their answers, so that `write` itself can report `ENOSPC`, or
+        /// `EDQUOT` for one of the inodes.
         pub is_space_low: bool,
     }
 }

@@ -1,6 +1,7 @@
 //! What a mount may ask of a file system: changes and queries, and their values.
 
 use crate::coded;
+use crate::direct::{ExtentList, Map};
 use crate::inode::{Ino, Mode, Name, Time, User};
 use crate::limits::{ENTRIES_MAX, IO_BYTES_MAX, NAME_BYTES_MAX, XATTR_BYTES_MAX};
 use bytes::Bytes;
@@ -33,6 +34,15 @@ coded! {
         /// Fails with `Again` if another owner is in the way.
         Lock { ino: Ino, lock: Lock } = 11,
         DropLocks { ino: Ino, owners: Vec<LockOwner> } = 12,
+        /// It is never replayed: a mount sends the data again, as a `Write`.
+        Map(map: Map) = 13,
+    }
+}
+
+impl Change {
+    /// Whether a read-only mount may make it.
+    pub fn is_about_locks(&self) -> bool {
+        matches!(self, Self::Lock { .. } | Self::DropLocks { .. })
     }
 }
 
@@ -59,10 +69,12 @@ coded! {
         TestLock { ino: Ino, lock: Lock } = 9,
         /// Gives `Offset`: that of the next data or hole.
         Seek { ino: Ino, offset: u64, finds_hole: bool } = 10,
-        /// Gives `Usage`.
-        Usage = 11,
         /// Gives `Done` when all earlier changes of all mounts are durable.
         Sync = 12,
+        /// Gives `Usage`: that of the inode's quota, if it has one.
+        Usage(ino: Ino) = 13,
+        /// As `Read`, but may give `Extents` with the file's attributes instead.
+        ReadOrLocate { ino: Ino, offset: u64, length: u32 } = 14,
     }
 }
 
@@ -70,7 +82,9 @@ impl Query {
     /// About the length of its longest answer, or 0 if that is short.
     pub fn answer_bytes(&self) -> usize {
         match *self {
-            Self::Read { length, .. } => IO_BYTES_MAX.min(length as usize),
+            Self::Read { length, .. } | Self::ReadOrLocate { length, .. } => {
+                IO_BYTES_MAX.min(length as usize)
+            }
             Self::List { count, .. } => count.min(ENTRIES_MAX) as usize * 2 * NAME_BYTES_MAX,
             Self::Xattr { .. } | Self::XattrNames(_) => XATTR_BYTES_MAX,
             _ => 0,
@@ -88,6 +102,7 @@ coded! {
         Lock(lock: Lock) = 5,
         Offset(offset: u64) = 6,
         Usage(usage: Usage) = 7,
+        Extents(list: ExtentList) = 8,
     }
 }
 
@@ -230,10 +245,12 @@ coded! {
     #[derive(Copy, Default)]
     pub struct Usage {
         pub total_bytes: u64,
-        /// With what is retired, and so will be free soon.
+        /// With what is retired or granted, and so may be free soon.
         pub free_bytes: u64,
         /// The journal, the database and the reserve for checkpoints.
         pub metadata_bytes: u64,
         pub inodes: u64,
+        /// Only a quota limits them.
+        pub inodes_max: Option<u64>,
     }
 }

@@ -9,12 +9,18 @@ const FILE: Ino = Ino(300);
 const TIME: Time = Time { seconds: -2, nanoseconds: 3 };
 const USER: User = User { uid: 4, gid: 5 };
 const ORIGIN: Origin = Origin { volume: 6, generation: 7 };
-const USAGE: Usage = Usage { total_bytes: 1, free_bytes: 2, metadata_bytes: 3, inodes: 4 };
+const USAGE: Usage =
+    Usage { total_bytes: 1, free_bytes: 2, metadata_bytes: 3, inodes: 4, inodes_max: Some(5) };
+const SPAN: Span = Span { address: 6, length: 7 };
 const OWNER: LockOwner = LockOwner { family: LockFamily::Flock, id: 8 };
 const LOCK: Lock = Lock { owner: OWNER, lock_type: LockType::Shared, first: 3, last: 4, pid: 5 };
 
 fn link(name: &'static str) -> Link {
     Link { directory: Ino::ROOT, name: Name::new(name.into()).expect("a name") }
+}
+
+fn path() -> DirectoryPath {
+    "/a/b".parse().expect("a path")
 }
 
 fn changes() -> Vec<Change> {
@@ -56,6 +62,13 @@ fn changes() -> Vec<Change> {
         Change::RemoveXattr { ino, name },
         Change::Lock { ino, lock: LOCK },
         Change::DropLocks { ino, owners: vec![OWNER] },
+        Change::Map(Map {
+            ino,
+            offset: 2,
+            clears_setuid: true,
+            span: SPAN,
+            receipts: vec![Receipt { term: 1, node: 2, index: 3, synced: 4 }],
+        }),
     ]
 }
 
@@ -71,7 +84,8 @@ fn queries() -> Vec<Query> {
         Query::XattrNames(FILE),
         Query::TestLock { ino: FILE, lock: LOCK },
         Query::Seek { ino: FILE, offset: 2, finds_hole: true },
-        Query::Usage,
+        Query::Usage(FILE),
+        Query::ReadOrLocate { ino: FILE, offset: 2, length: 3 },
         Query::Sync,
     ]
 }
@@ -85,6 +99,14 @@ fn values() -> Vec<Value> {
         Value::Lock(LOCK),
         Value::Offset(9),
         Value::Usage(USAGE),
+        Value::Extents(ExtentList {
+            epoch: 1,
+            version: 2,
+            size: 3,
+            start: 4,
+            end: 5,
+            extents: vec![FileExtent { offset: 8, span: SPAN }],
+        }),
     ]
 }
 
@@ -101,6 +123,7 @@ fn to_server() -> Vec<ToServer> {
             host: "h".into(),
             path: "/p".into(),
             user: USER,
+            is_read_only: true,
         }),
         ToServer::Replay(request.clone()),
         ToServer::Replayed,
@@ -108,10 +131,18 @@ fn to_server() -> Vec<ToServer> {
         ToServer::Query { id: 2, query: Query::Sync },
         ToServer::Invalidated { id: 2 },
         ToServer::OpenOrphans { round: 2, open: vec![FILE] },
-        ToServer::Heartbeat { open_files: 2, waiting_locks: 3 },
+        ToServer::Heartbeat { open_files: 2, waiting_locks: 3, direct_read_bytes: 4 },
         ToServer::Unmount,
         ToServer::Info,
         ToServer::Evict { host: "h".into() },
+        ToServer::Reserve,
+        ToServer::Abandon(SPAN),
+        ToServer::Resolve(path()),
+        ToServer::Quotas { after: FILE },
+        ToServer::SetQuota {
+            path: path(),
+            change: QuotaChange { bytes_max: Some(2), files_max: None },
+        },
     ]
 }
 
@@ -141,6 +172,8 @@ fn to_mount() -> Vec<ToMount> {
         waiting_locks: 5,
     };
     let locks = vec![LockInfo { ino: FILE, mount: mount.id, lock: LOCK }];
+    let quota = Quota { path: path(), bytes_max: Some(2), files_max: None, bytes: 3, files: 4 };
+    let quota = QuotaInfo { directory: FILE, quota, has_moved: true };
     vec![
         ToMount::Welcome { origin: ORIGIN, durable: ChangeNumber(9) },
         ToMount::Evicted,
@@ -164,6 +197,10 @@ fn to_mount() -> Vec<ToMount> {
         ToMount::Heartbeat,
         ToMount::Info(Info { usage: USAGE, mounts: vec![mount], locks, lock_count: 9 }),
         ToMount::EvictedMounts(2),
+        ToMount::Granted(Some(SpaceGrant { epoch: 2, era: 3, span: SPAN })),
+        ToMount::Resolved(Ok(FILE)),
+        ToMount::Quotas(vec![quota.clone()]),
+        ToMount::QuotaSet(Ok(quota)),
     ]
 }
 
@@ -186,11 +223,20 @@ fn golden_bytes() {
         lines("to-server", to_server()),
         lines("to-mount", to_mount()),
     ];
-    assert!(all.concat() == include_str!("version-1.txt"), "\n{}", all.concat());
+    assert!(all.concat() == include_str!("version-2.txt"), "\n{}", all.concat());
 
-    let (preamble, bytes) =
-        (Preamble { version: 1, volume: 2 }, b"SPFS\x01\0\0\0\x02\0\0\0\0\0\0\0");
+    let preamble = Preamble { version: 2, volume: 3, snapshot: Some(4) };
+    let bytes = b"SPFS\x02\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0";
     assert_eq!((preamble.encode(), Preamble::decode(bytes)), (bytes.into(), Some(preamble)));
+}
+
+#[test]
+fn a_path_stays_within_its_file_system() {
+    let parsed = |text: &str| text.parse::<DirectoryPath>().map(|path| path.to_string());
+    assert_eq!(parsed("a//./b/"), Ok("/a/b".into()));
+    for wrong in ["", "/a/../b", "/a\nb", &"x".repeat(256)] {
+        assert!(parsed(wrong).is_err(), "{wrong}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ pub mod unix;
 pub use origin::Origin;
 
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
-use spline_trust::{Host, Peer, PeerKind};
+use spline_trust::{Host, Peer, PeerKind, VolumePrefix};
 use std::ffi::CString;
 use std::net::IpAddr;
 use std::sync::OnceLock;
@@ -59,6 +59,11 @@ impl Caller {
     pub fn is_ordinary(&self) -> bool {
         let Self::User { uid, .. } = self else { return false };
         *uid != 0 && *uid != nix::unistd::geteuid().as_raw()
+    }
+
+    /// The prefix to which the role `mount` confines it.
+    pub(crate) fn mount_prefix(&self) -> Option<VolumePrefix> {
+        if let Self::Certified(host, _) = self { host.mount_prefix() } else { None }
     }
 
     /// Its label in metrics.

@@ -162,9 +162,12 @@ where
                 Err(refusal) => return Ok(refusal.into_http()),
             };
 
-            // Whoever may look may also pass a token on.
-            let role = if token.is_some() { Role::Reader } else { right.role };
-            let mut who = match guard.admit(&caller, Right { role, ..*right }, named).await {
+            // Whoever may look at everything may also pass a token on.
+            let needed = match token {
+                Some(_) => Right { role: Role::Reader, is_for_mounts: false, ..*right },
+                None => *right,
+            };
+            let mut who = match guard.admit(&caller, needed, named).await {
                 Ok(who) => who,
                 Err(refusal) => return Ok(refusal.into_http()),
             };
@@ -189,8 +192,11 @@ where
                 }
             }
             request.extensions_mut().insert(who);
-            match grant {
-                Some(grant) => grant.run(async move { inner.call(request).await }).await,
+            let of_host = caller.mount_prefix().map(|prefix| prefix.as_str().to_owned());
+            match grant.map(|grant| grant.prefix).or(of_host) {
+                Some(prefix) => {
+                    token::within(prefix, async move { inner.call(request).await }).await
+                }
                 None => inner.call(request).await,
             }
         })
@@ -201,6 +207,7 @@ where
 fn bytes_max(caller: &Caller, right: &Right) -> Option<usize> {
     match right.role {
         Role::Joiner => Some(JOIN_BYTES_MAX),
+        _ if caller.mount_prefix().is_some() => Some(LOOK_BYTES_MAX),
         Role::Reader if caller.is_ordinary() => Some(LOOK_BYTES_MAX),
         _ => None,
     }

@@ -57,9 +57,16 @@ pub struct Right {
     pub is_scoped: bool,
     /// Signers may make the call. If it is about hosts, its service keeps to their limits.
     pub is_for_signers: bool,
+    /// Hosts with the role `mount` may make the call, and no other. If it is about file systems,
+    /// its service keeps to the host's [prefix](crate::token::covers).
+    pub is_for_mounts: bool,
 }
 
 impl Right {
+    const fn and_mounts(self) -> Self {
+        Self { is_for_mounts: true, ..self }
+    }
+
     /// The lowest role of a token that may make the call, in the documentation.
     pub const fn token_role(&self) -> &'static str {
         match (self.role, self.is_scoped) {
@@ -72,7 +79,7 @@ impl Right {
 }
 
 const fn right(call: &'static str, role: Role, does: &'static str) -> Right {
-    Right { call, role, does, is_scoped: false, is_for_signers: false }
+    Right { call, role, does, is_scoped: false, is_for_signers: false, is_for_mounts: false }
 }
 
 const fn scoped(call: &'static str, role: Role, does: &'static str) -> Right {
@@ -145,7 +152,7 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Salvage/Report", Role::Gateway, "report losses as a gateway"),
     right("spline.mds.v1.Cluster/Register", Role::Chunkserver, "join the cluster as a chunkserver"),
     right("spline.mds.v1.Cluster/Heartbeat", Role::Chunkserver, "report as a chunkserver"),
-    right("spline.mds.v1.Members/List", Role::Reader, "look at the metadata servers"),
+    right("spline.mds.v1.Members/List", Role::Reader, "look at the metadata servers").and_mounts(),
     right("spline.mds.v1.Members/Settings", Role::Reader, "look at the cluster's settings"),
     right("spline.mds.v1.Members/Set", Role::Admin, "change the cluster's settings"),
     right("spline.mds.v1.Members/Remove", Role::Admin, "remove a metadata server"),
@@ -161,8 +168,8 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Hosts/Open", Role::Admin, "open the cluster"),
     right("spline.mds.v1.Hosts/ReplaceAuthority", Role::Admin, "replace the authority"),
     right("spline.mds.v1.Hosts/Join", Role::Joiner, "join the cluster as a host"),
-    right("spline.mds.v1.Hosts/Follow", Role::Server, "follow the policy as a server"),
-    right("spline.mds.v1.Hosts/Renew", Role::Server, "renew the key of a host"),
+    right("spline.mds.v1.Hosts/Follow", Role::Server, "follow the policy as a server").and_mounts(),
+    right("spline.mds.v1.Hosts/Renew", Role::Server, "renew the key of a host").and_mounts(),
     right("spline.mds.v1.Hosts/FetchKeys", Role::Mds, "fetch the authority's key"),
     right("spline.mds.v1.Recovery/Backup", Role::Admin, "back up the metadata"),
     right("spline.mds.v1.Recovery/AcceptLoss", Role::Admin, "accept a loss after a restore"),
@@ -199,9 +206,16 @@ pub const RIGHTS: &[Right] = &[
     scoped("spline.mds.v1.Nvme/Deny", Role::Admin, "deny an NVMe host"),
     scoped("spline.mds.v1.Nvme/Remove", Role::Admin, "remove an NVMe export"),
     right("spline.mds.v1.Nvme/Poll", Role::Gateway, "serve NVMe exports as a portal"),
-    scoped("spline.mds.v1.FileSystems/List", Role::Reader, "list file systems"),
+    scoped("spline.mds.v1.FileSystems/List", Role::Reader, "list file systems").and_mounts(),
     scoped("spline.mds.v1.FileSystems/Adopt", Role::Admin, "make a volume a file system"),
-    right("spline.mds.v1.FileSystems/Locate", Role::Gateway, "reach a file system"),
+    right("spline.mds.v1.FileSystems/Locate", Role::Gateway, "reach a file system").and_mounts(),
+    right("spline.mds.v1.FileSystems/Describe", Role::Gateway, "find the chunks of a file system"),
+    scoped("spline.mds.v1.FileSystems/Inspect", Role::Reader, "look at mounts and locks")
+        .and_mounts(),
+    scoped("spline.mds.v1.FileSystems/Evict", Role::Admin, "evict mounts"),
+    scoped("spline.mds.v1.FileSystems/ListQuotas", Role::Reader, "list directory quotas")
+        .and_mounts(),
+    scoped("spline.mds.v1.FileSystems/SetQuota", Role::Admin, "change a directory quota"),
     right("spline.mds.v1.FileSystems/Poll", Role::Gateway, "report as a file server"),
     right("spline.mds.v1.FileSystems/MarkFormatted", Role::Gateway, "format as a file server"),
     scoped("spline.mds.v1.Tasks/List", Role::Reader, "list tasks"),
@@ -287,11 +301,12 @@ mod tests {
         let told: Vec<&str> = page.lines().filter(|line| line.starts_with("| `spline.")).collect();
         let rows: Vec<String> = RIGHTS
             .iter()
-            .map(|right @ Right { call, role, does, is_scoped, is_for_signers }| {
+            .map(|right @ Right { call, role, does, is_scoped, is_for_signers, is_for_mounts }| {
                 let prefix = if *is_scoped { ", also with a prefix" } else { "" };
                 let signer = if *is_for_signers { ", or signer" } else { "" };
                 let (who, token) = (role.name(), right.token_role());
-                format!("| `{call}` | {does} | {who} | {token}{prefix}{signer} |")
+                let mounts = if *is_for_mounts { ", also with the role mount" } else { "" };
+                format!("| `{call}` | {does} | {who}{mounts} | {token}{prefix}{signer} |")
             })
             .collect();
         assert_eq!(told, rows, "docs/reference/permissions.md should say:\n{}\n", rows.join("\n"));

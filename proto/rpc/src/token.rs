@@ -47,11 +47,12 @@ impl Grant {
         };
         Err(Status::permission_denied(format!("{} may not {}: {remedy}", self.user, right.does)))
     }
+}
 
-    /// Does the work of a call. Tasks that it spawns do not belong to the call.
-    pub(crate) async fn run<T>(self, work: impl Future<Output = T>) -> T {
-        PREFIX.scope(self.prefix, work).await
-    }
+/// Does the work of a call that has a prefix: that of its token, or of its host's role `mount`.
+/// Tasks that it spawns do not belong to the call.
+pub(crate) async fn within<T>(prefix: String, work: impl Future<Output = T>) -> T {
+    PREFIX.scope(prefix, work).await
 }
 
 /// The beginning of the names of the volumes that the call under way may see; empty for all.
@@ -59,7 +60,7 @@ pub fn prefix() -> String {
     PREFIX.try_with(String::clone).unwrap_or_default()
 }
 
-/// Whether the call under way is made with a token.
+/// Whether the call under way is made with a token, or by a host with the role `mount`.
 pub fn is_used() -> bool {
     PREFIX.try_with(|_| ()).is_ok()
 }

@@ -2,7 +2,7 @@
 //! names. Pure.
 
 use crate::encoding::serde_as_text;
-use crate::{Policy, TrustError};
+use crate::{Policy, TrustError, VolumePrefix};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,6 +13,7 @@ const NAME_BYTES_MAX: usize = 200;
 /// Longest part between two dots in a DNS name, bytes.
 const LABEL_BYTES_MAX: usize = 63;
 const HOST_SUFFIX: &str = ".host.spline";
+const MOUNT_SUFFIX: &str = "mount.spline";
 
 /// What the processes of a host may act as.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -27,14 +28,17 @@ pub enum Role {
     Admin,
     /// Executes tasks and speaks for backup stores. Reads snapshots and copies up blocks of clones.
     Worker,
+    /// Mounts the file systems of a prefix, through their servers. Written `mount:PREFIX`. A host
+    /// with this role has no other.
+    Mount(VolumePrefix),
 }
 
 impl Role {
-    /// All roles.
+    /// All roles but `mount`, which gives nothing beside them.
     pub const ALL: [Self; 5] =
         [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin, Self::Worker];
 
-    /// The role as people type it.
+    /// The role as people type it, without its prefix.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Gateway => "gateway",
@@ -42,17 +46,33 @@ impl Role {
             Self::Mds => "mds",
             Self::Admin => "admin",
             Self::Worker => "worker",
+            Self::Mount(_) => "mount",
         }
     }
 
     pub(crate) fn dns_name(self) -> String {
-        format!("{self}.spline")
+        match self {
+            Self::Mount(prefix) => prefix.dns_labels() + MOUNT_SUFFIX,
+            _ => format!("{self}.spline"),
+        }
+    }
+
+    fn from_dns_name(name: &str) -> Option<Self> {
+        match name.strip_suffix(MOUNT_SUFFIX) {
+            Some(labels) => VolumePrefix::from_dns_labels(labels).map(Self::Mount),
+            None => Self::ALL.into_iter().find(|role| role.dns_name() == name),
+        }
     }
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+        match self {
+            Self::Mount(prefix) if !prefix.as_str().is_empty() => {
+                f.pad(&format!("mount:{}", prefix.as_str()))
+            }
+            _ => f.pad(self.as_str()),
+        }
     }
 }
 
@@ -60,10 +80,15 @@ impl FromStr for Role {
     type Err = TrustError;
 
     fn from_str(text: &str) -> Result<Self, TrustError> {
+        let prefix = text.strip_prefix("mount:").filter(|prefix| !prefix.is_empty());
+        if let Some(prefix) = prefix.or((text == "mount").then_some("")) {
+            return prefix.parse().map(Self::Mount);
+        }
+
         let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
         found.ok_or_else(|| {
             TrustError::Invalid(format!(
-                "not a role: {text:?}; use gateway, chunkserver, worker, mds or admin"
+                "not a role: {text:?}; use gateway, chunkserver, worker, mds, admin or mount:PREFIX"
             ))
         })
     }
@@ -163,6 +188,11 @@ impl Host {
         self.roles.contains(&role)
     }
 
+    /// The prefix to which the role `mount` confines it.
+    pub fn mount_prefix(&self) -> Option<VolumePrefix> {
+        self.roles.iter().find_map(|role| if let Role::Mount(it) = role { Some(*it) } else { None })
+    }
+
     /// Whether it has the role, or is a gateway's host that the policy lets run workers.
     pub fn may_act_as(&self, role: Role, policy: Option<&Policy>) -> bool {
         let workers = policy.and_then(|policy| policy.workers.as_ref());
@@ -183,10 +213,7 @@ impl Host {
         let mut hosts = names.iter().filter_map(|name| name.strip_suffix(HOST_SUFFIX));
         let (Some(host), None) = (hosts.next(), hosts.next()) else { return None };
         let (generation, name) = host.split_once('.')?;
-        let roles = Role::ALL
-            .into_iter()
-            .filter(|role| names.contains(&role.dns_name().as_str()))
-            .collect();
+        let roles = names.iter().filter_map(|name| Role::from_dns_name(name)).collect();
         Some(Self {
             name: name.parse().ok()?,
             generation: Generation(generation.parse().ok()?),

@@ -39,6 +39,7 @@ mod stream_canceller;
 mod tests;
 mod tls;
 mod trust;
+mod volume_prefix;
 
 pub use acceptor::Acceptor;
 pub use address_range::Network;
@@ -57,6 +58,7 @@ pub use rate_limit::RateLimit;
 pub use refusal::Refusal;
 pub use stream::{ReadHalf, Stream, WriteHalf};
 pub use trust::{OldKey, Settings, Trust, current, install};
+pub use volume_prefix::VolumePrefix;
 
 /// The first byte of TLS. Neither HTTP/2 nor our frames start with it.
 pub const TLS_HANDSHAKE: u8 = 0x16;

@@ -38,9 +38,10 @@ impl FileClient {
         let kernel = ChannelKernel { events: receiver, replies: sender, invalidations: 0 };
         let words = 0..MEMORY_BYTES / size_of::<u64>();
         let memory = Arc::new(Vec::from_iter(words.map(|_| AtomicU64::new(0))));
-        let settings = Settings { host: "test".into(), path: name.into(), user: User::default() };
+        let (host, path) = ("test".into(), name.into());
+        let settings = Settings { host, path, user: User::default(), is_read_only: false };
         let thread = std::thread::spawn(move || {
-            runtime.block_on(spline_fileclient::run(kernel, memory, locator, settings))?;
+            runtime.block_on(spline_fileclient::run(kernel, memory, locator, None, settings))?;
             Ok(())
         });
         Ok(Self { events, replies, last_id: 0, thread })

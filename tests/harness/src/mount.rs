@@ -81,7 +81,7 @@ impl Mount {
         host: &str,
         options: &[&str],
     ) -> anyhow::Result<Self> {
-        let log = cluster.dir().join(format!("mount-{name}-{host}.log"));
+        let log = cluster.dir().join(format!("mount-{}-{host}.log", name.replace('/', "-")));
         let mount = Self { point: MountPoint::new()?, log };
         let usual = format!("mds={},log={}", cluster.mds_address(), mount.log.display());
 

@@ -44,6 +44,8 @@ const WORKER_PORT: u16 = 6720;
 const FILE_SERVER_PORT: u16 = 6730;
 const GATEWAY_HOSTS: usize = 3;
 const FILE_SERVERS: usize = 2;
+/// With the default, a run would see one fence.
+const FENCE_EVERY: Duration = Duration::from_secs(2);
 /// How long a gateway keeps its session without the metadata server.
 pub(crate) const LEASE: Duration = Duration::from_secs(4);
 const RESTART_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -359,7 +361,12 @@ impl Cluster {
             }
             Role::FileServer => {
                 let (mds, listen) = (self.mds_addresses(), Some(node.address()));
-                let config = spline_fileserver::Config { mds, listen, ..Default::default() };
+                let config = spline_fileserver::Config {
+                    mds,
+                    listen,
+                    fence_every: FENCE_EVERY,
+                    ..Default::default()
+                };
                 let server = FileServer::start(config, &mut registry).await?;
                 node.keep(registry);
                 node.stop.notified().await;

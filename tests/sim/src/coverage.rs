@@ -86,6 +86,9 @@ const FILE_SYSTEM_PATHS: &[(&str, &str)] = &[
     ("path.stored_answer", "spline_fileserver_repeats_total"),
     ("path.commit_wait", "spline_fileserver_commit_waits_total"),
     ("path.invalidation", "spline_fileserver_invalidations_total"),
+    ("path.direct_read_bytes", "spline_fileserver_direct_read_bytes_total"),
+    ("path.direct_written_bytes", "spline_fileserver_direct_written_bytes_total"),
+    ("path.fence_before_reuse", "spline_fileserver_fences_total"),
     ("path.freed_file_bytes", "spline_fileserver_freed_bytes_total"),
 ];
 
@@ -93,10 +96,14 @@ const FILE_SYSTEM_PATHS: &[(&str, &str)] = &[
 const OF_FILE_SYSTEMS: &[&str] = &[
     "call.cached",
     "call.to_client",
+    "check.large_file",
     "check.locked_count",
     "check.lost_race",
     "check.open_orphan",
     "fault.kill_within_call",
+    "fault.suspended_in_read",
+    "fault.suspended_in_write",
+    "file_system.clone",
     "file_system.encrypted",
     "mount.died",
     "mount.evicted",

@@ -72,6 +72,8 @@ pub(crate) enum Step {
     FailWrites,
     /// Of a mount.
     Evict,
+    /// Of a mount, in the middle of a direct read or write.
+    Suspend,
 }
 
 impl Step {
@@ -124,7 +126,7 @@ impl Step {
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
-            Evict => Level::FILE_SYSTEMS,
+            Evict | Suspend => Level::FILE_SYSTEMS,
         }
     }
 
@@ -247,6 +249,7 @@ async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: imp
     let plan = &calls.cluster.plan;
     let steps = repeat(&calls.cluster, &plan.volume_steps, async |step| match step {
         Step::Evict => files.evict_any().await,
+        Step::Suspend => files.suspend_any().await,
         _ => files.add_snapshot().await,
     });
     // The first snapshot would be empty.

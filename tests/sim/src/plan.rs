@@ -271,7 +271,7 @@ impl Plan {
             burst_pause_max: millis(one_of(&[400, 800])),
             mounts: draw(2..=3),
             kills_within_calls: one_of(&[0.0, 0.0, 0.001, 0.005]),
-            volume_steps: vec![Snapshot, Snapshot, one_of(&[Snapshot, Evict])],
+            volume_steps: vec![Snapshot, Suspend, one_of(&[Snapshot, Suspend, Evict])],
             ..self
         };
         if chance(0.5) {

@@ -75,7 +75,8 @@ fn set_up(seed: u64) -> Rc<Cluster> {
 
     let cluster = Cluster::start(plan);
     if cluster.plan.encrypts {
-        let writers = cluster.with_role(Role::Gateway).chain(cluster.with_role(Role::FileServer));
+        let roles = [Role::Gateway, Role::FileServer, Role::Mount];
+        let writers = roles.into_iter().flat_map(|role| cluster.with_role(role));
         writers.map(|node| node.host).chain([HostId::DIRECTOR]).for_each(encryption::install_key);
     }
     cluster

@@ -15,10 +15,10 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "cluster/client/src/",
-        "simulated wait_report volume_writer takeover_waiter snapshot_reader flatten lease_renewal \
-         volume_client client era_follower fencing recovery_report volume route transport \
-         parent_cache encryption local_reads range_lock attempt waiting_requests unsynced_changes \
-         eras metrics retry mds_types keyring layer span config",
+        "simulated wait_report volume_writer lent_volume takeover_waiter snapshot_reader flatten \
+         lease_renewal volume_client client era_follower fencing recovery_report volume route \
+         transport parent_cache encryption local_reads range_lock attempt waiting_requests \
+         unsynced_changes eras metrics retry mds_types keyring layer span config",
     ),
     (
         "cluster/mds/src/",
@@ -34,12 +34,12 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "fs/client/src/",
-        "admin event_loop link locator client admission replies state slots handles invalidations \
-         cache new_directories records kernel",
+        "admin event_loop link locator client direct_path admission replies state slots handles \
+         invalidations cache extent_cache grants chunkservers new_directories records kernel",
     ),
     (
         "fs/server/src/",
-        "listener service cluster_volume file_system mounts storage volume metrics config",
+        "listener service cluster_volume file_system mounts storage volume rights metrics config",
     ),
     ("gateway/src/", "gateway service mover upgrade link session engine metrics config clock"),
     ("nebd/src/", "frontend backend sandbox metrics config sys"),

@@ -1,4 +1,4 @@
-//! The text of `spline fs ls`, and the line about file systems in the status. Pure.
+//! The text of `spline fs ls`, and the line about file systems in the status.
 
 use crate::ui::output::{counted, or_dash, table};
 use spline_admin::file_systems::{FileServer, FileSystem, FileSystems};
@@ -16,7 +16,9 @@ pub(super) fn human(FileSystems { file_systems, servers }: &FileSystems) -> Stri
         table(&header, &[1, 2, 3, 4, 5], file_systems.iter().map(file_system_row))
     };
 
-    let servers = if servers.is_empty() {
+    let servers = if super::server::is_confined() {
+        String::new()
+    } else if servers.is_empty() {
         NO_SERVER.to_owned()
     } else {
         table(&["file server", "state", "serves", "build"], &[2], servers.iter().map(server_row))

@@ -3,10 +3,12 @@
 use super::server;
 use crate::exports::nebd::binary;
 use crate::flags::{Global, MDS};
+use crate::mds_connection;
 use crate::ui::output::{Output, WrongUsage};
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
+use spline_files::DirectoryPath;
 use spline_process::config::path;
 use spline_types::VolumeName;
 use std::path::PathBuf;
@@ -18,14 +20,17 @@ const PROGRAM: &str = "spline-mount";
 /// What to mount where.
 #[derive(clap::Args, Debug)]
 pub(crate) struct MountFlags {
-    /// The file system
+    /// The file system, or NAME@SNAPSHOT
     name: VolumeName,
     /// A directory that exists
     #[arg(value_parser = path::parser())]
     dir: PathBuf,
-    /// Refuse changes
+    /// Refuse changes, as a snapshot always does
     #[arg(long)]
     read_only: bool,
+    /// Mount only this directory of the file system
+    #[arg(long, value_name = "DIR")]
+    path: Option<DirectoryPath>,
     /// Options as in /etc/fstab, separated by commas; see spline-mount --help
     #[arg(long, short, value_name = "OPTIONS")]
     options: Vec<String>,
@@ -37,16 +42,20 @@ pub(super) async fn run(
     global: &Global,
     output: Output,
 ) -> anyhow::Result<()> {
-    let MountFlags { name, dir, read_only, mut options } = flags;
+    let MountFlags { name, dir, read_only, path, mut options } = flags;
     ensure!(
-        name.snapshot().is_none(),
-        WrongUsage(format!(
-            "a snapshot can not be mounted, but its clone: spline clone {name} NAME"
-        ))
+        !path.iter().any(|path| path.to_string().contains(',')),
+        WrongUsage("--path can not have a comma, which separates mount options".into())
     );
-    client.file_system(&name).await?;
-    server::ensure_reachable(client).await?;
+    if name.snapshot().is_none() {
+        client.file_system(&name).await?;
+    }
+    server::ensure_running(client).await?;
+    if !server::is_confined() {
+        mds_connection::prepare_data_path(client).await?;
+    }
 
+    options.extend(path.map(|path| format!("path={path}")));
     options.extend(read_only.then(|| "ro".to_owned()));
     options.push(format!("trust_dir={}", std::path::absolute(&global.trust_dir)?.display()));
     // Otherwise the mount follows the host's record, which changes with the metadata servers.

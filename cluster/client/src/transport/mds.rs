@@ -336,6 +336,28 @@ impl Mds {
         self.ask("mark_formatted", session_ref(volume, epoch), send).await.map(drop)
     }
 
+    /// A file system as its session's holder has got it, with the segments that it has now.
+    pub(crate) async fn describe(&self, volume: VolumeId) -> Result<OpenedSession, MetaError> {
+        let send = |channel, request| async move {
+            let client = pb::file_systems_client::FileSystemsClient::new(channel);
+            client.max_decoding_message_size(ANSWER_BYTES_MAX).describe(request).await
+        };
+        let told = self.newest_revision.newest(self.pin.id().as_ref());
+        let request = pb::DescribeFileSystemRequest { volume_id: volume.get() };
+        let (from, reply) = self.ask("describe", request, send).await?;
+
+        let bad = |what| MetaError::BadReply { address: from.address.clone(), what };
+        let key = self.unlock(wrapped_key(&reply.wrapped_key).map_err(bad)?).await?;
+        let described = self.accept(&from, told, reply, |it| described(takeover::unfolded(it)))?;
+        Ok(OpenedSession { key, ..described })
+    }
+
+    /// Ignores the answers of all other clusters from now on.
+    pub(crate) fn settle(&self, cluster: &ClusterId) {
+        // It fails only if the client belongs to another cluster already.
+        let _ = self.pin.settle(Some(cluster));
+    }
+
     pub(crate) async fn record_move(
         &self,
         (volume, epoch): (VolumeId, Epoch),

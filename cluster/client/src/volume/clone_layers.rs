@@ -15,7 +15,7 @@ mod overlay;
 use crate::layer::{Layer, is_layered};
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Network;
-use crate::volume::{ChunkView, Session, answer_of};
+use crate::volume::{ChunkView, Session, Writers, answer_of};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use overlay::{OwnData, between, padded, zeros};
@@ -73,7 +73,10 @@ impl<N: Network> Session<N> {
         payload: Vec<Bytes>,
         give_up_at: Option<Instant>,
     ) -> Result<SpanAnswer, Fault> {
-        if matches!(span.op, ChunkOp::Write | ChunkOp::WriteZeroes) {
+        // The lender has written its journal before.
+        if matches!(span.op, ChunkOp::Write | ChunkOp::WriteZeroes)
+            && self.writers != Writers::Borrower
+        {
             self.mark_clone(span, give_up_at).await;
         }
 
@@ -283,8 +286,8 @@ impl<N: Network> Session<N> {
         let bitmap = bitmap_of(&span, &mut body)?;
         if is_from_leader {
             known.learn(&bitmap, now);
-            // Without a session, somebody else changes the clone at any time.
-            if is_live && self.eras.has_session() {
+            // Otherwise somebody else changes the clone at any time.
+            if is_live && self.eras.has_session() && self.writers == Writers::Sole {
                 self.bitmaps.confirmed(moment);
             }
         }

@@ -1,7 +1,7 @@
 //! Sends reads to the replica on this host, where [`LocalReads`] allows it, and tells that what the
 //! leader has answered. Must never know retries: whatever goes wrong here is left to the leader.
 
-use super::{ChunkView, NO_SESSION, Session, Span};
+use super::{ChunkView, NO_SESSION, Session, Span, Writers};
 use crate::local_reads::{LocalReads, Subject};
 use crate::retry::{Answer, Outcome};
 use crate::route::LocalReplica;
@@ -72,7 +72,7 @@ impl<N: Network> Session<N> {
 
     /// Returns the local replica's answer to a read; `None` if the leader must be asked.
     pub(crate) async fn read_locally(&self, span: Span, aim: ChunkView) -> Option<Bytes> {
-        let subject = subject_of(&span, aim)?;
+        let subject = subject_of(&span, aim, self.writers)?;
         let replica = self.routes.local_replica(span.copyset)?;
         if self.is_changing(subject) || self.fence.is_shut() {
             return None;
@@ -144,7 +144,7 @@ impl<N: Network> Session<N> {
 
     /// Whether a read that goes to the leader asks for a grant.
     pub(super) fn grant_request(&self, span: &Span, aim: ChunkView) -> Option<GrantRequest> {
-        let subject = subject_of(span, aim)?;
+        let subject = subject_of(span, aim, self.writers)?;
         let mode = ReadMode::AskGrant(self.routes.local_replica(span.copyset)?.server);
         let since = Moment::now();
         let is_wanted = self.local_reads().of(span.copyset).wants_grant(subject, since);
@@ -172,9 +172,9 @@ impl<N: Network> Session<N> {
 }
 
 /// What a span reads, if a follower may ever answer it.
-fn subject_of(span: &Span, aim: ChunkView) -> Option<Subject> {
+fn subject_of(span: &Span, aim: ChunkView, writers: Writers) -> Option<Subject> {
     match aim {
-        _ if span.op != ChunkOp::Read => None,
+        _ if span.op != ChunkOp::Read || writers != Writers::Sole => None,
         ChunkView::Session { .. } => Some(Subject::Volume(span.range.in_volume(span.chunk.index))),
         ChunkView::Anybody(view) => view.snapshot.then_some(Subject::Snapshot),
     }

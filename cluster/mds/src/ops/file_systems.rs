@@ -3,6 +3,8 @@
 //!
 //! Called by [`crate::service`] and other operations. Must never know: generated types.
 
+pub(crate) mod server_client;
+
 use crate::metrics::file_systems::FileSystemLevels;
 use crate::ops::context::Context;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
@@ -11,8 +13,10 @@ use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::record::Volume;
+use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::Refusal;
-use spline_types::{AssignmentId, Epoch, VolumeId, VolumeName};
+use spline_rpc::token;
+use spline_types::{AssignmentId, Epoch, Era, VolumeId, VolumeName};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
@@ -51,21 +55,25 @@ impl Target {
     /// Its row.
     ///
     /// # Errors
-    /// `NotFound`; `Invalid` for a block volume; `Unavailable` during a recovery.
+    /// `NotFound`, also outside the call's prefix; `Invalid` for a block volume;
+    /// `Unavailable` during a recovery.
     pub(crate) fn find<'a>(&self, state: &'a MetaState) -> Result<&'a Volume, Refusal> {
         state.require_recovered()?;
+        let is_visible = |volume: &&Volume| token::covers(volume.name.as_str());
         let found = match self {
             Self::Named(name) if name.snapshot().is_some() => {
                 return Err(Refusal::invalid(format!(
-                    "a snapshot is not served; make a clone with spline clone {name} NEW, and use \
-                     that: name={name}"
+                    "this needs a file system, and a snapshot can only be mounted, checked or \
+                     cloned: name={name}"
                 )));
             }
             Self::Named(name) => state
                 .volume_named(name)
+                .filter(is_visible)
                 .ok_or_else(|| format!("no such file system, see spline fs ls: name={name}")),
             Self::Known(id) => state
                 .volume(*id)
+                .filter(is_visible)
                 .ok_or_else(|| format!("the file system was deleted, unmount it: id={id}")),
         };
 
@@ -81,11 +89,45 @@ impl Target {
     }
 }
 
-/// Where a file system is served.
+/// The snapshot of a file system that a caller means.
+pub(crate) enum SnapshotTarget {
+    Named(VolumeName),
+    /// Also one that was deleted, while a reader keeps it.
+    Known(SnapshotId),
+}
+
+impl SnapshotTarget {
+    fn find(&self, state: &MetaState) -> Result<SnapshotId, Refusal> {
+        state.require_recovered()?;
+        let (id, missing) = match self {
+            Self::Named(name) => (
+                state.snapshot_named(name).ok().map(|(id, _)| id),
+                format!("no such snapshot, see spline snapshot ls: name={name}"),
+            ),
+            Self::Known(id) => (
+                state.snapshots().ready(*id).ok().map(|_| *id),
+                format!("the snapshot was deleted, unmount it: id={} era={}", id.volume, id.era),
+            ),
+        };
+
+        let id = id.filter(|id| token::covers(&state.title(*id)));
+        let id = id.ok_or_else(|| Refusal::not_found(missing))?;
+        if state.owner(id.volume).is_some_and(Volume::is_file_system) {
+            return Ok(id);
+        }
+        Err(Refusal::invalid(format!(
+            "this is a snapshot of a block volume, not of a file system; see spline fs ls: name={}",
+            state.title(id)
+        )))
+    }
+}
+
+/// Where a file system or a snapshot is served.
 pub(crate) struct Location {
     pub server: String,
     pub volume: VolumeId,
-    pub name: VolumeName,
+    pub snapshot: Option<Era>,
+    pub name: String,
 }
 
 /// Brings the placements up to date, and returns them.
@@ -171,7 +213,30 @@ pub(crate) async fn locate(
             placements.note_waiting(volume.id, mount);
         }
         let server = placements.server_of(volume)?;
-        Ok(Location { server, volume: volume.id, name: volume.name.clone() })
+        Ok(Location { server, volume: volume.id, snapshot: None, name: volume.name.to_string() })
+    };
+    context.meta_log.read(locate).await?
+}
+
+/// Names a server for a snapshot. The mounts of one snapshot get the same at first, and another with
+/// each `attempt`.
+///
+/// # Errors
+/// As [`locate`].
+pub(crate) async fn locate_snapshot(
+    context: &Context,
+    target: &SnapshotTarget,
+    attempt: u32,
+) -> Result<Location, Refusal> {
+    context.meta_log.peek(MetaState::require_recovered)?;
+    context.may_decide().await?;
+
+    let locate = |state: &MetaState| {
+        let id = target.find(state)?;
+        let name = state.title(id);
+        let turn = id.volume.get().wrapping_add(id.era.get()).wrapping_add(attempt.into());
+        let server = decide(context, state, None).any_server(turn, &name)?;
+        Ok(Location { server, volume: id.volume, snapshot: Some(id.era), name })
     };
     context.meta_log.read(locate).await?
 }

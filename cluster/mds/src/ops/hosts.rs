@@ -12,6 +12,7 @@ mod background;
 mod certificates;
 mod key_client;
 pub(crate) mod keyring;
+mod mount_role;
 mod operator_commands;
 pub(crate) mod own_certificate;
 pub(crate) mod policy;

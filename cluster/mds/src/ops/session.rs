@@ -9,6 +9,7 @@ mod takeover;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::file_systems::Target;
 use crate::ops::gateways;
 use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, no_such_volume};
@@ -303,6 +304,18 @@ impl Sessions {
             "session opened"
         );
         Ok(OpenedSession { given_back, ..opened })
+    }
+
+    /// A file system as it is now, for the direct path of its mounts.
+    ///
+    /// # Errors
+    /// As [`Target::find`].
+    pub(crate) async fn describe_file_system(
+        &self,
+        id: VolumeId,
+    ) -> Result<OpenedSession, Refusal> {
+        let find = |state: &MetaState| Target::Known(id).find(state).map(|volume| volume.epoch);
+        self.describe(id, self.context.meta_log.peek(find)?, None).await
     }
 
     /// A volume as it is now. Segments and layers are left out if it has as many segments as the

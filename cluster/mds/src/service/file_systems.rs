@@ -1,19 +1,23 @@
 //! The service `FileSystems`: for operators, mounts and file servers.
 
+mod details;
+
 use super::cluster::legible;
 use super::volumes::volume;
 use super::{Service, name, optional, optional_name};
 use crate::ops::chunkservers::registration::Caller;
-use crate::ops::file_systems::{self, Order, Target};
+use crate::ops::file_systems::{self, Order, SnapshotTarget, Target, server_client};
 use crate::ops::session::GATEWAY_BYTES_MAX;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
 use crate::ops::soft_state::file_servers::{Heartbeat, Report, Stage, Usage};
 use crate::state::MetaState;
 use crate::state::record::Volume;
+use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::Refusal;
+use spline_files::{Ino, QuotaChange};
 use spline_rpc::caller::Origin;
 use spline_rpc::{mds as pb, token};
-use spline_types::{AssignmentId, Epoch, Level, VolumeId, VolumeName};
+use spline_types::{AssignmentId, Epoch, Era, Level, VolumeId, VolumeName};
 use std::num::NonZeroU16;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
@@ -69,23 +73,98 @@ impl pb::file_systems_server::FileSystems for Service {
     ) -> Result<Response<pb::LocateFileSystemReply>, Status> {
         let (leadership, asked) = (self.leadership().await?, request.into_inner());
         self.serve("file_systems.locate", async {
-            let target = match asked.volume_id {
-                0 => Target::Named(name(&asked.name)?),
-                id => Target::Known(VolumeId::new(id)),
+            let (context, volume) = (&leadership.context, VolumeId::new(asked.volume_id));
+            let of_snapshot = |target| async move {
+                file_systems::locate_snapshot(context, &target, asked.attempt).await.map(location)
             };
+            let target = match (asked.volume_id, asked.snapshot_era) {
+                (0, _) => match name(&asked.name)? {
+                    name if name.snapshot().is_some() => {
+                        return of_snapshot(SnapshotTarget::Named(name)).await;
+                    }
+                    name => Target::Named(name),
+                },
+                (_, 0) => Target::Known(volume),
+                (_, era) => {
+                    let id = SnapshotId { volume, era: Era::new(era) };
+                    return of_snapshot(SnapshotTarget::Known(id)).await;
+                }
+            };
+
             let waiting = asked.waiting.map(|mount| WaitingMount {
                 host: legible(mount.host),
                 path: legible(mount.path),
                 waited: Duration::from_secs(mount.seconds),
                 heard_at: Instant::now(),
             });
+            file_systems::locate(context, &target, waiting).await.map(location)
+        })
+        .await
+    }
 
-            let found = file_systems::locate(&leadership.context, &target, waiting).await?;
-            Ok(pb::LocateFileSystemReply {
-                address: found.server,
-                volume_id: found.volume.get(),
-                name: found.name.to_string(),
+    async fn describe(
+        &self,
+        request: Request<pb::DescribeFileSystemRequest>,
+    ) -> Result<Response<pb::OpenSessionReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.describe", async {
+            let id = VolumeId::new(asked.volume_id);
+            let described = leadership.sessions.describe_file_system(id).await?;
+            Ok(super::sessions::reply(&leadership, &described, Level::SNAPSHOTS))
+        })
+        .await
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<pb::InspectFileSystemRequest>,
+    ) -> Result<Response<pb::FileSystemDetails>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.inspect", async {
+            let name = name(&asked.name)?;
+            server_client::inspect(&leadership.context, &name).await.map(details::details)
+        })
+        .await
+    }
+
+    async fn evict(
+        &self,
+        request: Request<pb::EvictMountsRequest>,
+    ) -> Result<Response<pb::EvictMountsReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.evict", async {
+            let (context, name) = (&leadership.context, name(&asked.name)?);
+            let evicted = server_client::evict(context, &name, &asked.host, asked.force).await?;
+            Ok(pb::EvictMountsReply { evicted })
+        })
+        .await
+    }
+
+    async fn list_quotas(
+        &self,
+        request: Request<pb::ListDirectoryQuotasRequest>,
+    ) -> Result<Response<pb::ListDirectoryQuotasReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.list_quotas", async {
+            let (context, name) = (&leadership.context, name(&asked.name)?);
+            let quotas = server_client::quotas(context, &name, Ino(asked.after)).await?;
+            Ok(pb::ListDirectoryQuotasReply {
+                quotas: quotas.into_iter().map(details::quota).collect(),
             })
+        })
+        .await
+    }
+
+    async fn set_quota(
+        &self,
+        request: Request<pb::SetDirectoryQuotaRequest>,
+    ) -> Result<Response<pb::DirectoryQuota>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.set_quota", async {
+            let (name, path) = (name(&asked.name)?, asked.path.parse().map_err(Refusal::invalid)?);
+            let change = QuotaChange { bytes_max: asked.bytes_max, files_max: asked.files_max };
+            let quota = server_client::set_quota(&leadership.context, &name, &path, change).await?;
+            Ok(details::quota(quota))
         })
         .await
     }
@@ -149,6 +228,15 @@ fn ensure_address(address: &str, caller: Caller) -> Result<(), Refusal> {
          hosts reach, and restart it: address={}",
         legible(address.to_owned())
     )))
+}
+
+fn location(found: file_systems::Location) -> pb::LocateFileSystemReply {
+    pb::LocateFileSystemReply {
+        address: found.server,
+        volume_id: found.volume.get(),
+        name: found.name,
+        snapshot_era: found.snapshot.map_or(0, Era::get),
+    }
 }
 
 fn page<'a>(state: &'a MetaState, after: Option<&VolumeName>) -> Result<Vec<&'a Volume>, Refusal> {

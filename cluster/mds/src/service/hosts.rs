@@ -221,9 +221,12 @@ impl pb::hosts_server::Hosts for Service {
         &self,
         request: Request<pb::FollowPolicyRequest>,
     ) -> Result<Response<pb::FollowPolicyReply>, Status> {
-        let (who, asked) = (Origin::of(&request), request.into_inner());
+        let (who, mut asked) = (Origin::of(&request), request.into_inner());
         let context = &self.leadership().await?.context;
         self.serve("hosts.follow", async {
+            if who.is_confined() {
+                asked = messages::of_confined_host(asked);
+            }
             let report = messages::report(&who, &asked)?;
             let kept = Some(&asked.policy)
                 .filter(|bytes| !bytes.is_empty())

@@ -270,7 +270,11 @@ impl Opener {
 }
 
 /// The segments have the form of `level`: the first one names the copyset of every chunk.
-fn reply(leadership: &Leadership, opened: &OpenedSession, level: Level) -> pb::OpenSessionReply {
+pub(super) fn reply(
+    leadership: &Leadership,
+    opened: &OpenedSession,
+    level: Level,
+) -> pb::OpenSessionReply {
     let now = leadership.context.meta_log.revision();
     pb::OpenSessionReply {
         volume: Some(volume(&opened.info)),

@@ -57,14 +57,15 @@ fn link(name: &'static str) -> Link {
 impl Client<PlayedKernel> {
     fn start(memory: Memory) -> Self {
         let state = State::load(memory, Moment::now()).expect("whole");
-        let mut client = Self::new(PlayedKernel::default(), state, Moment::now());
+        let mut client =
+            Self::new(PlayedKernel::default(), state, DirectPath::new(false), Moment::now());
         client.connect();
         client
     }
 
     fn connect(&mut self) {
-        let (host, path, user) = Default::default();
-        self.greet(([127, 0, 0, 1], 1).into(), &Settings { host, path, user });
+        let (host, path, user, is_read_only) = Default::default();
+        self.greet(([127, 0, 0, 1], 1).into(), &Settings { host, path, user, is_read_only });
         self.welcome(Origin::default(), self.state.durable(), Moment::now());
     }
 

@@ -73,6 +73,12 @@ impl Init {
         Ok(Self { flags, id: header.id, read_ahead_bytes })
     }
 
+    /// Leaves locks to the kernel, and so to this host.
+    #[must_use]
+    pub const fn with_local_locks(self) -> Self {
+        Self { flags: self.flags & !(POSIX_LOCKS | FLOCK_LOCKS), ..self }
+    }
+
     /// The reply.
     pub fn encode(self, buffer: &mut [u8], page_bytes: usize) -> &[u8] {
         message(buffer, self.id, 0, |out| {

@@ -186,10 +186,11 @@ fn put_listing(out: &mut &mut [u8], entries: &[Listed], room: usize) {
     }
 }
 
-/// `fuse_kstatfs`. Inodes have no limit of their own, so each free block counts as a free inode.
+/// `fuse_kstatfs`. Where no quota limits the inodes, each free block counts as a free inode.
 fn put_usage(out: &mut &mut [u8], usage: &Usage) {
     let (total, free) = (usage.total_bytes / BLOCK_BYTES, usage.free_bytes / BLOCK_BYTES);
-    put_u64s(out, [total, free, free, usage.inodes.saturating_add(free), free]);
+    let free_inodes = usage.inodes_max.map_or(free, |limit| limit.saturating_sub(usage.inodes));
+    put_u64s(out, [total, free, free, usage.inodes.saturating_add(free_inodes), free_inodes]);
 
     let block = BLOCK_BYTES as u32;
     put_u32s(out, [block, NAME_BYTES_MAX as u32, block, 0, 0, 0, 0, 0, 0, 0]);

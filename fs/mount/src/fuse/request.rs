@@ -6,6 +6,7 @@
 use super::fields::{Fields, Header};
 use super::opcode::*;
 use super::reply::listed_bytes;
+use super::root::Root;
 use bytes::Bytes;
 use spline_fileclient::{Call, Caller, HandleId, WaitFor};
 use spline_files::limits::ENTRIES_MAX;
@@ -54,7 +55,7 @@ pub fn id_of(request: &[u8]) -> Option<u64> {
 }
 
 /// Decodes a request. Few need the time, so `now` is a function.
-pub fn decode(request: &[u8], now: fn() -> Time) -> Request {
+pub fn decode(request: &[u8], root: Root, now: fn() -> Time) -> Request {
     let mut fields = Fields(request);
     let Ok(header) = fields.header() else { return Request::Ignored };
     let Header { id, opcode, .. } = header;
@@ -62,7 +63,8 @@ pub fn decode(request: &[u8], now: fn() -> Time) -> Request {
         return Request::Ignored;
     }
 
-    let mut decoder = Decoder { header, fields, argument: 0 };
+    let header = Header { ino: root.inode_of(header.ino), ..header };
+    let mut decoder = Decoder { header, fields, root, argument: 0 };
     match decoder.call(now) {
         Ok(Some(call)) => Request::Call(Caller { id, opcode, argument: decoder.argument }, call),
         Ok(None) => Request::Refused { id, errno: libc::ENOSYS },
@@ -73,6 +75,7 @@ pub fn decode(request: &[u8], now: fn() -> Time) -> Request {
 struct Decoder<'a> {
     header: Header,
     fields: Fields<'a>,
+    root: Root,
     argument: u32,
 }
 
@@ -86,7 +89,7 @@ impl Decoder<'_> {
             LOOKUP => query(Query::Lookup(self.fields.link(ino)?)),
             GETATTR => query(Query::Attributes(ino)),
             READLINK => query(Query::Target(ino)),
-            STATFS => query(Query::Usage),
+            STATFS => query(Query::Usage(ino)),
             GETXATTR | LISTXATTR => query(self.get_xattr()?),
             LSEEK => query(self.seek()?),
             READ | READDIRPLUS => self.read()?,
@@ -203,7 +206,7 @@ impl Decoder<'_> {
         };
 
         let from = self.fields.link(self.header.ino)?;
-        Ok(Change::Rename { from, to: self.fields.link(Ino(directory))?, mode })
+        Ok(Change::Rename { from, to: self.fields.link(self.root.inode_of(Ino(directory)))?, mode })
     }
 
     fn set_xattr(&mut self) -> Result<Change, Errno> {

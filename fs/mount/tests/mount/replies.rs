@@ -84,8 +84,16 @@ fn other_replies() {
     check(31, 0, Reply::Lock(lock), "8:2 8:3 4:1 4:8");
     check(31, 0, Reply::Done, "8:0 8:0 4:2 4:0");
 
-    let usage = Usage { total_bytes: 0x9000, free_bytes: 0x4000, metadata_bytes: 1, inodes: 2 };
+    let usage = Usage {
+        total_bytes: 0x9000,
+        free_bytes: 0x4000,
+        metadata_bytes: 1,
+        inodes: 2,
+        inodes_max: None,
+    };
     check(17, 0, Reply::Usage(usage), "8:9 8:4 8:4 8:6 8:4 4:1000 4:ff 4:1000 28:0");
+    let usage = Usage { inodes_max: Some(3), ..usage };
+    check(17, 0, Reply::Usage(usage), "8:9 8:4 8:4 8:3 8:1 4:1000 4:ff 4:1000 28:0");
 }
 
 #[test]

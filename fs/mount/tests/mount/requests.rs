@@ -3,9 +3,10 @@
 use crate::{bytes, link};
 use spline_fileclient::{Call, HandleId, WaitFor};
 use spline_files::*;
-use spline_mount::fuse::{Init, Request, decode};
+use spline_mount::fuse::{Init, Request, Root, decode};
 
 const INO: Ino = Ino(5);
+const WHOLE: Root = Root(Ino::ROOT);
 const HANDLE: HandleId = HandleId(9);
 const NOW: Time = Time { seconds: 77, nanoseconds: 88 };
 const HEADER_BYTES: usize = 40;
@@ -23,10 +24,10 @@ fn check(opcode: u32, body: &str, expected: Call) -> u32 {
     for length in 0..request.len() {
         let invalid = Request::Refused { id: 2, errno: libc::EINVAL };
         let expected = if length < HEADER_BYTES { Request::Ignored } else { invalid };
-        assert_eq!(decode(&request[..length], || NOW), expected, "{length} bytes");
+        assert_eq!(decode(&request[..length], WHOLE, || NOW), expected, "{length} bytes");
     }
 
-    let Request::Call(caller, call) = decode(&request, || NOW) else { panic!("no call") };
+    let Request::Call(caller, call) = decode(&request, WHOLE, || NOW) else { panic!("no call") };
     assert_eq!((caller.id, caller.opcode, call), (2, opcode, expected));
     caller.argument
 }
@@ -40,11 +41,18 @@ fn change(change: Change) -> Call {
 }
 
 #[test]
+fn node_1_is_the_directory_that_is_mounted() {
+    let of_root = bytes("4:28 4:3 8:2 8:1 4:6 4:7 4:8 4:0");
+    let Request::Call(_, call) = decode(&of_root, Root(INO), || NOW) else { panic!("no call") };
+    assert_eq!(call, query(Query::Attributes(INO)));
+}
+
+#[test]
 fn queries() {
     check(1, "a\0", query(Query::Lookup(link(5, "a"))));
     check(3, "", query(Query::Attributes(INO)));
     check(5, "", query(Query::Target(INO)));
-    check(17, "", query(Query::Usage));
+    check(17, "", query(Query::Usage(INO)));
     assert_eq!(check(22, "4:3 4:0 a\0", query(Query::Xattr { ino: INO, name: "a".into() })), 3);
     assert_eq!(check(23, "4:3 4:0", query(Query::XattrNames(INO))), 3);
     check(46, "8:9 8:1 4:4 4:0", query(Query::Seek { ino: INO, offset: 1, finds_hole: true }));
@@ -119,7 +127,7 @@ fn changes_of_attributes() {
 fn a_chown_without_fields_clears_setuid_only_for_root() {
     for uid in [0, 6] {
         let request = bytes(&format!("4:80 4:4 8:2 8:5 4:{uid} 4:0 4:8 4:0 88:0"));
-        let Request::Call(_, call) = decode(&request, || NOW) else { panic!("no call") };
+        let Request::Call(_, call) = decode(&request, WHOLE, || NOW) else { panic!("no call") };
         let changes = AttributeChanges { clears_setuid: uid == 0, ..Default::default() };
         assert_eq!(call, change(Change::SetAttributes { ino: INO, changes }));
     }
@@ -179,7 +187,7 @@ fn some_requests_never_reach_the_client() {
         (2, "8:1", Request::Ignored),
         (42, "4:0 4:0", Request::Ignored),
     ] {
-        assert_eq!(decode(&request(opcode, body), || NOW), expected, "{opcode}");
+        assert_eq!(decode(&request(opcode, body), WHOLE, || NOW), expected, "{opcode}");
     }
 }
 

@@ -1,12 +1,14 @@
 //! Gives the space of deleted and truncated files back, in bounded steps (`space_comes_back`).
 //!
 //! A pass asks all mounts which orphans they have open, and deletes the others. That retires their
-//! blocks, which are then discarded and freed.
+//! blocks, as it does the grants of connections that have ended. Retired blocks are discarded and
+//! freed behind a fence.
 
 use super::engine::Engine;
+use super::lending;
 use super::shared::Shared;
 use crate::storage::StorageError;
-use spline_files::{Ino, ToMount};
+use spline_files::{Ino, Span, ToMount};
 use spline_process::clock::Moment;
 use spline_tree::RowError;
 use std::convert::Infallible;
@@ -22,11 +24,13 @@ const ROUND_LIMIT: Duration = Duration::from_secs(6);
 const ROUND_ORPHANS: usize = 16_384;
 /// Orphans or retired ranges in one step. Answers wait for each step's commit.
 const STEP_ITEMS: usize = 256;
+/// Most retired ranges that are freed behind one fence: a list of 1 MiB.
+const FENCE_RANGES: usize = 65_536;
 
 pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> {
     loop {
         drop(timeout(PERIOD, shared.until(|it| it.cleaning.awaited > it.cleaning.begun)).await);
-        shared.update_when(may_clean, |engine| engine.cleaning.begun += 1).await;
+        shared.update_when(Engine::may_maintain, |engine| engine.cleaning.begun += 1).await;
 
         let is_complete = match pass(&shared).await {
             Err(StorageError::Rows(error @ RowError::Damaged(_))) => {
@@ -45,36 +49,42 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
 /// Waits until all that has been deleted so far is free.
 pub(super) async fn finish(shared: &Shared) {
     let pass = shared.engine().cleaning.begun + 1;
-    shared.update(|engine| engine.cleaning.awaited = pass);
+    shared.update(|Engine { cleaning, .. }| (cleaning.awaited, cleaning.must_free) = (pass, pass));
     shared.until(|engine| engine.cleaning.completed >= pass).await;
 }
 
-fn may_clean(engine: &Engine) -> bool {
-    engine.is_serving() && engine.may_change()
-}
-
-/// Returns whether all mounts have answered.
+/// Returns whether all mounts have answered, and no fence has failed.
 async fn pass(shared: &Shared) -> Result<bool, StorageError> {
+    if shared.engine().opening.is_snapshot {
+        return Ok(true);
+    }
+    while shared.update_when(Engine::may_maintain, revoke_grants).await? {}
+
     let mut after = Ino::default();
     loop {
         let orphans = shared.engine().tree().orphans(after, ROUND_ORPHANS)?;
         let is_answered = orphans.is_empty() || ask(shared, &orphans).await?;
-        while shared.update_when(may_clean, delete_closed).await? {
+        while shared.update_when(Engine::may_maintain, delete_closed).await? {
             shared.sync().await;
         }
 
-        loop {
-            let trim = |engine: &mut Engine| engine.maintain(|tree| tree.trim());
-            let was_trimmed = shared.update_when(may_clean, trim).await?;
-            if free_retired(shared).await? < STEP_ITEMS && !was_trimmed {
-                break;
-            }
+        let trim = |engine: &mut Engine| engine.maintain(|tree| tree.trim());
+        while shared.update_when(Engine::may_maintain, trim).await? {
+            shared.sync().await;
         }
+
+        let is_freed = free_retired(shared).await?;
         match orphans.last() {
             Some(last) if is_answered && orphans.len() == ROUND_ORPHANS => after = *last,
-            _ => return Ok(is_answered),
+            _ => return Ok(is_answered && is_freed),
         }
     }
+}
+
+/// Returns whether there may be more.
+fn revoke_grants(engine: &mut Engine) -> Result<bool, StorageError> {
+    let live = engine.mounts.keep_live_connections();
+    engine.maintain(|tree| tree.revoke_grants(|grantee| live.contains(&grantee)))
 }
 
 /// Leaves those orphans in `closed` that no mount has open. Returns whether all have answered.
@@ -82,7 +92,7 @@ async fn ask(shared: &Shared, orphans: &[Ino]) -> Result<bool, StorageError> {
     shared.sync().await;
     let in_the_way = shared.engine().mounts.ids_of(|mount| mount.is_presumed_dead());
     for id in in_the_way {
-        shared.until(may_clean).await;
+        shared.until(Engine::may_maintain).await;
         shared.update(|engine| {
             let mounts = &engine.mounts.all;
             let is_needed = mounts.values().any(|mount| mount.waits_for_space());
@@ -94,7 +104,7 @@ async fn ask(shared: &Shared, orphans: &[Ino]) -> Result<bool, StorageError> {
     }
 
     // A question follows all answers that have opened a file, also repeated ones.
-    shared.until(|engine| may_clean(engine) && engine.is_proven(Moment::now())).await;
+    shared.until(|engine| engine.may_maintain() && engine.is_proven(Moment::now())).await;
     if !shared.engine().mounts.all.values().all(|mount| mount.is_ready && mount.is_connected()) {
         return Ok(false);
     }
@@ -128,20 +138,48 @@ fn delete_closed(engine: &mut Engine) -> Result<bool, StorageError> {
     Ok(!engine.cleaning.closed.is_empty())
 }
 
-/// Frees some retired ranges, and returns how many.
-async fn free_retired(shared: &Shared) -> Result<usize, StorageError> {
-    let spans = shared.engine().tree().retired(STEP_ITEMS)?;
-    if spans.is_empty() {
-        return Ok(0);
+/// Frees the retired ranges, unless their fence is not due. Returns false if that has failed.
+async fn free_retired(shared: &Shared) -> Result<bool, StorageError> {
+    let mut has_more = false;
+    loop {
+        let is_urgent = {
+            let engine = shared.engine();
+            let is_needed = engine.cleaning.must_free > engine.cleaning.completed;
+            has_more || is_needed || engine.tree().is_mostly_retired()?
+        };
+        if !is_urgent && !lending::is_fence_due(&shared.engine()) {
+            return Ok(true);
+        }
+
+        // The list comes first: what is retired later may be known under the next epoch.
+        let spans = shared.engine().tree().retired(FENCE_RANGES)?;
+        if spans.is_empty() {
+            return Ok(true);
+        }
+        if !lending::fence(shared).await? {
+            return Ok(false);
+        }
+
+        // Until then a crash could bring their file back, or a read of it could still use them.
+        shared.sync().await;
+        shared.update_quietly(|engine| engine.store.reads_ended()).await;
+        for step in spans.chunks(STEP_ITEMS) {
+            free(shared, step).await?;
+        }
+
+        has_more = spans.len() == FENCE_RANGES;
+        if !has_more {
+            return Ok(true);
+        }
     }
+}
 
-    // Until then a crash could bring their file back, or a read of it could still use them.
-    shared.sync().await;
-    shared.update_quietly(|engine| engine.store.reads_ended()).await;
-
-    let discarded = shared.engine().store.io().spawn(|io| io.discard(spans.clone()));
+async fn free(shared: &Shared, spans: &[Span]) -> Result<(), StorageError> {
+    let discarded = shared.engine().store.io().spawn(|io| io.discard(spans.to_vec()));
     discarded.await?;
-    shared.update_when(may_clean, |engine| engine.maintain(|tree| tree.free(&spans))).await?;
+
+    let free = |engine: &mut Engine| engine.maintain(|tree| tree.free(spans));
+    shared.update_when(Engine::may_maintain, free).await?;
     shared.engine().opening.metrics.freed_bytes.inc_by(spans.iter().map(|it| it.length).sum());
-    Ok(spans.len())
+    Ok(())
 }

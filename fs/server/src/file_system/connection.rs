@@ -4,22 +4,26 @@
 //! its requests hold permits of a window until they are answered.
 
 use super::engine::Engine;
-use super::requests;
 use super::shared::Shared;
+use super::{lending, operators, requests};
 use crate::mounts::{Connection, Mount, Operation, Queued};
+use crate::rights::{Admission, Rights};
 use crate::storage::StorageError;
 use spline_files::codec::{Codec, Malformed};
 use spline_files::limits::{MESSAGE_BYTES_MAX, MOUNTS_MAX, REQUEST_WEIGHT_MIN, WINDOW_BYTES};
-use spline_files::{ChangeRequest, Hello, Info, MountId, ToMount, ToServer};
+use spline_files::{ChangeRequest, Hello, MountId, Span, ToMount, ToServer};
 use spline_process::clock::Moment;
+use spline_tree::Grantee;
 use spline_trust::Stream;
 use spline_types::Level;
 use spline_wire::{FrameReceiver, Identity, Kind, WireError};
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
@@ -27,7 +31,6 @@ const GREETING_LIMIT: Duration = Duration::from_secs(5);
 const OPERATOR_SILENCE_LIMIT: Duration = Duration::from_secs(600);
 /// Longest wait for a mount to be registered. It has given the connection up by then.
 const REGISTRATION_LIMIT: Duration = Duration::from_secs(10);
-const LISTED_LOCKS_MAX: usize = 1000;
 
 #[derive(thiserror::Error, Debug)]
 enum ConnectionError {
@@ -41,9 +44,9 @@ enum ConnectionError {
     Storage(#[from] StorageError),
 }
 
-pub(super) async fn serve(shared: Rc<Shared>, stream: Stream) {
+pub(super) async fn serve(shared: Rc<Shared>, stream: Stream, admission: Admission) {
     let (peer, opening) = (stream.peer().address, shared.engine().opening.clone());
-    match Conversation::run(&shared, stream, opening.cluster).await {
+    match Conversation::run(&shared, stream, admission, opening.cluster).await {
         Ok(()) | Err(ConnectionError::Gone) => {}
         Err(ConnectionError::Storage(error)) => shared.update(|it| it.failure = Some(error)),
         Err(ConnectionError::Wire(error)) => tracing::debug!(%peer, %error, "connection ended"),
@@ -55,8 +58,11 @@ pub(super) async fn serve(shared: Rc<Shared>, stream: Stream) {
 }
 
 struct Conversation<'a> {
-    shared: &'a Shared,
+    shared: &'a Rc<Shared>,
     connection: Connection,
+    rights: Rights,
+    /// The work on its last `Reserve`.
+    granting: Option<JoinHandle<()>>,
     receiver: FrameReceiver,
     window: Arc<Semaphore>,
     /// That of the last message.
@@ -65,8 +71,9 @@ struct Conversation<'a> {
 
 impl<'a> Conversation<'a> {
     async fn run(
-        shared: &'a Shared,
+        shared: &'a Rc<Shared>,
         stream: Stream,
+        Admission { rights, revoked }: Admission,
         cluster: String,
     ) -> Result<(), ConnectionError> {
         let stream = stream.into_current_runtime().map_err(WireError::from)?;
@@ -75,14 +82,22 @@ impl<'a> Conversation<'a> {
             spline_wire::accept(stream, &identity, Level::FILE_SYSTEMS, GREETING_LIMIT).await?;
 
         let end = CancellationToken::new();
-        let connection = Connection { sender, end: end.clone() };
+        let connection = Connection {
+            sender,
+            end: end.clone(),
+            grantee: Grantee(rand::random::<NonZeroU64>().get()),
+            has_direct_path: rights == Rights::Gateway,
+            is_read_only: true,
+        };
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-        let mut conversation = Self { shared, connection, receiver, window, length: 0 };
+        let mut conversation =
+            Self { shared, connection, rights, granting: None, receiver, window, length: 0 };
 
         // The end comes first: nothing of a replaced connection may be executed.
         let ended = tokio::select! {
             biased;
             () = end.cancelled() => Ok(()),
+            () = revoked => Ok(()),
             ended = conversation.serve() => ended,
         };
         conversation.connection.close();
@@ -100,36 +115,22 @@ impl<'a> Conversation<'a> {
 
     async fn serve(&mut self) -> Result<(), ConnectionError> {
         while let Ok(message) = timeout(OPERATOR_SILENCE_LIMIT, self.next()).await {
-            let answer = match message? {
-                ToServer::Hello(hello) => return self.serve_mount(&hello).await,
-                ToServer::Info => {
-                    self.shared.until(Engine::is_open).await;
-                    ToMount::Info(info(&self.shared.engine())?)
+            match message? {
+                ToServer::Hello(hello) if self.rights != Rights::Mds => {
+                    return self.serve_mount(&hello).await;
                 }
-                ToServer::Evict { host } => ToMount::EvictedMounts(self.evict(&host).await?),
-                _ => return Err(Malformed("first message").into()),
-            };
-            self.connection.send(&answer);
+                request => {
+                    let answer = operators::answer(self.shared, self.rights, request).await?;
+                    self.connection.send(&answer.ok_or(Malformed("first message"))?);
+                }
+            }
         }
         Ok(())
     }
 
-    async fn evict(&self, host: &str) -> Result<u32, StorageError> {
-        let mounts = self.shared.engine().mounts.ids_of(|mount| mount.host == host);
-
-        // Their leases must end first, because the next server would not know of them.
-        let leases = mounts.iter().flat_map(|id| self.with_mount(*id, Mount::shut_out));
-        sleep(leases.max().unwrap_or_default()).await;
-
-        for id in &mounts {
-            let evict = |engine: &mut Engine| engine.evict(*id, "an operator has asked for it");
-            self.shared.update_when(Engine::may_change, evict).await?;
-        }
-        self.shared.sync().await;
-        Ok(mounts.len() as u32)
-    }
-
     async fn serve_mount(&mut self, hello: &Hello) -> Result<(), ConnectionError> {
+        self.connection.is_read_only =
+            hello.is_read_only || self.shared.engine().opening.is_snapshot;
         let verdict = timeout(REGISTRATION_LIMIT, async {
             let register = |engine: &mut Engine| register(engine, hello, &self.connection);
             let verdict = self.shared.update_when(Engine::may_change, register).await;
@@ -147,7 +148,7 @@ impl<'a> Conversation<'a> {
         Ok(())
     }
 
-    async fn obey(&self, id: MountId, message: ToServer) -> Result<(), ConnectionError> {
+    async fn obey(&mut self, id: MountId, message: ToServer) -> Result<(), ConnectionError> {
         let shared = self.shared;
         self.with_mount(id, |mount| mount.silence = Duration::ZERO)?;
         match message {
@@ -168,9 +169,14 @@ impl<'a> Conversation<'a> {
                     }
                 })
             }
-            ToServer::Heartbeat { open_files, waiting_locks } => self.with_mount(id, |mount| {
-                (mount.open_files, mount.waiting_locks) = (open_files, waiting_locks);
-            })?,
+            ToServer::Heartbeat { open_files, waiting_locks, direct_read_bytes } => {
+                self.with_mount(id, |mount| {
+                    (mount.open_files, mount.waiting_locks) = (open_files, waiting_locks);
+                })?;
+                self.count_direct_reads(direct_read_bytes.into());
+            }
+            ToServer::Reserve => self.reserve(),
+            ToServer::Abandon(span) => self.abandon(span).await?,
             ToServer::Unmount => {
                 shared.update(|engine| engine.mounts.drop_leases(id));
                 shared.update_when(Engine::may_change, |engine| engine.remove(id)).await?;
@@ -178,11 +184,49 @@ impl<'a> Conversation<'a> {
                 self.connection.send(&ToMount::Evicted);
                 self.connection.close();
             }
-            ToServer::Hello(_) | ToServer::Info | ToServer::Evict { .. } => {
-                return Err(Malformed("message of a mount").into());
-            }
+            ToServer::Hello(_)
+            | ToServer::Info
+            | ToServer::Evict { .. }
+            | ToServer::Resolve(_)
+            | ToServer::Quotas { .. }
+            | ToServer::SetQuota { .. } => return Err(Malformed("message of a mount").into()),
         }
         Ok(())
+    }
+
+    fn count_direct_reads(&self, bytes: u64) {
+        if self.connection.has_direct_path {
+            self.shared.update_quietly(|engine| {
+                engine.status.read_bytes += bytes;
+                engine.opening.metrics.direct_read_bytes.inc_by(bytes);
+            });
+        }
+    }
+
+    /// A grant waits for a commit and the metadata servers, and the mount's requests must not.
+    fn reserve(&mut self) {
+        let Connection { has_direct_path, is_read_only, .. } = self.connection;
+        if !has_direct_path
+            || is_read_only
+            || self.granting.as_ref().is_some_and(|it| !it.is_finished())
+        {
+            return self.connection.send(&ToMount::Granted(None));
+        }
+
+        let (shared, connection) = (Rc::clone(self.shared), self.connection.clone());
+        self.granting = Some(tokio::task::spawn_local(async move {
+            if let Err(error) = lending::grant(&shared, &connection).await {
+                shared.update(|engine| engine.failure = Some(error));
+            }
+        }));
+    }
+
+    async fn abandon(&self, span: Span) -> Result<(), ConnectionError> {
+        let abandon = |engine: &mut Engine| {
+            engine.try_maintain(|tree| tree.abandon(self.connection.grantee, span))
+        };
+        let abandoned = self.shared.update_when(Engine::may_change, abandon).await?;
+        abandoned.map_err(|_| Malformed("part of a grant").into())
     }
 
     fn with_mount<T>(
@@ -213,7 +257,10 @@ impl<'a> Conversation<'a> {
     async fn replay(&self, id: MountId, request: &ChangeRequest) -> Result<(), ConnectionError> {
         loop {
             self.shared.until(Engine::may_change).await;
-            if !self.with_mount(id, |it| it.is_awaited && request.number > it.executed)? {
+            let may_change = !self.connection.is_read_only || request.change.is_about_locks();
+            if !may_change
+                || !self.with_mount(id, |it| it.is_awaited && request.number > it.executed)?
+            {
                 return Err(Malformed("replay").into());
             }
             if self.shared.update_quietly(|engine| requests::replay(engine, id, request))? {
@@ -247,7 +294,7 @@ fn register(
             return Ok(ToMount::Evicted);
         }
         Some(_) => engine.maintain(|tree| tree.set_missed_grace(id, false))?,
-        None if !hello.is_new => return Ok(ToMount::Evicted),
+        None if !hello.is_new && !engine.opening.is_snapshot => return Ok(ToMount::Evicted),
         None if engine.mounts.all.len() >= MOUNTS_MAX => {
             let reason = format!("too many mounts, see `spline fs info`: limit={MOUNTS_MAX}");
             return Ok(ToMount::Refused { reason });
@@ -262,14 +309,4 @@ fn register(
 
     engine.mounts.connect(id, connection.clone());
     Ok(ToMount::Welcome { origin, durable: engine.mounts.all[&id].executed })
-}
-
-fn info(engine: &Engine) -> Result<Info, StorageError> {
-    let mut tree = engine.tree();
-    Ok(Info {
-        usage: tree.usage()?,
-        mounts: engine.mounts.all.iter().map(|(id, mount)| mount.info(*id)).collect(),
-        locks: tree.locks(LISTED_LOCKS_MAX)?,
-        lock_count: tree.lock_count()?,
-    })
 }

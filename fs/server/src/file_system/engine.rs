@@ -3,9 +3,10 @@
 use super::{Opening, State, Status};
 use crate::mounts::Mounts;
 use crate::storage::{BatchNumber, StorageError, Store};
-use spline_files::{Ino, MountId};
+use spline_files::{Errno, Ino, MountId};
 use spline_process::clock::Moment;
-use spline_tree::Tree;
+use spline_tree::{RowError, Tree};
+use spline_types::Epoch;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -18,6 +19,8 @@ pub(super) struct Cleaning {
     pub(super) completed: u64,
     /// The pass for which somebody waits.
     pub(super) awaited: u64,
+    /// The same, for those who need free blocks and not only a lower count of a quota.
+    pub(super) must_free: u64,
     /// The last question about orphans, and who has not answered it.
     pub(super) round: u64,
     pub(super) unanswered: BTreeSet<MountId>,
@@ -25,11 +28,22 @@ pub(super) struct Cleaning {
     pub(super) closed: BTreeSet<Ino>,
 }
 
+/// What mounts may know of the volume's epochs.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Lending {
+    /// The newest epoch that was lent, until it is fenced.
+    pub(super) newest: Option<Epoch>,
+    /// The end of the last attempt at a fence, and how that went.
+    pub(super) tried_at: Option<Moment>,
+    pub(super) has_failed: bool,
+}
+
 pub(super) struct Engine {
     pub(super) opening: Opening,
     pub(super) store: Store,
     pub(super) mounts: Mounts,
     pub(super) cleaning: Cleaning,
+    pub(super) lending: Lending,
     pub(super) status: Status,
     /// Until then no newer server can have ended its grace period. Leases and answers end there.
     pub(super) proven_until: Rc<Cell<Moment>>,
@@ -38,6 +52,8 @@ pub(super) struct Engine {
     /// Cuts and stops for which requests wait.
     pub(super) holds: u32,
     pub(super) is_space_low: bool,
+    /// If not, answers need not look at quotas.
+    pub(super) has_quotas: bool,
     /// Ends the file system.
     pub(super) failure: Option<StorageError>,
 }
@@ -50,9 +66,11 @@ impl Engine {
         let invalidations = opening.metrics.invalidations.clone();
         Self {
             mounts: Mounts::new(rows.unwrap_or_default(), invalidations, now),
+            has_quotas: Tree::new(store.rows()).has_quotas(),
             opening,
             store,
             cleaning: Cleaning::default(),
+            lending: Lending::default(),
             status: Status::default(),
             proven_until: Rc::new(Cell::new(now)),
             barrier: BatchNumber::default(),
@@ -73,6 +91,17 @@ impl Engine {
     /// Whether mounts may register and replay.
     pub(super) fn may_change(&self) -> bool {
         self.is_open() && self.is_running() && self.store.has_room()
+    }
+
+    /// Whether the server may make changes that replays must not meet.
+    pub(super) fn may_maintain(&self) -> bool {
+        self.is_serving() && self.may_change()
+    }
+
+    /// The epoch for addresses that a mount is told now.
+    pub(super) fn lend_epoch(&mut self) -> Option<Epoch> {
+        self.lending.newest = Some(self.store.io().epoch()?);
+        self.lending.newest
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -103,6 +132,22 @@ impl Engine {
         }
         effects.unlocked.into_iter().for_each(|ino| self.mounts.announce_unlock(ino));
         Ok(value)
+    }
+
+    /// As [`Self::maintain`], for a request: a refusal or damage fails only that.
+    pub(super) fn try_maintain<T>(
+        &mut self,
+        change: impl FnOnce(&mut Tree) -> Result<T, spline_tree::Error>,
+    ) -> Result<Result<T, Errno>, StorageError> {
+        let mut refusal = None;
+        let done = self.maintain(|tree| {
+            change(tree).inspect_err(|error| match error {
+                spline_tree::Error::Refused(errno) => refusal = Some(*errno),
+                spline_tree::Error::Rows(RowError::Damaged(_)) => refusal = Some(Errno::Io),
+                spline_tree::Error::Rows(RowError::Unreadable(_)) => {}
+            })
+        });
+        refusal.map_or_else(|| done.map(Ok), |errno| Ok(Err(errno)))
     }
 
     /// Drops a mount with its locks, and refuses its requests from now on.

@@ -4,14 +4,15 @@
 //! changes, which the mount can replay (`shared_is_durable`, `change_once`).
 
 use super::engine::Engine;
-use crate::mounts::{Conditions, Held, Operation, Outgoing, WaitForSpace};
+use crate::mounts::{Conditions, Connection, Held, Operation, Outgoing, WaitForSpace};
 use crate::storage::StorageError;
+use spline_files::limits::SMALL_FILE_BYTES_MAX;
 use spline_files::{
-    Answer, Attributes, Change, ChangeRequest, Errno, Ino, LeasedInode, Link, MountId, Name, Query,
-    Subject, ToMount, Value,
+    Answer, Attributes, Change, ChangeRequest, Errno, ExtentList, Ino, LeasedInode, Link, MountId,
+    Name, Query, Subject, ToMount, Value,
 };
 use spline_process::clock::Moment;
-use spline_tree::{Error, Progress, Request, RowError, StoredAnswer, Tree};
+use spline_tree::{Error, Grantee, Progress, Request, RowError, StoredAnswer, Tree};
 use spline_types::Fault;
 use std::time::Duration;
 
@@ -52,7 +53,8 @@ pub(super) fn replay(
     request: &ChangeRequest,
 ) -> Result<bool, StorageError> {
     let mut tree = engine.tree();
-    let context = Request { mount, time: request.time, is_replay: true };
+    let context =
+        Request { mount, grantee: Grantee::default(), time: request.time, is_replay: true };
     let is_done = match tree.change(context, &request.change) {
         Ok(progress) => matches!(progress, Progress::Done(_)),
         Err(Error::Rows(error @ RowError::Unreadable(_))) => return Err(error.into()),
@@ -122,9 +124,14 @@ impl Execution<'_> {
             return Ok(Outcome::Blocked);
         }
 
+        let &Connection { grantee, is_read_only, .. } = self.connection().ok_or(Errno::Stale)?;
         let mut tree = self.engine.tree();
-        let context = Request { mount, time: request.time, is_replay: false };
-        let progress = refusal_of(tree.change(context, &request.change))?;
+        let context = Request { mount, grantee, time: request.time, is_replay: false };
+        let progress = if is_read_only && !request.change.is_about_locks() {
+            Err(Errno::ReadOnly)
+        } else {
+            refusal_of(tree.change(context, &request.change))?
+        };
         let (touched, blocker) = (tree.touched(), tree.blocker());
         let stored = match progress {
             Ok(Progress::Done(value)) => {
@@ -154,13 +161,15 @@ impl Execution<'_> {
         tree.record(mount, request.number, request.received, Some(&stored))?;
         let effects = tree.finish()?;
 
-        let Engine { store, mounts, status, is_space_low, .. } = self.engine;
+        let Engine { store, mounts, status, is_space_low, opening, .. } = self.engine;
         store.apply(effects.rows, effects.data);
         mounts.all.entry(mount).and_modify(|mount| mount.executed = request.number);
         *is_space_low = effects.is_space_low;
         status.changes += 1;
 
-        let is_shared = mounts.shared_batch(mount, &touched) > store.durable_batch();
+        // Other mounts may have filled the quota.
+        let is_shared = mounts.shared_batch(mount, &touched) > store.durable_batch()
+            || stored.result == Err(Errno::QuotaExceeded);
         let waits = is_shared || effects.needs_commit || request.is_synchronous;
         // Replays of several mounts might not fit in another order, or not be committed.
         let waits = waits || effects.is_space_low || store.io().refusal().is_some();
@@ -171,6 +180,11 @@ impl Execution<'_> {
 
         match (&request.change, &stored.result) {
             (Change::Write(write), Ok(_)) => status.written_bytes += write.data.len() as u64,
+            (Change::Map(map), Ok(_)) => {
+                store.io().note_direct_write(map);
+                status.written_bytes += map.span.length;
+                opening.metrics.direct_written_bytes.inc_by(map.span.length);
+            }
             (Change::Lock { ino, .. }, Err(Errno::Again)) => mounts.refuse_lock(mount, *ino),
             _ => effects.unlocked.iter().for_each(|ino| mounts.announce_unlock(*ino)),
         }
@@ -190,7 +204,7 @@ impl Execution<'_> {
         wait: &mut Option<WaitForSpace>,
     ) -> Option<Outcome> {
         let engine = &mut *self.engine;
-        if errno == Errno::NoSpace {
+        if matches!(errno, Errno::NoSpace | Errno::QuotaExceeded) {
             let pass = engine.cleaning.begun + 1;
             let wait = wait.get_or_insert(WaitForSpace { pass, since: self.now });
             let has_passed = engine.cleaning.begun > wait.pass;
@@ -199,6 +213,9 @@ impl Execution<'_> {
                 return None;
             }
             engine.cleaning.awaited = engine.cleaning.awaited.max(wait.pass);
+            if errno == Errno::NoSpace {
+                engine.cleaning.must_free = engine.cleaning.must_free.max(wait.pass);
+            }
             return Some(Outcome::Blocked);
         }
 
@@ -225,6 +242,11 @@ impl Execution<'_> {
         self.engine.status.queries += 1;
         match *query {
             Query::Read { ino, offset, length } => return self.read(id, ino, offset, length),
+            Query::ReadOrLocate { ino, offset, length } => {
+                return self
+                    .locate(id, ino, offset)?
+                    .map_or_else(|| self.read(id, ino, offset, length), Ok);
+            }
             Query::Sync => return Ok(self.sync(id)),
             Query::List { directory, .. }
                 if self.engine.mounts.has_other_writer(directory, self.mount, self.now) =>
@@ -278,6 +300,26 @@ impl Execution<'_> {
         Ok(Outcome::Answer(self.conditions_of(&[ino]), Outgoing::Deferred(answer)))
     }
 
+    /// The extents of a large file whose data is all in the volume, if the mount can read there.
+    fn locate(&mut self, id: u64, ino: Ino, offset: u64) -> Result<Option<Outcome>, Error> {
+        if !self.connection().is_some_and(|it| it.has_direct_path)
+            || self.engine.mounts.is_marked(ino)
+        {
+            return Ok(None);
+        }
+        let attributes = self.engine.tree().attributes(ino)?;
+        if attributes.size <= SMALL_FILE_BYTES_MAX.max(offset) {
+            return Ok(None);
+        }
+
+        let list = self.engine.tree().extents(ino, offset)?;
+        let Some(epoch) = self.engine.lend_epoch() else { return Ok(None) };
+        let value = Value::Extents(ExtentList { epoch: epoch.get(), ..list });
+        let mut answer = self.answer(id, Ok(value), vec![attributes]);
+        self.lease_inodes(&mut answer);
+        Ok(Some(Outcome::Answer(Conditions::default(), message(answer))))
+    }
+
     /// `synced_is_durable`
     fn sync(&mut self, id: u64) -> Outcome {
         let committed = self.engine.store.committed(self.engine.store.newest_batch());
@@ -310,6 +352,10 @@ impl Execution<'_> {
         Outcome::Answer(Conditions::default(), message(self.answer(id, Err(errno), Vec::new())))
     }
 
+    fn connection(&self) -> Option<&Connection> {
+        self.engine.mounts.all.get(&self.mount)?.connection()
+    }
+
     fn conditions_of(&self, touched: &[Ino]) -> Conditions {
         let batch = self.engine.mounts.shared_batch(self.mount, touched);
         Conditions { batch, invalidations: Vec::new() }
@@ -317,6 +363,12 @@ impl Execution<'_> {
 
     /// An answer without leases.
     fn answer(&self, id: u64, result: Result<Value, Errno>, inodes: Vec<Attributes>) -> Answer {
+        // The request that meets damage there reports it.
+        let is_quota_low = |it: &Attributes| self.engine.tree().is_quota_low(it.ino) == Ok(true);
+        let is_space_low = self.engine.is_space_low
+            || result == Err(Errno::QuotaExceeded)
+            || (self.engine.has_quotas && inodes.first().is_some_and(is_quota_low));
+
         let inodes =
             inodes.into_iter().map(|attributes| LeasedInode { attributes, has_lease: false });
         Answer {
@@ -325,7 +377,7 @@ impl Execution<'_> {
             inodes: inodes.collect(),
             lease_milliseconds: self.lease_end.since(self.now).as_millis() as u32,
             has_name_lease: false,
-            is_space_low: self.engine.is_space_low,
+            is_space_low,
         }
     }
 

@@ -4,6 +4,7 @@
 //! The mounts' time is counted in ticks. So a server that was blocked or suspended blames no mount.
 
 use super::engine::Engine;
+use super::lending::FENCE_WAITS;
 use super::shared::Shared;
 use super::{State, Status};
 use crate::mounts::GRACE_PERIOD;
@@ -155,8 +156,12 @@ impl Ticker {
     fn report(&self, engine: &mut Engine, now: Moment) -> Result<(), StorageError> {
         let obstacle = match engine.store.io().refusal() {
             Some(fault) => Some(format!("commits wait: {fault}: {}", fault.remedy())),
+            None if self.stall >= REPORTED_AFTER || !engine.is_proven(now) => {
+                Some(NO_ANSWER.into())
+            }
             None => {
-                (self.stall >= REPORTED_AFTER || !engine.is_proven(now)).then(|| NO_ANSWER.into())
+                let is_needed = engine.mounts.all.values().any(|mount| mount.waits_for_space());
+                (is_needed && engine.lending.has_failed).then(|| FENCE_WAITS.into())
             }
         };
         if obstacle.is_some() && obstacle != engine.status.obstacle {

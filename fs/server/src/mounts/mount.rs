@@ -8,6 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use spline_files::codec::Codec;
 use spline_files::{ChangeNumber, ChangeRequest, Ino, MountId, MountInfo, Query, ToMount};
 use spline_process::clock::Moment;
+use spline_tree::Grantee;
 use spline_wire::{Frame, FrameSender};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,6 +24,11 @@ pub(crate) struct Connection {
     pub(crate) sender: FrameSender,
     /// Nothing more is received after this.
     pub(crate) end: CancellationToken,
+    /// Its grants end with it.
+    pub(crate) grantee: Grantee,
+    /// Its host reaches the chunkservers.
+    pub(crate) has_direct_path: bool,
+    pub(crate) is_read_only: bool,
 }
 
 impl Connection {
@@ -108,6 +114,11 @@ pub(crate) struct Mount {
 impl Mount {
     pub(crate) fn new(host: String, path: String) -> Self {
         Self { host, path, ..Self::default() }
+    }
+
+    /// The last one, also if that has ended. Its requests may still be executed.
+    pub(crate) fn connection(&self) -> Option<&Connection> {
+        self.connection.as_ref()
     }
 
     pub(crate) fn is_connected(&self) -> bool {

@@ -4,6 +4,7 @@
 //! know how a file system is opened.
 
 use crate::file_system::{FileSystem, State, Status};
+use crate::rights::{Admission, Rights};
 use spline_rpc::mds as pb;
 use spline_types::{Epoch, VolumeId};
 use std::collections::BTreeMap;
@@ -98,23 +99,44 @@ impl Assignments {
         self.0.borrow().values().filter_map(of).collect()
     }
 
-    /// The file system of a volume, or why this server does not serve it.
-    pub(crate) async fn wait_until_open(&self, volume: VolumeId) -> Result<FileSystem, String> {
-        let is_ordered = |table: &Table| table.get(&volume).is_some_and(Entry::is_active);
+    /// The file system of a volume, or why this server does not serve it to such a peer. One that
+    /// the peer may not use counts as absent.
+    pub(crate) async fn admit(
+        &self,
+        volume: VolumeId,
+        rights: Rights,
+    ) -> Result<(FileSystem, Admission), String> {
+        let is_covered = |entry: &&Entry| rights.covers(&entry.order.borrow().name);
+        let is_ordered =
+            |table: &Table| table.get(&volume).filter(is_covered).is_some_and(Entry::is_active);
         let is_decided = |table: &Table| {
-            table.get(&volume).is_none_or(|entry| !matches!(entry.phase, Phase::Opening { .. }))
+            let entry = table.get(&volume).filter(is_covered);
+            entry.is_none_or(|entry| !matches!(entry.phase, Phase::Opening { .. }))
         };
         let mut table = self.0.subscribe();
         drop(timeout(ORDER_LIMIT, table.wait_for(is_ordered)).await);
         drop(timeout(OPENING_LIMIT, table.wait_for(is_decided)).await);
 
-        match self.0.borrow().get(&volume).map(|entry| &entry.phase) {
-            Some(Phase::Open { file_system, .. }) => Ok(file_system.clone()),
-            Some(
-                Phase::Opening { obstacle: Some(why) } | Phase::Closed { obstacle: Some(why) },
-            ) => Err(why.clone()),
+        match self.0.borrow().get(&volume).filter(is_covered) {
+            Some(Entry { order, phase: Phase::Open { file_system, .. } }) => {
+                let revoked = Box::pin(until_renamed(order.subscribe(), rights));
+                Ok((file_system.clone(), Admission { rights, revoked }))
+            }
+            Some(Entry {
+                phase:
+                    Phase::Opening { obstacle: Some(why) } | Phase::Closed { obstacle: Some(why) },
+                ..
+            }) => Err(why.clone()),
             _ => Err(format!("the file system is not open on this server, try again: id={volume}")),
         }
+    }
+}
+
+/// Returns when a file system has a name that `rights` do not cover.
+async fn until_renamed(mut order: watch::Receiver<pb::FileSystemOrder>, rights: Rights) {
+    if order.wait_for(|order| !rights.covers(&order.name)).await.is_err() {
+        // The assignment has ended. Its connections must still hear of the last commit.
+        std::future::pending().await
     }
 }
 

@@ -5,10 +5,12 @@
 //! servers, and after a pause this one again. Must never know what mounts ask.
 
 use super::assignments::{Assignment, Phase};
+use super::renewable_volume::RenewableVolume;
 use crate::file_system::{End, FileSystem, Opening, State, Status};
 use crate::metrics::Metrics;
 use crate::storage;
-use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions, VolumeWriter};
+use crate::volume::{Lender, Volume};
+use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions};
 use spline_files::Origin;
 use spline_rpc::mds::{self as pb, volumes_client::VolumesClient};
 use spline_rpc::metadata_leader::{Call, Repeat};
@@ -38,6 +40,7 @@ pub(super) struct Session {
     pub(super) assignment: Assignment,
     pub(super) client: ClusterClient,
     pub(super) holder: String,
+    pub(super) fence_every: Duration,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -74,13 +77,14 @@ impl Session {
 
     async fn run_on(&self, opened: FileSystemSession) -> End {
         let FileSystemSession { writer, generation, may_format, given_back } = opened;
-        let writer = Arc::new(writer);
         let origin = Origin { volume: writer.volume().get(), generation };
+        let order = self.assignment.order.clone();
+        let volume = Arc::new(RenewableVolume::new(writer, order, self.holder.clone()));
 
         let run = async {
-            match self.while_assigned(self.start(&writer, origin, may_format)).await {
+            match self.while_assigned(self.start(&volume, origin, may_format)).await {
                 Ok(file_system) => {
-                    let end = self.serve(&writer, &file_system).await;
+                    let end = self.serve(&volume, &file_system).await;
                     let may_close = may_close(&end, &file_system.status().borrow(), given_back);
                     (end, may_close)
                 }
@@ -90,24 +94,24 @@ impl Session {
         let (end, may_close) = tokio::select! {
             biased;
             ended = run => ended,
-            () = self.until_cut_off(&writer) => (failed(CUT_OFF), false),
+            () = self.until_cut_off(&volume) => (failed(CUT_OFF), false),
         };
 
         // This also ends a file system that still runs.
-        writer.leave();
+        volume.leave();
         if may_close {
-            self.close(&writer).await;
+            self.close(&volume).await;
         }
         end
     }
 
     /// Returns when the chunkservers do not answer, and the metadata server can try another server.
     /// The file system's own proofs can not tell: its thread may be blocked on a page.
-    async fn until_cut_off(&self, writer: &VolumeWriter) {
+    async fn until_cut_off(&self, volume: &RenewableVolume) {
         let mut failures = 0;
         while failures < FAILED_PROOFS_MAX {
             let next = Instant::now() + PROOF_PERIOD;
-            let is_proven = timeout(PROOF_PERIOD, writer.prove()).await == Ok(Ok(()));
+            let is_proven = timeout(PROOF_PERIOD, volume.prove()).await == Ok(Ok(()));
             failures = if is_proven || !self.has_quorums().await { 0 } else { failures + 1 };
             tokio::time::sleep_until(next).await;
         }
@@ -126,14 +130,15 @@ impl Session {
 
     async fn start(
         &self,
-        writer: &Arc<VolumeWriter>,
+        volume: &Arc<RenewableVolume>,
         origin: Origin,
         may_format: bool,
     ) -> Result<FileSystem, End> {
         if may_format {
-            if !storage::is_formatted(writer.clone()).await.map_err(failed)? {
-                storage::format(writer.clone(), origin).await.map_err(failed)?;
+            if !storage::is_formatted(volume.clone()).await.map_err(failed)? {
+                storage::format(volume.clone(), origin).await.map_err(failed)?;
             }
+            let writer = volume.current();
             self.persist(|| self.client.mark_formatted(writer.volume(), writer.epoch())).await?;
         }
 
@@ -141,23 +146,29 @@ impl Session {
             name: self.name(),
             cluster: self.client.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
             origin,
+            is_snapshot: false,
+            fence_every: self.fence_every,
             metrics: Arc::clone(&self.metrics),
         };
-        FileSystem::start(writer.clone(), opening)
+        FileSystem::start(volume.clone(), opening)
             .map_err(|error| failed(format!("can not start the file system's thread: {error}")))
     }
 
-    async fn serve(&self, writer: &VolumeWriter, file_system: &FileSystem) -> End {
+    async fn serve(&self, volume: &RenewableVolume, file_system: &FileSystem) -> End {
         let stop = async {
-            self.assignment.follow(|order| writer.grown_to(order.size_bytes)).await;
+            self.assignment.follow(|order| volume.current().grown_to(order.size_bytes)).await;
             file_system.stop();
             tokio::time::sleep(COMMIT_LIMIT).await;
         };
+        let follow_eras = volume.in_session(|writer| async move {
+            writer.follow_eras(|| file_system.hold()).await;
+            Err::<(), _>(Fault::Fenced)
+        });
         tokio::select! {
             biased;
             end = file_system.ended() => end,
-            end = self.report_changes(writer, file_system) => end,
-            () = writer.follow_eras(|| file_system.hold()) => {
+            end = self.report_changes(volume, file_system) => end,
+            _ = follow_eras => {
                 // Its mounts look for the new server as soon as their connections end.
                 file_system.stop();
                 End::Fenced
@@ -166,23 +177,31 @@ impl Session {
         }
     }
 
-    /// Cuts wait for the state, and rollbacks for the last mount, so these are reported at once.
-    async fn report_changes(&self, writer: &VolumeWriter, file_system: &FileSystem) -> End {
+    /// Cuts wait for the state and the epoch, and rollbacks for the last mount, so these are
+    /// reported at once.
+    async fn report_changes(&self, volume: &RenewableVolume, file_system: &FileSystem) -> End {
         let urgent = |status: &Status| (status.state, status.mounts);
-        let mut status = file_system.status();
+        let (mut status, mut renewals) = (file_system.status(), volume.renewals());
         loop {
             let reported = urgent(&status.borrow());
-            let open = Phase::Open { file_system: file_system.clone(), epoch: writer.epoch() };
+            let open = Phase::Open { file_system: file_system.clone(), epoch: volume.epoch() };
             self.assignment.enter(open);
-            if status.wait_for(|status| urgent(status) != reported).await.is_err() {
+
+            let changed = async { status.wait_for(|it| urgent(it) != reported).await.is_ok() };
+            let is_running = tokio::select! {
+                is_running = changed => is_running,
+                _ = renewals.changed() => true,
+            };
+            if !is_running {
                 return file_system.ended().await;
             }
         }
     }
 
-    async fn close(&self, writer: &VolumeWriter) {
+    async fn close(&self, volume: &RenewableVolume) {
         // New connections wait until it is closed, and their mounts then get a new assignment.
         self.assignment.enter(Phase::Opening { obstacle: None });
+        let writer = volume.current();
         let mut close = std::pin::pin!(self.persist(|| writer.close()));
         let closed = match self.while_assigned(&mut close).await {
             Err(End::Stopped) => timeout(CLOSE_LIMIT, close).await.unwrap_or(Err(End::Stopped)),

@@ -1,7 +1,8 @@
 //! Bytes that are not in the volume yet, by their address. Pure.
 
 use bytes::Bytes;
-use spline_tree::{Piece, Span};
+use spline_files::Span;
+use spline_tree::Piece;
 use std::collections::BTreeMap;
 
 /// Neighbours are copied into one write of up to so many bytes.

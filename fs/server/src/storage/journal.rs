@@ -5,9 +5,10 @@
 use super::volume_io::VolumeIo;
 use super::{StorageError, record, superblock};
 use bytes::{Bytes, BytesMut};
+use spline_files::Span;
 use spline_files::codec::{Codec, Encoder, Malformed};
 use spline_files::coded;
-use spline_tree::{Changes, Key, Piece, RESERVED_BYTES, Span};
+use spline_tree::{Changes, Key, Piece, RESERVED_BYTES};
 
 pub(super) const RING_BYTES: u64 = RESERVED_BYTES - superblock::END;
 /// What a replay reads at a time.

@@ -2,10 +2,11 @@
 
 use super::volume_io::VolumeIo;
 use super::{StorageError, record};
+use spline_files::Span;
 use spline_files::codec::Codec;
 use spline_files::coded;
 use spline_files::limits::BLOCK_BYTES;
-use spline_tree::{Piece, Span};
+use spline_tree::Piece;
 
 const COPIES: u64 = 2;
 /// Room of one copy: enough for the longest list of areas.

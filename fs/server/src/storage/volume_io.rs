@@ -1,11 +1,12 @@
 //! Requests to the volume. They run on the shared runtime, whichever thread waits for them.
 
-use crate::volume::Volume;
+use crate::volume::{Lender, Volume};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_tree::{Piece, Span};
-use spline_types::{ByteRange, Fault, Invalid};
+use spline_files::{Map, Span};
+use spline_tree::Piece;
+use spline_types::{ByteRange, Epoch, Era, Fault, Invalid, LogPosition, Replication, Unavailable};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -16,6 +17,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub(super) const PARALLEL: usize = 32;
 /// Pause before a change is repeated that the cluster has refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Longest wait for the segments of a grant. The mount's writes wait too, and have another way.
+const ALLOCATION_LIMIT: Duration = Duration::from_secs(1);
+/// Longest wait for a new epoch and its fence. Several elections take less.
+const RENEWAL_LIMIT: Duration = Duration::from_secs(20);
 
 /// The way to one volume. Clones share it.
 #[derive(Clone)]
@@ -88,6 +93,30 @@ impl VolumeIo {
         self.attempt(self.volume.prove()).await
     }
 
+    /// `None` if mounts can not use the direct path.
+    pub(crate) fn epoch(&self) -> Option<Epoch> {
+        self.volume.lender().map(Lender::epoch)
+    }
+
+    pub(crate) async fn allocate(self, span: Span) -> Result<Era, Fault> {
+        let lender = self.volume.lender().ok_or(Fault::Unsupported)?;
+        within(ALLOCATION_LIMIT, self.attempt(lender.allocate(range_of(span)?))).await
+    }
+
+    pub(crate) async fn renew_epoch(self) -> Result<Epoch, Fault> {
+        let lender = self.volume.lender().ok_or(Fault::Unsupported)?;
+        within(RENEWAL_LIMIT, self.attempt(lender.renew_epoch())).await
+    }
+
+    pub(crate) fn note_direct_write(&self, map: &Map) {
+        let (Some(lender), Ok(range)) = (self.volume.lender(), range_of(map.span)) else { return };
+        let logged = map.receipts.iter().map(|it| Replication {
+            answered: LogPosition { term: it.term, node: it.node, index: it.index },
+            synced: it.synced,
+        });
+        lender.note_write(range, &Vec::from_iter(logged));
+    }
+
     pub(super) async fn read(self, span: Span) -> Result<Bytes, Fault> {
         let range = range_of(span)?;
         loop {
@@ -141,6 +170,14 @@ impl VolumeIo {
         }
         result
     }
+}
+
+async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, Fault>>,
+) -> Result<T, Fault> {
+    let ended = tokio::time::timeout(limit, request).await;
+    ended.unwrap_or(Err(Fault::Unavailable(Unavailable::Unreachable)))
 }
 
 fn range_of(span: Span) -> Result<ByteRange, Fault> {

@@ -4,4 +4,5 @@ mod memory_volume;
 mod obstacles;
 mod protocol;
 mod rig;
+mod rights;
 mod storage;

@@ -2,7 +2,7 @@
 
 use crate::rig::*;
 use spline_files::limits::MOUNT_REQUESTS_MAX;
-use spline_files::{ChangeNumber, Errno, Hello, Query, ToMount, ToServer, Value};
+use spline_files::{ChangeNumber, Errno, Hello, Ino, Query, ToMount, ToServer, Value};
 
 const SIZE: u64 = 1 << 30;
 
@@ -88,7 +88,7 @@ async fn a_mount_that_breaks_the_protocol_loses_only_its_connection() {
 
     let hold = server.file_system.hold().await;
     for id in 0..=MOUNT_REQUESTS_MAX as u64 {
-        flooder.send(&ToServer::Query { id, query: Query::Usage });
+        flooder.send(&ToServer::Query { id, query: Query::Usage(Ino::ROOT) });
     }
     assert_eq!(flooder.next().await, None);
     drop(hold);

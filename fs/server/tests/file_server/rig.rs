@@ -4,7 +4,7 @@ use crate::memory_volume::MemoryVolume;
 use bytes::Bytes;
 use spline_files::codec::Codec;
 use spline_files::*;
-use spline_fileserver::{FileSystem, Metrics, Opening};
+use spline_fileserver::{FileSystem, Metrics, Opening, Rights};
 use spline_trust::{Acceptor, Role, Trust};
 use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting};
 use std::sync::Arc;
@@ -29,7 +29,14 @@ impl Server {
 
     pub(crate) fn open(volume: Arc<MemoryVolume>, origin: Origin) -> Self {
         let metrics = Arc::new(Metrics::register(&mut Default::default()));
-        let opening = Opening { name: "test".into(), cluster: String::new(), origin, metrics };
+        let opening = Opening {
+            name: "test".into(),
+            cluster: String::new(),
+            origin,
+            is_snapshot: false,
+            fence_every: Duration::ZERO,
+            metrics,
+        };
         Self { file_system: FileSystem::start(volume.clone(), opening).unwrap(), volume }
     }
 
@@ -38,17 +45,24 @@ impl Server {
         Self::open(self.volume.copy(), ORIGIN)
     }
 
-    /// Returns the connection and the server's verdict.
-    pub(crate) async fn greet(&self, hello: Hello) -> (Peer, ToMount) {
+    pub(crate) async fn connect(&self, rights: Rights) -> Peer {
         let mut acceptor =
             Acceptor::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), Trust::none());
         let (address, greeting) = (acceptor.local_addr().unwrap(), Greeting::default());
         let connect =
             spline_wire::connect(address, Role::Gateway, &greeting, Duration::from_secs(60));
-        let admit = async { self.file_system.admit(acceptor.accept().await.0) };
+        let admit = async { self.file_system.admit(acceptor.accept().await.0, rights.into()) };
         let (sender, receiver) = tokio::join!(connect, admit).0.unwrap();
+        Peer { sender, receiver, number: 0, received: 0 }
+    }
 
-        let mut peer = Peer { sender, receiver, number: hello.answered.0, received: 0 };
+    /// Returns the connection and the server's verdict.
+    pub(crate) async fn greet(&self, hello: Hello) -> (Peer, ToMount) {
+        self.greet_as(Rights::Gateway, hello).await
+    }
+
+    pub(crate) async fn greet_as(&self, rights: Rights, hello: Hello) -> (Peer, ToMount) {
+        let mut peer = Peer { number: hello.answered.0, ..self.connect(rights).await };
         peer.send(&ToServer::Hello(hello));
         let verdict = peer.next().await.unwrap();
         (peer, verdict)
@@ -128,8 +142,18 @@ impl Peer {
 }
 
 pub(crate) fn hello(id: u64) -> Hello {
-    let (answered, durable, host, path, user) = Default::default();
-    Hello { mount: MountId(id), is_new: true, origin: None, answered, durable, host, path, user }
+    let (answered, durable, host, path, user, is_read_only) = Default::default();
+    Hello {
+        mount: MountId(id),
+        is_new: true,
+        origin: None,
+        answered,
+        durable,
+        host,
+        path,
+        user,
+        is_read_only,
+    }
 }
 
 pub(crate) fn link(name: &str) -> Link {

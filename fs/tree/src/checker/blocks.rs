@@ -2,7 +2,7 @@
 
 use super::report::CheckReport;
 use crate::space::RESERVED_BYTES;
-use crate::values::Span;
+use spline_files::Span;
 use std::collections::BTreeMap;
 
 /// The ranges that have no owner yet, as starts by ends. Files mostly lie in the order of their

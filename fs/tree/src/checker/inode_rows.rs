@@ -49,6 +49,8 @@ impl InodeRows {
         self.subdirectories += u64::from(child.is_directory());
         require(child.links > 0 && ino != Ino::ROOT, "names an orphan or the root")?;
         require(!child.is_directory() || child.parent == directory, "has another parent")?;
+        let begins_quota = self.inode.quota.0.is_none() && child.quota.0 == Some(ino);
+        require(child.quota == self.inode.quota || begins_quota, "has another quota")?;
 
         let listed = get::<Listed>(rows, RowId::Position { directory, position })?;
         require(listed.is_some_and(|at| at.ino == ino && at.name.bytes() == name), "is not listed")

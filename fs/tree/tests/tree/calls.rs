@@ -64,6 +64,29 @@ pub(crate) fn acl(owner: u8, mask: u8, other: u8) -> Vec<u8> {
 }
 
 impl Fixture {
+    /// Large enough for grants.
+    pub(crate) fn large() -> Self {
+        let mut fs = Self::new();
+        fs.run(|tree| tree.grow(1024 * MIB)).unwrap();
+        fs
+    }
+
+    pub(crate) fn set_quota(&mut self, path: &str, change: QuotaChange) -> Result<Quota, Errno> {
+        self.run(|tree| tree.set_quota(&path.parse().unwrap(), change)).map(|set| set.quota)
+    }
+
+    /// A new directory with a quota.
+    pub(crate) fn limited(
+        &mut self,
+        name: &str,
+        bytes_max: Option<u64>,
+        files_max: Option<u64>,
+    ) -> Ino {
+        let directory = self.make(ROOT, name, FileType::Directory);
+        self.set_quota(name, QuotaChange { bytes_max, files_max }).unwrap();
+        directory
+    }
+
     pub(crate) fn change(&mut self, change: Change) -> Result<Value, Errno> {
         self.change_as(request(A), &change)
     }

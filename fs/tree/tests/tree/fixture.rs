@@ -34,11 +34,12 @@ pub(crate) fn hello(mount: MountId) -> Hello {
         host: "h".into(),
         path: "/m".into(),
         user: USER,
+        is_read_only: false,
     }
 }
 
 pub(crate) fn request(mount: MountId) -> Request {
-    Request { mount, time: NOW, is_replay: false }
+    Request { mount, time: NOW, is_replay: false, grantee: Grantee(mount.0) }
 }
 
 impl Fixture {

@@ -3,7 +3,7 @@
 use crate::calls::*;
 use crate::fixture::*;
 use spline_files::*;
-use spline_tree::{StoredAnswer, Tree, check};
+use spline_tree::{Grantee, StoredAnswer, Tree, check};
 
 /// A file system with rows of all tables.
 pub(crate) fn sample() -> Fixture {
@@ -27,13 +27,28 @@ pub(crate) fn sample() -> Fixture {
     fs
 }
 
+fn rows(fs: Fixture) -> String {
+    let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+    String::from_iter(fs.rows.changes.into_iter().map(|(key, value)| {
+        format!("{} {}={}\n", char::from(key[0]), hex(&key[1..]), hex(&value.unwrap()))
+    }))
+}
+
 #[test]
 fn rows_of_version_1() {
-    let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
-    let rows = String::from_iter(sample().rows.changes.into_iter().map(|(key, value)| {
-        format!("{} {}={}\n", char::from(key[0]), hex(&key[1..]), hex(&value.unwrap()))
-    }));
+    let rows = rows(sample());
     assert!(rows == include_str!("rows_1.txt"), "the rows are now:\n{rows}");
+}
+
+#[test]
+fn rows_of_version_1_with_a_quota_and_a_grant() {
+    let mut fs = Fixture::large();
+    let directory = fs.limited("q", Some(MIB), Some(9));
+    fs.make(directory, "f", FileType::Regular);
+    fs.run(|tree| tree.grant(Grantee(7))).unwrap().unwrap();
+
+    let rows = rows(fs);
+    assert!(rows == include_str!("rows_1_quota_grant.txt"), "the rows are now:\n{rows}");
 }
 
 #[test]

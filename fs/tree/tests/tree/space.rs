@@ -5,7 +5,7 @@ use crate::fixture::*;
 use bytes::Bytes;
 use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use spline_files::*;
-use spline_tree::{AREA_BYTES, Progress, Request, Span};
+use spline_tree::{AREA_BYTES, Progress, Request};
 
 #[test]
 fn small_files_lie_side_by_side_in_whole_blocks() {

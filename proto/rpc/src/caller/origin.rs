@@ -19,6 +19,11 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// Whether it is another host, with the role `mount`.
+    pub fn is_confined(&self) -> bool {
+        self.address.is_some() && self.host.as_ref().is_some_and(|it| it.mount_prefix().is_some())
+    }
+
     /// The origin of a request.
     pub fn of<T>(request: &tonic::Request<T>) -> Self {
         request.extensions().get().cloned().unwrap_or_default()

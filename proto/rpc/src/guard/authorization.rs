@@ -1,8 +1,8 @@
 //! Decides whether a caller may make a call, and words the refusal.
 //!
-//! Called by the guard. Only calls for admins are refused with PERMISSION_DENIED. Servers make the
-//! others too, and must hear UNAVAILABLE and try again: PERMISSION_DENIED would reach guests as an
-//! error ([`fault`](crate::fault)).
+//! Called by the guard. Only calls for admins, and hosts with the role `mount`, are refused with
+//! PERMISSION_DENIED. Servers make the other calls too, and must hear UNAVAILABLE and try again:
+//! PERMISSION_DENIED would reach guests as an error ([`fault`](crate::fault)).
 
 use crate::caller::{ADMINS, Caller, name_of};
 use crate::required_roles::{Right, Role};
@@ -32,6 +32,14 @@ pub(super) fn authorize(
              spline host add"
                 .into(),
         ),
+        (Caller::Certified(host, _), _) if host.mount_prefix().is_some() => {
+            right.is_for_mounts.then_some(()).ok_or_else(|| {
+                Status::permission_denied(format!(
+                    "host {} may not {}: its role mount is only for mounting; use another host",
+                    host.name, right.does
+                ))
+            })
+        }
         (Caller::Certified(host, _), Role::GatewayOrWorker) if host.has(HostRole::Worker) => Ok(()),
         (Caller::Certified(host, _), role) => match of_host(role) {
             Some(role) if !host.may_act_as(role, policy) => refuse(

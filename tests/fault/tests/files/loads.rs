@@ -38,6 +38,15 @@ pub(crate) const FIO: Script = Script {
         fio $job --filename=$B/data --verify_only"#,
 };
 
+/// It takes the direct path, and changes what the other mount has just read.
+pub(crate) const LARGE: Script = Script {
+    name: "large",
+    text: r#"
+        for part in 1 2 3; do yes $ROUND-$part | head -c 1M || true; done >data
+        dd if=data of=$A/data bs=$((64 << ROUND % 5))K conv=notrunc
+        cmp data $B/data"#,
+};
+
 pub(crate) const SQLITE: Script = Script {
     name: "sqlite",
     text: r#"

@@ -6,8 +6,12 @@ mod loads;
 mod sessions;
 
 mod system {
+    mod direct_path;
     mod failover;
+    mod keepers;
     mod locks;
+    mod mount_role;
+    mod parts;
     mod posix;
     mod volumes;
 }
@@ -17,4 +21,5 @@ mod soak {
     mod guest;
     mod outages;
     mod suites;
+    mod virtio_fs;
 }

@@ -3,9 +3,11 @@
 
 use super::fuse::Fuse;
 use super::registration::Registration;
+use super::suspension::{Suspendable, Suspension};
 use crate::cluster::{Cluster, Node, block_on, direct};
 use crate::plan::{chance, up_to};
 use crate::{coverage, kernel, trace};
+use spline_client::ClientConfig;
 use spline_fileclient::{
     Caller, End, Event, Invalidation, Kernel, Locator, Memory, Reply, Settings, Target,
 };
@@ -35,6 +37,7 @@ pub(crate) struct Mount {
     pub(super) registration: RefCell<Rc<Registration>>,
     /// How many programs use it now.
     pub(super) programs: Cell<usize>,
+    pub(super) suspension: Rc<Cell<Suspension>>,
     cluster: Rc<Cluster>,
 }
 
@@ -52,6 +55,7 @@ impl Mount {
             fuse: RefCell::new(Fuse::new(node.host)),
             registration: RefCell::new(Registration::new(&host)),
             programs: Cell::new(0),
+            suspension: Rc::default(),
             cluster: Rc::clone(cluster),
             host,
         });
@@ -110,16 +114,22 @@ impl Mount {
             }
         });
 
-        let locator = Locator::new(self.cluster.mds_addresses(), target);
-        let settings =
-            Settings { host: self.host.clone(), path: "/mnt".into(), user: User::default() };
+        let mds = self.cluster.mds_addresses();
+        let config = ClientConfig { mds: mds.clone(), ..ClientConfig::default() };
+        let chunkservers = spline_mount::direct_path::open(config, &target).map(|real| {
+            Box::new(Suspendable { real, suspension: Rc::clone(&self.suspension) }) as _
+        });
+
+        let (device, locator) = (Device(Rc::clone(&self)), Locator::new(mds, target));
+        let (host, path) = (self.host.clone(), "/mnt".into());
+        let settings = Settings { host, path, user: User::default(), is_read_only: false };
         let stop = async {
             self.node.stop.notified().await;
             self.fuse.borrow_mut().end_client(Event::Stop);
             std::future::pending().await
         };
         let ended = tokio::select! {
-            ended = spline_fileclient::run(Device(Rc::clone(&self)), memory, locator, settings) => ended,
+            ended = spline_fileclient::run(device, memory, locator, chunkservers, settings) => ended,
             never = stop => never,
         };
 

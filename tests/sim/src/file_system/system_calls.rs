@@ -108,7 +108,7 @@ impl Program {
     }
 
     pub(super) async fn usage(&self) -> Result<Usage, Errno> {
-        match self.query(Query::Usage).await? {
+        match self.query(Query::Usage(Ino::ROOT)).await? {
             Reply::Usage(usage) => Ok(usage),
             reply => unexpected(&reply),
         }
@@ -213,6 +213,15 @@ impl File<'_> {
     pub(super) async fn read(&self) -> Result<Bytes, Errno> {
         let query = Query::Read { ino: self.ino, offset: 0, length: IO_BYTES_MAX as u32 };
         match self.program.call(Call::Query { handle: Some(self.handle), query }).await? {
+            Reply::Bytes(bytes) => Ok(bytes),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Has the client's outcome, even if the registration is lost meanwhile.
+    pub(super) async fn read_at(&self, offset: u64, length: u32) -> Result<Bytes, Errno> {
+        let query = Query::Read { ino: self.ino, offset, length };
+        match self.program.ask_client(Call::Query { handle: Some(self.handle), query }).await? {
             Reply::Bytes(bytes) => Ok(bytes),
             reply => unexpected(&reply),
         }

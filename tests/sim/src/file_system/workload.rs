@@ -1,21 +1,32 @@
 //! Starts programs on all mounts, in bursts, and knows what the file system must have.
 
+use super::large_files::{LargeFile, LargeFiles};
 use super::mount::Mount;
 use super::private_files::PrivateFiles;
 use super::races::{Claims, Races};
 use super::registers::{Marks, Register};
 use super::registration::Anomalies;
+use super::suspension::Suspension;
 use super::system_calls::{Program, link};
 use crate::plan::{Plan, any, chance, draw};
 use crate::trace;
 use spline_files::{Errno, Ino, Link};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// Most programs of a mount. A burst leaves half to those that read what another has just changed.
 const PROGRAMS_MAX: usize = 12;
 /// Registers that a registration makes. With fewer, they would change too often to get leases.
 const REGISTERS: usize = 4;
+/// Longest wait for a mount to begin a transfer in which it is suspended.
+const ARMED_LIMIT: Duration = Duration::from_secs(2);
+const ARMED_POLL: Duration = Duration::from_millis(5);
+/// It outlasts a lease, and the server's wait for a silent mount.
+const SUSPENSION_LIMIT: Duration = Duration::from_secs(20);
+/// The server frees retired space within this time, unless a fault delays that.
+const FREEING_TIME: Duration = Duration::from_millis(2500);
 
 pub(crate) struct Workload {
     /// All that programs have run on.
@@ -24,6 +35,7 @@ pub(crate) struct Workload {
     private_files: RefCell<Vec<PrivateFiles>>,
     registers: RefCell<Vec<Rc<Register>>>,
     races: Races,
+    large_files: LargeFiles,
     anomalies: Rc<Anomalies>,
     directories: Cell<u32>,
 }
@@ -33,6 +45,7 @@ pub(crate) struct Expected {
     /// In the order of the registers.
     marks: Vec<Marks>,
     claims: Claims,
+    large_files: Vec<Rc<LargeFile>>,
 }
 
 fn fail(mount: &Mount, errno: Errno) -> ! {
@@ -45,13 +58,21 @@ async fn run<T>(mount: &Rc<Mount>, main: impl AsyncFnOnce(&Program) -> Result<T,
 }
 
 impl Workload {
-    pub(crate) async fn set_up(mounts: Vec<Rc<Mount>>) -> Rc<Self> {
+    /// Fills the file system of which that of the run will be a clone.
+    pub(crate) async fn fill_parent(mount: &Rc<Mount>) -> LargeFiles {
+        let files = LargeFiles::default();
+        run(mount, async |program| files.add(program).await).await;
+        files
+    }
+
+    pub(crate) async fn set_up(mounts: Vec<Rc<Mount>>, large_files: LargeFiles) -> Rc<Self> {
         let anomalies = Rc::default();
         Rc::new(Self {
             races: run(&mounts[0], async |program| Races::create(program, &anomalies).await).await,
             mounts: RefCell::new(mounts),
             private_files: RefCell::default(),
             registers: RefCell::default(),
+            large_files,
             anomalies,
             directories: Cell::new(0),
         })
@@ -97,15 +118,59 @@ impl Workload {
 
     async fn step(self: &Rc<Self>, program: &Program) -> Result<(), Errno> {
         let register = any(self.registers.borrow().iter().cloned());
-        match (draw(0..10), register) {
+        match (draw(0..12), register) {
             (0..3, _) => self.use_private_files(program).await,
             (3..6, _) => self.races.step(program).await,
             (6, Some(register)) => {
                 self.read_everywhere(&register);
                 Ok(())
             }
+            (10.., _) => self.large_files.step(program).await,
             _ => self.raise_register(program).await,
         }
+    }
+
+    /// Suspends a mount within a transfer, while another gives the space of that to new files.
+    /// Returns whether that was possible.
+    pub(crate) async fn suspend(self: &Rc<Self>, evict: impl AsyncFnOnce(&Mount) -> bool) -> bool {
+        let mut others = self.living_mounts();
+        let Some(mount) = any(others.clone()) else { return false };
+        others.retain(|other| other.host != mount.host);
+        let (Some(other), Some(file)) = (any(others), any(self.large_files.living())) else {
+            return false;
+        };
+
+        // It may miss a grace period.
+        mount.is_unwanted.set(true);
+        mount.suspension.set(Suspension::Armed);
+        let used = Rc::clone(&file);
+        self.spawn(&mount, async move |_, program| {
+            if chance(0.5) { used.check(program).await } else { used.write_again(program).await }
+        });
+        let begun = timeout(ARMED_LIMIT, async {
+            while mount.suspension.get() == Suspension::Armed {
+                sleep(ARMED_POLL).await;
+            }
+        });
+
+        let has_begun = begun.await.is_ok();
+        if has_begun {
+            // A file that a registered mount has open keeps its space, unless it is overwritten.
+            let is_evicted = chance(0.7) && evict(&mount).await;
+            let (reuse_ends, reuse) = tokio::sync::oneshot::channel::<()>();
+            self.spawn(&other, async move |workload, program| {
+                let _reuse_ends = reuse_ends;
+                match is_evicted {
+                    true => file.delete(program).await?,
+                    false => file.write_again(program).await?,
+                }
+                sleep(FREEING_TIME).await;
+                workload.large_files.add(program).await.map(drop)
+            });
+            drop(timeout(SUSPENSION_LIMIT, reuse).await);
+        }
+        mount.suspension.set(Suspension::None);
+        has_begun
     }
 
     fn new_name(&self) -> Link {
@@ -156,6 +221,7 @@ impl Workload {
         Expected {
             marks: self.registers.borrow().iter().map(|register| register.marks.get()).collect(),
             claims: self.races.claims.borrow().clone(),
+            large_files: self.large_files.living(),
         }
     }
 
@@ -177,6 +243,9 @@ impl Workload {
         let check = async |program: &Program| {
             for (register, marks) in registers.iter().zip(&expected.marks) {
                 register.check(program, *marks, &self.anomalies).await?;
+            }
+            for file in &expected.large_files {
+                file.check(program).await?;
             }
             self.races.check(program, &expected.claims).await
         };

@@ -3,9 +3,9 @@
 
 use super::calls::Calls;
 use crate::cluster::{Node, Role};
-use crate::file_system::{Expected, Mount, Workload};
+use crate::file_system::{Expected, LargeFiles, Mount, Workload};
 use crate::guest::BURST;
-use crate::plan::{any, up_to};
+use crate::plan::{any, chance, up_to};
 use crate::{coverage, kernel, trace};
 use anyhow::ensure;
 use prometheus_client::registry::Registry;
@@ -47,9 +47,22 @@ fn mount(calls: &Calls, node: &Rc<Node>, locator: &Locator) -> Rc<Mount> {
     Mount::start(&calls.cluster, node, host, locator.target())
 }
 
+async fn unmount(calls: &Calls, mount: &Mount) {
+    calls.persist(&format!("unmount {}", mount.host), async || mount.ensure_idle()).await;
+    mount.unmount();
+    calls.until(&format!("end {}", mount.host), || mount.has_ended.get()).await;
+}
+
+async fn create_clone(calls: &Calls, source: &VolumeName) -> VolumeName {
+    let (clone, plain) = (calls.new_name("clone"), Attributes::default());
+    let create = async || calls.mds.create_clone(source, &clone, None, &plain).await;
+    calls.persist(&format!("clone {source} as {clone}"), create).await;
+    clone
+}
+
 impl SharedFiles {
     pub(super) async fn create(calls: &Rc<Calls>) -> Self {
-        let (name, encrypt) = (calls.new_name("shared"), calls.cluster.plan.encrypts);
+        let (mut name, encrypt) = (calls.new_name("shared"), calls.cluster.plan.encrypts);
         let spec = VolumeSpec {
             kind: Some(VolumeKind::FileSystem),
             attributes: Attributes { encrypt, ..Attributes::default() },
@@ -59,9 +72,19 @@ impl SharedFiles {
         let volume = calls.persist(&format!("create {name}"), create).await;
         coverage::add("file_system.encrypted", u64::from(!volume.key.is_empty()));
 
+        let mut large_files = LargeFiles::default();
+        if chance(0.3) {
+            let node = any(calls.cluster.with_role(Role::Mount)).expect("there are several");
+            let of_parent = mount(calls, node, &find(calls, &name).await);
+            large_files = Workload::fill_parent(&of_parent).await;
+            unmount(calls, &of_parent).await;
+            name = create_clone(calls, &name).await;
+            coverage::add("file_system.clone", 1);
+        }
+
         let locator = find(calls, &name).await;
         let mounts = calls.cluster.with_role(Role::Mount).map(|node| mount(calls, node, &locator));
-        let workload = Workload::set_up(mounts.collect()).await;
+        let workload = Workload::set_up(mounts.collect(), large_files).await;
         Self { calls: Rc::clone(calls), name, locator, workload, snapshots: RefCell::default() }
     }
 
@@ -79,7 +102,11 @@ impl SharedFiles {
             workload.begin_burst(&cluster.plan);
             tokio::time::sleep(up_to(cluster.plan.burst_pause_max)).await;
         }
+        self.wait_for_programs().await;
+    }
 
+    async fn wait_for_programs(&self) {
+        let Self { calls, workload, .. } = self;
         let are_idle = async || workload.mounts.borrow().iter().try_for_each(|it| it.ensure_idle());
         drop(
             tokio::time::timeout(PROGRAM_LIMIT, calls.persist("end all programs", &are_idle)).await,
@@ -92,6 +119,14 @@ impl SharedFiles {
         self.evict(&mount).await
     }
 
+    pub(super) async fn suspend_any(&self) -> bool {
+        let has_begun = self.workload.suspend(async |mount| self.evict(mount).await).await;
+        if self.calls.cluster.calm_since.get().is_some() {
+            self.wait_for_programs().await;
+        }
+        has_begun
+    }
+
     async fn evict(&self, mount: &Mount) -> bool {
         mount.is_unwanted.set(true);
         let evict = async || anyhow::Ok(self.admin().await?.evict(&mount.host).await?);
@@ -99,7 +134,7 @@ impl SharedFiles {
     }
 
     async fn admin(&self) -> anyhow::Result<Admin> {
-        Ok(Admin::connect(&mut self.locator.clone()).await?)
+        Ok(Admin::connect(&self.locator).await?)
     }
 
     pub(super) async fn add_snapshot(&self) -> bool {
@@ -127,7 +162,7 @@ impl SharedFiles {
         let Self { calls, workload, .. } = self;
         for mount in workload.living_mounts() {
             Workload::sync(&mount).await;
-            self.unmount(&mount).await;
+            unmount(calls, &mount).await;
         }
         self.evict_dead_mounts().await;
         self.wait_until_closed().await;
@@ -138,25 +173,16 @@ impl SharedFiles {
         workload.check_and_empty(&last).await;
         let is_empty = async || Workload::ensure_empty(&last).await;
         calls.persist("see an empty file system (space_comes_back)", is_empty).await;
-        self.unmount(&last).await;
+        unmount(calls, &last).await;
 
         for Snapshot { name, expected } in self.snapshots.take() {
             self.run_checker(&name).await;
-            let (clone, plain) = (calls.new_name("clone"), Attributes::default());
-            let create = async || calls.mds.create_clone(&name, &clone, None, &plain).await;
-            calls.persist(&format!("clone {name} as {clone}"), create).await;
-
+            let clone = create_clone(calls, &name).await;
             let mount = mount(calls, node, &find(calls, &clone).await);
             workload.check(&mount, &expected).await;
-            self.unmount(&mount).await;
+            unmount(calls, &mount).await;
         }
         self.wait_until_closed().await;
-    }
-
-    async fn unmount(&self, mount: &Mount) {
-        self.calls.persist(&format!("unmount {}", mount.host), async || mount.ensure_idle()).await;
-        mount.unmount();
-        self.calls.until(&format!("end {}", mount.host), || mount.has_ended.get()).await;
     }
 
     /// They would keep the file system open for ten minutes.

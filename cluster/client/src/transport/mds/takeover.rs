@@ -53,7 +53,7 @@ impl Mds {
 }
 
 /// Repeats the copysets of each segment until every chunk has one.
-fn unfolded(mut reply: pb::OpenSessionReply) -> pb::OpenSessionReply {
+pub(super) fn unfolded(mut reply: pb::OpenSessionReply) -> pb::OpenSessionReply {
     for pb::Segment { copysets, .. } in &mut reply.segments {
         *copysets = copysets.iter().copied().cycle().take(SEGMENT_CHUNKS as usize).collect();
     }

@@ -1,7 +1,7 @@
 //! What operators do: they add and remove hosts, open and close the cluster, and replace the
 //! authority.
 
-use super::{Hosts, log, worker_role};
+use super::{Hosts, log, mount_role, worker_role};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::trust_plan::{Outsider, View, internal, name_all, named};
@@ -147,6 +147,7 @@ impl Hosts {
             let invite = |(host, Outsider { addresses, .. }): (HostName, Outsider)| {
                 let token = Token::generate(issuer).map_err(internal)?;
                 let roles = roles_for(view, &host, &roles, outsiders.get(&host));
+                mount_role::check_roles(view.state, &host, &roles)?;
                 let invitation = Invitation {
                     hash: token.secret.hash(),
                     roles,

@@ -103,7 +103,9 @@ impl Hosts {
                 log(context, HostCommand::Merge(later)).await?;
             }
         }
-        self.overtake(context, revision).await?;
+        if !who.is_confined() {
+            self.overtake(context, revision).await?;
+        }
 
         report
             .shown

@@ -233,11 +233,25 @@ impl FilePlacements {
             Some(failure) => {
                 Refusal::precondition(format!("file system {name} is not served; {failure}"))
             }
-            None if self.servers.is_starting() => Refusal::unavailable(format!(
-                "no file server has reported to the new metadata leader yet, try again: name={name}"
-            )),
-            None => Refusal::precondition(format!("{NO_SERVER}: name={name}")),
+            None => self.no_server(name.as_str()),
         })
+    }
+
+    /// The server whose turn it is among those that are up, for the snapshot `name`.
+    pub(crate) fn any_server(&self, turn: u64, name: &str) -> Result<String, Refusal> {
+        let up = Vec::from_iter(self.servers.up());
+        let at = turn.checked_rem(up.len() as u64).ok_or_else(|| self.no_server(name))?;
+        Ok(up[at as usize].to_owned())
+    }
+
+    fn no_server(&self, name: &str) -> Refusal {
+        if self.servers.is_starting() {
+            Refusal::unavailable(format!(
+                "no file server has reported to the new metadata leader yet, try again: name={name}"
+            ))
+        } else {
+            Refusal::precondition(format!("{NO_SERVER}: name={name}"))
+        }
     }
 
     /// Whether the holder of the newest session is up, and past its grace period.

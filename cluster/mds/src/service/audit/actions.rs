@@ -87,6 +87,8 @@ const ACTIONS: &[Action] = actions! {
     "Members/Remove" => "mds.remove", RemoveMemberRequest { id };
     "Recovery/Backup" => "mds.backup", BackupRequest {};
     "Recovery/AcceptLoss" => "mds.accept_loss", AcceptLossRequest {} if confirmed;
+    "FileSystems/Evict" => "fs.evict", EvictMountsRequest { name, host, force };
+    "FileSystems/SetQuota" => "fs.quota", SetDirectoryQuotaRequest { name, path, bytes_max, files_max };
     "Tasks/Flatten" => "volume.flatten", FlattenRequest { volume };
     "Tasks/Cancel" => "task.cancel", TaskRequest { id };
     "Backups/AddStore" => "store.add", BackupStore { name, url, endpoint };
@@ -144,6 +146,12 @@ impl<T: Single> Field for T {
 impl<T: Single> Field for Vec<T> {
     fn add_to(&self, details: &mut Details, plural: &str) {
         self.iter().for_each(|item| item.add_to(details, plural.trim_end_matches('s')));
+    }
+}
+
+impl Field for Option<u64> {
+    fn add_to(&self, details: &mut Details, key: &str) {
+        self.iter().for_each(|number| details.add(key, &number.to_string()));
     }
 }
 

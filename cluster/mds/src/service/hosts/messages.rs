@@ -36,6 +36,14 @@ pub(super) fn key(bytes: &[u8]) -> Result<PublicKey, Refusal> {
     PublicKey::from_bytes(bytes).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
+/// A host with the role `mount` runs no server, and is not believed about other hosts.
+pub(super) fn of_confined_host(asked: pb::FollowPolicyRequest) -> pb::FollowPolicyRequest {
+    let pb::FollowPolicyRequest { host, generation, issuer, authorities, revision, .. } = asked;
+    let process = spline_rpc::policy_follower::COMMAND.to_owned();
+    let own = pb::FollowPolicyRequest { process, ..Default::default() };
+    pb::FollowPolicyRequest { host, generation, issuer, authorities, revision, ..own }
+}
+
 pub(super) fn report(who: &Origin, asked: &pb::FollowPolicyRequest) -> Result<Report, Refusal> {
     let shown = || -> Result<HostCertificate, Refusal> {
         Ok(HostCertificate {

@@ -3,15 +3,18 @@
 
 use crate::faults::{self, CYCLE_KILLS};
 use crate::fixture::{Fixture, shell};
-use crate::loads::{FIO, GIT, ONCE, SQLITE, Script};
+use crate::loads::{FIO, GIT, LARGE, ONCE, SQLITE, Script};
 use anyhow::{Result, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use spline_harness::{Tool, rounds, seed};
+use spline_harness::{Tool, metrics, rounds, seed};
 use std::os::unix::fs::symlink;
 use std::thread;
 use std::time::Duration;
 
 const ROUND_OPERATIONS: usize = 40_000;
+const RUN_OPERATIONS: usize = 10_000;
+/// Each of these moves hundreds of times the data.
+const ROUND_LARGE_OPERATIONS: usize = 2000;
 const ROUND_KILLS: usize = 40;
 const SETTINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/soak");
 
@@ -67,12 +70,33 @@ fn fsx_passes_on_one_mount() -> Result<()> {
     fixture.finish()
 }
 
-/// fsx reopens its file after about 15 operations, by a link that changes between the mounts.
 #[test]
 fn fsx_passes_on_alternating_mounts() -> Result<()> {
-    const CHANGE_EVERY: Duration = Duration::from_millis(5);
     let fixture = Fixture::start()?;
-    let (dir, script) = (fixture.directory("fsx")?, fsx("link/file")?);
+    alternate(&fixture, fsx("link/file")?)?;
+    fixture.finish()
+}
+
+#[test]
+fn fsx_passes_with_a_file_for_the_direct_path() -> Result<()> {
+    let (fixture, seed) = (Fixture::start()?, seed()?);
+    let operations = rounds(1) * ROUND_LARGE_OPERATIONS;
+    println!("SPLINE_SEED={seed} operations={operations}");
+    let settings = format!("{SETTINGS}/fsx-large.toml");
+    alternate(&fixture, format!("fsx -N {operations} -S {seed} -f '{settings}' -P . link/file"))?;
+
+    for counter in ["direct_written_bytes", "direct_read_bytes", "fences"] {
+        let count = metrics::sum(fixture.metrics, &format!("spline_fileserver_{counter}_total"))?;
+        println!("{counter}={count}");
+        ensure!(count > 0.0);
+    }
+    fixture.finish()
+}
+
+/// fsx reopens its file after about 15 operations, by a link that changes between the mounts.
+fn alternate(fixture: &Fixture, script: String) -> Result<()> {
+    const CHANGE_EVERY: Duration = Duration::from_millis(5);
+    let dir = fixture.directory("fsx")?;
     let (link, next) = (dir.local.join("link"), dir.local.join("next"));
     symlink(&dir.a, &link)?;
     symlink(&dir.b, &next)?;
@@ -82,17 +106,24 @@ fn fsx_passes_on_alternating_mounts() -> Result<()> {
         renameat_with(CWD, &link, CWD, &next, RenameFlags::EXCHANGE)?;
         thread::sleep(CHANGE_EVERY);
     }
-    fsx.join().expect("no panic")?;
-    fixture.finish()
+    fsx.join().expect("no panic")
 }
 
 #[test]
 fn no_call_fails_under_many_kills() -> Result<()> {
-    faults::run(&[GIT, FIO, SQLITE, ONCE, FSX, CARGO], rounds(1) * ROUND_KILLS / CYCLE_KILLS)
+    faults::run(&[GIT, FIO, LARGE, SQLITE, ONCE, FSX, CARGO], rounds(1) * ROUND_KILLS / CYCLE_KILLS)
 }
 
 fn fsx(file: &str) -> Result<String> {
     let (operations, seed) = (rounds(1) * ROUND_OPERATIONS, seed()?);
     println!("SPLINE_SEED={seed} operations={operations}");
-    Ok(format!("fsx -N {operations} -S {seed} -f '{SETTINGS}/fsx.toml' -P . {file}"))
+
+    // fsx never unmaps what it has read by mmap, so one process gets ever slower, and then fails.
+    let run = |number| {
+        format!(
+            "fsx -N {RUN_OPERATIONS} -S {} -f '{SETTINGS}/fsx.toml' -P . {file}\n",
+            seed.wrapping_add(number)
+        )
+    };
+    Ok((0..(operations / RUN_OPERATIONS) as u64).map(run).collect())
 }

@@ -2,7 +2,7 @@
 
 use crate::faults;
 use crate::fixture::{Fixture, ensure_fails, open, spline};
-use crate::loads::{FIO, GIT, Load, ONCE, SQLITE};
+use crate::loads::{FIO, GIT, LARGE, Load, ONCE, SQLITE};
 use anyhow::{Result, ensure};
 use rustix::io::Errno;
 use spline_harness::rounds;
@@ -11,7 +11,7 @@ use std::io::Write;
 
 #[test]
 fn no_call_fails_while_processes_are_killed_and_restarted() -> Result<()> {
-    faults::run(&[GIT, FIO, SQLITE, ONCE], rounds(3))
+    faults::run(&[GIT, FIO, LARGE, SQLITE, ONCE], rounds(3))
 }
 
 #[test]

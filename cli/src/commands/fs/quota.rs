@@ -1,0 +1,98 @@
+//! `spline fs quota`
+
+use super::server;
+use crate::flags::{size, value};
+use crate::ui::exit_status::Refusal;
+use crate::ui::output::{Output, table};
+use anyhow::ensure;
+use spline_admin::MdsClient;
+use spline_admin::file_systems::{DirectoryLimits, DirectoryQuota};
+use spline_files::DirectoryPath;
+use spline_types::{ByteSize, VolumeName};
+
+/// What the servers take for no limit.
+const NO_LIMIT: u64 = 0;
+
+/// Which quota to show or change.
+#[derive(clap::Args, Debug)]
+pub(crate) struct QuotaFlags {
+    /// The file system
+    #[arg(value_parser = value::volume)]
+    name: VolumeName,
+    /// A directory, as a path from the file system's root. Without it, all quotas are listed
+    path: Option<DirectoryPath>,
+    /// Most space that its files may take; or none
+    #[arg(long, requires = "path", value_parser = bytes)]
+    size: Option<u64>,
+    /// Most files, directories and links below it; or none
+    #[arg(long, requires = "path", value_name = "COUNT", value_parser = count)]
+    files: Option<u64>,
+}
+
+fn bytes(text: &str) -> Result<u64, String> {
+    if text == "none" { Ok(NO_LIMIT) } else { above_zero(size::total(text)?.0) }
+}
+
+fn count(text: &str) -> Result<u64, String> {
+    match text.parse() {
+        _ if text == "none" => Ok(NO_LIMIT),
+        Ok(count) if !text.starts_with('+') => above_zero(count),
+        _ => Err("write the total as a whole number, or none".into()),
+    }
+}
+
+fn above_zero(limit: u64) -> Result<u64, String> {
+    (limit != NO_LIMIT).then_some(limit).ok_or_else(|| "write more than 0, or none".into())
+}
+
+pub(super) async fn run(
+    client: &MdsClient,
+    QuotaFlags { name, path, size, files }: QuotaFlags,
+    output: Output,
+) -> anyhow::Result<()> {
+    client.file_system(&name).await?;
+    server::ensure_running(client).await?;
+    let Some(path) = path.map(|path| path.to_string()) else {
+        return output.print(&client.directory_quotas(&name).await?, |all| list(&name, all));
+    };
+
+    let quota = if size.or(files).is_some() {
+        let limits = DirectoryLimits { bytes_max: size, files_max: files };
+        client.set_directory_quota(&name, &path, limits).await?
+    } else {
+        let mut all = client.directory_quotas(&name).await?;
+        all.retain(|quota| quota.path == path && !quota.moved);
+        ensure!(
+            !all.is_empty(),
+            Refusal::NotFound(format!(
+                "no quota was set at this path, see spline fs quota {name}: path={path:?}"
+            ))
+        );
+        all.remove(0)
+    };
+
+    if quota.bytes_max.is_some_and(|limit| quota.bytes > limit)
+        || quota.files_max.is_some_and(|limit| quota.files > limit)
+    {
+        output.warn("the directory exceeds this quota already; its files stay, but can not grow");
+    }
+    output.print(&quota, |quota| list(&name, std::slice::from_ref(quota)))
+}
+
+fn list(name: &VolumeName, quotas: &[DirectoryQuota]) -> String {
+    if quotas.is_empty() {
+        return format!("no quotas; set one with: spline fs quota {name} PATH --size SIZE");
+    }
+    let row = |quota: &DirectoryQuota| {
+        let moved =
+            if quota.moved { format!(" (moved, inode {})", quota.inode) } else { "".into() };
+        vec![
+            format!("{}{moved}", quota.path),
+            ByteSize(quota.bytes).to_string(),
+            quota.bytes_max.map_or_else(|| "none".into(), |limit| ByteSize(limit).to_string()),
+            quota.files.to_string(),
+            quota.files_max.map_or_else(|| "none".into(), |limit| limit.to_string()),
+        ]
+    };
+    table(&["path", "used", "size", "files", "most files"], &[1, 2, 3, 4], quotas.iter().map(row))
+}

@@ -1,0 +1,142 @@
+//! Passes an operator's requests on to the server of a file system. So they have the rights and the
+//! audit log of all other calls, and their callers need no key. Each opens a closed file system.
+
+use super::{Target, locate};
+use crate::ops::context::Context;
+use crate::state::refusal::{Refusal, RefusalKind};
+use spline_fileclient::{Admin, AdminError};
+use spline_files::{DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo};
+use spline_types::VolumeName;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Longer than an eviction, and shorter than the 10 s that callers wait.
+const ANSWER_LIMIT: Duration = Duration::from_secs(9);
+/// Longer than a change of the server.
+const CONNECT_LIMIT: Duration = Duration::from_secs(6);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The space, mounts and locks of a file system.
+///
+/// # Errors
+/// As [`locate`]; `Precondition` if its server does not answer.
+pub(crate) async fn inspect(context: &Context, name: &VolumeName) -> Result<Info, Refusal> {
+    in_time(name, async { connect(context, name).await?.info().await.map_err(failed) }).await
+}
+
+/// Evicts the mounts of a host, and returns their number.
+///
+/// # Errors
+/// As [`inspect`]; `NotFound` if it has none; `InUse` if one is connected, unless `force`.
+pub(crate) async fn evict(
+    context: &Context,
+    name: &VolumeName,
+    host: &str,
+    force: bool,
+) -> Result<u32, Refusal> {
+    let evict = async {
+        let mut server = connect(context, name).await?;
+        let mut mounts = server.info().await.map_err(failed)?.mounts;
+        mounts.retain(|mount| mount.host == host);
+
+        if mounts.is_empty() {
+            return Err(Refusal::not_found(format!(
+                "this host has no mount, see spline fs info {name}: host={host:.255}"
+            )));
+        }
+        if !force && let Some(mount) = mounts.iter().find(|mount| mount.is_connected) {
+            return Err(Refusal::in_use(format!(
+                "a mount of this host is connected, and its programs would get errors; unmount it \
+                 there, or add --force: host={host} path={:?}",
+                mount.path
+            )));
+        }
+        server.evict(host).await.map_err(failed)
+    };
+    in_time(name, evict).await
+}
+
+/// The next quotas.
+///
+/// # Errors
+/// As [`inspect`].
+pub(crate) async fn quotas(
+    context: &Context,
+    name: &VolumeName,
+    after: Ino,
+) -> Result<Vec<QuotaInfo>, Refusal> {
+    in_time(name, async { connect(context, name).await?.quotas(after).await.map_err(failed) }).await
+}
+
+/// Changes the limits of a directory.
+///
+/// # Errors
+/// As [`inspect`], or why the directory can have no quota.
+pub(crate) async fn set_quota(
+    context: &Context,
+    name: &VolumeName,
+    path: &DirectoryPath,
+    change: QuotaChange,
+) -> Result<QuotaInfo, Refusal> {
+    let set = async { connect(context, name).await?.set_quota(path, change).await.map_err(failed) };
+    in_time(name, set).await?.map_err(|errno| {
+        let (kind, why) = match errno {
+            Errno::NotFound => (RefusalKind::NotFound, "no such directory; create it in a mount"),
+            Errno::NotDirectory => (
+                RefusalKind::Invalid,
+                "the path has a file or a symbolic link; name the directory itself",
+            ),
+            Errno::NotEmpty => (
+                RefusalKind::Precondition,
+                "a first quota needs an empty directory; set it on a new one, and move the files \
+                 there",
+            ),
+            Errno::CrossesQuota => (
+                RefusalKind::Precondition,
+                "quotas do not nest, and the root has the volume's size; see spline fs quota, or \
+                 spline volume resize",
+            ),
+            Errno::NoSpace => (RefusalKind::NoSpace, "the file system is full; enlarge it"),
+            _ => (RefusalKind::Precondition, "the file server refuses; see spline fs check"),
+        };
+        Refusal { kind, message: format!("{why}: name={name} path={:?}", path.to_string()) }
+    })
+}
+
+async fn connect(context: &Context, name: &VolumeName) -> Result<Admin, Refusal> {
+    let (target, deadline) = (Target::Named(name.clone()), Instant::now() + CONNECT_LIMIT);
+    let cluster = context.meta_log.peek(|state| state.cluster().to_owned());
+    loop {
+        let found = locate(context, &target, None).await?;
+        let address = found.server.parse().map_err(|_| {
+            Refusal::precondition(format!(
+                "the file server has told an invalid address, set its `advertise`: value={}",
+                found.server
+            ))
+        })?;
+
+        let (cluster, volume) = (cluster.clone(), found.volume.get());
+        let target = spline_fileclient::Target { cluster, volume, snapshot: None };
+        match Admin::connect_to(address, target).await {
+            Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            connected => return connected.map_err(failed),
+        }
+    }
+}
+
+async fn in_time<T>(
+    name: &VolumeName,
+    request: impl Future<Output = Result<T, Refusal>>,
+) -> Result<T, Refusal> {
+    timeout(ANSWER_LIMIT, request).await.map_err(|_| {
+        Refusal::precondition(format!(
+            "no file server answers, see spline status; a change may still take effect: \
+             name={name} waited={ANSWER_LIMIT:?}"
+        ))
+    })?
+}
+
+/// Not `Unavailable`: another metadata server would not help.
+fn failed(error: AdminError) -> Refusal {
+    Refusal::precondition(error.to_string())
+}

@@ -1,0 +1,103 @@
+//! Directory quotas. A new inode inherits the quota of its directory, and never changes it. The
+//! transaction counts each inode that it saves, so the sums are exact.
+
+use crate::error::{Error, Result, ensure};
+use crate::keys::RowId;
+use crate::transaction::Transaction;
+use crate::values::{Inode, QuotaId, Share};
+use crate::{areas, directories, grants};
+use spline_files::limits::QUOTAS_LISTED_MAX;
+use spline_files::{DirectoryPath, Errno, Ino, Quota, QuotaChange, QuotaInfo, Usage};
+
+pub(crate) fn set(
+    tx: &mut Transaction,
+    path: &DirectoryPath,
+    change: QuotaChange,
+) -> Result<QuotaInfo> {
+    let inode = directories::resolve(tx, path)?;
+    let directory = inode.ino;
+    ensure(directory != Ino::ROOT, Errno::CrossesQuota)?;
+
+    let old = match inode.quota.0 {
+        Some(own) if own == directory => tx.quota(directory)?,
+        Some(_) => return Err(Errno::CrossesQuota.into()),
+        None => {
+            ensure(inode.counts.names == 0, Errno::NotEmpty)?;
+            areas::ensure_enough(tx)?;
+            let quota = QuotaId(Some(directory));
+            tx.update(RowId::Inode(directory), &Inode { quota, ..inode })?;
+            Quota { path: path.clone(), bytes_max: None, files_max: None, bytes: 0, files: 0 }
+        }
+    };
+
+    let limit = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
+    let quota = Quota {
+        path: path.clone(),
+        bytes_max: limit(change.bytes_max, old.bytes_max),
+        files_max: limit(change.files_max, old.files_max),
+        ..old
+    };
+    if quota.bytes_max.or(quota.files_max).is_none() && quota.files == 0 {
+        tx.update(RowId::Inode(directory), &Inode { quota: QuotaId(None), ..inode })?;
+        tx.remove(RowId::Quota(directory))?;
+    } else {
+        tx.put(RowId::Quota(directory), &quota)?;
+    }
+    Ok(QuotaInfo { directory, quota, has_moved: false })
+}
+
+/// Takes an inode that has been deleted out of its quota. The last one takes the quota along.
+pub(crate) fn release(tx: &mut Transaction, inode: &Inode) -> Result<()> {
+    let Some(directory) = inode.quota.0 else { return Ok(()) };
+    tx.recount(directory, inode.share(), Share::default())?;
+
+    if tx.quota(directory)?.files == 0 && tx.find_inode(directory)?.is_none() {
+        tx.remove(RowId::Quota(directory))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn list(tx: &mut Transaction, mut after: Ino) -> Result<Vec<QuotaInfo>> {
+    let mut listed = Vec::new();
+    while listed.len() < QUOTAS_LISTED_MAX {
+        let next = tx.scan::<Quota>(RowId::Quota(Ino(after.0.saturating_add(1)))).next();
+        let Some(row) = next.transpose()? else { break };
+        after = Ino(row.number);
+        if tx.find_inode(after)?.is_none_or(|directory| directory.links == 0) {
+            continue;
+        }
+
+        let has_moved = match directories::resolve(tx, &row.value.path) {
+            Err(Error::Refused(_)) => true,
+            found => found?.ino != after,
+        };
+        listed.push(QuotaInfo { directory: after, quota: row.value, has_moved });
+    }
+    Ok(listed)
+}
+
+fn of(tx: &mut Transaction, ino: Ino) -> Result<Option<Quota>> {
+    let directory = tx.find_inode(ino)?.and_then(|inode| inode.quota.0);
+    directory.map(|directory| tx.quota(directory)).transpose()
+}
+
+pub(crate) fn is_low(tx: &mut Transaction, ino: Ino) -> Result<bool> {
+    let Some(Quota { bytes, bytes_max: Some(limit), .. }) = of(tx, ino)? else { return Ok(false) };
+    Ok(limit.saturating_sub(bytes) < areas::early_bytes(tx.totals()?))
+}
+
+/// What `statfs` shows at an inode.
+pub(crate) fn usage(tx: &mut Transaction, ino: Ino) -> Result<Usage> {
+    let mut usage = grants::usage(tx)?;
+    let Some(quota) = of(tx, ino)? else { return Ok(usage) };
+
+    if let Some(limit) = quota.bytes_max {
+        usage.free_bytes = usage.free_bytes.min(limit.saturating_sub(quota.bytes));
+        usage.total_bytes = quota.bytes.saturating_add(usage.free_bytes);
+        usage.metadata_bytes = 0;
+    }
+    if quota.files_max.is_some() {
+        (usage.inodes, usage.inodes_max) = (quota.files, quota.files_max);
+    }
+    Ok(usage)
+}
