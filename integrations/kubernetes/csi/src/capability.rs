@@ -8,6 +8,39 @@ use tonic::Status;
 
 /// The parameter of a class, and the key of a volume's context, that allows a live migration.
 pub(crate) const MIGRATABLE: &str = "migratable";
+/// The same for a shared file system of Spline.
+pub(crate) const SHARED: &str = "shared";
+
+/// How many nodes may have a volume.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Sharing {
+    #[default]
+    Exclusive,
+    /// A second node may wait for it.
+    Migratable,
+    /// It is a shared file system.
+    Shared,
+}
+
+impl Sharing {
+    pub(crate) fn of_context(context: &HashMap<String, String>) -> Self {
+        let has = |key| context.get(key).is_some_and(|value| value == "true");
+        let mut marked = [Self::Shared, Self::Migratable].into_iter();
+        marked.find(|sharing| sharing.key().is_some_and(has)).unwrap_or_default()
+    }
+
+    pub(crate) fn context(self) -> HashMap<String, String> {
+        self.key().map(|key| (key.into(), "true".into())).into_iter().collect()
+    }
+
+    fn key(self) -> Option<&'static str> {
+        match self {
+            Self::Exclusive => None,
+            Self::Migratable => Some(MIGRATABLE),
+            Self::Shared => Some(SHARED),
+        }
+    }
+}
 
 /// A file system that the driver makes and grows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -47,6 +80,10 @@ pub(crate) enum Access {
         file_system: Option<FileSystem>,
         flags: Vec<String>,
     },
+    /// A shared file system of Spline.
+    Shared {
+        flags: Vec<String>,
+    },
 }
 
 /// A use that the driver supports.
@@ -59,10 +96,19 @@ pub(crate) struct Capability {
 impl Capability {
     pub(crate) fn check(
         asked: Option<&VolumeCapability>,
-        is_migratable: bool,
+        sharing: Sharing,
     ) -> Result<Self, Status> {
         let asked = asked.ok_or_else(|| missing("volume_capability"))?;
         let access = match (&asked.block, &asked.mount) {
+            (None, Some(mount)) if sharing == Sharing::Shared && mount.fs_type.is_empty() => {
+                Access::Shared { flags: mount.mount_flags.clone() }
+            }
+            (Some(_), None) | (None, Some(_)) if sharing == Sharing::Shared => {
+                return Err(Status::invalid_argument(
+                    "a shared volume is Spline's own file system: leave out fstype and volumeMode \
+                     Block, or use a class without the parameter shared",
+                ));
+            }
             (Some(_), None) => Access::Block,
             (None, Some(mount)) => {
                 let named = Some(&mount.fs_type).filter(|name| !name.is_empty());
@@ -76,15 +122,16 @@ impl Capability {
         let mode = asked.access_mode.map_or(Mode::Unknown, |it| it.mode());
         let refusal = match (mode, &access) {
             (Mode::Unknown, _) => return Err(missing("volume_capability.access_mode")),
+            (_, Access::Shared { .. }) => return Ok(Self { access, mode }),
             (Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter, _) => {
                 "one node at a time has a volume, even to read it: use ReadWriteOnce, and a clone \
-                 for each further node"
+                 for each further node, or the class spline-shared"
             }
             (Mode::MultiNodeMultiWriter, Access::Mount { .. }) => {
                 "ReadWriteMany is refused, because two nodes that mount ext4 or XFS destroy it: \
-                 use ReadWriteOnce"
+                 use ReadWriteOnce, or the class spline-shared"
             }
-            (Mode::MultiNodeMultiWriter, Access::Block) if !is_migratable => {
+            (Mode::MultiNodeMultiWriter, Access::Block) if sharing == Sharing::Exclusive => {
                 "ReadWriteMany is refused, because one node at a time writes a volume: use \
                  ReadWriteOnce, or for the live migration of a virtual machine a class with the \
                  parameter migratable: \"true\""
@@ -98,8 +145,8 @@ impl Capability {
     pub(crate) fn migrates(&self) -> bool {
         self.mode == Mode::MultiNodeMultiWriter
     }
-}
 
-pub(crate) fn is_migratable(context: &HashMap<String, String>) -> bool {
-    context.get(MIGRATABLE).is_some_and(|value| value == "true")
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
+    }
 }

@@ -11,7 +11,7 @@ use spline_csi::membership::Membership;
 use spline_csi::metrics::Metrics;
 use spline_csi::names::Prefix;
 use spline_csi::node::{Linux, Node, NodeSettings};
-use spline_csi::pods::{self, DataPod, StoragePod};
+use spline_csi::pods::{self, DataPod, MountKeeper, StoragePod};
 use spline_csi::secret::{SecretValue, TOKEN};
 use spline_csi::signer::{self, JoinRules, Signer};
 use spline_csi::storage_nodes::StorageNodes;
@@ -61,6 +61,8 @@ enum Program {
     Node(NodeFlags),
     /// Run a node's gateway, and keep its volumes mapped
     Data(DataFlags),
+    /// Keep a node's shared volumes mounted while its data pod is replaced
+    Holder,
     /// Let nodes join a cluster outside of Kubernetes, and remove the hosts of deleted nodes
     Signer(SignerFlags),
     /// Run a node's part of a cluster within Kubernetes
@@ -195,6 +197,9 @@ fn run(flags: Flags) -> anyhow::Result<()> {
             Program::Devices { gateway_id } => Box::pin(devices(gateway_id, metrics)),
             Program::Signer(own) => Box::pin(sign(own, metrics)),
             Program::Check => Box::pin(check()),
+            Program::Holder => {
+                return MountKeeper::of_holders(Path::new(RUNTIME_DIR)).run(stop).await;
+            }
             Program::Storage(own) => return storage(own, metrics).await?.run(stop).await,
             Program::Data(own) => {
                 return data(own, flags.log_json, flags.metrics_listen).await?.run(stop).await;
@@ -251,6 +256,7 @@ async fn node(flags: NodeFlags, metrics: Metrics) -> anyhow::Result<()> {
         volumes_max: flags.volumes_max,
         gateway: LINK_SOCKET.into(),
         devices: socket::connect(Path::new(DEVICES_SOCKET))?,
+        mds: MdsClient::new(vec![GATEWAY_SOCKET.into()]),
         mounter: Arc::new(Linux),
         runtime_dir: RUNTIME_DIR.into(),
     };

@@ -2,23 +2,28 @@
 //!
 //! Staging makes a volume a device and mounts its file system; publishing binds that, or the device
 //! itself, into a pod's directory. The [devices](crate::devices) belong to another pod, so this one
-//! can be replaced at any time. What is staged and published is read from the kernel's mounts.
+//! can be replaced at any time. So do the processes of a shared volume's mount. What is staged and
+//! published is read from the kernel's mounts.
 
 mod allocation;
-mod condition;
 mod format_record;
+mod mount_table;
 mod mounter;
+mod shared;
+mod statistics;
 mod volume;
 
 pub use crate::capability::FileSystem;
 pub use mounter::{Linux, Mount, Mounter};
 
 use crate::busy::Busy;
-use crate::capability::{Capability, is_migratable};
+use crate::capability::{Access, Capability, Sharing};
 use crate::identity::{Identity, capabilities};
 use crate::metrics::Metrics;
 use crate::names;
 use crate::status::{internal, required};
+use shared::SharedVolume;
+use spline_admin::MdsClient;
 use spline_rpc::csi::identity_server::IdentityServer;
 use spline_rpc::csi::node_server::{self, NodeServer};
 use spline_rpc::csi::{self as pb, Empty};
@@ -47,6 +52,8 @@ pub struct NodeSettings {
     pub gateway: PathBuf,
     /// Leads to the data pod.
     pub devices: Channel,
+    /// Finds shared volumes, through the gateway.
+    pub mds: MdsClient,
     /// Mounts and formats.
     pub mounter: Arc<dyn Mounter>,
     /// Outlives this process, but not the node's boot.
@@ -118,11 +125,15 @@ impl node_server::Node for Node {
         let asked = request.into_inner();
         let id = required("volume_id", &asked.volume_id)?;
         let staging = path("staging_target_path", &asked.staging_target_path)?;
-        let is_migratable = is_migratable(&asked.volume_context);
-        let capability = Capability::check(asked.volume_capability.as_ref(), is_migratable)?;
+        let sharing = Sharing::of_context(&asked.volume_context);
+        let capability = Capability::check(asked.volume_capability.as_ref(), sharing)?;
 
         self.change("NodeStageVolume", id, |volume| async move {
-            volume.stage(&staging, &capability).await.map(|()| Empty {})
+            match &capability.access {
+                Access::Shared { flags } => volume.shared().stage(&staging, flags).await?,
+                _ => volume.stage(&staging, &capability).await?,
+            }
+            Ok(Empty {})
         })
         .await
     }
@@ -133,6 +144,9 @@ impl node_server::Node for Node {
         let staging = path("staging_target_path", &asked.path)?;
 
         self.change("NodeUnstageVolume", id, |volume| async move {
+            if SharedVolume::is_at(&staging)? {
+                return volume.shared().unstage(&staging).await.map(|()| Empty {});
+            }
             volume.unstage(&staging).await.map(|()| Empty {})
         })
         .await
@@ -143,12 +157,20 @@ impl node_server::Node for Node {
         let id = required("volume_id", &asked.volume_id)?;
         let target = path("target_path", &asked.target_path)?;
         // Staging has refused what must not migrate.
-        let capability = Capability::check(asked.volume_capability.as_ref(), true)?;
+        let sharing = Sharing::of_context(&asked.volume_context).max(Sharing::Migratable);
+        let capability = Capability::check(asked.volume_capability.as_ref(), sharing)?;
         let staging = path("staging_target_path", &asked.staging_target_path)
             .map_err(|status| Status::failed_precondition(status.message()))?;
 
         self.change("NodePublishVolume", id, |volume| async move {
-            volume.publish(&staging, &target, &capability, asked.readonly).await.map(|()| Empty {})
+            let read_only = asked.readonly || capability.is_read_only();
+            match &capability.access {
+                Access::Shared { flags } => {
+                    volume.shared().publish(&staging, flags, &target, read_only).await?;
+                }
+                _ => volume.publish(&staging, &target, &capability, read_only).await?,
+            }
+            Ok(Empty {})
         })
         .await
     }
@@ -159,6 +181,9 @@ impl node_server::Node for Node {
         let target = path("target_path", &asked.path)?;
 
         self.change("NodeUnpublishVolume", id, |volume| async move {
+            if SharedVolume::is_at(&target)? {
+                volume.shared().unmount(&target).await?;
+            }
             volume.unpublish(&target).await.map(|()| Empty {})
         })
         .await
@@ -171,7 +196,15 @@ impl node_server::Node for Node {
         let asked = request.into_inner();
         let id = required("volume_id", &asked.volume_id)?;
         let at = resolved(Path::new(required("volume_path", &asked.path)?));
-        self.metrics.call("NodeGetVolumeStats", self.volume(id)?.stats(&at)).await
+        let volume = self.volume(id)?;
+
+        let stats = async {
+            if SharedVolume::is_at(&at)? {
+                return volume.shared().stats(&at).await;
+            }
+            volume.stats(&at).await
+        };
+        self.metrics.call("NodeGetVolumeStats", stats).await
     }
 
     async fn node_expand_volume(
@@ -184,6 +217,10 @@ impl node_server::Node for Node {
         let least = asked.capacity_range.map_or(0, |range| range.required_bytes.max(0) as u64);
 
         self.change("NodeExpandVolume", id, |volume| async move {
+            // The file server takes the new size by itself.
+            if SharedVolume::is_at(&at)? {
+                return Ok(pb::NodeExpandResponse { capacity_bytes: least as i64 });
+            }
             let size = volume.expand(&at, spline_types::ByteSize(least)).await?;
             Ok(pb::NodeExpandResponse { capacity_bytes: size.0 as i64 })
         })

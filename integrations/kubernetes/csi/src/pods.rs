@@ -1,11 +1,14 @@
-//! The first processes of the two kinds of pod that run servers. Each joins the cluster, and then
-//! keeps its programs running.
+//! The first processes of the pods that keep other programs running. Those with servers first join
+//! the cluster.
 
 mod data;
+mod mount_keeper;
 mod storage;
 mod supervisor;
 
 pub use data::DataPod;
+pub use mount_keeper::MountKeeper;
+pub(crate) use mount_keeper::pair_dir;
 pub use storage::StoragePod;
 
 use std::process::Command;

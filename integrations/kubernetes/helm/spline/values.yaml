@@ -18,7 +18,7 @@ external:
 storage:
   # The names of the nodes that store data. Add new ones at the end.
   nodes: []
-  # So many of the first nodes also run a metadata server, a worker and the console.
+  # So many of the first nodes also run a metadata server, a worker, a file server and the console.
   metadataServers: 3
   # Copies of the data, each on another node. Only for a new cluster.
   replicas: 3
@@ -43,7 +43,7 @@ storage:
 volumePrefix: k8s/
 hostPrefix: k8s-
 
-# The nodes on which pods can use volumes. Each gets a data pod and a node plugin.
+# The nodes on which pods can use volumes. Each gets a data pod, a node plugin and a holder pod.
 nodes:
   # The scheduler does not know this. If you narrow it, give pods with volumes the same selector.
   selector:
@@ -61,14 +61,16 @@ nodes:
     requests: {cpu: 100m, memory: 128Mi}
   pluginResources:
     requests: {cpu: 10m, memory: 32Mi}
+  holderResources:
+    requests: {cpu: 10m, memory: 16Mi}
 
 controller:
   resources:
     requests: {cpu: 10m, memory: 64Mi}
   tolerations: []
 
-# The SELinux type of the controller, the storage pods and the upgrade check, which use the node's
-# directories. Nodes without SELinux ignore it. Empty: the runtime's default.
+# The SELinux type of the controller, the storage and holder pods and the upgrade check, which use the
+# node's directories. Nodes without SELinux ignore it. Empty: the runtime's default.
 seLinuxType: spc_t
 
 # By name. Each may have default, reclaimPolicy, volumeBindingMode, mountOptions and parameters.
@@ -77,12 +79,17 @@ storageClasses:
     default: false
     reclaimPolicy: Delete
     parameters: {}
+  # Each claim is a shared file system, which pods on all nodes can use at once.
+  spline-shared:
+    reclaimPolicy: Delete
+    parameters: {shared: "true"}
 
 # Further lines for the servers' TOML files, see docs/reference/configuration.md.
 config:
   gateway: ""
   mds: ""
   chunkserver: ""
+  fileserver: ""
   api: ""
 
 # Serve the driver's metrics at ports 9760 to 9762. Data and storage pods use the node's network.

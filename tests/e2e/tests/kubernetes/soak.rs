@@ -5,5 +5,6 @@ mod claims;
 mod failover;
 mod objects;
 mod replacement;
+mod shared;
 mod snapshots;
 mod storage;

@@ -1,8 +1,8 @@
 //! The parameters of a StorageClass. Pure.
 
-use crate::capability::MIGRATABLE;
+use crate::capability::{MIGRATABLE, SHARED, Sharing};
 use spline_admin::volumes::Attributes;
-use spline_types::{BlockSize, LabelChange, LimitChanges, OnUnavailable};
+use spline_types::{BlockSize, LabelChange, LimitChanges, OnUnavailable, VolumeKind};
 use std::collections::HashMap;
 use tonic::Status;
 
@@ -14,6 +14,9 @@ const VOLUME: &str = "csi.storage.k8s.io/pv/name";
 pub(crate) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 /// The label that keeps the parameter `trash`, because a deletion gets no parameters.
 pub(super) const TRASH_LABEL: &str = "csi-trash";
+/// They concern a volume's session or device, which a shared volume does not have on a node.
+const OF_BLOCK_VOLUMES: [&str; 7] =
+    ["iops", "bandwidth", "burst", "blockSize", "onUnavailable", MIGRATABLE, FS_TYPE];
 
 /// Checked parameters.
 #[derive(Debug, Default)]
@@ -26,7 +29,7 @@ pub(super) struct Parameters {
     pub(super) backup_schedule: Option<String>,
     /// Empty for the cluster's only store.
     pub(super) backup_store: String,
-    pub(super) is_migratable: bool,
+    pub(super) sharing: Sharing,
 }
 
 impl Parameters {
@@ -37,7 +40,18 @@ impl Parameters {
                 Status::invalid_argument(format!("correct the parameter {key:?}: {why}"))
             })?;
         }
+
+        let misplaced = OF_BLOCK_VOLUMES.iter().find(|key| given.contains_key(**key));
+        if let Some(key) = misplaced.filter(|_| parameters.sharing == Sharing::Shared) {
+            return Err(Status::invalid_argument(format!(
+                "remove the parameter {key:?}: it is only for volumes that are not shared"
+            )));
+        }
         Ok(parameters)
+    }
+
+    pub(super) fn kind(&self) -> VolumeKind {
+        if self.sharing == Sharing::Shared { VolumeKind::FileSystem } else { VolumeKind::Block }
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
@@ -58,7 +72,9 @@ impl Parameters {
             "snapshotSchedule" => self.snapshot_schedule = Some(value.to_owned()),
             "backupSchedule" => self.backup_schedule = Some(value.to_owned()),
             "backupStore" => self.backup_store = value.to_owned(),
-            MIGRATABLE => self.is_migratable = flag()?,
+            MIGRATABLE | SHARED if !flag()? => {}
+            MIGRATABLE => self.sharing = self.sharing.max(Sharing::Migratable),
+            SHARED => self.sharing = Sharing::Shared,
             "encrypted" => self.attributes.encrypt = flag()?,
             "trash" => {
                 let uses_trash: bool = flag()?;
@@ -73,8 +89,8 @@ impl Parameters {
             _ => {
                 return Err(format!(
                     "the driver knows pool, iops, bandwidth, burst, blockSize, onUnavailable, \
-                     snapshotSchedule, backupSchedule, backupStore, migratable, encrypted, trash \
-                     and {FS_TYPE}"
+                     snapshotSchedule, backupSchedule, backupStore, migratable, shared, encrypted, \
+                     trash and {FS_TYPE}"
                 ));
             }
         }

@@ -3,14 +3,14 @@
 use super::parameters::{Parameters, TRASH_LABEL};
 use super::snapshots::Snapshots;
 use crate::busy::Busy;
-use crate::capability::{Access, Capability, FileSystem, MIGRATABLE, is_migratable};
+use crate::capability::{Access, Capability, FileSystem, Sharing};
 use crate::names::{self, Prefix};
 use crate::status::{internal, missing, of_cluster, required};
 use spline_admin::volumes::{Attributes, VolumeSpec};
 use spline_admin::volumes::{Filter, SnapshotDisposal, Volume};
 use spline_admin::{Error, MdsClient};
 use spline_rpc::csi as pb;
-use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use spline_types::limits::{FILE_SYSTEM_BYTES_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::{ByteSize, LabelChange, PoolName, VolumeKind, VolumeLimits, VolumeName};
 use tonic::{Code, Status};
 
@@ -38,7 +38,7 @@ impl Volumes {
     ) -> Result<pb::Volume, Status> {
         let name = self.name(&self.prefix.volume_id(required("name", &asked.name)?))?;
         let mut parameters = Parameters::parse(&asked.parameters)?;
-        let least = least_size(&asked.volume_capabilities, parameters.is_migratable)?;
+        let least = least_size(&asked.volume_capabilities, parameters.sharing)?;
         let range = asked.capacity_range.unwrap_or_default();
         let source = source_id(asked.volume_content_source.as_ref())?;
         if !asked.mutable_parameters.is_empty() {
@@ -66,9 +66,8 @@ impl Volumes {
             return Err(status);
         }
 
-        let context = parameters.is_migratable.then(|| (MIGRATABLE.into(), "true".into()));
         Ok(pb::Volume {
-            volume_context: context.into_iter().collect(),
+            volume_context: parameters.sharing.context(),
             content_source: asked.volume_content_source.clone(),
             ..message(&volume.row)
         })
@@ -87,7 +86,7 @@ impl Volumes {
         let limits = limits.map_err(Status::invalid_argument)?;
 
         let spec = VolumeSpec {
-            kind: Some(VolumeKind::Block),
+            kind: Some(parameters.kind()),
             size: Some(size),
             block_size: *block_size,
             on_unavailable: Some(*on_unavailable),
@@ -137,8 +136,8 @@ impl Volumes {
             return Ok(());
         }
 
-        let is_migratable = Parameters::parse(&asked.parameters)?.is_migratable;
-        let least = least_size(&asked.volume_capabilities, is_migratable)?;
+        let sharing = Parameters::parse(&asked.parameters)?.sharing;
+        let least = least_size(&asked.volume_capabilities, sharing)?;
         let requested = size(asked.capacity_range.unwrap_or_default(), least, USUAL_SIZE)?;
         let needed = self.size_of_source(source).await?;
         if requested < needed {
@@ -157,10 +156,16 @@ impl Volumes {
         volume: &Provisioned,
         parameters: &Parameters,
     ) -> Result<(), Status> {
-        if volume.row.is_file_system() {
+        let is_shared = parameters.kind() == VolumeKind::FileSystem;
+        if volume.row.is_file_system() != is_shared {
             return Err(Status::invalid_argument(format!(
-                "the source is a shared file system, choose a block volume: name={name}"
+                "only one of source and class is for a shared file system, choose the source's \
+                 class: name={name}"
             )));
+        }
+        // A file system can be cloned once it is formatted, which its first server does.
+        if is_shared && let Err(error) = self.mds.inspect_file_system(name).await {
+            return Err(Status::unavailable(error.to_string()));
         }
 
         if volume.row.labels.contains_key(SOURCE_LABEL) && !parameters.limits.is_empty() {
@@ -233,7 +238,7 @@ impl Volumes {
         }
         self.get(&volume_id).await?;
 
-        let checked = least_size(&volume_capabilities, is_migratable(&volume_context))
+        let checked = least_size(&volume_capabilities, Sharing::of_context(&volume_context))
             .and_then(|_| Parameters::parse(&parameters));
         let confirmed = pb::Confirmed { volume_context, volume_capabilities, parameters };
         Ok(match checked {
@@ -267,7 +272,7 @@ impl Volumes {
         let is_supported = asked
             .volume_capabilities
             .iter()
-            .all(|it| Capability::check(Some(it), parameters.is_migratable).is_ok());
+            .all(|it| Capability::check(Some(it), parameters.sharing).is_ok());
 
         let pools = self.mds.pools().await.map_err(of_cluster)?;
         let found = pools.iter().find(|it| it.name == pool && is_supported);
@@ -326,7 +331,7 @@ fn ensure_same(
         Some("source")
     } else {
         row.difference(&VolumeSpec {
-            kind: Some(VolumeKind::Block),
+            kind: Some(parameters.kind()),
             attributes,
             ..VolumeSpec::default()
         })
@@ -343,11 +348,12 @@ fn ensure_same(
 }
 
 /// Checks the capabilities, and returns the size that they need.
-fn least_size(asked: &[pb::VolumeCapability], is_migratable: bool) -> Result<ByteSize, Status> {
+fn least_size(asked: &[pb::VolumeCapability], sharing: Sharing) -> Result<ByteSize, Status> {
     let mut least = None;
     for one in asked {
-        least = least.max(Some(match Capability::check(Some(one), is_migratable)?.access {
+        least = least.max(Some(match Capability::check(Some(one), sharing)?.access {
             Access::Mount { file_system: Some(FileSystem::Xfs), .. } => XFS_SIZE_MIN,
+            Access::Shared { .. } => ByteSize(FILE_SYSTEM_BYTES_MIN),
             _ => ByteSize(VOLUME_BYTES_MIN),
         }));
     }

@@ -1,8 +1,8 @@
 //! File systems and mounts, by Linux's usual programs.
 
+use super::mount_table::{self, Entry};
 use crate::capability::FileSystem;
 use crate::program::{output, run, text};
-use crate::status::internal;
 use spline_nbd_device::Device;
 use spline_types::ByteSize;
 use std::path::{Path, PathBuf};
@@ -67,8 +67,7 @@ pub struct Linux;
 #[tonic::async_trait]
 impl Mounter for Linux {
     fn mounts(&self) -> Result<Vec<Mount>, Status> {
-        let table = std::fs::read("/proc/self/mountinfo").map_err(internal)?;
-        Ok(String::from_utf8_lossy(&table).lines().filter_map(mount_of).collect())
+        Ok(mount_table::read()?.into_iter().filter_map(of_device).collect())
     }
 
     fn size(&self, device: Device) -> ByteSize {
@@ -140,36 +139,26 @@ fn format_flags(kind: FileSystem) -> &'static [&'static str] {
     }
 }
 
-/// Reads `id parent major:minor root path options … - type source options`.
-fn mount_of(line: &str) -> Option<Mount> {
-    let (own, shared) = line.split_once(" - ")?;
-    let [_, _, _, root, path, options, ..] = own.split(' ').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-    let [kind, source, shared_options] = shared.split(' ').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-
-    let is_device = matches!(kind, "devtmpfs" | "tmpfs");
-    let device = if is_device { root.strip_prefix('/')? } else { source }.parse().ok()?;
-    let is_read_only = |options: &str| options.split(',').any(|option| option == "ro");
-    // The backslash comes last, or it would make new escapes.
-    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
+/// `None` if the mount is not of an NBD device.
+fn of_device(entry: Entry) -> Option<Mount> {
+    let is_device = matches!(&*entry.kind, "devtmpfs" | "tmpfs");
+    let device = if is_device { entry.root.strip_prefix('/')? } else { &entry.source };
     Some(Mount {
-        path: escapes
-            .iter()
-            .fold(path.to_owned(), |path, (from, to)| path.replace(from, to))
-            .into(),
-        device,
-        file_system: (!is_device).then(|| kind.to_owned()),
-        is_read_only: is_read_only(options),
-        is_aborted: is_read_only(shared_options) && !is_read_only(options),
+        device: device.parse().ok()?,
+        path: entry.path,
+        file_system: (!is_device).then_some(entry.kind),
+        is_read_only: entry.is_read_only,
+        is_aborted: entry.is_file_system_read_only && !entry.is_read_only,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn mount_of(line: &str) -> Option<Mount> {
+        mount_table::parse(line).and_then(of_device)
+    }
 
     #[test]
     fn new_file_systems_suit_the_oldest_kernel() {

@@ -1,15 +1,15 @@
-//! One volume on this node. Each step looks at what is there, and does what is missing.
+//! One block volume on this node. Each step looks at what is there, and does what is missing.
 
 use super::NodeSettings;
 use super::allocation::is_unwritten;
-use super::condition::condition;
 use super::format_record::FormatRecord;
 use super::mounter::Mount;
+use super::shared::SharedVolume;
+use super::statistics::{condition, replicas, usage};
 use crate::capability::{Access, Capability, FileSystem};
 use crate::status::internal;
 use spline_nbd_device::Device;
 use spline_rpc::csi::{self as pb, Mode};
-use spline_rpc::devices::ReplicaHealth;
 use spline_rpc::devices::devices_client::DevicesClient;
 use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState};
 use spline_types::{ByteSize, VolumeName};
@@ -24,8 +24,6 @@ const DATA_POD_LIMIT: Duration = Duration::from_secs(90);
 /// Longest wait for a new size to reach the device.
 const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const GROWTH_POLL: Duration = Duration::from_millis(100);
-/// How long the statistics wait for the cluster.
-const HEALTH_LIMIT: Duration = Duration::from_secs(2);
 /// The name of the directory at which the kubelet stages a file system.
 const KUBELET_MOUNT_POINT: &str = "globalmount";
 
@@ -41,6 +39,11 @@ pub(super) struct NodeVolume {
 impl NodeVolume {
     pub(super) fn new(node: Arc<NodeSettings>, name: VolumeName) -> Self {
         Self { format: FormatRecord::new(&node.runtime_dir, &name), node, name }
+    }
+
+    /// The same volume, if it turns out to be a shared one.
+    pub(super) fn shared(&self) -> SharedVolume {
+        SharedVolume::new(Arc::clone(&self.node), self.name.clone())
     }
 
     pub(super) async fn stage(&self, at: &Path, capability: &Capability) -> Result<(), Status> {
@@ -177,7 +180,6 @@ impl NodeVolume {
         };
 
         let mounts = self.mounts_of(device)?;
-        let read_only = read_only || capability.mode == Mode::SingleNodeReaderOnly;
         let staged = mounts.iter().find(|mount| mount.path == staging);
         let may_be_read_only = read_only || staged.is_some_and(|mount| mount.is_read_only);
         match self.mount_at(at)? {
@@ -198,7 +200,7 @@ impl NodeVolume {
                 ensure_shared_with_kubelet(at.parent().unwrap_or(at))?;
                 let source = match capability.access {
                     Access::Block => create_file(at).map(|()| device.to_string().into()),
-                    Access::Mount { .. } => {
+                    Access::Mount { .. } | Access::Shared { .. } => {
                         staged.ok_or_else(not_staged)?;
                         std::fs::create_dir_all(at).map(|()| staging.to_owned())
                     }
@@ -269,14 +271,8 @@ impl NodeVolume {
             Ok(Some(_)) => String::new(),
             Err(status) => status.message().to_owned(),
         };
-        let volume_condition = Some(condition(problem, self.replicas().await));
+        let volume_condition = Some(condition(problem, replicas(&self.node, &self.name).await));
 
-        let usage = |unit: pb::Unit, total: u64, free: u64, available: u64| pb::VolumeUsage {
-            available: available as i64,
-            total: total as i64,
-            used: total.saturating_sub(free) as i64,
-            unit: unit.into(),
-        };
         let usage = if mount.file_system.is_some() {
             let fs = rustix::fs::statvfs(at).map_err(|error| failed_at(at)(error.into()))?;
             let [total, free, available] =
@@ -291,13 +287,6 @@ impl NodeVolume {
         };
 
         Ok(pb::VolumeStats { usage, volume_condition })
-    }
-
-    /// Empty if the cluster does not tell in time, which must not hide the usage.
-    async fn replicas(&self) -> ReplicaHealth {
-        let mut devices = DevicesClient::new(self.node.devices.clone());
-        let told = tokio::time::timeout(HEALTH_LIMIT, devices.replicas(self.request(false))).await;
-        told.ok().and_then(Result::ok).map(Response::into_inner).unwrap_or_default()
     }
 
     async fn inspect(&self) -> Result<Option<Mapping>, Status> {
@@ -357,7 +346,7 @@ async fn of_data_pod(
 
 /// The kubelet makes this directory. If it is missing, the kubelet's directory is not mounted here,
 /// and a mount there would stay in this container, while the pod writes to the node's own disk.
-fn ensure_shared_with_kubelet(dir: &Path) -> Result<(), Status> {
+pub(super) fn ensure_shared_with_kubelet(dir: &Path) -> Result<(), Status> {
     if dir.try_exists().is_ok_and(|exists| !exists) {
         return Err(Status::failed_precondition(format!(
             "the driver does not see the kubelet's directory; set the chart's nodes.kubeletDir to \
@@ -371,7 +360,7 @@ fn ensure_shared_with_kubelet(dir: &Path) -> Result<(), Status> {
 /// A container that mounts the node's directories keeps a copy of the mount, and so keeps the
 /// device busy. Removing the mount point ends all copies. The staging directory of a raw device
 /// must stay: without it, the kubelet would not repeat an unstage that has failed.
-fn detach_copies(staging: &Path) {
+pub(super) fn detach_copies(staging: &Path) {
     if staging.ends_with(KUBELET_MOUNT_POINT)
         && let Err(error) = std::fs::remove_dir(staging)
         && error.kind() != ErrorKind::NotFound
@@ -384,13 +373,13 @@ fn create_file(at: &Path) -> std::io::Result<()> {
     std::fs::File::options().append(true).create(true).open(at).map(drop)
 }
 
-fn taken(at: &Path) -> Status {
+pub(super) fn taken(at: &Path) -> Status {
     Status::already_exists(format!(
         "the path has another volume, or this one read-only: path={}",
         at.display()
     ))
 }
 
-fn failed_at(at: &Path) -> impl Fn(std::io::Error) -> Status {
+pub(super) fn failed_at(at: &Path) -> impl Fn(std::io::Error) -> Status {
     move |error| internal(format!("{error}: path={}", at.display()))
 }

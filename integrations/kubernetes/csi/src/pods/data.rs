@@ -1,8 +1,10 @@
-//! The data pod of a node: its gateway, and the [devices](crate::devices) with their nebds.
+//! The data pod of a node: its gateway, the [devices](crate::devices) with their nebds, and the
+//! clients of shared volumes.
 //!
 //! It never stops them cleanly. They end with this process, as by `kill -9`: so no device is
 //! disconnected and no session is closed, and the next pod resumes both.
 
+use super::MountKeeper;
 use super::supervisor::Supervisor;
 use crate::devices::{Records, connected};
 use crate::membership::Membership;
@@ -43,7 +45,8 @@ impl DataPod {
         let Self { membership, name, gateway_id, runtime_dir, devices } = self;
         let mut gateway = super::server("gateway");
         gateway.arg(format!("--id={gateway_id}"));
-        let mut supervisor = Supervisor::new(vec![gateway, devices]);
+        let mounts = MountKeeper::of_clients(&runtime_dir);
+        let mut supervisor = Supervisor::new(vec![gateway, devices, mounts.command()?]);
 
         let serve = async {
             membership.wait().await;
@@ -62,7 +65,9 @@ impl DataPod {
                 Ok(Err(kube::Error::Api(refusal))) => matches!(refusal.code, 401 | 403),
                 _ => false,
             };
-            if !is_deleted {
+            if is_deleted {
+                mounts.wait_for_turn().await;
+            } else {
                 end_with_node(&Records::new(&runtime_dir)).await;
             }
         };

@@ -1,5 +1,5 @@
 //! The storage pod of a node: a chunkserver for each disk. On the first nodes also a metadata
-//! server, a worker, the console and a [signer](crate::signer).
+//! server, a worker, a file server, the console and a [signer](crate::signer).
 
 use super::supervisor::Supervisor;
 use super::{mark_ready, server};
@@ -22,6 +22,7 @@ use std::time::Duration;
 const MDS_PORT: u16 = 6700;
 /// That of the first disk. Each further one has the next.
 const CHUNKSERVER_PORT: u16 = 6800;
+const FILE_SERVER_PORT: u16 = 6730;
 const MDS_SOCKET: &str = "/run/spline/mds.sock";
 const MDS_DIR: &str = "/var/lib/spline/mds";
 /// The name of the controller's token in the cluster.
@@ -175,6 +176,14 @@ impl StoragePod {
             let mut chunkserver = client("chunkserver");
             chunkserver.arg(format!("--listen={address}")).arg("--data-dir").arg(disk);
             programs.push(chunkserver);
+        }
+
+        // It stops first, because it commits what it has answered.
+        if self.membership.role == Role::Mds {
+            let mut file_server = client("fileserver");
+            file_server
+                .arg(format!("--listen={}", SocketAddr::new(self.address, FILE_SERVER_PORT)));
+            programs.push(file_server);
         }
         programs
     }

@@ -52,6 +52,7 @@ impl<'a> Use<'a> {
             target_path: self.target.clone(),
             volume_capability: self.capability.clone(),
             readonly: self.readonly,
+            ..Default::default()
         };
         self.rig.node().node_publish_volume(request).await.map(drop)
     }

@@ -53,6 +53,7 @@ impl Rig {
             volumes_max: 7,
             gateway: cluster.fact("gateway")?.into(),
             devices: socket::connect(&at("devices"))?,
+            mds: spline_admin::MdsClient::new(vec![mds]),
             mounter: Arc::clone(&machine) as _,
             runtime_dir: at("run"),
         };

@@ -26,6 +26,9 @@ data:
     trash_time = {{ $storage.trashTime | quote }}
     {{- .Values.config.mds | nindent 4 }}
   chunkserver.toml: {{ .Values.config.chunkserver | quote }}
+  fileserver.toml: |
+    key_dir = "/etc/spline-keys"
+    {{- .Values.config.fileserver | default "" | nindent 4 }}
   api.toml: {{ .Values.config.api | quote }}
   {{- if not $storage.workerSecret }}
   worker.toml: ""
@@ -95,6 +98,7 @@ spec:
             - {name: run, mountPath: /run/spline}
             - {name: state, mountPath: /var/lib/spline}
             - {name: config, mountPath: /etc/spline, readOnly: true}
+            - {name: keys, mountPath: /etc/spline-keys, readOnly: true}
             {{- range $at, $_ := $storage.disks }}
             - {name: disk{{ $at }}, mountPath: /disks/{{ $at }}}
             {{- end }}
@@ -105,6 +109,8 @@ spec:
           hostPath:
             path: {{ printf "%s/storage" .Values.nodes.stateDir | quote }}
             type: DirectoryOrCreate
+        - name: keys
+          secret: {secretName: spline-keys, optional: true, defaultMode: 0400}
         - name: config
           projected:
             defaultMode: 0600

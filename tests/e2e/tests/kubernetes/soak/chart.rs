@@ -83,7 +83,9 @@ impl<'a> Chart<'a> {
 
     pub(crate) fn wait_for_pods(&self) -> anyhow::Result<()> {
         let limit = format!("--timeout={}s", STEP_LIMIT.as_secs());
-        let all = ["rollout", "status", &limit, "daemonsets,deployments", NAMESPACE];
+        // An upgrade does not replace the holders.
+        let rolled = "--selector=app.kubernetes.io/component!=holder";
+        let all = ["rollout", "status", &limit, "daemonsets,deployments", rolled, NAMESPACE];
         self.kubernetes.kubectl(&all).map(drop)
     }
 

@@ -10,8 +10,6 @@ const GROUPS: &str = "groupsnapshot.storage.k8s.io";
 const READY: &str = "jsonpath={.status.readyToUse}=true";
 
 pub(crate) fn are_made_restored_and_deleted(kubernetes: &Kubernetes) -> anyhow::Result<()> {
-    define(kubernetes, SINGLE, "VolumeSnapshot")?;
-    define(kubernetes, SINGLE, "VolumeSnapshotContent")?;
     define(kubernetes, GROUPS, "VolumeGroupSnapshotContent")?;
     let volumes = [
         bind(kubernetes, "a", "spline", &json!({}))?,
@@ -21,16 +19,7 @@ pub(crate) fn are_made_restored_and_deleted(kubernetes: &Kubernetes) -> anyhow::
         anyhow::Ok(kubernetes.spline(&["snapshot", "ls", volume])?.as_array().map(Vec::len))
     };
 
-    let mut snapshot = object(SINGLE, "VolumeSnapshot", "one");
-    snapshot["status"] = json!({"boundVolumeSnapshotContentName": "one"});
-    kubernetes.apply(&snapshot.to_string())?;
-    let uid = kubernetes.get(&["volumesnapshot", "one"])?["metadata"]["uid"].take();
-    let mut one = content(SINGLE, "VolumeSnapshotContent", &json!({"volumeHandle": volumes[0]}));
-    one["spec"]["volumeSnapshotRef"] = json!({"uid": uid});
-    kubernetes.apply(&one.to_string())?;
-    kubernetes.wait_for(&["volumesnapshotcontent", "one"], READY)?;
-
-    let source = json!({"apiGroup": SINGLE, "kind": "VolumeSnapshot", "name": "one"});
+    let source = take(kubernetes, &volumes[0])?;
     let restored = bind(kubernetes, "restored", "spline", &json!({"dataSource": source}))?;
     assert_eq!(
         kubernetes.spline(&["volume", "info", &restored])?["labels"]["csi-source"],
@@ -53,6 +42,23 @@ pub(crate) fn are_made_restored_and_deleted(kubernetes: &Kubernetes) -> anyhow::
     }
     assert_eq!((count(&volumes[0])?, count(&volumes[1])?), (Some(0), Some(0)));
     Ok(())
+}
+
+/// Takes the snapshot `one`, and returns it as the data source of a claim.
+pub(crate) fn take(kubernetes: &Kubernetes, volume: &str) -> anyhow::Result<Value> {
+    define(kubernetes, SINGLE, "VolumeSnapshot")?;
+    define(kubernetes, SINGLE, "VolumeSnapshotContent")?;
+
+    let mut snapshot = object(SINGLE, "VolumeSnapshot", "one");
+    snapshot["status"] = json!({"boundVolumeSnapshotContentName": "one"});
+    kubernetes.apply(&snapshot.to_string())?;
+    let uid = kubernetes.get(&["volumesnapshot", "one"])?["metadata"]["uid"].take();
+    let mut one = content(SINGLE, "VolumeSnapshotContent", &json!({"volumeHandle": volume}));
+    one["spec"]["volumeSnapshotRef"] = json!({"uid": uid});
+    kubernetes.apply(&one.to_string())?;
+    kubernetes.wait_for(&["volumesnapshotcontent", "one"], READY)?;
+
+    Ok(json!({"apiGroup": SINGLE, "kind": "VolumeSnapshot", "name": "one"}))
 }
 
 fn object(group: &str, kind: &str, name: &str) -> Value {

@@ -1,0 +1,158 @@
+//! One shared volume on this node: a file system of Spline, mounted through FUSE. This pod mounts
+//! it, and hands the mount to [other pods](crate::pods::MountKeeper).
+
+use super::NodeSettings;
+use super::mount_table::{self, Entry};
+use super::statistics::{condition, replicas, usage};
+use super::volume::{detach_copies, ensure_shared_with_kubelet, failed_at, taken};
+use crate::pods::pair_dir;
+use crate::program::{output, run, text};
+use crate::status::{internal, of_cluster};
+use spline_rpc::csi as pb;
+use spline_types::VolumeName;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::process::Command;
+use tonic::Status;
+
+const TYPE: &str = "fuse.spline";
+/// Where the chart gives the data pod the wrapping keys.
+const KEY_DIR: &str = "/etc/spline-keys";
+/// A mount that takes longer to tell its usage is waiting for something.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+/// What a mount says when it is asked for its usage.
+enum Answer {
+    Usage(Vec<pb::VolumeUsage>),
+    Silent,
+    /// Both its processes have died, or the volume was rolled back.
+    Failed(Status),
+}
+
+pub(super) struct SharedVolume {
+    node: Arc<NodeSettings>,
+    name: VolumeName,
+}
+
+impl SharedVolume {
+    pub(super) fn new(node: Arc<NodeSettings>, name: VolumeName) -> Self {
+        Self { node, name }
+    }
+
+    /// Calls that have no volume context tell the kinds of volume apart by this.
+    pub(super) fn is_at(at: &Path) -> Result<bool, Status> {
+        Ok(mount_at(at)?.is_some_and(|mount| mount.kind == TYPE))
+    }
+
+    /// Also replaces a mount that has failed. Pods that have that one keep it until they end.
+    pub(super) async fn stage(&self, at: &Path, flags: &[String]) -> Result<(), Status> {
+        if self.own_mount_at(at)?.is_some() {
+            let Answer::Failed(why) = ask(at).await else { return Ok(()) };
+            tracing::warn!(volume = %self.name, error = why.message(), "mounting again");
+            self.node.mounter.unmount(at).await?;
+        }
+        ensure_shared_with_kubelet(at)?;
+
+        // This pod has no key, so the gateway asks. A file server opens the file system for that.
+        let mds = &self.node.mds;
+        mds.inspect_file_system(&self.name).await.map_err(of_cluster)?;
+        let id = mds.get(&self.name).await.map_err(of_cluster)?.id;
+        let cluster = mds.status().await.map_err(of_cluster)?.cluster_id;
+
+        let pair_dir = pair_dir(&self.node.runtime_dir);
+        let own = format!(
+            "key_dir={KEY_DIR},pair_dir={},cluster={cluster},volume_id={id}",
+            pair_dir.display()
+        );
+        let mut mount = Command::new("spline-mount");
+        mount.args(flags.iter().chain([&own]).flat_map(|options| ["-o", options]));
+        run(mount.arg(self.name.as_str()).arg(at)).await.map(drop)
+    }
+
+    pub(super) async fn unstage(&self, at: &Path) -> Result<(), Status> {
+        self.unmount(at).await?;
+        detach_copies(at);
+        Ok(())
+    }
+
+    /// `read_only` is of the pod's mount alone.
+    pub(super) async fn publish(
+        &self,
+        staging: &Path,
+        flags: &[String],
+        at: &Path,
+        read_only: bool,
+    ) -> Result<(), Status> {
+        if self.own_mount_at(at)?.is_none() {
+            // The kubelet does not stage again while it has the volume for an earlier pod.
+            self.stage(staging, flags).await?;
+            ensure_shared_with_kubelet(at.parent().unwrap_or(at))?;
+            std::fs::create_dir_all(at).map_err(failed_at(at))?;
+            self.node.mounter.bind(staging, at).await?;
+        }
+
+        if read_only { self.node.mounter.make_read_only(at).await } else { Ok(()) }
+    }
+
+    /// Needs neither the data pod nor the cluster.
+    pub(super) async fn unmount(&self, at: &Path) -> Result<(), Status> {
+        while self.own_mount_at(at)?.is_some() {
+            self.node.mounter.unmount(at).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn stats(&self, at: &Path) -> Result<pb::VolumeStats, Status> {
+        self.own_mount_at(at)?;
+        let (usage, problem) = match ask(at).await {
+            Answer::Usage(usage) => (usage, ""),
+            Answer::Silent => (
+                Vec::new(),
+                "calls wait for the client or a file server: see the log of this node's data pod",
+            ),
+            Answer::Failed(_) => {
+                (Vec::new(), "the mount has ended, and calls fail: delete the pod")
+            }
+        };
+
+        let replicas = replicas(&self.node, &self.name).await;
+        let volume_condition = Some(condition(problem.into(), replicas));
+        Ok(pb::VolumeStats { usage, volume_condition })
+    }
+
+    /// Fails if something else is there.
+    fn own_mount_at(&self, at: &Path) -> Result<Option<Entry>, Status> {
+        match mount_at(at)? {
+            Some(other) if other.kind != TYPE || other.source != self.name.as_str() => {
+                Err(taken(at))
+            }
+            own => Ok(own),
+        }
+    }
+}
+
+fn mount_at(at: &Path) -> Result<Option<Entry>, Status> {
+    Ok(mount_table::read()?.into_iter().rfind(|mount| mount.path == at))
+}
+
+/// Another process asks, because a call that waits for the cluster would keep a thread for ever.
+async fn ask(at: &Path) -> Answer {
+    let mut stat = Command::new("stat");
+    stat.args(["--file-system", "--format=%S %b %f %a %c %d"]).arg(at).kill_on_drop(true);
+    let Ok(output) = tokio::time::timeout(ANSWER_LIMIT, output(&mut stat)).await else {
+        return Answer::Silent;
+    };
+
+    let parsed = output.and_then(|output| text(&stat, &output)).and_then(|line| {
+        let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
+        let [block, total, free, available, files, free_files] = numbers[..] else {
+            return Err(internal(format!("stat has printed {line:?}")));
+        };
+        Ok(vec![
+            usage(pb::Unit::Bytes, total * block, free * block, available * block),
+            usage(pb::Unit::Inodes, files, free_files, free_files),
+        ])
+    });
+    parsed.map_or_else(Answer::Failed, Answer::Usage)
+}
