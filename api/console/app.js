@@ -8,6 +8,7 @@ import { Empty, Page, TokenContext, VolumeHealth, VolumeLink, hasRole, html, isC
 import { Audit } from "./pages/audit.js";
 import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
+import { FileSystems } from "./pages/file_systems.js";
 import { Login } from "./pages/login.js";
 import { NvmeExports } from "./pages/nvme.js";
 import { Overview } from "./pages/overview.js";
@@ -22,6 +23,7 @@ import { Volumes } from "./pages/volumes.js";
 const PAGES = [
   ["overview", "Overview", Overview, (token) => !token.prefix],
   ["volumes", "Volumes", Volumes, () => true],
+  ["file-systems", "File systems", FileSystems, () => true],
   ["nvme", "NVMe exports", NvmeExports, () => true],
   ["disks", "Disks and hosts", Disks, (token) => !token.prefix],
   ["backups", "Backups", Backups, (token) => hasRole(token, "operator")],

@@ -25,6 +25,7 @@ const FILES: &[(&str, &[u8])] = files![
     "pages/audit.js",
     "pages/backups.js",
     "pages/disks.js",
+    "pages/file_systems.js",
     "pages/login.js",
     "pages/nvme.js",
     "pages/overview.js",

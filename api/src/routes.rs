@@ -3,6 +3,7 @@
 
 mod backups;
 mod cluster;
+mod file_systems;
 mod nvme;
 mod pools;
 mod session;
@@ -45,6 +46,7 @@ pub(crate) fn guarded() -> OpenApiRouter {
         pools::routes(),
         volumes::routes(),
         snapshots::routes(),
+        file_systems::routes(),
         nvme::routes(),
         trash::routes(),
         backups::routes(),

@@ -7,9 +7,10 @@ import { bytes, count, rate, time } from "../format.js";
 import { LoadCard } from "../plot.js";
 import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeHealth, VolumeLink, html, none, useRole } from "../widgets.js";
 import { BackupList } from "./backups.js";
+import { FileSystemCards } from "./file_systems.js";
 import { NvmeCard } from "./nvme.js";
 import * as actions from "./volume_actions.js";
-import { Holder, MoveMarks } from "./volumes.js";
+import { Holder, MoveMarks, isFileSystem } from "./volumes.js";
 
 // Most snapshots whose clones are looked up, and most clones of each.
 const [BRANCHES, CLONES] = [10, 50];
@@ -30,7 +31,7 @@ function Details({ volume }) {
     ["Size", `${bytes(volume.size_bytes)}, ${bytes(volume.bytes_stored)} stored`],
     ["Pool", volume.pool],
     ["Open on", html`<${Holder} session=${volume.session} />`],
-    ["Limits", limits.join(", ") || none],
+    !isFileSystem(volume) && ["Limits", limits.join(", ") || none],
     ["Protected", volume.protected ? "yes" : "no"],
     ["Encrypted", volume.key ? `yes, with the key ${volume.key}` : "no"],
     ["Labels", html`<${Labels} labels=${volume.labels} />`],
@@ -115,8 +116,9 @@ function Sections({ volume, details }) {
   return html`
     <${LoadCard} poll=${load} />
     <div class="columns">${details}<${Schedules} volume=${volume} /></div>
+    ${isFileSystem(volume) && html`<${FileSystemCards} name=${volume.name} />`}
     <${Card} title="Snapshots and clones" poll=${tree}>${(data) => html`<${Tree} volume=${volume} tree=${data} />`}<//>
-    <${NvmeCard} volume=${volume.name} />
+    ${!isFileSystem(volume) && html`<${NvmeCard} volume=${volume.name} />`}
     ${useRole("operator") && html`<${BackupList} title="Backups" volume=${volume.name} />`}`;
 }
 
@@ -129,12 +131,12 @@ export function Volume({ name }) {
     <${Action} label="Clone" of=${() => actions.clone(name, volume)} />
     <${Action} label="Back up" of=${() => actions.backUp(name)} />
     <${Action} label="Grow" of=${() => actions.grow(volume)} />
-    <${Action} label="Move" of=${() => actions.move(volume)} />
+    ${!isFileSystem(volume) && html`<${Action} label="Move" of=${() => actions.move(volume)} />`}
     ${volume.moving && html`<${Action} label="Cancel move" of=${() => actions.cancelMove(volume)} />`}
     ${volume.parent && html`<${Action} label="Flatten" of=${() => actions.flatten(volume)} />`}
     <${Action} label="Delete" kind="danger" of=${() => actions.remove(volume)} />`;
   const settings = volume && html`
-    <${Action} label="Set limits" of=${() => actions.limit(volume)} />
+    ${!isFileSystem(volume) && html`<${Action} label="Set limits" of=${() => actions.limit(volume)} />`}
     <${Action} label="Set labels" of=${() => actions.label(volume)} />`;
   const details = html`<${Card} title="Details" poll=${poll} actions=${settings}>${() => html`<${Details} volume=${volume} />`}<//>`;
 

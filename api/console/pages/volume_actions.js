@@ -19,11 +19,15 @@ const storeField = () => choice("store", "Store", "/stores");
 
 const patch = (volume, body) => change("PATCH", path`/volumes/${volume.name}`, body);
 
+export const newVolumeFields = async (prefix) => [
+  { name: "name", label: "Name", value: prefix }, { name: "size", label: "Size", placeholder: "20G" }, await poolField(), LABELS,
+  { name: "encrypt", label: "Encrypt it, also if its pool does not", checkbox: true, value: false },
+];
+
 export const create = async (prefix) => ({
   title: "Create a volume",
   text: "It takes space only where it is written.",
-  fields: [{ name: "name", label: "Name", value: prefix }, { name: "size", label: "Size", placeholder: "20G" }, await poolField(), LABELS,
-    { name: "encrypt", label: "Encrypt it, also if its pool does not", checkbox: true, value: false }],
+  fields: await newVolumeFields(prefix),
   command: ({ name, size, pool, labels, encrypt }) =>
     command("volume create", name || "NAME", size.replaceAll(" ", "") || "SIZE", flag("--pool", pool), flag("--label", labels),
       encrypt ? ["--encrypt"] : []),
@@ -36,7 +40,7 @@ export const create = async (prefix) => ({
 
 export const grow = (volume) => ({
   title: `Grow ${volume.name}`,
-  text: `It has ${bytes(volume.size_bytes)} now, and can never shrink. A running guest sees the new size.`,
+  text: `It has ${bytes(volume.size_bytes)} now, and can never shrink. Its users see the new size at once.`,
   fields: [{ name: "size", label: "New size", value: sizeText(volume.size_bytes) }],
   command: ({ size }) => command("volume resize", volume.name, size.replaceAll(" ", "")),
   run: ({ size }) => patch(volume, { size_bytes: parseSize(size, volume.size_bytes) }),

@@ -7,6 +7,8 @@ import { bytes, count } from "../format.js";
 import { Ago, Badge, Card, Empty, Labels, Page, Search, Table, TokenContext, VolumeHealth, VolumeLink, html, none } from "../widgets.js";
 import { create } from "./volume_actions.js";
 
+export const isFileSystem = (volume) => volume.kind === "filesystem";
+
 export function Holder({ session }) {
   if (!session) return none;
   if (!session.lease_left_ms) return html`<${Badge} tone="warn">${session.gateway}, silent<//>`;
@@ -40,7 +42,7 @@ export function Volumes() {
       ${title}${order === by && (by ? " ↓" : " ↑")}
     </button>`;
   const columns = [
-    [sorter("Name", ""), (row) => html`<${VolumeLink} name=${row.name} />${row.protected && html` <${Badge} tone="info">protected<//>`}<${MoveMarks} volume=${row} />`],
+    [sorter("Name", ""), (row) => html`<${VolumeLink} name=${row.name} />${isFileSystem(row) && html` <${Badge}>file system<//>`}${row.protected && html` <${Badge} tone="info">protected<//>`}<${MoveMarks} volume=${row} />`],
     [sorter("Size", "size"), (row) => bytes(row.size_bytes), "number"],
     [sorter("Stored", "stored"), (row) => bytes(row.bytes_stored), "number"],
     ["Snapshots", (row) => (row.snapshots ? count(row.snapshots) : none), "number"],

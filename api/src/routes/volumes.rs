@@ -143,7 +143,7 @@ async fn create_volume(
 }
 
 /// Returns the volume, and whether it is new.
-async fn create_unless_there(
+pub(super) async fn create_unless_there(
     mds: &MdsClient,
     name: &VolumeName,
     mut spec: VolumeSpec,

@@ -58,6 +58,12 @@ put_nvme_export       operator 403 PUT /volumes/hidden-clone/nvme
 allow_nvme_host       operator 403 PUT /volumes/hidden-clone/nvme/hosts/nqn.b {"networks":["::1"]}
 deny_nvme_host        operator 403 DELETE /volumes/hidden-clone/nvme/hosts/nqn.a
 delete_nvme_export    operator 403 DELETE /volumes/hidden-clone/nvme?force=true
+list_file_systems     viewer   200 GET /file-systems
+get_file_system       viewer   403 GET /file-systems/hidden-fs
+create_file_system    operator 403 PUT /file-systems/hidden-fs {"size_bytes":1073741824}
+inspect_file_system   viewer   403 GET /file-systems/hidden-fs/mounts
+list_directory_quotas viewer   403 GET /file-systems/hidden-fs/quotas
+evict_mounts          operator 403 POST /file-systems/hidden-fs/evict {"host":"a"}
 list_trash            viewer   200 GET /trash
 list_trash            viewer   403 GET /trash?volume=hidden-old
 purge_volume          operator 204 DELETE /trash/TRASHED
@@ -107,6 +113,7 @@ fn rules(fixture: &Fixture) -> anyhow::Result<Vec<Rule>> {
         "volume rm hidden-old --yes",
         "volume rm a/old --yes",
         "volume create a/own 1M",
+        "fs create hidden-fs 1G",
         "snapshot create hidden@s a/own@s",
         "clone hidden@s a/child",
         "clone a/own@s hidden-clone",
@@ -151,6 +158,7 @@ fn everything(fixture: &Fixture) -> anyhow::Result<Vec<String>> {
 #[test]
 fn each_route_needs_its_role_and_keeps_to_a_prefix() -> anyhow::Result<()> {
     let fixture = Fixture::start()?;
+    let _file_server = fixture.cluster.start_file_server()?;
     let (rules, cluster) = (rules(&fixture)?, &fixture.cluster);
     // As in an installation: through the gateway, which passes the token on.
     let gateway = cluster.dir().join("gateway.admin.sock");

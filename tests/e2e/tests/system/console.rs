@@ -3,6 +3,7 @@
 
 mod actions;
 mod faults;
+mod file_systems;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};

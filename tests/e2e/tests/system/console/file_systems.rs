@@ -1,0 +1,46 @@
+//! A file system from its creation to its deletion, with a real mount.
+
+use super::Console;
+use anyhow::ensure;
+use spline_harness::{Cluster, Mount, Shape};
+use std::fs::File;
+
+const HEADER: &str = "//header[@class='page']";
+
+#[test]
+fn a_file_system_is_managed_in_a_browser() -> anyhow::Result<()> {
+    let cluster =
+        Cluster::start_as(&Shape { copysets: Some(3), ..Shape::default() })?.upgraded()?;
+    let _server = cluster.start_file_server()?;
+    let console = Console::open(cluster)?;
+
+    console.go("File systems")?;
+    console.reads("No file systems yet")?;
+    console.act(HEADER, "Create", &["name=shared", "size=1G"], "fs create shared 1G")?;
+    console.reads("sudo spline fs mount shared")?;
+    console.act(HEADER, "Grow", &["size=2G"], "volume resize shared 2G")?;
+    console.act(HEADER, "Snapshot", &["name=monday"], "snapshot create shared@monday")?;
+
+    let mount = Mount::new(&console.cluster, "shared", "web1", &[])?;
+    std::fs::create_dir(mount.path().join("<b>x"))?;
+    console.spline("fs quota shared /<b>x --size 10M")?;
+    let locked = File::create(mount.path().join("locked"))?;
+    locked.lock()?;
+    for text in ["web1", "flock, exclusive", "/<b>x", "@monday"] {
+        console.reads(text)?;
+    }
+    console.look("file-system")?;
+
+    console.act("//tr", "Evict", &["confirm=shared"], "fs evict shared web1 --force")?;
+    console.browser.see_no("//td[contains(., 'flock')]")?;
+    drop(locked);
+    mount.unmount()?;
+
+    console.go("File systems")?;
+    console.reads("2 GiB")?;
+    console.look("file-systems")?;
+    console.browser.click("//a[.='shared']")?;
+    console.act(HEADER, "Delete", &["confirm=shared"], "volume rm shared")?;
+    ensure!(console.spline("fs ls")?["file_systems"] == serde_json::json!([]));
+    console.log_has_only(&[404])
+}
