@@ -2,6 +2,7 @@
 //!
 //! Called by `main`. Needs root.
 
+mod direct_path;
 mod pauses;
 mod systems;
 mod workloads;
@@ -31,13 +32,19 @@ pub struct Run {
 pub fn section(filter: &str, build: &Build, has_peers: bool, run: &Run) -> anyhow::Result<String> {
     let is_wanted = |name: &&str| filter.split('|').any(|text| name.contains(text));
     let workloads = Vec::from_iter(WORKLOADS.iter().filter(|it| it.rows.iter().any(is_wanted)));
-    let has_pauses = is_wanted(&"pauses");
-    ensure!(has_pauses || !workloads.is_empty(), "no such workload, try tar or pauses: {filter}");
+    let [has_nbd, has_pauses] = ["NBD", "pauses"].each_ref().map(is_wanted);
+    ensure!(
+        has_nbd || has_pauses || !workloads.is_empty(),
+        "no such workload, try tar, NBD or pauses: {filter}"
+    );
 
     let mut text = "\n## Shared file systems\n".to_owned();
     if !workloads.is_empty() {
         let kinds = if has_peers { &KINDS[..] } else { &KINDS[..1] };
         text += &table(&workloads, kinds, build, run)?;
+    }
+    if has_nbd {
+        text += &direct_path::table(build, run)?;
     }
     if has_pauses {
         text += &pauses::table(build, run.rounds)?;

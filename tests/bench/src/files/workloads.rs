@@ -15,6 +15,7 @@ const MIB: u64 = 1 << 20;
 const SMALL_BYTES_MAX: usize = 16 << 10;
 /// Of each directory in the archive.
 const DIRECTORY_FILES: u32 = 100;
+const RANDOM_SECONDS: u32 = 3;
 
 /// Steps that build on one another, each with a row of the table.
 pub(super) struct Workload {
@@ -23,7 +24,7 @@ pub(super) struct Workload {
     pub(super) run: fn(&Job<'_>) -> anyhow::Result<Vec<f64>>,
 }
 
-pub(super) static WORKLOADS: [Workload; 5] = [
+pub(super) static WORKLOADS: [Workload; 6] = [
     Workload { rows: &["`tar x`"], unit: "files/s", run: unpack },
     Workload { rows: &["small files with an fsync each"], unit: "files/s", run: sync_each },
     Workload {
@@ -35,6 +36,11 @@ pub(super) static WORKLOADS: [Workload; 5] = [
         rows: &["1 MiB writes, `O_DIRECT`", "1 MiB reads, `O_DIRECT`"],
         unit: "MiB/s",
         run: |job| stream(job, "--direct=1"),
+    },
+    Workload {
+        rows: &["4 KiB random reads", "4 KiB random writes with fsync"],
+        unit: "IOPS",
+        run: random_blocks,
     },
     Workload { rows: &["create", "`ls -l`", "`rm -rf`"], unit: "files/s", run: create_list_remove },
 ];
@@ -48,7 +54,7 @@ impl Run {
         self.files / 2
     }
 
-    fn large_mib(&self) -> u64 {
+    pub(super) fn large_mib(&self) -> u64 {
         (self.span / 4).div_ceil(MIB)
     }
 }
@@ -58,7 +64,8 @@ pub(super) fn method(run: &Run) -> String {
         "One process, and three replicas on one disk. Each system is started for its turn. All have their default settings, but the \
          chunkservers of MooseFS sync; its metadata has one copy, which is not synced. `tar x` \
          unpacks {} files of up to {} KiB, and {} such files get an fsync each. Create makes {} \
-         empty files in one directory. A large file has {} MiB. `ls -l` and reads use a second \
+         empty files in one directory. A large file has {} MiB; random requests go to such a file for {RANDOM_SECONDS} s, one at a \
+         time. `ls -l` and reads use a second \
          mount, which has cached nothing. Each change ends with an fsync, which on the peers need \
          not cover earlier files.",
         run.files,
@@ -142,21 +149,49 @@ fn create_list_remove(job: &Job<'_>) -> anyhow::Result<Vec<f64>> {
     Ok(vec![created, listed, removed])
 }
 
-fn stream(job: &Job<'_>, direct: &str) -> anyhow::Result<Vec<f64>> {
-    let fio = |dir: &Path, direction: &str| {
-        let report = Tool::new("fio")
-            .args(["--name=large", "--filename=large", "--bs=1M", "--fallocate=none", direct])
-            .args([format!("--rw={direction}"), format!("--size={}M", job.run.large_mib())])
-            .args(["--end_fsync=1", "--output-format=json"])
-            .within(dir)
-            .json()?;
-        let bytes = report["jobs"][0][direction]["bw_bytes"].as_f64().context("no bandwidth")?;
-        anyhow::Ok(bytes / MIB as f64)
+/// The MiB/s of fio's requests of 1 MiB. `more` names their target, in words without spaces.
+pub(super) fn fio_bandwidth(
+    dir: &Path,
+    direction: &str,
+    more: &str,
+    run: &Run,
+) -> anyhow::Result<f64> {
+    let report = fio(dir, &format!("--bs=1M --rw={direction} --end_fsync=1 {more}"), run)?;
+    Ok(report[direction]["bw_bytes"].as_f64().context("no bandwidth")? / MIB as f64)
+}
+
+fn fio(dir: &Path, arguments: &str, run: &Run) -> anyhow::Result<serde_json::Value> {
+    let mut report = Tool::new("fio")
+        .args(["--name=large", "--fallocate=none", "--output-format=json"])
+        .args([format!("--size={}M", run.large_mib())])
+        .args(arguments.split(' '))
+        .within(dir)
+        .json()?;
+    Ok(report["jobs"][0].take())
+}
+
+fn random_blocks(job: &Job<'_>) -> anyhow::Result<Vec<f64>> {
+    let iops = |dir: &Path, direction: &str, more: &str| {
+        let blocks = format!("--bs=4k --rw=rand{direction} --runtime={RANDOM_SECONDS}");
+        let report = fio(dir, &format!("--filename=large {blocks} {more}"), job.run)?;
+        report[direction]["iops"].as_f64().context("no IOPS")
     };
 
-    let written = fio(&job.dir, "write")?;
+    fio_bandwidth(&job.dir, "write", "--filename=large", job.run)?;
     job.system.drop_server_cache()?;
-    let read = fio(&job.second, "read")?;
+    job.system.wait_until_idle();
+    let read = iops(&job.second, "read", "--direct=1")?;
+    let written = iops(&job.dir, "write", "--fsync=1")?;
+
+    File::create(job.dir.join("large"))?;
+    Ok(vec![read, written])
+}
+
+fn stream(job: &Job<'_>, direct: &str) -> anyhow::Result<Vec<f64>> {
+    let file = format!("--filename=large {direct}");
+    let written = fio_bandwidth(&job.dir, "write", &file, job.run)?;
+    job.system.drop_server_cache()?;
+    let read = fio_bandwidth(&job.second, "read", &file, job.run)?;
 
     // A deleted file would keep its space in the trash of MooseFS.
     File::create(job.dir.join("large"))?;
