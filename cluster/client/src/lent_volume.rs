@@ -45,7 +45,7 @@ impl LentVolume {
     /// Reads 32 MiB at most, from allocated segments.
     ///
     /// # Errors
-    /// `Fenced` if the epoch is over; `Unavailable` after some seconds, or without the volume's key.
+    /// `Fenced` if the epoch is over; `Unavailable` after some seconds, or without its key.
     pub async fn read(&self, epoch: Epoch, range: ByteRange) -> Result<Bytes, Fault> {
         let read = |(index, range)| async move {
             let (description, span) = self.locate(ChunkOp::Read, index, range).await?;

@@ -219,8 +219,8 @@ impl VolumeWriter {
         Ok(self.client.session.eras.now())
     }
 
-    /// Counts a write of a mount as the session's own, for a salvage (`loss_is_listed`). `logged` is
-    /// from [`LentVolume::write`](crate::LentVolume::write).
+    /// Counts a write of a mount as the session's own, for a salvage (`loss_is_listed`). `logged`
+    /// is from [`LentVolume::write`](crate::LentVolume::write).
     pub fn note_lent_write(&self, range: ByteRange, logged: &[Replication]) {
         for (at, (chunk, range)) in chunk_ranges(range).enumerate() {
             let (segment, position) = segment_of(chunk);

@@ -1,4 +1,4 @@
-//! The space that the server has reserved for this connection. No address is handed out twice. Pure.
+//! The space that is reserved for this connection. No address is handed out twice. Pure.
 
 use spline_files::limits::{GRANT_BYTES, PART_BYTES};
 use spline_files::{SpaceGrant, Span, ToServer};

@@ -40,7 +40,7 @@ fn process(locator: &Locator) -> Process {
 }
 
 /// What is to be mounted.
-pub(crate) struct Found {
+pub(crate) struct Subtree {
     pub(crate) target: Target,
     pub(crate) root: Ino,
 }
@@ -51,7 +51,7 @@ pub(crate) async fn wait_for(
     name: &str,
     path: &DirectoryPath,
     limit: Duration,
-) -> anyhow::Result<Found> {
+) -> anyhow::Result<Subtree> {
     let (deadline, seconds) = (Instant::now() + limit, limit.as_secs());
     let mut last = None;
     while let Ok(result) = timeout_at(deadline, reach(mds, name, path)).await {
@@ -83,11 +83,11 @@ async fn reach(
     mds: &[String],
     name: &str,
     path: &DirectoryPath,
-) -> Result<Result<Found, Errno>, AdminError> {
+) -> Result<Result<Subtree, Errno>, AdminError> {
     let locator = Locator::find(mds.to_vec(), name).await?;
     let followed = policy_follower::follow_once(&locator.leader(), &process(&locator)).await;
     followed.map_err(LocateError::from)?;
 
     let root = Admin::connect(&locator).await?.resolve(path).await?;
-    Ok(root.map(|root| Found { target: locator.target(), root }))
+    Ok(root.map(|root| Subtree { target: locator.target(), root }))
 }

@@ -1,7 +1,7 @@
 //! `spline-mount NAME DIR`: finds the file system, mounts it, and starts holder and client. Flags
 //! and exit codes are those of a helper of mount(8).
 
-use crate::cluster::Found;
+use crate::cluster::Subtree;
 use crate::fuse::{Init, MESSAGE_BYTES_MAX};
 use crate::handover::{self, Offer};
 use crate::memfd::Memfd;
@@ -204,7 +204,8 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         }
         _ => options.mds.clone(),
     };
-    let Found { target: Target { cluster, volume, snapshot }, root } = match given(name, options)? {
+    let Subtree { target: Target { cluster, volume, snapshot }, root } = match given(name, options)?
+    {
         Some(found) => found,
         None => {
             let servers = cluster::prepare(&mds, &trust_dir)?;
@@ -236,7 +237,7 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
 }
 
 /// The file system, if the caller has looked it up already.
-fn given(name: &str, options: &Options) -> anyhow::Result<Option<Found>> {
+fn given(name: &str, options: &Options) -> anyhow::Result<Option<Subtree>> {
     let (cluster, volume) = match (&options.cluster, options.volume_id) {
         (None, None) => return Ok(None),
         (Some(cluster), Some(volume)) => (cluster.clone(), volume),
@@ -246,7 +247,7 @@ fn given(name: &str, options: &Options) -> anyhow::Result<Option<Found>> {
         options.path == DirectoryPath::default() && !name.contains('@'),
         "with volume_id=, only a whole file system can be mounted: leave out path= and the snapshot"
     );
-    Ok(Some(Found { target: Target { cluster, volume, snapshot: None }, root: Ino::ROOT }))
+    Ok(Some(Subtree { target: Target { cluster, volume, snapshot: None }, root: Ino::ROOT }))
 }
 
 /// Makes a new mount work.
@@ -287,11 +288,12 @@ fn start(mount: &Mount, device: OwnedFd) -> anyhow::Result<()> {
 
 /// Gives the mount to a holder, which then asks for a client.
 fn hand_over(mount: &Mount, dir: &Path, descriptors: Descriptors) -> anyhow::Result<()> {
-    let no_keeper = || format!("no holder has come, start its keeper: pair_dir={}", dir.display());
-    let offer = Offer::make(dir, Role::Holder).with_context(no_keeper)?;
+    let no_supervisor =
+        || format!("no holder has come, start its supervisor: pair_dir={}", dir.display());
+    let offer = Offer::make(dir, Role::Holder).with_context(no_supervisor)?;
     let begun = Instant::now();
-    while offer.hand_over(mount, &descriptors).with_context(no_keeper)?.is_none() {
-        ensure!(begun.elapsed() < FIRST_ANSWER_LIMIT, no_keeper());
+    while offer.hand_over(mount, &descriptors).with_context(no_supervisor)?.is_none() {
+        ensure!(begun.elapsed() < FIRST_ANSWER_LIMIT, no_supervisor());
         std::thread::sleep(handover::POLL);
     }
 

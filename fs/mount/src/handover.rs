@@ -2,8 +2,8 @@
 //! not start one another.
 //!
 //! The process that lacks the other makes an [`Offer`]: a socket in the mount's `pair_dir`, whose
-//! extension is the missing role. The [`Keeper`] of that role connects, reads a command line, and
-//! starts the process with the connection as its standard input. From there on all is as in
+//! extension is the missing role. The [`Supervisor`] of that role connects, reads a command line,
+//! and starts the process with the connection as its standard input. From there on all is as in
 //! [`pair`](crate::pair). Must not know FUSE.
 
 use crate::pair::{Arguments, Descriptors, Mount, Role};
@@ -28,7 +28,7 @@ use std::{env, fs, io};
 /// How often both sides look for each other.
 pub(crate) const POLL: Duration = Duration::from_millis(20);
 const COMMAND_LINE_BYTES_MAX: usize = 64 << 10;
-/// How long a keeper waits for each of the two messages. An offer that is slower is made again.
+/// How long a supervisor waits for each of the two messages. An offer that is slower is made again.
 const MESSAGE_LIMIT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 
 /// Asks for a process of one role, until it is dropped.
@@ -46,13 +46,13 @@ impl Offer {
         bind(&listener, &SocketAddrUnix::new(&unfinished)?)?;
         listen(&listener, 1)?;
 
-        // A keeper removes an offer that refuses it, so the name comes last.
+        // A supervisor removes an offer that refuses it, so the name comes last.
         let path = unfinished.with_extension(role.word());
         fs::rename(unfinished, &path)?;
         Ok(Self { listener, path, role })
     }
 
-    /// The socket to the new process, once a keeper has come. Does not wait.
+    /// The socket to the new process, once a supervisor has come. Does not wait.
     pub(crate) fn hand_over(
         &self,
         mount: &Mount,
@@ -76,17 +76,17 @@ impl Drop for Offer {
     }
 }
 
-/// `spline-mount keep ROLE --pair-dir DIR`: starts a process for each offer of one role.
+/// `spline-mount supervise ROLE --pair-dir DIR`: starts a process for each offer of one role.
 #[derive(Parser)]
-pub struct Keeper {
-    #[arg(value_parser = ["keep"])]
+pub struct Supervisor {
+    #[arg(value_parser = ["supervise"])]
     _word: String,
     role: Role,
     #[arg(long)]
     pair_dir: PathBuf,
 }
 
-impl Keeper {
+impl Supervisor {
     /// `None` for every other command line.
     pub fn of_process() -> Option<Self> {
         Self::try_parse().ok()
@@ -97,7 +97,7 @@ impl Keeper {
     /// # Errors
     /// If the directory can not be read.
     pub fn run(&self) -> anyhow::Result<()> {
-        logs::init("mount keeper", false)?;
+        logs::init("mount supervisor", false)?;
         let dir = &self.pair_dir;
         let unreadable = || format!("can not read the directory: path={}", dir.display());
 

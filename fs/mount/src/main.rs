@@ -1,14 +1,14 @@
 //! `spline-mount`, also installed as `mount.spline`: the command, and both processes of a mount.
 
-use spline_mount::handover::Keeper;
+use spline_mount::handover::Supervisor;
 use spline_mount::pair::{Arguments, Role};
 use spline_mount::{client, command, holder};
 use spline_process::flags::exit_code;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    if let Some(keeper) = Keeper::of_process() {
-        return exit_code("spline-mount", keeper.run());
+    if let Some(supervisor) = Supervisor::of_process() {
+        return exit_code("spline-mount", supervisor.run());
     }
 
     let Some(arguments) = Arguments::of_process() else { return command::run() };

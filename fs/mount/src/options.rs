@@ -55,7 +55,7 @@ pub struct Options {
     pub log: Option<PathBuf>,
     /// Longest wait for the cluster.
     pub timeout: Duration,
-    /// Where [keepers](crate::handover) look for mounts. This and the next two are for programs
+    /// Where [supervisors](crate::handover) look for mounts. This and the next two are for programs
     /// that mount in a container without the host's key.
     pub pair_dir: Option<PathBuf>,
     /// The id of the cluster.

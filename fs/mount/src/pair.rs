@@ -99,7 +99,7 @@ pub struct Mount {
     pub(crate) trust_dir: PathBuf,
     #[arg(long)]
     pub(crate) log: Option<PathBuf>,
-    /// With this, keepers start the processes.
+    /// With this, supervisors start the processes.
     #[arg(long)]
     pub(crate) pair_dir: Option<PathBuf>,
     /// Where an upgrade puts the new build.
@@ -173,8 +173,8 @@ impl Member {
 
         // A mount goes on without its log.
         let file = mount.log.as_deref().and_then(|path| open_log(path).ok());
-        let has_keepers_log = mount.pair_dir.is_some();
-        if let Some(log) = file.or_else(|| open_syslog().ok().filter(|_| !has_keepers_log)) {
+        let has_supervisors_log = mount.pair_dir.is_some();
+        if let Some(log) = file.or_else(|| open_syslog().ok().filter(|_| !has_supervisors_log)) {
             standard_streams::replace_stderr(log.as_fd())?;
         }
         let _ = logs::init(process, false);
@@ -220,7 +220,7 @@ pub(crate) struct Starter {
     failures: Arc<AtomicU32>,
     started: Instant,
     uses_own_build: bool,
-    /// While no keeper has come.
+    /// While no supervisor has come.
     offer: Option<Offer>,
 }
 
@@ -248,7 +248,7 @@ impl Starter {
     /// Returns the socket to the new process, or logs why there is none.
     pub(crate) fn start(&mut self) -> Option<OwnedFd> {
         if let Some(dir) = self.mount.pair_dir.clone() {
-            let failed = |error: &io::Error| tracing::warn!(%error, "can not reach a keeper");
+            let failed = |error: &io::Error| tracing::warn!(%error, "can not reach a supervisor");
             return self.hand_over(&dir).inspect_err(failed).ok().flatten();
         }
 
@@ -268,7 +268,7 @@ impl Starter {
         let offer = match self.offer.take() {
             Some(offer) => offer,
             None => {
-                // Only the keeper knows how the last process has ended, so each early end counts.
+                // Only the supervisor knows how the last one has ended, so each early end counts.
                 self.failures.store(self.failures() + 1, Relaxed);
                 self.started = Instant::now();
                 Offer::make(dir, self.role)?

@@ -1,5 +1,6 @@
 //! Works for the metadata server: polls it for orders, starts a `session` for each, and reports
-//! what has become of these `assignments`. `activity` reports their load. `snapshots` need no order.
+//! what has become of these `assignments`. `activity` reports their load. `snapshots` need no
+//! order.
 //!
 //! Called by `FileServer`. Generated types stop here and in the modules below. File systems are
 //! served on while the metadata server is away: a server that gets one meanwhile fences this one.

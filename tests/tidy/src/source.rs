@@ -40,6 +40,7 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/mds/src/ops/hosts/key_client.rs",
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",
+    "tests/fault/tests/files/system/mount_role.rs",
     "cluster/mds/tests/",
     "tests/bench/src/large_cluster/chunkservers.rs",
     "tests/bench/src/opener.rs",

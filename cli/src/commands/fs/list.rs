@@ -1,11 +1,9 @@
 //! The text of `spline fs ls`, and the line about file systems in the status.
 
+use super::server::{NO_SERVER, is_confined};
 use crate::ui::output::{counted, or_dash, table};
 use spline_admin::file_systems::{FileServer, FileSystem, FileSystems};
 use spline_types::ByteSize;
-
-pub(super) const NO_SERVER: &str =
-    "no file server runs; start one with: systemctl enable --now spline-fileserver";
 
 pub(super) fn human(FileSystems { file_systems, servers }: &FileSystems) -> String {
     let file_systems = if file_systems.is_empty() {
@@ -16,7 +14,7 @@ pub(super) fn human(FileSystems { file_systems, servers }: &FileSystems) -> Stri
         table(&header, &[1, 2, 3, 4, 5], file_systems.iter().map(file_system_row))
     };
 
-    let servers = if super::server::is_confined() {
+    let servers = if is_confined() {
         String::new()
     } else if servers.is_empty() {
         NO_SERVER.to_owned()

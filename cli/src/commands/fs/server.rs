@@ -1,6 +1,5 @@
 //! Whether a file server runs. Requests to one go by way of the metadata leader.
 
-use super::list::NO_SERVER;
 use anyhow::ensure;
 use spline_admin::MdsClient;
 use spline_admin::file_systems::FileSystemDetails;
@@ -8,6 +7,8 @@ use spline_types::VolumeName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+pub(super) const NO_SERVER: &str =
+    "no file server runs; start one with: systemctl enable --now spline-fileserver";
 /// Time in which a new metadata leader hears of the file servers that run.
 const REPORT_LIMIT: Duration = Duration::from_secs(3);
 /// Time between two calls while waiting for that.

@@ -218,8 +218,8 @@ pub(crate) async fn locate(
     context.meta_log.read(locate).await?
 }
 
-/// Names a server for a snapshot. The mounts of one snapshot get the same at first, and another with
-/// each `attempt`.
+/// Names a server for a snapshot. The mounts of one snapshot get the same at first, and another
+/// with each `attempt`.
 ///
 /// # Errors
 /// As [`locate`].

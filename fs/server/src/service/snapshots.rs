@@ -22,7 +22,7 @@ const OPEN_MAX: usize = 32;
 const OPENING_LIMIT: Duration = Duration::from_millis(1500);
 /// Time between two looks at the name of a snapshot that a host with the role `mount` reads.
 const NAME_CHECK_PERIOD: Duration = Duration::from_secs(10);
-/// No rollback reaches it. So the mounts and locks in a snapshot's rows are those of another origin.
+/// No rollback reaches it. So the mounts and locks in a snapshot's rows are of another origin.
 const GENERATION: u64 = u64::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use spline_csi::membership::Membership;
 use spline_csi::metrics::Metrics;
 use spline_csi::names::Prefix;
 use spline_csi::node::{Linux, Node, NodeSettings};
-use spline_csi::pods::{self, DataPod, MountKeeper, StoragePod};
+use spline_csi::pods::{self, DataPod, MountSupervisor, StoragePod};
 use spline_csi::secret::{SecretValue, TOKEN};
 use spline_csi::signer::{self, JoinRules, Signer};
 use spline_csi::storage_nodes::StorageNodes;
@@ -198,7 +198,7 @@ fn run(flags: Flags) -> anyhow::Result<()> {
             Program::Signer(own) => Box::pin(sign(own, metrics)),
             Program::Check => Box::pin(check()),
             Program::Holder => {
-                return MountKeeper::of_holders(Path::new(RUNTIME_DIR)).run(stop).await;
+                return MountSupervisor::of_holders(Path::new(RUNTIME_DIR)).run(stop).await;
             }
             Program::Storage(own) => return storage(own, metrics).await?.run(stop).await,
             Program::Data(own) => {

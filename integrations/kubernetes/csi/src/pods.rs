@@ -2,13 +2,13 @@
 //! the cluster.
 
 mod data;
-mod mount_keeper;
+mod mount_supervisor;
 mod storage;
 mod supervisor;
 
 pub use data::DataPod;
-pub use mount_keeper::MountKeeper;
-pub(crate) use mount_keeper::pair_dir;
+pub use mount_supervisor::MountSupervisor;
+pub(crate) use mount_supervisor::pair_dir;
 pub use storage::StoragePod;
 
 use std::process::Command;

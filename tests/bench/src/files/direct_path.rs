@@ -13,7 +13,7 @@ const NBD_DEPTH: u32 = 16;
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-struct Figures {
+struct Bandwidths {
     mount: Vec<f64>,
     nbd: Vec<f64>,
 }
@@ -25,7 +25,7 @@ pub(super) fn table(build: &Build, run: &Run) -> anyhow::Result<String> {
     let mount = |host| Mount::new(&cluster, "bench", host, &[]);
     let mounts = [mount("a")?, mount("b")?];
 
-    let mut rows = ["write", "read"].map(|direction| (direction, Figures::default()));
+    let mut rows = ["write", "read"].map(|direction| (direction, Bandwidths::default()));
     for round in 0..run.rounds {
         let name = format!("large{round}");
         cluster.create_volume(&name, &format!("{}M", run.large_mib()))?;
@@ -48,7 +48,7 @@ pub(super) fn table(build: &Build, run: &Run) -> anyhow::Result<String> {
     );
     std::thread::sleep(REPORT_TIME);
     let all_bytes = (run.rounds as u64 * (run.large_mib() << 20)) as f64;
-    for ((direction, Figures { mount, nbd }), counter) in rows.iter().zip(["written", "read"]) {
+    for ((direction, Bandwidths { mount, nbd }), counter) in rows.iter().zip(["written", "read"]) {
         let series = format!("spline_fileserver_direct_{counter}_bytes_total");
         let passed = (all_bytes - metrics::sum(server.metrics, &series)?).max(0.0);
         text += &format!(

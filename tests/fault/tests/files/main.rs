@@ -8,7 +8,7 @@ mod sessions;
 mod system {
     mod direct_path;
     mod failover;
-    mod keepers;
+    mod handover;
     mod locks;
     mod mount_role;
     mod parts;

@@ -1,5 +1,5 @@
 //! One shared volume on this node: a file system of Spline, mounted through FUSE. This pod mounts
-//! it, and hands the mount to [other pods](crate::pods::MountKeeper).
+//! it, and hands the mount to [other pods](crate::pods::MountSupervisor).
 
 use super::NodeSettings;
 use super::mount_table::{self, Entry};

@@ -4,7 +4,7 @@
 //! It never stops them cleanly. They end with this process, as by `kill -9`: so no device is
 //! disconnected and no session is closed, and the next pod resumes both.
 
-use super::MountKeeper;
+use super::MountSupervisor;
 use super::supervisor::Supervisor;
 use crate::devices::{Records, connected};
 use crate::membership::Membership;
@@ -45,7 +45,7 @@ impl DataPod {
         let Self { membership, name, gateway_id, runtime_dir, devices } = self;
         let mut gateway = super::server("gateway");
         gateway.arg(format!("--id={gateway_id}"));
-        let mounts = MountKeeper::of_clients(&runtime_dir);
+        let mounts = MountSupervisor::of_clients(&runtime_dir);
         let mut supervisor = Supervisor::new(vec![gateway, devices, mounts.command()?]);
 
         let serve = async {

@@ -57,7 +57,7 @@ fn a_quota_is_exact_on_all_mounts_and_df_shows_it() -> Result<()> {
     ensure!(quota["bytes"] == 3 << 20 && quota["files"] == 3, "{quota}");
     dir.shell("touch $B/four; mv $A/one $A/..; until echo text >$B/four; do sleep 0.1; done")?;
 
-    ensure_refused(cluster, &["fs", "quota", "shared", "/alice/three", "--size", "1M"], "within")?;
+    ensure_refused(cluster, &["fs", "quota", "shared", "/alice/three", "--size", "1M"], "nest")?;
     ensure_refused(cluster, &["fs", "quota", "shared", "/bob", "--size", "1M"], "/bob")?;
     fixture.finish()
 }

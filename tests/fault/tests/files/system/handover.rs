@@ -1,4 +1,4 @@
-//! A mount whose client and holder are started by keepers, as in Kubernetes.
+//! A mount whose client and holder are started by supervisors, as in Kubernetes.
 
 use crate::fixture::{Fixture, shell, spline};
 use anyhow::{Context, Result};
@@ -7,15 +7,16 @@ use spline_harness::MountProcess::{Client, Holder};
 use spline_harness::{Mount, Process, binaries};
 
 #[test]
-fn a_mount_waits_for_the_next_keeper_and_loses_nothing() -> Result<()> {
+fn a_mount_waits_for_the_next_supervisor_and_loses_nothing() -> Result<()> {
     let fixture = Fixture::start()?;
     let (cluster, dir) = (&fixture.cluster, fixture.directory("pairs")?);
-    let keeper = |role: &str| {
-        let mut keeper = Process::new(role, binaries::find("spline-mount")?, vec![], &dir.local);
-        keeper.add_arguments(&["keep", role, "--pair-dir", &dir.local.to_string_lossy()]);
-        keeper.start().map(|()| keeper)
+    let supervisor = |role: &str| {
+        let mut supervisor =
+            Process::new(role, binaries::find("spline-mount")?, vec![], &dir.local);
+        supervisor.add_arguments(&["supervise", role, "--pair-dir", &dir.local.to_string_lossy()]);
+        supervisor.start().map(|()| supervisor)
     };
-    let mut keepers = [(keeper("serve")?, Client), (keeper("hold")?, Holder)];
+    let mut supervisors = [(supervisor("serve")?, Client), (supervisor("hold")?, Holder)];
 
     let status = spline(cluster, "cluster status")?;
     let options = format!(
@@ -26,15 +27,15 @@ fn a_mount_waits_for_the_next_keeper_and_loses_nothing() -> Result<()> {
     );
     let mount = Mount::new(cluster, "shared", "c", &[&options])?;
 
-    for (keeper, process) in &mut keepers {
+    for (supervisor, process) in &mut supervisors {
         shell(mount.path(), "echo line >>pairs/file")?;
-        keeper.kill9()?;
+        supervisor.kill9()?;
         mount.signal(*process, Signal::KILL)?;
         shell(
             &dir.local,
             "until compgen -G '*.serve' || compgen -G '*.hold'; do sleep 0.02; done",
         )?;
-        keeper.start()?;
+        supervisor.start()?;
         mount.replace(*process, Signal::KILL)?;
         mount.pid(*process)?;
     }

@@ -16,14 +16,14 @@ const TURN_POLL: Duration = Duration::from_millis(100);
 const NOTICE_LIMIT: Duration = Duration::from_millis(500);
 const LOCK_FILE: &str = "stopping";
 
-/// Starts the processes of one role, with `spline-mount keep`.
-pub struct MountKeeper {
+/// Starts the processes of one role, with `spline-mount supervise`.
+pub struct MountSupervisor {
     dir: PathBuf,
     role: &'static str,
     other_role: &'static str,
 }
 
-impl MountKeeper {
+impl MountSupervisor {
     /// That of the data pod.
     pub(super) fn of_clients(runtime_dir: &Path) -> Self {
         Self { dir: pair_dir(runtime_dir), role: "serve", other_role: "hold" }
@@ -50,11 +50,11 @@ impl MountKeeper {
     pub(super) fn command(&self) -> std::io::Result<Command> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
         let mut command = Command::new("spline-mount");
-        command.args(["keep", self.role, "--pair-dir"]).arg(&self.dir);
+        command.args(["supervise", self.role, "--pair-dir"]).arg(&self.dir);
         Ok(command)
     }
 
-    /// Returns when this pod may end: the other pod is not ending, and has a process for each mount.
+    /// Returns when this pod may end: the other is not ending, and has a process for each mount.
     pub(super) async fn wait_for_turn(&self) {
         let wait = async {
             let lock = File::create(self.dir.join(LOCK_FILE))?;
