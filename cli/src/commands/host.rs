@@ -142,6 +142,10 @@ pub(crate) async fn run(
                         .into()
                 )
             );
+            ensure!(
+                prefix.is_none_or(|prefix| !prefix.as_str().is_empty()),
+                WrongUsage("the prefix is empty; for all file systems, leave --prefix out".into())
+            );
             let role = prefix.map_or_else(|| MOUNT.into(), |it| Role::Mount(it).to_string());
             let known = client.hosts().await?.hosts;
             let tokens = client.add_hosts(names, vec![role], false).await?.into_iter();
@@ -211,7 +215,10 @@ fn with_further(had: &[String], further: &[String]) -> Vec<String> {
                 USUAL_ROLES.contains(role)
             }
     };
-    ROLES.into_iter().filter(is_wanted).map(str::to_owned).collect()
+    // The server refuses that role beside others. Only --only ends it.
+    let confining = had.iter().filter(|role| role.starts_with(MOUNT)).cloned();
+    let others = ROLES.into_iter().filter(|role| *role != MOUNT).filter(is_wanted);
+    others.map(str::to_owned).chain(confining).collect()
 }
 
 async fn renew(

@@ -42,6 +42,12 @@ impl LentVolume {
         Self { cluster, volume, description: Mutex::default() }
     }
 
+    /// Stops using chunkservers that a salvage has banned. A mount renews no lease, and so learns
+    /// of them only from its server.
+    pub fn ban(&self, chunkservers: &[u32]) {
+        self.cluster.network().mds.bans.add(chunkservers);
+    }
+
     /// Reads 32 MiB at most, from allocated segments.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use crate::recovery_report::RecoveryReport;
 use crate::retry::Backoff;
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Transport;
-use crate::volume::{SLOW, Session, Writers, passed, until};
+use crate::volume::{SLOW, Session, Unsynced, Writers, passed, until};
 use bytes::Bytes;
 use spline_types::{CopysetId, Epoch, Fault, SegmentIndex, VolumeId, VolumeKind};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 impl ClusterClient {
     /// Returns the data path of an opened session.
     pub fn session(&self, opened: &OpenedSession) -> VolumeClient {
-        VolumeClient::new(opened, self.clone())
+        VolumeClient::new(opened, self.clone(), Unsynced::default())
     }
 }
 
@@ -45,7 +45,8 @@ impl std::fmt::Debug for VolumeClient {
 }
 
 impl VolumeClient {
-    pub(crate) fn new(opened: &OpenedSession, cluster: ClusterClient) -> Self {
+    /// `unsynced` is new, or that of the session which this one follows without a gap.
+    pub(crate) fn new(opened: &OpenedSession, cluster: ClusterClient, unsynced: Unsynced) -> Self {
         let session = cluster.data_path(opened.on_unavailable, opened.layers.clone()).of(
             opened.volume,
             opened.epoch,
@@ -56,7 +57,7 @@ impl VolumeClient {
         let (read_only, ended) = (opened.read_only, opened.ended);
         let writers =
             if opened.kind == VolumeKind::FileSystem { Writers::Lender } else { Writers::Sole };
-        let session = Session { key, read_only, writers, ended, parent, ..session };
+        let session = Session { key, read_only, writers, ended, parent, unsynced, ..session };
         let volume = opened.volume;
         let epoch = opened.epoch;
         let targets = Arc::new(FenceTargets::new(opened));

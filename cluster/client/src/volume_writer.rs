@@ -71,7 +71,7 @@ impl ClusterClient {
         holder: &str,
     ) -> Result<VolumeWriter, MetaError> {
         let opened = self.open_session(name, holder, SessionOptions::default()).await?;
-        let writer = VolumeWriter::new(self, &opened, holder);
+        let writer = VolumeWriter::new(self.session(&opened), &opened, holder);
 
         if !opened.given_back {
             let fenced = writer.client.fence_off_older(FENCE_LIMIT).await;
@@ -99,7 +99,7 @@ impl ClusterClient {
     ) -> Result<FileSystemSession, MetaError> {
         let opened = self.open_session(name, holder, options).await?;
         let opened = OpenedSession { on_unavailable: OnUnavailable::Wait, ..opened };
-        let writer = VolumeWriter::new(self, &opened, holder);
+        let writer = VolumeWriter::new(self.session(&opened), &opened, holder);
 
         // What an older server still reads from a clone's layers is no staler than its own cache,
         // which the grace period allows for. So there is no wait for that.
@@ -155,8 +155,7 @@ async fn renew(client: VolumeClient, holder: String, lease: Duration) {
 }
 
 impl VolumeWriter {
-    fn new(cluster: &ClusterClient, opened: &OpenedSession, holder: &str) -> Self {
-        let client = cluster.session(opened);
+    fn new(client: VolumeClient, opened: &OpenedSession, holder: &str) -> Self {
         let renewals = renew(client.clone(), holder.to_owned(), opened.lease);
         let segments = (opened.segments.iter())
             .map(|(index, copysets)| (*index, Arc::new(OnceCell::from(Arc::clone(copysets)))));
@@ -192,7 +191,10 @@ impl VolumeWriter {
         }
 
         let opened = OpenedSession { on_unavailable: OnUnavailable::Wait, ..opened };
-        let successor = Self::new(cluster, &opened, holder);
+        // A copyset without a quorum never answers the successor, and a salvage asks only that.
+        let evidence = self.client.session.unsynced.clone();
+        let client = VolumeClient::new(&opened, cluster.clone(), evidence);
+        let successor = Self::new(client, &opened, holder);
         successor.grown_to(self.geometry().size);
         Ok(successor)
     }
@@ -230,6 +232,11 @@ impl VolumeWriter {
                 unsynced.note_lent(copyset, Change { chunk, range }, logged.get(at).copied());
             }
         }
+    }
+
+    /// The chunkservers that a salvage has banned, for [`LentVolume::ban`](crate::LentVolume::ban).
+    pub fn banned(&self) -> Vec<u32> {
+        self.client.cluster.network().mds.bans.all()
     }
 
     /// The session's number.

@@ -12,6 +12,9 @@ const PARALLEL: usize = 16;
 
 /// The volume of a file system, under epochs that its server lends. Each call ends within seconds.
 pub trait Chunkservers {
+    /// Accepts no further answer from these.
+    fn ban(&self, chunkservers: &[u32]);
+
     /// Returns exactly the bytes of the span. `Fenced` if the epoch is over.
     fn read(&self, epoch: Epoch, span: Span) -> LocalBoxFuture<'_, Result<Bytes, Fault>>;
 

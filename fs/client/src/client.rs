@@ -175,6 +175,7 @@ impl<K: Kernel> Client<K> {
             ToMount::Granted(grant) => {
                 self.with_direct_path(now, |path, _, cx| path.take_grant(grant, cx));
             }
+            ToMount::Banned(chunkservers) => self.direct_path.bans = chunkservers,
             ToMount::Durable(number) => self.state.set_durable(number.max(self.state.durable())),
             ToMount::Invalidate { id, subjects } => self.invalidate(id, subjects, now),
             ToMount::Orphans { round, orphans: mut open } => {

@@ -84,6 +84,8 @@ pub(crate) struct Context<'a> {
 pub(crate) struct DirectPath {
     /// Those that the event loop has yet to begin.
     pub(crate) transfers: Vec<Transfer>,
+    /// Chunkservers that it must ban before that.
+    pub(crate) bans: Vec<u32>,
     is_enabled: bool,
     /// Counts the connections, so that a late transfer of an earlier one is ignored.
     connection: u64,
@@ -202,6 +204,7 @@ impl DirectPath {
         self.grants.take_answer(grant);
         self.written_at = Some(cx.now);
         if grant.is_none() {
+            self.grants.abandon_up_to(u64::MAX, cx.outbox);
             self.writes_paused_until = Some(cx.now + GRANT_IDLE_LIMIT);
         }
         self.place_writes(cx);

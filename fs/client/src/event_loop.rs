@@ -104,6 +104,7 @@ impl<K: Kernel> EventLoop<K> {
 
             let client = &mut self.client;
             if let Some(chunkservers) = chunkservers {
+                chunkservers.ban(&std::mem::take(&mut client.direct_path.bans));
                 transfers
                     .extend(client.direct_path.transfers.drain(..).map(|it| it.run(chunkservers)));
             }

@@ -109,8 +109,14 @@ impl Handles {
     }
 
     /// `synced_is_durable`: an `fsync` through any handle covers the writes of all.
-    pub(crate) fn note_error(&mut self, records: &mut Records, writer: HandleId, errno: Errno) {
-        self.update_all_beside(records, writer, |handle| {
+    pub(crate) fn note_error(
+        &mut self,
+        records: &mut Records,
+        ino: Ino,
+        writer: HandleId,
+        errno: Errno,
+    ) {
+        self.update_all_of(records, ino, |handle| {
             handle.error = Some(errno);
             handle.has_failed_write |= handle.id == writer;
         });
@@ -118,23 +124,16 @@ impl Handles {
 
     /// After an `fsync` through a handle.
     pub(crate) fn clear_error(&mut self, records: &mut Records, synced: HandleId) {
-        if self.get(synced).is_some_and(|handle| handle.error.is_some()) {
-            self.update_all_beside(records, synced, |handle| {
+        if let Some(&Handle { ino, error: Some(_), .. }) = self.get(synced) {
+            self.update_all_of(records, ino, |handle| {
                 handle.error = handle.error.filter(|_| handle.id != synced);
                 handle.has_failed_write = false;
             });
         }
     }
 
-    /// Changes a handle, and all others of its file.
-    fn update_all_beside(
-        &mut self,
-        records: &mut Records,
-        id: HandleId,
-        change: impl Fn(&mut Handle),
-    ) {
-        let all = self.get(id).into_iter().flat_map(|handle| self.of(handle.ino));
-        for id in Vec::from_iter(all.map(|handle| handle.id)) {
+    fn update_all_of(&mut self, records: &mut Records, ino: Ino, change: impl Fn(&mut Handle)) {
+        for id in Vec::from_iter(self.of(ino).map(|handle| handle.id)) {
             self.update(records, id, &change);
         }
     }

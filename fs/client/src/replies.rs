@@ -191,7 +191,9 @@ impl Replies<'_> {
         match (request.purpose, request.change(), &answer.result) {
             (Purpose::Open, _, Ok(Value::Inode(ino))) => handles.open(records, id, *ino),
             (Purpose::Open | Purpose::Release, ..) => handles.close(records, id),
-            (Purpose::EarlyWrite, _, Err(errno)) => handles.note_error(records, id, *errno),
+            (Purpose::EarlyWrite, Some(Change::Write(write)), Err(errno)) => {
+                handles.note_error(records, write.ino, id, *errno);
+            }
             (_, Some(Change::DropLocks { ino, owners }), _) => {
                 handles.forget_owners(records, *ino, owners);
             }

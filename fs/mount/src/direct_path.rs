@@ -18,6 +18,10 @@ pub fn open(config: ClientConfig, target: &Target) -> Option<Box<dyn Chunkserver
 }
 
 impl Chunkservers for Cluster {
+    fn ban(&self, chunkservers: &[u32]) {
+        self.0.ban(chunkservers);
+    }
+
     fn read(&self, epoch: Epoch, span: Span) -> LocalBoxFuture<'_, Result<Bytes, Fault>> {
         Box::pin(async move {
             let range = ByteRange::new(span.address, span.length);

@@ -38,6 +38,10 @@ pub trait Lender: Sync {
     /// Takes note of such a write, and of where the copyset of each chunk has logged it.
     fn note_write(&self, range: ByteRange, logged: &[Replication]);
 
+    /// The chunkservers that a salvage has banned. They may still answer, from a history of their
+    /// own.
+    fn banned(&self) -> Vec<u32>;
+
     /// Goes on under a new epoch. Returns that when every copyset refuses the older ones.
     fn renew_epoch(&self) -> BoxFuture<'_, Result<Epoch, Fault>>;
 }

@@ -135,6 +135,11 @@ impl<'a> Tree<'a> {
         grants::revoke(&mut self.0, is_connected)
     }
 
+    /// False only if there is none for sure.
+    pub fn has_grants(&self) -> bool {
+        RowId::Grant { end: 0 }.scan(self.0.rows()).next().is_some()
+    }
+
     /// The directory at a path.
     pub fn resolve(&mut self, path: &DirectoryPath) -> Result<Ino> {
         Ok(directories::resolve(&mut self.0, path)?.ino)

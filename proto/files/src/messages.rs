@@ -128,6 +128,9 @@ coded! {
         EvictedMounts(count: u32) = 12,
         /// `None` while the server has no space to spare.
         Granted(grant: Option<SpaceGrant>) = 13,
+        /// The chunkservers that a salvage has banned. If there are any, it precedes each grant and
+        /// all extents.
+        Banned(chunkservers: Vec<u32>) = 17,
         Resolved(directory: Result<Ino, Errno>) = 14,
         /// The next ones, by their directories' numbers.
         Quotas(quotas: Vec<QuotaInfo>) = 15,

@@ -201,6 +201,7 @@ fn to_mount() -> Vec<ToMount> {
         ToMount::Resolved(Ok(FILE)),
         ToMount::Quotas(vec![quota.clone()]),
         ToMount::QuotaSet(Ok(quota)),
+        ToMount::Banned(vec![2, 3]),
     ]
 }
 

@@ -267,6 +267,16 @@ fn each_fsync_of_a_file_reports_once_that_an_early_write_has_failed() {
 }
 
 #[test]
+fn an_early_write_that_fails_after_its_release_is_reported_by_another_handle() {
+    let mut client = Client::start(memory());
+    let [writer, other] = [(); 2].map(|()| client.open());
+    client.write(writer, Some(0));
+    client.call(Call::Release(writer));
+    client.answer_with(0, Err(Errno::NoSpace));
+    assert_eq!(client.sync(other), Some(Errno::NoSpace));
+}
+
+#[test]
 fn the_first_write_of_an_idle_mount_waits_for_the_server() {
     let mut client = Client::start(memory());
     let handle = client.open();

@@ -53,12 +53,16 @@ pub(super) async fn finish(shared: &Shared) {
     shared.until(|engine| engine.cleaning.completed >= pass).await;
 }
 
-/// Returns whether all mounts have answered, and no fence has failed.
+/// Returns whether all mounts have answered, no fence has failed, and no grant has space that is
+/// needed. A mount gives its grants back within seconds.
 async fn pass(shared: &Shared) -> Result<bool, StorageError> {
     if shared.engine().opening.is_snapshot {
         return Ok(true);
     }
     while shared.update_when(Engine::may_maintain, revoke_grants).await? {}
+    let awaits_grants = shared.update_quietly(|engine| {
+        engine.cleaning.must_free > engine.cleaning.completed && engine.tree().has_grants()
+    });
 
     let mut after = Ino::default();
     loop {
@@ -76,7 +80,7 @@ async fn pass(shared: &Shared) -> Result<bool, StorageError> {
         let is_freed = free_retired(shared).await?;
         match orphans.last() {
             Some(last) if is_answered && orphans.len() == ROUND_ORPHANS => after = *last,
-            _ => return Ok(is_answered && is_freed),
+            _ => return Ok(is_answered && is_freed && !awaits_grants),
         }
     }
 }

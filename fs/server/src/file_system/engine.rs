@@ -1,9 +1,9 @@
 //! All that the tasks of a file system share, and the changes that no mount could replay.
 
 use super::{Opening, State, Status};
-use crate::mounts::Mounts;
+use crate::mounts::{Connection, Mounts};
 use crate::storage::{BatchNumber, StorageError, Store};
-use spline_files::{Errno, Ino, MountId};
+use spline_files::{Errno, Ino, MountId, ToMount};
 use spline_process::clock::Moment;
 use spline_tree::{RowError, Tree};
 use spline_types::Epoch;
@@ -99,7 +99,11 @@ impl Engine {
     }
 
     /// The epoch for addresses that a mount is told now.
-    pub(super) fn lend_epoch(&mut self) -> Option<Epoch> {
+    pub(super) fn lend_epoch(&mut self, to: &Connection) -> Option<Epoch> {
+        let banned = self.store.io().banned();
+        if !banned.is_empty() {
+            to.send(&ToMount::Banned(banned));
+        }
         self.lending.newest = Some(self.store.io().epoch()?);
         self.lending.newest
     }

@@ -38,7 +38,11 @@ pub(super) async fn grant(shared: &Shared, connection: &Connection) -> Result<()
                 return Ok(());
             }
             let grant = era.and_then(|era| {
-                Some(SpaceGrant { era: era.get(), epoch: engine.lend_epoch()?.get(), span })
+                Some(SpaceGrant {
+                    era: era.get(),
+                    epoch: engine.lend_epoch(connection)?.get(),
+                    span,
+                })
             });
             connection.send(&ToMount::Granted(grant));
             if grant.is_none() {

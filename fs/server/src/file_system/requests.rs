@@ -158,6 +158,13 @@ impl Execution<'_> {
                 StoredAnswer { result: Err(errno), inodes: Vec::new(), changed: Vec::new() }
             }
         };
+        if let (Change::Map(map), Ok(_)) = (&request.change, &stored.result)
+            && !self.engine.store.io().accept_direct_write(map)
+        {
+            // On its next connection the mount sends the data.
+            self.connection().inspect(|connection| connection.close());
+            return Ok(Outcome::Blocked);
+        }
         tree.record(mount, request.number, request.received, Some(&stored))?;
         let effects = tree.finish()?;
 
@@ -181,7 +188,6 @@ impl Execution<'_> {
         match (&request.change, &stored.result) {
             (Change::Write(write), Ok(_)) => status.written_bytes += write.data.len() as u64,
             (Change::Map(map), Ok(_)) => {
-                store.io().note_direct_write(map);
                 status.written_bytes += map.span.length;
                 opening.metrics.direct_written_bytes.inc_by(map.span.length);
             }
@@ -208,7 +214,10 @@ impl Execution<'_> {
             let pass = engine.cleaning.begun + 1;
             let wait = wait.get_or_insert(WaitForSpace { pass, since: self.now });
             let has_passed = engine.cleaning.begun > wait.pass;
-            let is_in_vain = has_passed && self.now > wait.since + SPACE_WAIT_LIMIT;
+            // The space is there, and a fault keeps it retired.
+            let awaits_fence = errno == Errno::NoSpace && engine.lending.has_failed;
+            let is_in_vain =
+                has_passed && !awaits_fence && self.now > wait.since + SPACE_WAIT_LIMIT;
             if engine.cleaning.completed >= wait.pass || is_in_vain {
                 return None;
             }
@@ -313,7 +322,8 @@ impl Execution<'_> {
         }
 
         let list = self.engine.tree().extents(ino, offset)?;
-        let Some(epoch) = self.engine.lend_epoch() else { return Ok(None) };
+        let connection = self.connection().cloned().ok_or(Errno::Stale)?;
+        let Some(epoch) = self.engine.lend_epoch(&connection) else { return Ok(None) };
         let value = Value::Extents(ExtentList { epoch: epoch.get(), ..list });
         let mut answer = self.answer(id, Ok(value), vec![attributes]);
         self.lease_inodes(&mut answer);

@@ -137,6 +137,10 @@ impl Lender for RenewableVolume {
         self.current().note_lent_write(range, logged);
     }
 
+    fn banned(&self) -> Vec<u32> {
+        self.current().banned()
+    }
+
     fn renew_epoch(&self) -> BoxFuture<'_, Result<Epoch, Fault>> {
         Box::pin(async {
             let next = self.open_next().await?;

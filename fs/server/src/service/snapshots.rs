@@ -20,6 +20,8 @@ use tokio::time::{sleep, timeout};
 const OPEN_MAX: usize = 32;
 /// How long a connection waits for its snapshot. After that its mount is told why, and asks again.
 const OPENING_LIMIT: Duration = Duration::from_millis(1500);
+/// The opening is given up after so long, which limits the number of those under way.
+const TASK_LIMIT: Duration = Duration::from_secs(30);
 /// Time between two looks at the name of a snapshot that a host with the role `mount` reads.
 const NAME_CHECK_PERIOD: Duration = Duration::from_secs(10);
 /// No rollback reaches it. So the mounts and locks in a snapshot's rows are of another origin.
@@ -50,12 +52,13 @@ impl Snapshots {
         id: SnapshotId,
         rights: Rights,
     ) -> Result<(FileSystem, Admission), String> {
-        let open = async {
-            if rights.is_confined() && !self.name(id).await.is_ok_and(|name| rights.covers(&name)) {
+        let all = self.clone();
+        let open = async move {
+            if rights.is_confined() && !all.name(id).await.is_ok_and(|name| rights.covers(&name)) {
                 return Err(not_served(id));
             }
 
-            let file_system = self.open(id).await?;
+            let file_system = all.open(id).await?;
             let mut status = file_system.status();
             if status.wait_for(|status| status.state != State::Opening).await.is_ok() {
                 return Ok(file_system);
@@ -66,7 +69,10 @@ impl Snapshots {
             }
         };
 
-        let file_system = timeout(OPENING_LIMIT, open).await.map_err(|_| not_served(id))??;
+        // The opening goes on after the limit, so that a later attempt finds it done.
+        let opened = timeout(OPENING_LIMIT, tokio::spawn(timeout(TASK_LIMIT, open))).await;
+        let Ok(Ok(Ok(opened))) = opened else { return Err(not_served(id)) };
+        let file_system = opened?;
         let revoked = Box::pin(self.clone().until_renamed(id, rights));
         Ok((file_system, Admission { rights, revoked }))
     }

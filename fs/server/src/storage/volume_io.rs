@@ -4,9 +4,11 @@ use crate::volume::{Lender, Volume};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_files::{Map, Span};
+use spline_files::{Map, Receipt, Span};
 use spline_tree::Piece;
-use spline_types::{ByteRange, Epoch, Era, Fault, Invalid, LogPosition, Replication, Unavailable};
+use spline_types::{
+    ByteRange, Epoch, Era, Fault, Invalid, LogPosition, ReplicaId, Replication, Unavailable,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -108,13 +110,26 @@ impl VolumeIo {
         within(RENEWAL_LIMIT, self.attempt(lender.renew_epoch())).await
     }
 
-    pub(crate) fn note_direct_write(&self, map: &Map) {
-        let (Some(lender), Ok(range)) = (self.volume.lender(), range_of(map.span)) else { return };
+    pub(crate) fn banned(&self) -> Vec<u32> {
+        self.volume.lender().map(Lender::banned).unwrap_or_default()
+    }
+
+    /// Notes it as evidence for a salvage. Returns false if a banned chunkserver has acknowledged
+    /// it, because the volume may then lack its data.
+    pub(crate) fn accept_direct_write(&self, map: &Map) -> bool {
+        let (Some(lender), Ok(range)) = (self.volume.lender(), range_of(map.span)) else {
+            return false;
+        };
         let logged = map.receipts.iter().map(|it| Replication {
             answered: LogPosition { term: it.term, node: it.node, index: it.index },
             synced: it.synced,
         });
         lender.note_write(range, &Vec::from_iter(logged));
+
+        // After the note. An inquiry follows the ban, so it sees every write that passes here.
+        let banned = lender.banned();
+        let leader = |receipt: &Receipt| ReplicaId::from_raw(receipt.node).chunkserver().get();
+        !map.receipts.iter().any(|receipt| banned.contains(&leader(receipt)))
     }
 
     pub(super) async fn read(self, span: Span) -> Result<Bytes, Fault> {

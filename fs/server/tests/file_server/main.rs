@@ -1,5 +1,6 @@
 //! One file system on a volume in memory, with mounts that the tests play message by message.
 
+mod lending;
 mod memory_volume;
 mod obstacles;
 mod protocol;

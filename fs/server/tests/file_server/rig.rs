@@ -4,7 +4,7 @@ use crate::memory_volume::MemoryVolume;
 use bytes::Bytes;
 use spline_files::codec::Codec;
 use spline_files::*;
-use spline_fileserver::{FileSystem, Metrics, Opening, Rights};
+use spline_fileserver::{FileSystem, Metrics, Opening, Rights, Volume};
 use spline_trust::{Acceptor, Role, Trust};
 use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting};
 use std::sync::Arc;
@@ -28,6 +28,15 @@ impl Server {
     }
 
     pub(crate) fn open(volume: Arc<MemoryVolume>, origin: Origin) -> Self {
+        Self::open_through(volume.clone(), volume, origin)
+    }
+
+    /// `front` passes its requests on to `volume`.
+    pub(crate) fn open_through(
+        front: Arc<dyn Volume>,
+        volume: Arc<MemoryVolume>,
+        origin: Origin,
+    ) -> Self {
         let metrics = Arc::new(Metrics::register(&mut Default::default()));
         let opening = Opening {
             name: "test".into(),
@@ -37,7 +46,7 @@ impl Server {
             fence_every: Duration::ZERO,
             metrics,
         };
-        Self { file_system: FileSystem::start(volume.clone(), opening).unwrap(), volume }
+        Self { file_system: FileSystem::start(front, opening).unwrap(), volume }
     }
 
     /// The server that would follow if this one died now.

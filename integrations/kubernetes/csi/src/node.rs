@@ -64,13 +64,15 @@ pub struct NodeSettings {
 pub struct Node {
     settings: Arc<NodeSettings>,
     busy: Busy,
+    questions: Busy,
     metrics: Metrics,
 }
 
 impl Node {
     /// The services of a node, for a socket.
     pub fn routes(settings: NodeSettings, metrics: Metrics) -> Routes {
-        let node = Self { settings: Arc::new(settings), busy: Busy::default(), metrics };
+        let (busy, questions) = Default::default();
+        let node = Self { settings: Arc::new(settings), busy, questions, metrics };
         Routes::new(IdentityServer::new(Identity)).add_service(NodeServer::new(node))
     }
 
@@ -78,7 +80,9 @@ impl Node {
         let name = names::volume(id).ok_or_else(|| {
             Status::not_found(format!("not the name of a volume of the cluster: name={id:?}"))
         })?;
-        Ok(NodeVolume::new(Arc::clone(&self.settings), name))
+        let shared =
+            SharedVolume::new(Arc::clone(&self.settings), name.clone(), self.questions.clone());
+        Ok(NodeVolume::new(Arc::clone(&self.settings), name, shared))
     }
 
     /// Changes a volume. The work goes on if the caller gives up, and keeps the next call away.
@@ -130,7 +134,7 @@ impl node_server::Node for Node {
 
         self.change("NodeStageVolume", id, |volume| async move {
             match &capability.access {
-                Access::Shared { flags } => volume.shared().stage(&staging, flags).await?,
+                Access::Shared { flags } => volume.shared.stage(&staging, flags).await?,
                 _ => volume.stage(&staging, &capability).await?,
             }
             Ok(Empty {})
@@ -145,7 +149,7 @@ impl node_server::Node for Node {
 
         self.change("NodeUnstageVolume", id, |volume| async move {
             if SharedVolume::is_at(&staging)? {
-                return volume.shared().unstage(&staging).await.map(|()| Empty {});
+                return volume.shared.unstage(&staging).await.map(|()| Empty {});
             }
             volume.unstage(&staging).await.map(|()| Empty {})
         })
@@ -166,7 +170,7 @@ impl node_server::Node for Node {
             let read_only = asked.readonly || capability.is_read_only();
             match &capability.access {
                 Access::Shared { flags } => {
-                    volume.shared().publish(&staging, flags, &target, read_only).await?;
+                    volume.shared.publish(&staging, flags, &target, read_only).await?;
                 }
                 _ => volume.publish(&staging, &target, &capability, read_only).await?,
             }
@@ -182,7 +186,7 @@ impl node_server::Node for Node {
 
         self.change("NodeUnpublishVolume", id, |volume| async move {
             if SharedVolume::is_at(&target)? {
-                volume.shared().unmount(&target).await?;
+                volume.shared.unmount(&target).await?;
             }
             volume.unpublish(&target).await.map(|()| Empty {})
         })
@@ -200,7 +204,7 @@ impl node_server::Node for Node {
 
         let stats = async {
             if SharedVolume::is_at(&at)? {
-                return volume.shared().stats(&at).await;
+                return volume.shared.stats(&at).await;
             }
             volume.stats(&at).await
         };

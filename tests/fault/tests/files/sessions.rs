@@ -106,7 +106,10 @@ mod soak {
         /// Longer than a server that is cut off keeps its session.
         const OUTAGE: Duration = Duration::from_secs(20);
         let mut fixture = Fixture::start()?;
-        shell(fixture.a.path(), "echo old >file; sync file; sleep 3")?;
+        // The unused part of the grant is retired during the outage, so the server opens a session
+        // for a fence that can not succeed.
+        let large = "dd if=/dev/zero of=large bs=1M count=2 conv=fsync";
+        shell(fixture.a.path(), &format!("echo old >file; sync file; {large}; sleep 3"))?;
         let lost = [fixture.cluster.chunkserver_id(1)?, fixture.cluster.chunkserver_id(2)?];
         fixture.cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
         std::thread::sleep(OUTAGE);

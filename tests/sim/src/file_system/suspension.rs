@@ -51,6 +51,10 @@ impl Suspendable {
 }
 
 impl Chunkservers for Suspendable {
+    fn ban(&self, chunkservers: &[u32]) {
+        self.real.ban(chunkservers);
+    }
+
     fn read(&self, epoch: Epoch, span: Span) -> LocalBoxFuture<'_, Result<Bytes, Fault>> {
         self.interrupt("fault.suspended_in_read", self.real.read(epoch, span))
     }

@@ -15,11 +15,15 @@ use std::sync::{PoisonError, RwLock};
 pub(crate) struct Bans(RwLock<BTreeSet<ChunkserverId>>);
 
 impl Bans {
-    pub(super) fn add(&self, ids: &[u32]) {
+    pub(crate) fn add(&self, ids: &[u32]) {
         if !ids.is_empty() {
             let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
             all.extend(ids.iter().copied().map(ChunkserverId::new));
         }
+    }
+
+    pub(crate) fn all(&self) -> Vec<u32> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).iter().map(|id| id.get()).collect()
     }
 
     pub(crate) fn contains(&self, id: ChunkserverId) -> bool {

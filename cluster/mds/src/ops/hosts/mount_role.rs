@@ -2,10 +2,31 @@
 
 use crate::ops::quotas::check_prefix;
 use crate::state::MetaState;
-use crate::state::hosts::Roles;
+use crate::state::hosts::{HostRow, Roles};
 use crate::state::refusal::Refusal;
-use spline_trust::{HostName, Role};
+use spline_trust::{HostName, Network, Role};
 use spline_types::Level;
+
+/// The roles of a host that is confined, or was invited to be. A new token keeps them, unless it
+/// names others.
+pub(super) fn of(row: &HostRow) -> Option<&Roles> {
+    let invited = row.invitation.as_ref().filter(|_| row.current.is_none());
+    let roles = invited.map_or(&row.roles, |invitation| &invitation.roles);
+    roles.iter().any(|role| matches!(role, Role::Mount(_))).then_some(roles)
+}
+
+/// Refuses to open the cluster to a confined host, which could then act in all roles.
+pub(super) fn check_opening(state: &MetaState, networks: &[Network]) -> Result<(), Refusal> {
+    let is_covered = |address: &_| networks.iter().any(|network| network.contains(*address));
+    let mut confined = state.register().hosts.iter().filter(|(_, row)| {
+        row.current.is_some() && of(row).is_some() && row.addresses.iter().any(is_covered)
+    });
+    let Some((host, _)) = confined.next() else { return Ok(()) };
+    Err(Refusal::precondition(format!(
+        "that would give all rights to a host with the role mount; open the cluster only to \
+         networks without such hosts: host={host}"
+    )))
+}
 
 /// Refuses the roles that a host is to get, if they would not confine it as they say.
 pub(super) fn check_roles(

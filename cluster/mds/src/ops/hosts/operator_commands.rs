@@ -71,8 +71,9 @@ pub(super) fn roles_for(
     asked: &Roles,
     seen: Option<&Outsider>,
 ) -> Roles {
-    let joined = view.state.register().hosts.get(name).filter(|row| row.current.is_some());
-    let had = joined.map(|row| row.roles.clone()).unwrap_or_default();
+    let row = view.state.register().hosts.get(name);
+    let joined = row.filter(|row| row.current.is_some()).map(|row| &row.roles);
+    let had = joined.or(row.and_then(mount_role::of)).cloned().unwrap_or_default();
     let usual = Roles::from_iter([Role::Gateway, Role::Chunkserver]);
     let is_restricted = !asked.is_empty() && (*asked == usual || !asked.is_superset(&usual));
     let mut roles =
@@ -294,6 +295,7 @@ impl Hosts {
         }
         self.prepare(context).await?;
         let networks = if networks.is_empty() { Plain::everybody().networks } else { networks };
+        context.meta_log.peek(|state| mount_role::check_opening(state, &networks))?;
         let until_ms =
             time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
         self.set_plain(context, Plain { networks, until_ms }).await

@@ -5,12 +5,13 @@ use super::NodeSettings;
 use super::mount_table::{self, Entry};
 use super::statistics::{condition, replicas, usage};
 use super::volume::{detach_copies, ensure_shared_with_kubelet, failed_at, taken};
+use crate::busy::Busy;
 use crate::pods::pair_dir;
-use crate::program::{output, run, text};
+use crate::program::run;
 use crate::status::{internal, of_cluster};
 use spline_rpc::csi as pb;
 use spline_types::VolumeName;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
@@ -33,11 +34,13 @@ enum Answer {
 pub(super) struct SharedVolume {
     node: Arc<NodeSettings>,
     name: VolumeName,
+    /// The paths whose mounts are being asked for their usage.
+    questions: Busy,
 }
 
 impl SharedVolume {
-    pub(super) fn new(node: Arc<NodeSettings>, name: VolumeName) -> Self {
-        Self { node, name }
+    pub(super) fn new(node: Arc<NodeSettings>, name: VolumeName, questions: Busy) -> Self {
+        Self { node, name, questions }
     }
 
     /// Calls that have no volume context tell the kinds of volume apart by this.
@@ -48,9 +51,9 @@ impl SharedVolume {
     /// Also replaces a mount that has failed. Pods that have that one keep it until they end.
     pub(super) async fn stage(&self, at: &Path, flags: &[String]) -> Result<(), Status> {
         if self.own_mount_at(at)?.is_some() {
-            let Answer::Failed(why) = ask(at).await else { return Ok(()) };
+            let Answer::Failed(why) = self.ask(at).await else { return Ok(()) };
             tracing::warn!(volume = %self.name, error = why.message(), "mounting again");
-            self.node.mounter.unmount(at).await?;
+            self.unmount(at).await?;
         }
         ensure_shared_with_kubelet(at)?;
 
@@ -95,17 +98,19 @@ impl SharedVolume {
         if read_only { self.node.mounter.make_read_only(at).await } else { Ok(()) }
     }
 
-    /// Needs neither the data pod nor the cluster.
+    /// Needs neither the data pod nor the cluster. It is lazy, because a question for the usage may
+    /// still wait in the mount. Other nodes can use the volume meanwhile.
     pub(super) async fn unmount(&self, at: &Path) -> Result<(), Status> {
         while self.own_mount_at(at)?.is_some() {
-            self.node.mounter.unmount(at).await?;
+            let flags = ["--no-mtab", "--no-canonicalize", "--lazy"];
+            run(Command::new("umount").args(flags).arg(at)).await?;
         }
         Ok(())
     }
 
     pub(super) async fn stats(&self, at: &Path) -> Result<pb::VolumeStats, Status> {
         self.own_mount_at(at)?;
-        let (usage, problem) = match ask(at).await {
+        let (usage, problem) = match self.ask(at).await {
             Answer::Usage(usage) => (usage, ""),
             Answer::Silent => (
                 Vec::new(),
@@ -119,6 +124,21 @@ impl SharedVolume {
         let replicas = replicas(&self.node, &self.name).await;
         let volume_condition = Some(condition(problem.into(), replicas));
         Ok(pb::VolumeStats { usage, volume_condition })
+    }
+
+    /// A question that waits can not be ended, so a path has one at a time.
+    async fn ask(&self, at: &Path) -> Answer {
+        let Ok(busy) = self.questions.enter(&at.to_string_lossy()) else { return Answer::Silent };
+        let asked = usage_at(at.to_owned());
+        let question = tokio::spawn(async move {
+            let _busy = busy;
+            asked.await
+        });
+
+        match tokio::time::timeout(ANSWER_LIMIT, question).await {
+            Ok(Ok(told)) => told.map_or_else(Answer::Failed, Answer::Usage),
+            _ => Answer::Silent,
+        }
     }
 
     /// Fails if something else is there.
@@ -136,23 +156,17 @@ fn mount_at(at: &Path) -> Result<Option<Entry>, Status> {
     Ok(mount_table::read()?.into_iter().rfind(|mount| mount.path == at))
 }
 
-/// Another process asks, because a call that waits for the cluster would keep a thread for ever.
-async fn ask(at: &Path) -> Answer {
-    let mut stat = Command::new("stat");
-    stat.args(["--file-system", "--format=%S %b %f %a %c %d"]).arg(at).kill_on_drop(true);
-    let Ok(output) = tokio::time::timeout(ANSWER_LIMIT, output(&mut stat)).await else {
-        return Answer::Silent;
-    };
+async fn usage_at(at: PathBuf) -> Result<Vec<pb::VolumeUsage>, Status> {
+    // In a thread, a call that waits for the cluster would keep this process from ending.
+    let format = ["--file-system", "--format=%S %b %f %a %c %d"];
+    let line = run(Command::new("stat").args(format).arg(at)).await?;
 
-    let parsed = output.and_then(|output| text(&stat, &output)).and_then(|line| {
-        let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
-        let [block, total, free, available, files, free_files] = numbers[..] else {
-            return Err(internal(format!("stat has printed {line:?}")));
-        };
-        Ok(vec![
-            usage(pb::Unit::Bytes, total * block, free * block, available * block),
-            usage(pb::Unit::Inodes, files, free_files, free_files),
-        ])
-    });
-    parsed.map_or_else(Answer::Failed, Answer::Usage)
+    let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
+    let [block, total, free, available, files, free_files] = numbers[..] else {
+        return Err(internal(format!("stat has printed {line:?}")));
+    };
+    Ok(vec![
+        usage(pb::Unit::Bytes, total * block, free * block, available * block),
+        usage(pb::Unit::Inodes, files, free_files, free_files),
+    ])
 }

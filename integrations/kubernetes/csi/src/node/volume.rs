@@ -34,16 +34,13 @@ pub(super) struct NodeVolume {
     node: Arc<NodeSettings>,
     name: VolumeName,
     format: FormatRecord,
+    /// The same volume, if it turns out to be a shared one.
+    pub(super) shared: SharedVolume,
 }
 
 impl NodeVolume {
-    pub(super) fn new(node: Arc<NodeSettings>, name: VolumeName) -> Self {
-        Self { format: FormatRecord::new(&node.runtime_dir, &name), node, name }
-    }
-
-    /// The same volume, if it turns out to be a shared one.
-    pub(super) fn shared(&self) -> SharedVolume {
-        SharedVolume::new(Arc::clone(&self.node), self.name.clone())
+    pub(super) fn new(node: Arc<NodeSettings>, name: VolumeName, shared: SharedVolume) -> Self {
+        Self { format: FormatRecord::new(&node.runtime_dir, &name), node, name, shared }
     }
 
     pub(super) async fn stage(&self, at: &Path, capability: &Capability) -> Result<(), Status> {

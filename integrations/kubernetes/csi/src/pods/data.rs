@@ -68,7 +68,8 @@ impl DataPod {
             if is_deleted {
                 mounts.wait_for_turn().await;
             } else {
-                end_with_node(&Records::new(&runtime_dir)).await;
+                let records = Records::new(&runtime_dir);
+                tokio::join!(end_with_node(&records), mounts.wait_for_unmounts(SHUTDOWN_LIMIT));
             }
         };
         tokio::select! {

@@ -75,6 +75,22 @@ impl MountSupervisor {
         }
     }
 
+    /// For a node that shuts down: its pods need the clients until they have ended. That also gives
+    /// a new holder pod time, if this pod was deleted after all.
+    pub(super) async fn wait_for_unmounts(&self, limit: Duration) {
+        let role = format!("spline-mount\0{}\0", self.role);
+        let is_client = |process: std::fs::DirEntry| {
+            std::fs::read_to_string(process.path().join("cmdline"))
+                .is_ok_and(|it| it.contains(&role))
+        };
+        let wait = async {
+            while std::fs::read_dir("/proc").into_iter().flatten().flatten().any(is_client) {
+                tokio::time::sleep(TURN_POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(limit, wait).await;
+    }
+
     fn is_other_missing(&self) -> std::io::Result<bool> {
         let mut offers = std::fs::read_dir(&self.dir)?.flatten();
         Ok(offers.any(|offer| offer.path().extension() == Some(self.other_role.as_ref())))

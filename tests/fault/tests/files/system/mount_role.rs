@@ -2,6 +2,7 @@
 
 use crate::fixture::{shell, spline, start_cluster};
 use anyhow::{Context, Result, ensure};
+use spline_fault::operator::ensure_refused;
 use spline_fileclient::{Admin, Locator, Target};
 use spline_harness::network::Namespace;
 use spline_harness::{Cluster, FileServer, Mount, metrics, tool};
@@ -28,7 +29,9 @@ fn a_host_with_the_role_mount_keeps_to_its_prefix() -> Result<()> {
         for line in ["fs create team/own 1G", "fs create foreign 1G", "snapshot create foreign@s"] {
             spline(&cluster, line)?;
         }
-        let invited = spline(&cluster, "host add app --role mount --prefix team/")?;
+        spline(&cluster, "host add app --role mount --prefix team/")?;
+        // As after a token has expired.
+        let invited = spline(&cluster, "host add app")?;
         let token = invited[0]["token"].as_str().context("no token")?;
         let trust = cluster.dir().join("app");
 
@@ -58,6 +61,12 @@ fn a_host_with_the_role_mount_keeps_to_its_prefix() -> Result<()> {
                 Ok(())
             })
         })?;
+
+        let refuses =
+            |line: &str, why| ensure_refused(&cluster, &Vec::from_iter(line.split(' ')), why);
+        refuses("host add app --role worker", "no other role")?;
+        refuses("host add other --role mount --prefix=", "empty")?;
+        refuses("cluster open", "host=app")?;
 
         let count = |name| metrics::sum(server.metrics, &format!("spline_fileserver_{name}_total"));
         ensure!(count("direct_written_bytes")? == 0.0 && count("written_bytes")? > 0.0);
