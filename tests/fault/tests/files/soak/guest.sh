@@ -31,9 +31,11 @@ names() {
 	rm "/mnt/$2/$1$round"
 }
 
+# The end of the file takes the direct path.
 data() {
 	head -c 300000 /dev/urandom >data
-	cp data /mnt/a/data
+	dd if=data of=data bs=64K seek=16 count=4 conv=notrunc status=none
+	dd if=data of=/mnt/a/data bs=64K conv=sparse status=none
 	cmp data /mnt/b/data
 }
 
@@ -68,7 +70,11 @@ repeat() {
 }
 
 sql a 'create table t (mount)'
-for load in 'names a b' 'names b a' data follow 'rows a' 'rows b'; do repeat & done
+for load in 'names a b' 'names b a' data follow 'rows a' 'rows b'; do
+	repeat &
+	# Otherwise each new client would start with a small share of the emulated processors.
+	busybox renice -n 10 -p $! >/dev/null
+done
 echo "mounted on $(uname -r)"
 while read -r command; do
 	eval "$command"
