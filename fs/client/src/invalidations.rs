@@ -9,6 +9,9 @@ use std::time::Duration;
 /// An invalidation that may be blocked is confirmed after so long. The call that blocks it may wait
 /// for the mount that waits for the confirmation.
 pub(crate) const BLOCKED_LIMIT: Duration = Duration::from_millis(20);
+/// An append waits so long for old pages to be dropped. That outlasts a failover and a new holder.
+/// A longer wait is a deadlock with an unlink or a rename of its file.
+pub(crate) const APPEND_LIMIT: Duration = Duration::from_secs(10);
 
 struct Confirmation {
     id: u64,

@@ -4,7 +4,7 @@
 //! the next client asks again, or finds the answer and replies again.
 
 use crate::cache::{Cache, Leased};
-use crate::invalidations::{BLOCKED_LIMIT, Invalidations};
+use crate::invalidations::{APPEND_LIMIT, Invalidations};
 use crate::kernel::{Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
 use crate::slots::{Operation, Purpose, Request};
 use crate::state::State;
@@ -131,7 +131,7 @@ impl Replies<'_> {
 
         let number = ChangeNumber(answer.id);
         self.invalidations.begin(self.kernel, Invalidation::Pages(append.ino));
-        self.invalidations.reply_later(number, Some(self.now + BLOCKED_LIMIT));
+        self.invalidations.reply_later(number, Some(self.now + APPEND_LIMIT));
         self.state.slots.hold_reply(number, true);
         true
     }

@@ -1,7 +1,7 @@
 //! The client between a kernel and a server that the tests play.
 
 use super::*;
-use crate::invalidations::BLOCKED_LIMIT;
+use crate::invalidations::{APPEND_LIMIT, BLOCKED_LIMIT};
 use crate::kernel::{Event, HandleId, Reply, WaitFor};
 use crate::records::Memory;
 use spline_files::{
@@ -295,10 +295,11 @@ fn an_append_beside_a_reader_returns_when_old_pages_are_gone_or_their_invalidati
         let call = client.write(writer, None);
         client.answer(1);
         assert_eq!(client.kernel.invalidations, [Invalidation::Pages(FILE)]);
-        assert_eq!(client.kernel.replies.get(&call), None);
+        client.confirm_invalidations(Moment::now() + 50 * BLOCKED_LIMIT);
+        assert_eq!(client.kernel.replies.get(&call), None, "a slow holder is no deadlock");
 
         if is_blocked {
-            client.confirm_invalidations(Moment::now() + BLOCKED_LIMIT);
+            client.confirm_invalidations(Moment::now() + APPEND_LIMIT);
         } else {
             client.invalidations.finish_one();
             client.confirm_invalidations(Moment::now());

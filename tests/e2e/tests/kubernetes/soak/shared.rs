@@ -33,8 +33,9 @@ const WRITER: &str = r#"
     [ "$(grep "^$OWN" log | cut -d' ' -f2)" = "$(seq $round)" ]
     echo "rounds=$round""#;
 
-fn many(source: &Value) -> Value {
-    json!({"accessModes": ["ReadWriteMany"], "dataSource": source})
+fn copy_of(source: &Value) -> Value {
+    let resources = json!({"requests": {"storage": "2Gi"}});
+    json!({"accessModes": ["ReadWriteMany"], "dataSource": source, "resources": resources})
 }
 
 #[test]
@@ -74,7 +75,8 @@ fn start_writers(kubernetes: &Kubernetes) -> anyhow::Result<String> {
     kubernetes.apply(&raw.to_string())?;
     wait_for_event(kubernetes, "wrong", "leave out fstype and volumeMode Block")?;
 
-    let volume = bind(kubernetes, "shared", "spline-shared", &many(&Value::Null))?;
+    let volume =
+        bind(kubernetes, "shared", "spline-shared", &json!({"accessModes": ["ReadWriteMany"]}))?;
     for node in WRITERS {
         let mut spec = pod_spec(&["shared"]);
         spec["restartPolicy"] = "Never".into();
@@ -144,8 +146,8 @@ fn finish_writers(kubernetes: &Kubernetes) -> anyhow::Result<()> {
 
 fn copies_have_the_data(kubernetes: &Kubernetes, volume: &str) -> anyhow::Result<()> {
     let of_claim = json!({"kind": "PersistentVolumeClaim", "name": "shared"});
-    bind(kubernetes, "clone", "spline-shared", &many(&of_claim))?;
-    bind(kubernetes, "restored", "spline-shared", &many(&snapshots::take(kubernetes, volume)?))?;
+    bind(kubernetes, "clone", "spline-shared", &copy_of(&of_claim))?;
+    bind(kubernetes, "restored", "spline-shared", &copy_of(&snapshots::take(kubernetes, volume)?))?;
 
     start(kubernetes, "reader", NODES[2], &["shared", "clone", "restored"])?;
     let check =

@@ -6,14 +6,33 @@ busybox tar xf /dev/vdb
 for mount in a b; do
 	mkdir /mnt/$mount
 	/run/spline-mount shared /mnt/$mount -o "mds=$mds,trust_dir=/run/trust,log=/run/$mount.log"
+	for role in serve hold; do eval "${role}_$mount=$(pgrep -of "spline-mount $role shared /mnt/$mount")"; done
 done
+
+# Sets $children. pgrep would take seconds of the emulated processor.
+list_children() {
+	children=
+	for task in /proc/$1/task/*; do
+		more=
+		read -r more 2>/dev/null <$task/children || true
+		children="$children $more "
+	done
+}
 
 # replace serve|hold MOUNT
 replace() {
-	pattern="spline-mount $1 shared /mnt/$2"
-	old=$(pgrep -of "$pattern")
-	kill -9 "$old"
-	until new=$(pgrep -of "$pattern") && [ "$new" != "$old" ]; do sleep 0.05; done
+	[ $1 = serve ] && other=hold || other=serve
+	eval "old=\$$1_$2 other=\$${other}_$2"
+	list_children $other
+	before=$children
+	kill -9 $old
+	while true; do
+		list_children $other
+		for child in $children; do
+			case $before in *" $child "*) ;; *) eval "$1_$2=$child" && return ;; esac
+		done
+		sleep 0.1
+	done
 }
 
 probes=0
