@@ -143,6 +143,10 @@ impl Lender for RenewableVolume {
 
     fn renew_epoch(&self) -> BoxFuture<'_, Result<Epoch, Fault>> {
         Box::pin(async {
+            // A session that can not fence would leave a salvage without proof for the copysets
+            // that this one has never changed.
+            self.prove().await?;
+
             let next = self.open_next().await?;
             next.fence_off_older().await.map(|()| next.epoch())
         })

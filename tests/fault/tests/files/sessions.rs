@@ -106,8 +106,8 @@ mod soak {
         /// Longer than a server that is cut off keeps its session.
         const OUTAGE: Duration = Duration::from_secs(20);
         let mut fixture = Fixture::start()?;
-        // The unused part of the grant is retired during the outage, so the server opens a session
-        // for a fence that can not succeed.
+        // The unused part of the grant is retired during the outage, so the server wants a fence
+        // that can not succeed.
         let large = "dd if=/dev/zero of=large bs=1M count=2 conv=fsync";
         shell(fixture.a.path(), &format!("echo old >file; sync file; {large}; sleep 3"))?;
         let lost = [fixture.cluster.chunkserver_id(1)?, fixture.cluster.chunkserver_id(2)?];
