@@ -42,7 +42,7 @@ fn a_file_system_is_created_checked_copied_and_adopted() -> Result<()> {
         ("snapshot create a@one", 0, "a@one"),
         ("fs check a@one", 0, "1 inode, 0 B of data, 0 problems"),
         ("fs check a@two", 4, "two"),
-        ("fs mount a@one .", 2, "spline clone a@one"),
+        ("fs mount a@one missing", 1, "/missing"),
         ("clone a@one b", 0, "spline fs mount b DIR"),
         ("volume resize b +1G", 0, "2 GiB"),
         ("fs info b", 0, "locks"),
