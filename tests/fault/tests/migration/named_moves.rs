@@ -181,8 +181,11 @@ fn a_gateway_that_lacks_a_key_stops_a_rotation_and_is_named() -> anyhow::Result<
     let _export = host.nbd("secret", &[])?;
 
     spline(&cluster, "key add second")?;
+    // A gateway can open a session before its first heartbeat, which makes it known.
+    wait_until("the gateway's heartbeat", RECOVERY_LIMIT, || {
+        Ok((spline(&cluster, "key ls")?[1]["missing_on"] == json!(["other"])).then_some(()))
+    })?;
     refused(&cluster, "key rotate second", "gateways=other")?;
-    assert_eq!(spline(&cluster, "key ls")?[1]["missing_on"], json!(["other"]));
 
     spline(&cluster, "key rotate second --force")?;
     let warning = wait_for_warning(&cluster, "wrapping_key_missing")?.to_string();
