@@ -136,7 +136,7 @@ fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly(
 /// Nor has this one.
 #[test]
 fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
-    reach(4_294_967_316, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
+    reach(4_294_967_297, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
 }
 
 mod soak {
