@@ -101,7 +101,7 @@ async fn the_status_shows_mounts_that_wait_or_are_silent() {
     let lab = Lab::with_file_system().await;
     refused(lab.locate("x").await, Code::NotFound, "spline fs ls");
     refused(lab.locate("a").await, Code::InvalidArgument, "not a file system");
-    refused(lab.locate("f@s").await, Code::InvalidArgument, "spline clone");
+    refused(lab.locate("f@s").await, Code::NotFound, "spline snapshot ls");
     for address in ["", "host", ":1", "host:0", "0.0.0.0:1", "a b:1"] {
         refused(
             lab.file_systems().poll(heartbeat(address)).await,
