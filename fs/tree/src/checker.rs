@@ -7,6 +7,7 @@ mod blocks;
 mod inode_rows;
 mod links;
 mod report;
+mod tier_rows;
 mod verdict;
 
 pub use report::CheckReport;
@@ -15,6 +16,7 @@ use crate::areas::AREA_BYTES;
 use crate::keys::RowId;
 use crate::mounts::RANGE_INODES;
 use crate::rows::{RowError, Rows};
+use crate::tier_values::{Cold, ColdExtent, Object, TierState};
 use crate::values::{
     Counters, Empty, Extent, Granted, Header, HeldLock, Inode, Mount, Named, Share, StoredAnswer,
     Totals, is_whole_blocks, row_bytes, run_of,
@@ -27,6 +29,7 @@ use spline_files::codec::Codec;
 use spline_files::{ChangeNumber, Ino, LockType, MountId, Quota, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
+use tier_rows::TierRows;
 use verdict::{Finding, Verdict, get, require};
 
 /// Checks that all rows agree. Adds 1 to `progress` for each inode.
@@ -52,6 +55,7 @@ pub fn check(rows: &dyn Rows, progress: &AtomicU64) -> Result<CheckReport, RowEr
         range_ends: BTreeSet::new(),
         shares: BTreeMap::new(),
         current: None,
+        tier: TierRows::new(rows),
     };
 
     for row in rows.scan(&[u8::MIN], &[u8::MAX]) {
@@ -86,12 +90,13 @@ struct Checker<'a> {
     /// The sums of the inodes of each quota, until its row comes.
     shares: BTreeMap<Ino, Share>,
     current: Option<InodeRows>,
+    tier: TierRows<'a>,
 }
 
 impl Checker<'_> {
     fn row(&mut self, id: RowId, value: Bytes) -> Verdict {
         let rows = self.rows;
-        if matches!(id, RowId::Area { .. } | RowId::FreeBySize { .. } | RowId::Orphan(_)) {
+        if matches!(id, RowId::Area { .. } | RowId::FreeBySize { .. } | RowId::Orphan(_) | RowId::RegionByAge { .. } | RowId::ObjectByClass { .. }) {
             require(value.is_empty(), "has a value")?;
         }
 
@@ -123,6 +128,26 @@ impl Checker<'_> {
             RowId::Inode(ino) => self.inode(Inode::from_bytes(value)?.checked(ino)?)?,
             RowId::Extent { ino, end } => {
                 self.extent(ino, Extent::from_row(end, Span::from_bytes(value)?)?)?;
+            }
+            RowId::Cold { ino, end } => {
+                self.cold_extent(ColdExtent::from_row(ino, end, Cold::from_bytes(value)?)?)?;
+            }
+            RowId::Region { ino, index } => {
+                let seconds = u64::from_bytes(value)?;
+                get::<Empty>(rows, RowId::RegionByAge { seconds, ino, index })?.ok_or("is not queued")?;
+            }
+            RowId::RegionByAge { seconds, ino, index } => {
+                let region = get(rows, RowId::Region { ino, index })?;
+                require(region == Some(seconds), "is only in the queue")?;
+            }
+            RowId::Tier => drop(TierState::from_bytes(value)?),
+            RowId::Object(id) => self.tier.object(id, Object::from_bytes(value)?.checked(id)?)?,
+            RowId::ColdByObject { object, .. } => {
+                get::<Object>(rows, RowId::Object(object))?.ok_or("has only extents")?;
+            }
+            RowId::ObjectByClass { class, id } => {
+                let found = get::<Object>(rows, RowId::Object(id))?.and_then(|it| it.class());
+                require(found.is_some_and(|found| found as u64 == class), "is wrongly indexed")?;
             }
             RowId::Name { directory, name } => {
                 let named = Named::from_bytes(value)?;
@@ -179,7 +204,7 @@ impl Checker<'_> {
         self.report.directories += u64::from(inode.is_directory());
         self.links.add_inode(&inode);
         self.current = Some(InodeRows::new(inode));
-        if let Some(quota) = inode.quota.0 {
+        if let Some(quota) = inode.extras.quota {
             let (sum, share) = (self.shares.entry(quota).or_default(), inode.share());
             sum.bytes = sum.bytes.saturating_add(share.bytes);
             sum.files += share.files;
@@ -190,12 +215,19 @@ impl Checker<'_> {
     fn extent(&mut self, ino: Ino, extent: Extent) -> Verdict {
         let is_live = self.owner(ino).map_or(Ok(false), |file| file.add_extent(extent));
         self.report.data_bytes += self.claim(extent.blocks())?;
-        if is_live? {
-            return Ok(());
-        }
+        if is_live? { self.tier.require_queued(ino, extent) } else { self.require_trim(ino, extent.start) }
+    }
 
+    fn cold_extent(&mut self, extent: ColdExtent) -> Verdict {
+        let is_live = self.owner(extent.ino).map_or(Ok(false), |file| file.add_cold_extent(extent))?;
+        self.report.cold_bytes += if extent.is_cached { 0 } else { extent.length() };
+        self.tier.cold_extent(extent, is_live)?;
+        if is_live { Ok(()) } else { self.require_trim(extent.ino, extent.start) }
+    }
+
+    fn require_trim(&self, ino: Ino, start: u64) -> Verdict {
         let trim = get::<u64>(self.rows, RowId::Trim(ino))?;
-        require(trim.is_some_and(|offset| offset <= extent.start), "lies outside its file")
+        require(trim.is_some_and(|offset| offset <= start), "lies outside its file")
     }
 
     fn locks(&mut self, ino: Ino, locks: &[HeldLock]) -> Verdict {
@@ -250,6 +282,7 @@ impl Checker<'_> {
 
     fn finish(mut self) -> Result<CheckReport, RowError> {
         self.finish_inode()?;
+        self.note(RowId::Tier, self.tier.finish())?;
         self.links.finish(&mut self.report);
         self.unowned.finish(&mut self.report);
         for directory in self.shares.keys() {
@@ -274,6 +307,14 @@ fn describe(id: RowId) -> String {
         RowId::Retired { end } => format!("retired run before {end}"),
         RowId::Inode(ino) | RowId::Orphan(ino) | RowId::Trim(ino) => format!("inode {}", ino.0),
         RowId::Extent { ino, end } => format!("inode {}, extent before {end}", ino.0),
+        RowId::Cold { ino, end } => format!("inode {}, cold extent before {end}", ino.0),
+        RowId::Region { ino, index } | RowId::RegionByAge { ino, index, .. } => {
+            format!("inode {}, region {index}", ino.0)
+        }
+        RowId::Tier => "tier".into(),
+        RowId::Object(id) | RowId::ColdByObject { object: id, .. } | RowId::ObjectByClass { id, .. } => {
+            format!("object {:016x}", id.0)
+        }
         RowId::Name { directory, name } => {
             format!("inode {}, name \"{}\"", directory.0, name.escape_ascii())
         }

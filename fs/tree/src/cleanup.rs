@@ -2,11 +2,11 @@
 
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
-use crate::transaction::Transaction;
+use crate::transaction::{STEP_ITEMS_MAX, Transaction};
 use crate::values::{Empty, Inode, subtract};
-use crate::{extents, locks, quotas, xattrs};
+use crate::{cold_extents, extents, locks, quotas, regions, xattrs};
 use spline_files::codec::Malformed;
-use spline_files::limits::FILE_BYTES_MAX;
+use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use spline_files::{Errno, FileType, Ino, Subject};
 
 pub(crate) fn orphans(tx: &Transaction, after: Ino, limit: usize) -> Result<Vec<Ino>> {
@@ -48,10 +48,9 @@ pub(crate) fn trim(tx: &mut Transaction, ino: Ino) -> Result<()> {
     let offset = tx.get(RowId::Trim(ino))?.filter(|&offset| offset < FILE_BYTES_MAX);
     let offset = offset.ok_or(Malformed("trim"))?;
     let Some(mut file) = tx.find_inode(ino)? else {
-        let step = extents::cut(tx, ino, offset..FILE_BYTES_MAX)?;
-        return set_rest(tx, ino, step.rest);
+        return trim_from(tx, &mut Inode { needs_trim: true, ..Inode::deleted(ino) }, offset);
     };
-    ensure(file.needs_trim && file.counts.blocks > 0 && offset >= file.size, Malformed("trim"))?;
+    ensure(file.needs_trim && offset >= file.size, Malformed("trim"))?;
 
     let before = file.attributes();
     trim_from(tx, &mut file, offset)?;
@@ -60,15 +59,20 @@ pub(crate) fn trim(tx: &mut Transaction, ino: Ino) -> Result<()> {
 
 /// Removes the first extents behind `offset`, and leaves a trim row for the others.
 pub(crate) fn trim_from(tx: &mut Transaction, file: &mut Inode, offset: u64) -> Result<()> {
-    if file.counts.blocks == 0 {
+    if file.counts.blocks == 0 && file.extras.stored_bytes == 0 && !file.needs_trim {
         return Ok(());
     }
-    let step = extents::cut(tx, file.ino, offset..FILE_BYTES_MAX)?;
-    subtract(&mut file.counts.blocks, step.blocks)?;
+    let hot = extents::cut(tx, file.ino, offset..FILE_BYTES_MAX)?;
+    subtract(&mut file.counts.blocks, hot.blocks)?;
 
-    if file.needs_trim || step.rest.is_some() {
-        file.needs_trim = step.rest.is_some();
-        set_rest(tx, file.ino, step.rest)?;
+    let cold = cold_extents::cut(tx, file, offset..FILE_BYTES_MAX, STEP_ITEMS_MAX)?;
+    // The last block may be overwritten next; see `cold_extents::drop_cached`.
+    tx.effects.ends_batch |= cold.had_cached && !offset.is_multiple_of(BLOCK_BYTES);
+
+    let rest = [hot.rest, cold.rest, regions::trim(tx, file.ino, offset)?].into_iter().flatten().min();
+    if file.needs_trim || rest.is_some() {
+        file.needs_trim = rest.is_some();
+        set_rest(tx, file.ino, rest)?;
     }
     Ok(())
 }

@@ -3,11 +3,14 @@
 use crate::error::{Result, ensure};
 use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Inode, ensure_time};
-use crate::{cleanup, extents, grants, xattrs};
+use crate::{cleanup, cold_extents, extents, grants, regions, xattrs};
 use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX, IO_BYTES_MAX};
 use spline_files::{
     AttributeChanges, Errno, Fallocate, FileType, Ino, Map, Mode, Time, Value, Write,
 };
+
+/// Most cold extents that one step of a write replaces: four for each block.
+const COLD_EXTENTS_MAX: usize = 4 * IO_BYTES_MAX / BLOCK_BYTES as usize;
 
 pub(crate) fn regular_file(tx: &mut Transaction, ino: Ino) -> Result<Inode> {
     let inode = tx.inode(ino)?;
@@ -24,11 +27,22 @@ pub(crate) fn write(tx: &mut Transaction, write: &Write, now: Time) -> Result<Pr
     if write.data.is_empty() {
         return Ok(Progress::Done(Value::Done));
     }
+    if cold_extents::drop_cached(tx, &mut file, offset..end)? {
+        return tx.save_quietly(&file).map(|()| Progress::Again);
+    }
+    let old_size = file.size;
     if !try_grow(tx, &mut file, end)? {
         return Ok(Progress::Again);
     }
 
-    extents::write(tx, &mut file, offset, &write.data)?;
+    let rest = cold_extents::cut(tx, &mut file, offset..end, COLD_EXTENTS_MAX)?.rest;
+    let stop = rest.unwrap_or(end);
+    extents::write(tx, &mut file, offset, &write.data.slice(..(stop - offset) as usize))?;
+    regions::touch(tx, file.ino, offset..stop, seconds_of(now))?;
+    if rest.is_some() {
+        return tx.save(&Inode { size: old_size, ..file }).map(|()| Progress::Again);
+    }
+
     drop_privileges(tx, &mut file, write.clears_setuid)?;
     file.mark_modified(now);
     tx.save(&file)?;
@@ -46,7 +60,12 @@ pub(crate) fn map(tx: &mut Transaction, request: Request, map: &Map) -> Result<P
 
     grants::take(tx, request.grantee, map.span)?;
     tx.effects.needs_commit |= !grants::has_room_for_replays(tx)?;
+    let range = map.offset..map.offset + map.span.length;
+    let cut = cold_extents::cut(tx, &mut file, range.clone(), COLD_EXTENTS_MAX)?;
+    ensure(cut.rest.is_none(), Errno::Again)?;
     extents::map(tx, &mut file, map.offset, map.span)?;
+    regions::touch(tx, file.ino, range, seconds_of(request.time))?;
+
     drop_privileges(tx, &mut file, map.clears_setuid)?;
     file.mark_modified(request.time);
     tx.save(&file)?;
@@ -112,6 +131,10 @@ pub(crate) fn set_attributes(
     inode.ctime = now;
     tx.save(&inode)?;
     Ok(Progress::Done(Value::Inode(ino)))
+}
+
+fn seconds_of(time: Time) -> u64 {
+    time.seconds.max(0).cast_unsigned()
 }
 
 fn end_of(offset: u64, length: u64) -> Result<u64, Errno> {

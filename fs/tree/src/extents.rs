@@ -1,10 +1,12 @@
-//! Where the bytes of files lie. Callers check offsets, and own sizes and times.
+//! Where the volume has the bytes of files. Callers check offsets, and own sizes and times.
 //!
 //! `data_before_record`: every byte that an extent gains is written, with data or with zeros.
 
+use crate::cold_extents;
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::space::{self, Demand, Runs};
+use crate::tier_values::StoredExtent;
 use crate::transaction::{Piece, STEP_ITEMS_MAX, Transaction};
 use crate::values::{Extent, Inode, round_down, round_up, subtract};
 use bytes::Bytes;
@@ -26,6 +28,8 @@ pub struct ReadPlan {
     pub length: u32,
     /// In order. All other bytes of the result are zeros.
     pub parts: Vec<ReadPart>,
+    /// The bytes that only the store has. They replace those of the parts.
+    pub cold: Vec<StoredExtent>,
 }
 
 /// Bytes of a read that lie together.
@@ -45,7 +49,7 @@ pub(crate) struct Cut {
 }
 
 /// The extents that have bytes in `range`.
-fn scan(tx: &Transaction, ino: Ino, range: Range<u64>) -> impl Iterator<Item = Result<Extent>> {
+pub(crate) fn scan(tx: &Transaction, ino: Ino, range: Range<u64>) -> impl Iterator<Item = Result<Extent>> {
     let mut last_end = 0;
     let extents = tx.scan(RowId::Extent { ino, end: range.start + 1 }).map(move |row| {
         let row = row?;
@@ -68,16 +72,18 @@ fn remove(tx: &mut Transaction, ino: Ino, extent: Extent) -> Result<()> {
     tx.remove_known(RowId::Extent { ino, end: extent.end }, &extent.span(extent.start, extent.end))
 }
 
-pub(crate) fn plan_read(tx: &Transaction, file: &Inode, at: u64, length: u32) -> Result<ReadPlan> {
+pub(crate) fn plan_read(tx: &mut Transaction, file: &Inode, at: u64, length: u32) -> Result<ReadPlan> {
     let start = at.min(file.size);
     let end = file.size.min(start + u64::from(length));
+    let mut cold = cold_extents::stored(tx, file, start..end)?;
+    cold.retain(|stored| !stored.extent.is_cached);
 
     let parts = scan(tx, file.ino, start..end).map(|extent| {
         let extent = extent?;
         let from = extent.start.max(start);
         Ok(ReadPart { at: (from - start) as u32, span: extent.span(from, extent.end.min(end)) })
     });
-    Ok(ReadPlan { length: (end - start) as u32, parts: parts.collect::<Result<_>>()? })
+    Ok(ReadPlan { length: (end - start) as u32, parts: parts.collect::<Result<_>>()?, cold })
 }
 
 /// The extents from `offset` on, as many as fit into an answer. The caller adds the epoch.
@@ -86,9 +92,20 @@ pub(crate) fn list(tx: &Transaction, file: &Inode, offset: u64) -> Result<Extent
     let found = scan(tx, file.ino, offset..size).take(EXTENTS_MAX + 1);
     let mut found: Vec<_> = found.collect::<Result<_>>()?;
 
-    let start = found.first().map_or(offset, |first| first.start.min(offset));
-    let end = found.get(EXTENTS_MAX).map_or(size, |next| next.start);
-    found.truncate(EXTENTS_MAX);
+    let mut start = found.first().map_or(offset, |first| first.start.min(offset));
+    let mut end = found.get(EXTENTS_MAX).map_or(size, |next| next.start);
+    if file.extras.cold_bytes > 0 {
+        start = offset;
+        for (count, cold) in cold_extents::scan(tx, file, offset..end).enumerate() {
+            let cold = cold?;
+            if !cold.is_cached || count == EXTENTS_MAX {
+                end = cold.start.max(offset);
+                break;
+            }
+        }
+    }
+
+    found.retain(|extent| extent.start < end);
     let extents = found.into_iter().map(|extent| FileExtent {
         offset: extent.start,
         span: extent.span(extent.start, extent.end.min(size)),
@@ -96,18 +113,42 @@ pub(crate) fn list(tx: &Transaction, file: &Inode, offset: u64) -> Result<Extent
     Ok(ExtentList { epoch: 0, version: file.version, size, start, end, extents: extents.collect() })
 }
 
+/// The blocks with data from that of `offset` on, hot or cold, by their starts. They may overlap.
+fn data_ranges(
+    tx: &Transaction,
+    file: &Inode,
+    offset: u64,
+) -> impl Iterator<Item = Result<Range<u64>>> {
+    let range = round_down(offset)..file.size;
+    let hot = scan(tx, file.ino, range.clone()).map(|it| it.map(|it| it.start..round_up(it.end)));
+    let cold = cold_extents::scan(tx, file, range)
+        .map(|it| it.map(|it| round_down(it.start)..round_up(it.end)));
+
+    let (mut hot, mut cold) = (hot.peekable(), cold.peekable());
+    std::iter::from_fn(move || match (hot.peek(), cold.peek()) {
+        (Some(Ok(first)), Some(Ok(other))) if other.start < first.start => cold.next(),
+        (None, _) | (_, Some(Err(_))) => cold.next(),
+        _ => hot.next(),
+    })
+}
+
+/// The first offset from `offset` on whose block has data.
+pub(crate) fn next_data(tx: &Transaction, file: &Inode, offset: u64) -> Result<Option<u64>> {
+    let first = data_ranges(tx, file, offset).next().transpose()?;
+    Ok(first.map(|range| range.start.max(offset)).filter(|found| *found < file.size))
+}
+
 /// The next data or hole. A block counts as data as a whole.
 pub(crate) fn seek(tx: &Transaction, file: &Inode, offset: u64, finds_hole: bool) -> Result<u64> {
     ensure(offset < file.size, Errno::PastEnd)?;
-    let mut extents = scan(tx, file.ino, round_down(offset)..file.size);
     if !finds_hole {
-        return Ok(extents.next().ok_or(Errno::PastEnd)??.start.max(offset));
+        return Ok(next_data(tx, file, offset)?.ok_or(Errno::PastEnd)?);
     }
 
-    let mut hole = offset;
+    let (mut hole, mut ranges) = (offset, data_ranges(tx, file, offset));
     for _ in 0..SEEK_EXTENTS_MAX {
-        match extents.next().transpose()? {
-            Some(extent) if extent.start <= hole => hole = round_up(extent.end),
+        match ranges.next().transpose()? {
+            Some(range) if range.start <= hole => hole = hole.max(range.end),
             _ => return Ok(hole.min(file.size)),
         }
     }
@@ -253,9 +294,17 @@ pub(crate) fn cut(tx: &mut Transaction, ino: Ino, range: Range<u64>) -> Result<C
 /// One step of making `range` read as zeros. Returns whether it was the last.
 pub(crate) fn punch(tx: &mut Transaction, file: &mut Inode, range: Range<u64>) -> Result<bool> {
     let end = if range.end >= file.size { round_up(file.size) } else { range.end };
-    let step = cut(tx, file.ino, range.start..round_down(end))?;
+    if cold_extents::drop_cached(tx, file, round_down(end)..end)? {
+        return Ok(false);
+    }
+    let cold = cold_extents::cut(tx, file, range.start..end, STEP_ITEMS_MAX)?;
+    tx.effects.ends_batch |= cold.had_cached;
+
+    // Cached extents that remain need their blocks.
+    let stop = cold.rest.unwrap_or(end);
+    let step = cut(tx, file.ino, range.start..round_down(stop))?;
     subtract(&mut file.counts.blocks, step.blocks)?;
-    if step.rest.is_some() {
+    if step.rest.or(cold.rest).is_some() {
         return Ok(false);
     }
 

@@ -26,7 +26,7 @@ pub(crate) fn create(
     let ino = mounts::take_ino(tx, request.mount)?;
     let mut inode = blank(ino, create.mode, directory.ino, request.time);
 
-    (inode.owner, inode.quota) = (create.user, directory.quota);
+    (inode.owner, inode.extras.quota) = (create.user, directory.extras.quota);
     if directory.mode.0 & SETGID != 0 {
         inode.owner.gid = directory.owner.gid;
         inode.mode.0 |= if inode.is_directory() { SETGID } else { 0 };
@@ -62,7 +62,7 @@ fn insert(tx: &mut Transaction, inode: &Inode) -> Result<()> {
     tx.touched.insert(inode.ino);
     tx.mark_changed(Subject::Inode(inode.ino));
     tx.totals()?.inodes += 1;
-    if let Some(quota) = inode.quota.0 {
+    if let Some(quota) = inode.extras.quota {
         tx.recount(quota, Share::default(), inode.share())?;
     }
     tx.insert(RowId::Inode(inode.ino), inode)

@@ -5,6 +5,7 @@
 //! end: the first row behind an offset is the only one that can contain it.
 
 use crate::rows::{Key, Rows, Scan};
+use crate::tier_values::ObjectId;
 use spline_files::codec::{Decoded, Malformed};
 use spline_files::{ChangeNumber, Ino, MountId};
 
@@ -23,10 +24,14 @@ pub(crate) enum RowId<'a> {
     Grant { end: u64 },
     /// `Header`.
     Header,
-    /// `Inode`. The next five tables follow it directly.
+    /// `Inode`. The next seven tables follow it directly.
     Inode(Ino),
+    /// `Cold`.
+    Cold { ino: Ino, end: u64 },
     /// `Span`.
     Extent { ino: Ino, end: u64 },
+    /// The seconds of its last write or fetch.
+    Region { ino: Ino, index: u64 },
     /// `Named`.
     Name { directory: Ino, name: &'a [u8] },
     /// `Listed`.
@@ -49,8 +54,18 @@ pub(crate) enum RowId<'a> {
     Quota(Ino),
     /// The length.
     Retired { end: u64 },
+    /// `TierState`.
+    Tier,
     /// The offset from which the file's extents are still to be retired.
     Trim(Ino),
+    /// `Object`.
+    Object(ObjectId),
+    /// The `FilePosition` at the end of a cold extent, by its end in the object.
+    ColdByObject { object: ObjectId, end: u64 },
+    /// Empty. The index of `Region`.
+    RegionByAge { seconds: u64, ino: Ino, index: u64 },
+    /// Empty. The class is an `ObjectClass`.
+    ObjectByClass { class: u64, id: ObjectId },
 }
 
 impl<'a> RowId<'a> {
@@ -71,7 +86,9 @@ impl<'a> RowId<'a> {
             Self::Grant { .. } => table(b'G'),
             Self::Header => table(b'H'),
             Self::Inode(_) => table(b'I'),
+            Self::Cold { ino, .. } => nested(b'I', ino.0, b'c'),
             Self::Extent { ino, .. } => nested(b'I', ino.0, b'e'),
+            Self::Region { ino, .. } => nested(b'I', ino.0, b'h'),
             Self::Name { directory, .. } => nested(b'I', directory.0, b'n'),
             Self::Position { directory, .. } => nested(b'I', directory.0, b'p'),
             Self::Target(ino) => nested(b'I', ino.0, b't'),
@@ -83,20 +100,33 @@ impl<'a> RowId<'a> {
             Self::Orphan(_) => table(b'O'),
             Self::Quota(_) => table(b'Q'),
             Self::Retired { .. } => table(b'R'),
+            Self::Tier => table(b'S'),
             Self::Trim(_) => table(b'T'),
+            Self::Object(_) => table(b'U'),
+            Self::ColdByObject { object, .. } => nested(b'V', object.0, b'c'),
+            Self::RegionByAge { .. } => table(b'W'),
+            Self::ObjectByClass { class, .. } => nested(b'Y', class, b'o'),
         }
     }
 
     pub(crate) fn key(self) -> Key {
         let mut key = self.prefix();
         match self {
-            Self::Header | Self::Target(_) => {}
+            Self::Header | Self::Tier | Self::Target(_) => {}
             Self::Name { name, .. } | Self::Xattr { name, .. } => key.extend_from_slice(name),
             Self::FreeBySize { length, end } => {
                 put_number(&mut key, length);
                 put_number(&mut key, end);
             }
+            Self::RegionByAge { seconds, ino, index } => {
+                [seconds, ino.0, index].into_iter().for_each(|number| put_number(&mut key, number));
+            }
             Self::Area { address: number }
+            | Self::Cold { end: number, .. }
+            | Self::Region { index: number, .. }
+            | Self::Object(ObjectId(number))
+            | Self::ColdByObject { end: number, .. }
+            | Self::ObjectByClass { id: ObjectId(number), .. }
             | Self::Free { end: number }
             | Self::Grant { end: number }
             | Self::Inode(Ino(number))
@@ -115,12 +145,15 @@ impl<'a> RowId<'a> {
     }
 
     pub(crate) fn parse(key: &'a [u8]) -> Decoded<Self> {
-        if key == b"H" {
-            return Ok(Self::Header);
+        match key {
+            b"H" => return Ok(Self::Header),
+            b"S" => return Ok(Self::Tier),
+            _ => {}
         }
         let (table, rest) = key.split_first().ok_or(MALFORMED)?;
         let (first, rest) = split_number(rest)?;
         let (ino, mount) = (Ino(first), MountId(first));
+        let object = ObjectId(first);
 
         Ok(match (table, rest) {
             (b'A', []) => Self::Area { address: first },
@@ -129,6 +162,8 @@ impl<'a> RowId<'a> {
             (b'G', []) => Self::Grant { end: first },
             (b'I', []) => Self::Inode(ino),
             (b'I', [b'e', end @ ..]) => Self::Extent { ino, end: number(end)? },
+            (b'I', [b'c', end @ ..]) => Self::Cold { ino, end: number(end)? },
+            (b'I', [b'h', index @ ..]) => Self::Region { ino, index: number(index)? },
             (b'I', [b'n', name @ ..]) => Self::Name { directory: ino, name },
             (b'I', [b'p', at @ ..]) => Self::Position { directory: ino, position: number(at)? },
             (b'I', [b't']) => Self::Target(ino),
@@ -141,6 +176,13 @@ impl<'a> RowId<'a> {
             (b'Q', []) => Self::Quota(ino),
             (b'R', []) => Self::Retired { end: first },
             (b'T', []) => Self::Trim(ino),
+            (b'U', []) => Self::Object(object),
+            (b'V', [b'c', end @ ..]) => Self::ColdByObject { object, end: number(end)? },
+            (b'W', rest) => {
+                let (ino, index) = split_number(rest)?;
+                Self::RegionByAge { seconds: first, ino: Ino(ino), index: number(index)? }
+            }
+            (b'Y', [b'o', id @ ..]) => Self::ObjectByClass { class: first, id: ObjectId(number(id)?) },
             _ => return Err(MALFORMED),
         })
     }
@@ -152,6 +194,17 @@ impl<'a> RowId<'a> {
             *letter += 1;
         }
         rows.scan(&self.key(), &end)
+    }
+
+    /// The rows from this one on that begin with its letter.
+    pub(crate) fn scan_outer(self, rows: &dyn Rows) -> Scan<'_> {
+        let key = self.key();
+        rows.scan(&key, &[key[0] + 1])
+    }
+
+    /// The number behind the letter of a key.
+    pub(crate) fn first_number(key: &[u8]) -> Decoded<u64> {
+        Ok(split_number(key.get(1..).ok_or(MALFORMED)?)?.0)
     }
 
     /// What tells `key` from the other keys of this row's table.

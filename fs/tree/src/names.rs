@@ -70,7 +70,7 @@ pub(crate) fn link(tx: &mut Transaction, ino: Ino, link: &Link, now: Time) -> Re
     ensure(directories::find(tx, link)?.is_none(), Errno::Exists)?;
     ensure(!inode.is_directory(), Errno::NotPermitted)?;
     ensure(inode.links > 0, Errno::NotFound)?;
-    ensure(inode.quota == directory.quota, Errno::CrossesQuota)?;
+    ensure(inode.extras.quota == directory.extras.quota, Errno::CrossesQuota)?;
     ensure(inode.links < LINKS_MAX, Errno::TooManyLinks)?;
 
     directories::set(tx, &mut directory, link, None, Some(&inode))?;
@@ -105,7 +105,7 @@ pub(crate) fn rename(
     let source = directories::find(tx, from)?.ok_or(Errno::NotFound)?;
     let target = directories::find(tx, to)?;
     ensure(destination.links > 0, Errno::NotFound)?;
-    ensure(destination.quota == directory.quota, Errno::CrossesQuota)?;
+    ensure(destination.extras.quota == directory.extras.quota, Errno::CrossesQuota)?;
     let exchanged = match (mode, target) {
         (RenameMode::NoReplace, Some(_)) => return Err(Errno::Exists.into()),
         (RenameMode::Exchange, None) => return Err(Errno::NotFound.into()),

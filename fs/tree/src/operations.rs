@@ -16,7 +16,7 @@ pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) ->
 
     let needs_room = match change {
         Change::Create(_) => tx.totals()?.inodes > before.inodes,
-        Change::Write(_) => tx.totals()?.free_bytes < before.free_bytes,
+        Change::Write(_) => tx.totals()?.free_bytes < before.free_bytes || tx.has_split_extent,
         // A punch of several steps splits no extent, so it is never refused halfway.
         Change::Fallocate(_) => tx.has_split_extent,
         // They have a limit of their own, and programs need them to read and to delete.

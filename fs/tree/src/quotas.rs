@@ -3,11 +3,15 @@
 
 use crate::error::{Error, Result, ensure};
 use crate::keys::RowId;
+use crate::tier_values::TierState;
 use crate::transaction::Transaction;
-use crate::values::{Inode, QuotaId, Share};
+use crate::values::{Inode, InodeExtras, Share};
 use crate::{areas, directories, grants};
 use spline_files::limits::QUOTAS_LISTED_MAX;
 use spline_files::{DirectoryPath, Errno, Ino, Quota, QuotaChange, QuotaInfo, Usage};
+
+/// A store has no size that we know. So that no program takes it for full, it shows 1 PiB.
+const TIER_FREE_BYTES: u64 = 1 << 50;
 
 pub(crate) fn set(
     tx: &mut Transaction,
@@ -18,14 +22,14 @@ pub(crate) fn set(
     let directory = inode.ino;
     ensure(directory != Ino::ROOT, Errno::CrossesQuota)?;
 
-    let old = match inode.quota.0 {
+    let old = match inode.extras.quota {
         Some(own) if own == directory => tx.quota(directory)?,
         Some(_) => return Err(Errno::CrossesQuota.into()),
         None => {
             ensure(inode.counts.names == 0, Errno::NotEmpty)?;
             areas::ensure_enough(tx)?;
-            let quota = QuotaId(Some(directory));
-            tx.update(RowId::Inode(directory), &Inode { quota, ..inode })?;
+            let extras = InodeExtras { quota: Some(directory), ..inode.extras };
+            tx.update(RowId::Inode(directory), &Inode { extras, ..inode })?;
             Quota { path: path.clone(), bytes_max: None, files_max: None, bytes: 0, files: 0 }
         }
     };
@@ -38,7 +42,8 @@ pub(crate) fn set(
         ..old
     };
     if quota.bytes_max.or(quota.files_max).is_none() && quota.files == 0 {
-        tx.update(RowId::Inode(directory), &Inode { quota: QuotaId(None), ..inode })?;
+        let extras = InodeExtras { quota: None, ..inode.extras };
+        tx.update(RowId::Inode(directory), &Inode { extras, ..inode })?;
         tx.remove(RowId::Quota(directory))?;
     } else {
         tx.put(RowId::Quota(directory), &quota)?;
@@ -48,7 +53,7 @@ pub(crate) fn set(
 
 /// Takes an inode that has been deleted out of its quota. The last one takes the quota along.
 pub(crate) fn release(tx: &mut Transaction, inode: &Inode) -> Result<()> {
-    let Some(directory) = inode.quota.0 else { return Ok(()) };
+    let Some(directory) = inode.extras.quota else { return Ok(()) };
     tx.recount(directory, inode.share(), Share::default())?;
 
     if tx.quota(directory)?.files == 0 && tx.find_inode(directory)?.is_none() {
@@ -77,7 +82,7 @@ pub(crate) fn list(tx: &mut Transaction, mut after: Ino) -> Result<Vec<QuotaInfo
 }
 
 fn of(tx: &mut Transaction, ino: Ino) -> Result<Option<Quota>> {
-    let directory = tx.find_inode(ino)?.and_then(|inode| inode.quota.0);
+    let directory = tx.find_inode(ino)?.and_then(|inode| inode.extras.quota);
     directory.map(|directory| tx.quota(directory)).transpose()
 }
 
@@ -89,6 +94,11 @@ pub(crate) fn is_low(tx: &mut Transaction, ino: Ino) -> Result<bool> {
 /// What `statfs` shows at an inode.
 pub(crate) fn usage(tx: &mut Transaction, ino: Ino) -> Result<Usage> {
     let mut usage = grants::usage(tx)?;
+    if let Some(TierState { settings, totals, .. }) = tx.get(RowId::Tier)? {
+        let more_bytes = if settings.is_on { TIER_FREE_BYTES } else { 0 };
+        usage.free_bytes = usage.free_bytes.saturating_add(more_bytes);
+        usage.total_bytes = usage.total_bytes.saturating_add(totals.cold_bytes).saturating_add(more_bytes);
+    }
     let Some(quota) = of(tx, ino)? else { return Ok(usage) };
 
     if let Some(limit) = quota.bytes_max {

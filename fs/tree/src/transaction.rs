@@ -56,6 +56,8 @@ pub struct Effects {
     pub changed: Vec<Subject>,
     /// A replay might not repeat this, so the answer must wait for the commit.
     pub needs_commit: bool,
+    /// No further change may join the batch that gets this one.
+    pub ends_batch: bool,
     /// Files on which a refused lock may be free now.
     pub unlocked: Vec<Ino>,
     /// Writes that were acknowledged early might not fit.
@@ -139,6 +141,10 @@ impl<'a> Transaction<'a> {
         Ok(self.read(&id.key())?.map(T::from_bytes).transpose()?)
     }
 
+    pub(crate) fn exists(&mut self, id: RowId) -> Result<bool> {
+        Ok(self.read(&id.key())?.is_some())
+    }
+
     /// The rows from `from` to the end of its table.
     pub(crate) fn scan<T: Codec>(
         &self,
@@ -199,7 +205,7 @@ impl<'a> Transaction<'a> {
 
     /// For a change that no mount can see.
     pub(crate) fn save_quietly(&mut self, inode: &Inode) -> Result<()> {
-        if let Some(quota) = inode.quota.0 {
+        if let Some(quota) = inode.extras.quota {
             let old = self.inode(inode.ino)?;
             self.recount(quota, old.share(), inode.share())?;
         }

@@ -6,6 +6,7 @@ use crate::keys::RowId;
 use crate::mounts::{self, MountRow};
 use crate::rows::Rows;
 use crate::space::{self, RESERVED_BYTES, Runs};
+use crate::tier::Tier;
 use crate::transaction::{Effects, Progress, Request, Transaction};
 use crate::values::{Grantee, Header, StoredAnswer, VERSION, ensure_time};
 use crate::{areas, cleanup, contents, directories, grants, inodes, locks, operations, quotas};
@@ -50,6 +51,11 @@ impl<'a> Tree<'a> {
         self.0.blocker
     }
 
+    /// The calls that concern its tier.
+    pub fn tier(&mut self) -> Tier<'_, 'a> {
+        Tier(&mut self.0)
+    }
+
     /// Makes an empty file system. `NoSpace` if its first areas do not fit into `size` bytes.
     pub fn format(&mut self, size: u64, origin: Origin, now: Time) -> Result<()> {
         ensure_time(now)?;
@@ -77,7 +83,7 @@ impl<'a> Tree<'a> {
         space::grow(&mut self.0, size)
     }
 
-    /// What `statfs` shows outside of quotas.
+    /// That of the volume.
     pub fn usage(&mut self) -> Result<Usage> {
         grants::usage(&mut self.0)
     }
@@ -97,7 +103,8 @@ impl<'a> Tree<'a> {
         areas::balance(&mut self.0, mapped)
     }
 
-    /// Makes a change, or one step of it. Retired blocks do not help against `NoSpace`.
+    /// Makes a change, or one step of it. Retired blocks do not help against `NoSpace`. A map gives
+    /// `Again` if it would replace too many cold extents.
     pub fn change(&mut self, request: Request, change: &Change) -> Result<Progress> {
         operations::change(&mut self.0, request, change)
     }
@@ -111,10 +118,11 @@ impl<'a> Tree<'a> {
     pub fn plan_read(&mut self, ino: Ino, offset: u64, length: u32) -> Result<ReadPlan> {
         let file = contents::regular_file(&mut self.0, ino)?;
         ensure(length as usize <= IO_BYTES_MAX, Errno::Invalid)?;
-        extents::plan_read(&self.0, &file, offset, length)
+        extents::plan_read(&mut self.0, &file, offset, length)
     }
 
-    /// Where a file has its bytes from `offset` on: at least those of the largest read.
+    /// Where a file has its bytes from `offset` on: at least those of the largest read, unless
+    /// cold data comes first.
     pub fn extents(&mut self, ino: Ino, offset: u64) -> Result<ExtentList> {
         let file = contents::regular_file(&mut self.0, ino)?;
         extents::list(&self.0, &file, offset)
@@ -241,6 +249,11 @@ impl<'a> Tree<'a> {
     /// The first runs of retired blocks.
     pub fn retired(&mut self, limit: usize) -> Result<Vec<Span>> {
         Runs::Retired.scan(&self.0, 0).take(limit).collect()
+    }
+
+    /// The bytes of all retired blocks.
+    pub fn retired_bytes(&mut self) -> Result<u64> {
+        Ok(self.0.totals()?.retired_bytes)
     }
 
     /// Whether more space is retired than free.

@@ -133,18 +133,27 @@ coded! {
     }
 }
 
-/// The directory whose quota an inode counts against. The row of an inode without one ends before
-/// this field.
+/// What few inodes have. A row ends before the fields that it does not need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct QuotaId(pub(crate) Option<Ino>);
+pub(crate) struct InodeExtras {
+    /// The directory whose quota it counts against. Stored as 0 for none.
+    pub(crate) quota: Option<Ino>,
+    /// Of its cold extents, and of those that are not cached.
+    pub(crate) stored_bytes: u64,
+    pub(crate) cold_bytes: u64,
+}
 
-impl Codec for QuotaId {
+impl Codec for InodeExtras {
     fn encode(&self, out: &mut Encoder) {
-        self.0.iter().for_each(|directory| directory.encode(out));
+        let fields = [self.quota.unwrap_or_default().0, self.stored_bytes, self.cold_bytes];
+        let count = fields.iter().rposition(|field| *field > 0).map_or(0, |last| last + 1);
+        fields[..count].iter().for_each(|field| field.encode(out));
     }
 
     fn decode(input: &mut Bytes) -> Decoded<Self> {
-        (!input.is_empty()).then(|| Ino::decode(input)).transpose().map(Self)
+        let mut next = || if input.is_empty() { Ok(0) } else { u64::decode(input) };
+        let quota = Some(Ino(next()?)).filter(|quota| quota.0 > 0);
+        Ok(Self { quota, stored_bytes: next()?, cold_bytes: next()? })
     }
 }
 
@@ -200,7 +209,7 @@ coded! {
         pub(crate) parent: Ino,
         /// Of a directory: the highest position that it has ever used.
         pub(crate) last_position: u64,
-        pub(crate) quota: QuotaId,
+        pub(crate) extras: InodeExtras,
     }
 }
 
@@ -223,12 +232,20 @@ pub(crate) struct Share {
 }
 
 impl Inode {
+    /// Stands in for a deleted file whose extents wait for their trim.
+    pub(crate) fn deleted(ino: Ino) -> Self {
+        let many = u64::MAX / 2;
+        let extras = InodeExtras { quota: None, stored_bytes: many, cold_bytes: many };
+        Self { ino, extras, counts: InodeTotals { blocks: many, ..Default::default() }, ..Self::default() }
+    }
+
     /// Refuses numbers with which operations could overflow.
     pub(crate) fn checked(self, ino: Ino) -> Decoded<Self> {
         let InodeTotals { blocks, names, xattrs, xattr_bytes } = self.counts;
         let numbers = [blocks, names, xattrs, xattr_bytes, self.size, self.last_position];
         let is_valid = self.ino == ino
             && self.mode.file_type().is_some()
+            && self.extras.stored_bytes.max(self.extras.cold_bytes) <= FILE_BYTES_MAX
             && numbers.iter().all(|&number| number <= FILE_BYTES_MAX);
         if is_valid { Ok(self) } else { Err(Malformed("inode")) }
     }
@@ -239,8 +256,13 @@ impl Inode {
 
     /// What it adds to its quota. The quota's own directory adds nothing.
     pub(crate) fn share(&self) -> Share {
-        let files = u64::from(self.quota.0 != Some(self.ino));
-        Share { bytes: self.counts.blocks.saturating_mul(BLOCK_BYTES), files }
+        let files = u64::from(self.extras.quota != Some(self.ino));
+        Share { bytes: self.blocks().saturating_mul(BLOCK_BYTES), files }
+    }
+
+    /// With those that its cold data would take.
+    fn blocks(&self) -> u64 {
+        self.counts.blocks + self.extras.cold_bytes.div_ceil(BLOCK_BYTES)
     }
 
     pub(crate) fn attributes(&self) -> Attributes {
@@ -251,7 +273,7 @@ impl Inode {
             owner: self.owner,
             device: self.device,
             size: self.size,
-            blocks: self.counts.blocks.min(self.size.div_ceil(BLOCK_BYTES)),
+            blocks: self.blocks().min(self.size.div_ceil(BLOCK_BYTES)),
             atime: self.atime,
             mtime: self.mtime,
             ctime: self.ctime,

@@ -15,6 +15,7 @@ pub mod limits;
 mod messages;
 mod operations;
 mod quota;
+mod tier;
 
 pub use direct::{ExtentList, FileExtent, Map, Receipt, SpaceGrant, Span};
 pub use errno::Errno;
@@ -28,3 +29,4 @@ pub use operations::{
     LockOwner, LockType, Query, RenameMode, Usage, Value, Write, XattrMode,
 };
 pub use quota::{DirectoryPath, Quota, QuotaChange, QuotaInfo};
+pub use tier::{TierUsage, UnreadableFile, Walk, WalkAction, WalkError, WalkLevel, WalkStep};

@@ -6,12 +6,13 @@ use crate::errno::Errno;
 use crate::inode::{Attributes, Ino, Time, User};
 use crate::operations::{Change, Link, Lock, Query, Usage, Value};
 use crate::quota::{DirectoryPath, QuotaChange, QuotaInfo};
+use crate::tier::{TierUsage, Walk, WalkError, WalkStep};
 use std::ops::RangeInclusive;
 
 /// The versions of the messages that this build speaks.
 ///
 /// 1. The first. No release has spoken it.
-/// 2. Of level 6: the direct path, snapshots and quotas.
+/// 2. Of level 6: the direct path, snapshots, quotas and tiers.
 pub const VERSIONS: RangeInclusive<u32> = 2..=2;
 
 /// The first bytes of a connection, before those of `spline-wire`. They let the listener pass the
@@ -104,6 +105,8 @@ coded! {
         Resolve(path: DirectoryPath) = 14,
         Quotas { after: Ino } = 15,
         SetQuota { path: DirectoryPath, change: QuotaChange } = 16,
+        TierUsage = 17,
+        Walk(walk: Walk) = 18,
     }
 }
 
@@ -135,6 +138,9 @@ coded! {
         /// The next ones, by their directories' numbers.
         Quotas(quotas: Vec<QuotaInfo>) = 15,
         QuotaSet(quota: Result<QuotaInfo, Errno>) = 16,
+        /// `None` if the file system has no tier.
+        TierUsage(usage: Option<TierUsage>) = 18,
+        Walked(step: Result<WalkStep, WalkError>) = 19,
     }
 }
 

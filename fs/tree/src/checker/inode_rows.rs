@@ -5,7 +5,8 @@ use crate::acl::{Acl, MODE_BITS};
 use crate::directories::{DOT_DOT_POSITION, EMPTY_LINKS};
 use crate::keys::RowId;
 use crate::rows::Rows;
-use crate::values::{Empty, Extent, Inode, InodeTotals, Listed, Named, ensure_time};
+use crate::tier_values::ColdExtent;
+use crate::values::{Empty, Extent, Inode, InodeExtras, InodeTotals, Listed, Named, ensure_time};
 use crate::xattrs;
 use spline_files::limits::BLOCK_BYTES;
 use spline_files::{FileType, Ino};
@@ -18,6 +19,8 @@ pub(super) struct InodeRows {
     positions: u64,
     subdirectories: u64,
     extents_end: u64,
+    extras: InodeExtras,
+    cold_extents_end: u64,
     target_bytes: Option<u64>,
 }
 
@@ -40,6 +43,17 @@ impl InodeRows {
         Ok(extent.end <= self.inode.size)
     }
 
+    /// Returns whether the extent lies within the size.
+    pub(super) fn add_cold_extent(&mut self, extent: ColdExtent) -> Verdict<bool> {
+        let last_end = std::mem::replace(&mut self.cold_extents_end, extent.end);
+        require(extent.start >= last_end, "overlaps another extent")?;
+        self.extras.stored_bytes += extent.length();
+        self.extras.cold_bytes += if extent.is_cached { 0 } else { extent.length() };
+
+        require(self.inode.mode.is(FileType::Regular), "belongs to no regular file")?;
+        Ok(extent.end <= self.inode.size)
+    }
+
     pub(super) fn add_name(&mut self, rows: &dyn Rows, name: &[u8], named: Named) -> Verdict {
         let (directory, Named { ino, position }) = (self.ino(), named);
         self.counts.names += 1;
@@ -49,8 +63,8 @@ impl InodeRows {
         self.subdirectories += u64::from(child.is_directory());
         require(child.links > 0 && ino != Ino::ROOT, "names an orphan or the root")?;
         require(!child.is_directory() || child.parent == directory, "has another parent")?;
-        let begins_quota = self.inode.quota.0.is_none() && child.quota.0 == Some(ino);
-        require(child.quota == self.inode.quota || begins_quota, "has another quota")?;
+        let begins_quota = self.inode.extras.quota.is_none() && child.extras.quota == Some(ino);
+        require(child.extras.quota == self.inode.extras.quota || begins_quota, "has another quota")?;
 
         let listed = get::<Listed>(rows, RowId::Position { directory, position })?;
         require(listed.is_some_and(|at| at.ino == ino && at.name.bytes() == name), "is not listed")
@@ -87,6 +101,8 @@ impl InodeRows {
         if counts != inode.counts {
             return Err(format!("records {:?}, but has {counts:?}", inode.counts).as_str().into());
         }
+        let extras = InodeExtras { quota: inode.extras.quota, ..self.extras };
+        require(extras == inode.extras, "miscounts its cold bytes")?;
         require(self.positions == counts.names, "lists other names than it has")?;
         let target_bytes = inode.mode.is(FileType::Symlink).then_some(inode.size);
         require(self.target_bytes == target_bytes, "has a wrong target")?;

@@ -13,6 +13,8 @@ pub struct CheckReport {
     pub directories: u64,
     /// Of the blocks that files have.
     pub data_bytes: u64,
+    /// The bytes of files that only the store of a tier has.
+    pub cold_bytes: u64,
     /// 0 if the file system is whole.
     pub problem_count: u64,
     /// The first hundred.
