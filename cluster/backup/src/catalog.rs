@@ -33,6 +33,8 @@ pub struct Info {
     pub wrapped_key: Option<String>,
     /// The kind of the volume.
     pub kind: VolumeKind,
+    /// Set if it is a file system with cold data.
+    pub tier: Option<crate::TierLabel>,
 }
 
 impl Info {
@@ -48,6 +50,7 @@ impl Info {
             stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
             own_bytes: label.own_bytes,
             wrapped_key: label.wrapped_key,
+            tier: label.tier,
             kind: if label.file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
             segments: manifest.segments.keys().copied().collect(),
         }

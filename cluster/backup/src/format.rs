@@ -133,6 +133,21 @@ pub(crate) struct Label {
     /// An older build restores it as a block volume, which loses nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) file_system: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) tier: Option<TierLabel>,
+}
+
+/// Where a file system had the cold data that its backup lacks.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TierLabel {
+    /// The name of the store in the backup's cluster.
+    pub store: String,
+    /// As for [`TierFolder::new`](crate::TierFolder::new).
+    pub folder: String,
+    /// Data was cold after so long.
+    pub after_seconds: u64,
+    /// For so long after the snapshot, the folder has all that the backup needs.
+    pub keep_seconds: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

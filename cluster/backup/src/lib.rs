@@ -5,7 +5,10 @@
 //! (`backup_restores`). That holds without locks, if any number of calls run at once in any number
 //! of processes, and if each stops anywhere. So dropping a future cancels its call.
 //!
-//! Used by the worker. Must never know: clusters, tasks, or where a [`Source`] gets its data.
+//! A store may also have a [`TierFolder`] with the cold data of a file system.
+//!
+//! Used by the worker and the file server. Must never know: clusters, tasks, or where a [`Source`]
+//! gets its data.
 
 mod archived_objects;
 mod catalog;
@@ -14,6 +17,7 @@ mod error;
 mod family_folder;
 mod format;
 mod incremental_plan;
+mod known_stores;
 mod live_backups;
 mod metrics;
 mod object_keys;
@@ -29,12 +33,16 @@ mod store_probe;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod tier_folder;
+mod tier_format;
 mod upload;
 mod verify;
 
 pub use catalog::{Info, ListedBackup};
 pub use deletion::DeletionReport;
 pub use error::{Error, Result};
+pub use format::TierLabel;
+pub use known_stores::{KeyTable, StoreSpec, Stores};
 pub use metrics::Metrics;
 pub use object_keys::{BackupId, BackupRef, Family};
 pub use progress::Progress;
@@ -45,5 +53,7 @@ pub use store_location::{Keys, Location};
 pub use store_marker::Marker;
 pub use store_probe::ProbeReport;
 pub use sweep::SweepReport;
+pub use tier_folder::{DeletedTier, Ownership, TierFolder, Urgency};
+pub use tier_format::{FRAME_BYTES, SHARDS, TIER_VERSION, TierObject, TierOwner, TierSecret};
 pub use upload::{Job, Outcome, Source};
 pub use verify::VerifyReport;

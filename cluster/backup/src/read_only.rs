@@ -3,6 +3,7 @@
 use crate::store::{Answer, Backend, Item};
 use crate::{Error, Store};
 use bytes::Bytes;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +59,10 @@ impl Backend for ReadOnly {
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
         self.inner.get(key)
+    }
+
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Option<Bytes>> {
+        self.inner.get_range(key, range)
     }
 
     fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {

@@ -16,6 +16,7 @@ use crate::{Error, Keys, Location, Metrics, Result};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
@@ -100,6 +101,10 @@ pub(crate) trait Backend: Send + Sync {
     /// Writes an object durably, and whole or not at all.
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> Answer<'a, ()>;
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>>;
+    /// What an object has of a range.
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Option<Bytes>> {
+        Box::pin(async move { Ok(self.get(key).await?.map(|whole| part_of(&whole, &range))) })
+    }
     fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>>;
     /// Succeeds also if there is no such object.
     fn remove<'a>(&'a self, key: &'a str) -> Answer<'a, ()>;
@@ -253,6 +258,12 @@ impl Store {
         Ok(bytes)
     }
 
+    pub(crate) async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>> {
+        let bytes = self.repeat("get", || self.backend.get_range(key, range.clone())).await?;
+        self.metrics.received_bytes.inc_by(bytes.as_ref().map_or(0, Bytes::len) as u64);
+        Ok(bytes)
+    }
+
     pub(crate) async fn remove(&self, key: &str) -> Result<()> {
         self.repeat("delete", || self.backend.remove(key)).await
     }
@@ -296,6 +307,11 @@ impl Store {
             self.name
         )))
     }
+}
+
+fn part_of(whole: &Bytes, range: &Range<u64>) -> Bytes {
+    let [start, end] = [range.start, range.end].map(|at| whole.len().min(at as usize));
+    whole.slice(start..end)
 }
 
 /// Works on [`PARALLEL`] items at a time, until one fails. The results have no order.

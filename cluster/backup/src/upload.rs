@@ -61,6 +61,8 @@ pub struct Job {
     pub wrapped_key: Option<String>,
     /// The kind of the volume.
     pub kind: VolumeKind,
+    /// Set if it is a file system with cold data.
+    pub tier: Option<crate::TierLabel>,
 }
 
 /// What an attempt did.
@@ -217,6 +219,7 @@ impl<S: Source> Upload<'_, S> {
             created: job.created,
             scheduled: job.scheduled,
             wrapped_key: job.wrapped_key.clone(),
+            tier: job.tier.clone(),
             file_system: job.kind == VolumeKind::FileSystem,
             own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
         };

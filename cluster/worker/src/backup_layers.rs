@@ -6,9 +6,8 @@
 //! metadata server any more.
 
 use crate::Shared;
-use crate::stores::BackupLocation;
 use bytes::Bytes;
-use spline_backup::{Cache, Error, Reader};
+use spline_backup::{BackupRef, Cache, Error, Reader, StoreSpec};
 use spline_types::limits::VOLUME_INFLIGHT_BYTES;
 use spline_types::{
     ByteSize, ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable, VolumeId,
@@ -42,6 +41,13 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 pub(crate) struct Layers {
     known: Mutex<HashMap<VolumeId, Arc<Layer>>>,
     cache: Cache,
+}
+
+/// A backup in its store.
+#[derive(PartialEq, Eq)]
+pub(crate) struct BackupLocation {
+    pub(crate) store: StoreSpec,
+    pub(crate) backup: BackupRef,
 }
 
 struct Layer {

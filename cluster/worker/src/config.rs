@@ -5,12 +5,11 @@
 
 use anyhow::{Error, anyhow, ensure};
 use serde::{Deserialize, Serialize};
-use spline_backup::Keys;
+use spline_backup::KeyTable;
 use spline_process::config::{address, rate, size};
 use spline_rpc::listen_address;
 use spline_types::ByteSize;
 use spline_types::limits::CHUNK_BYTES;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -54,17 +53,6 @@ pub struct Config {
     /// The keys of S3 stores, by the store's name. They are never printed.
     #[serde(skip_serializing)]
     pub keys: KeyTable,
-}
-
-/// The sections `[keys.NAME]`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(transparent)]
-pub struct KeyTable {
-    /// By the name of the store.
-    pub stores: BTreeMap<String, Keys>,
-    /// The config file, from which they are read again while the worker runs.
-    #[serde(skip)]
-    pub file: Option<PathBuf>,
 }
 
 impl Default for Config {

@@ -1,12 +1,11 @@
-//! The worker: executes long tasks, and is the only process that talks to backup stores. It
+//! The worker: executes long tasks, and is the only process that reads and writes backups. It
 //! keeps no state, so any number may run, and any of them may be killed at any time.
 //!
 //! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
 //! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` →
-//! `rate_limiter`, `stores`. In the order of a restored volume's read: `listener` → `backup_layers`
-//! → `stores`.
+//! `rate_limiter`. In the order of a restored volume's read: `listener` → `backup_layers`.
 
 mod backup_layers;
 mod config;
@@ -14,7 +13,6 @@ mod listener;
 mod metrics;
 mod rate_limiter;
 mod service;
-mod stores;
 mod tasks;
 
 pub use config::Config;
@@ -22,6 +20,7 @@ pub use config::Config;
 use anyhow::Context;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
+use spline_backup::Stores;
 use spline_client::{ClientConfig, ClusterClient};
 use spline_rpc::listen_address;
 use std::net::SocketAddr;
@@ -34,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 struct Shared {
     mds: service::Mds,
     client: ClusterClient,
-    stores: stores::Stores,
+    stores: Stores,
     sightings: service::Sightings,
     layers: backup_layers::Layers,
     rate_limiter: rate_limiter::RateLimiter,
@@ -79,7 +78,7 @@ impl Worker {
         let shared = Arc::new(Shared {
             mds: service::Mds::new(&client.metadata_leader(), advertised),
             client,
-            stores: stores::Stores::new(config.keys, registry),
+            stores: Stores::new(config.keys, registry),
             sightings: service::Sightings::default(),
             layers: backup_layers::Layers::new(config.cache),
             rate_limiter: rate_limiter::RateLimiter::new(config.task_rate),

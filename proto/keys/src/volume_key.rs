@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 use crate::{CryptoError, KeyId};
+use aws_lc_rs::hmac;
 use aws_lc_sys as ffi;
 use std::ffi::c_int;
 use std::fmt;
@@ -48,6 +49,14 @@ impl VolumeKey {
     /// Its fingerprint.
     pub fn id(&self) -> KeyId {
         KeyId::of(&self.0[..])
+    }
+
+    /// A key for another purpose, which tells nothing about this one.
+    pub fn derive(&self, purpose: &str) -> [u8; 32] {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]);
+        let mut derived = [0; 32];
+        derived.copy_from_slice(hmac::sign(&key, purpose.as_bytes()).as_ref());
+        derived
     }
 
     /// Encrypts whole units that begin at `offset` of the volume.

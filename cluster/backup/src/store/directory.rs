@@ -11,7 +11,8 @@ use spline_atomic_file::{Mode, Options, replace, sync_directory};
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -101,7 +102,7 @@ fn judge(access: Access, path: &Path, error: &io::Error) -> Error {
         ErrorKind::ReadOnlyFilesystem => (
             Error::ReadOnly,
             "can not write to the backup directory; mount it read-write, and under systemd add it \
-             to `ReadWritePaths=` with `systemctl edit spline-worker`",
+             to `ReadWritePaths=` with `systemctl edit spline-worker`, and for a tier spline-fileserver",
         ),
         ErrorKind::PermissionDenied if access == Access::Write => (
             Error::ReadOnly,
@@ -134,15 +135,21 @@ fn make_folder(path: &Path) -> io::Result<()> {
 }
 
 fn read(path: &Path) -> io::Result<Option<Bytes>> {
+    read_range(path, 0..OBJECT_BYTES_MAX as u64)
+}
+
+fn read_range(path: &Path, range: Range<u64>) -> io::Result<Option<Bytes>> {
     let Some(metadata) = unless(ErrorKind::NotFound, fs::metadata(path))? else { return Ok(None) };
     // Opening a FIFO would take the thread for ever.
     if !metadata.is_file() {
         return Err(io::Error::other("not a regular file, remove it"));
     }
 
-    let Some(file) = unless(ErrorKind::NotFound, File::open(path))? else { return Ok(None) };
-    let mut bytes = Vec::with_capacity(metadata.len().min(OBJECT_BYTES_MAX as u64) as usize);
-    file.take(OBJECT_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+    let Some(mut file) = unless(ErrorKind::NotFound, File::open(path))? else { return Ok(None) };
+    let length = range.end - range.start;
+    let mut bytes = Vec::with_capacity(metadata.len().min(length) as usize);
+    file.seek(SeekFrom::Start(range.start))?;
+    file.take(length).read_to_end(&mut bytes)?;
     Ok(Some(bytes.into()))
 }
 
@@ -219,6 +226,10 @@ impl Backend for Directory {
 
     fn get<'a>(&'a self, key: &'a str) -> Answer<'a, Option<Bytes>> {
         self.run(Access::Read, key, |_, path, _| read(path))
+    }
+
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Option<Bytes>> {
+        self.run(Access::Read, key, |_, path, _| read_range(path, range))
     }
 
     fn length<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {

@@ -15,7 +15,7 @@ mod signing_client;
 mod tests;
 mod tls;
 
-use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside};
+use super::{Answer, Backend, Item, PAUSES, TRIES_MIN, aside, part_of};
 use crate::store_location::Bucket;
 use crate::{Error, Keys, Result};
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use reply::Reply;
 use reqwest::StatusCode;
 use signing_client::Client;
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -206,6 +207,21 @@ impl Backend for S3 {
             } else {
                 reply.is_no_such_key().then_some(None)
             }
+        }))
+    }
+
+    /// A part may begin with any bytes, so only its checksum tells it from a page. A server may
+    /// also ignore the range.
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Option<Bytes>> {
+        Box::pin(self.ask(Request::GetRange(key, range.clone()), move |reply| match reply.status {
+            StatusCode::PARTIAL_CONTENT if reply.is_framed() => Some(Some(reply.body.clone())),
+            StatusCode::RANGE_NOT_SATISFIABLE if reply.error().is_some() => {
+                Some(Some(Bytes::new()))
+            }
+            _ if reply.is_of_object() && reply.is_framed() => {
+                Some(Some(part_of(&reply.body, &range)))
+            }
+            _ => reply.is_no_such_key().then_some(None),
         }))
     }
 

@@ -60,6 +60,7 @@ fn version_1_is_golden() {
         label: Label {
             wrapped_key: None,
             file_system: false,
+            tier: None,
             volume_name: "vm1".into(),
             snapshot_name: "a".into(),
             created: 5,
@@ -86,6 +87,14 @@ fn the_label_of_a_file_system_is_golden() {
     manifest.label.file_system = true;
     let encoded = format::encode_manifest(MANIFEST, &manifest);
     assert!(String::from_utf8_lossy(&encoded).contains(r#""own_bytes":4,"file_system":true}"#));
+
+    let (store, folder) = ("s".into(), "c/tier-1".into());
+    manifest.label.tier =
+        Some(crate::TierLabel { store, folder, after_seconds: 1, keep_seconds: 2 });
+    let label = serde_json::to_string(&manifest.label).unwrap();
+    assert!(label.ends_with(
+        r#""tier":{"store":"s","folder":"c/tier-1","after_seconds":1,"keep_seconds":2}}"#
+    ));
     assert_eq!(format::decode_manifest(MANIFEST, &encoded), Ok(manifest));
 }
 

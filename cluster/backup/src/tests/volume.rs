@@ -71,6 +71,7 @@ impl Volume {
         Job {
             wrapped_key: None,
             kind: Default::default(),
+            tier: None,
             backup,
             attempt,
             era,

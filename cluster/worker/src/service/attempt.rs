@@ -3,9 +3,8 @@
 use super::conversions::{self, Failure};
 use super::stall_detector::{Stall, WaitReason};
 use crate::Shared;
-use crate::stores::StoreSpec;
 use crate::tasks::{self, FlattenProgress};
-use spline_backup::{Error, Job, Progress, Store};
+use spline_backup::{Error, Job, Progress, Store, StoreSpec, TierFolder, TierOwner};
 use spline_client::Waits;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::task_order::Work;
@@ -34,6 +33,7 @@ impl Attempt {
             Some(Work::Backup(_)) => "backup",
             Some(Work::Sweep(_)) => "sweep",
             Some(Work::Verify(_)) => "verify",
+            Some(Work::DeleteTier(_)) => "delete_tier",
             None => "unknown",
         };
         let (flatten_progress, progress, stall, has_ended) = Default::default();
@@ -141,6 +141,7 @@ impl Attempt {
             Work::Backup(work) => self.back_up(shared, &spec.name, &store?, work).await,
             Work::Sweep(work) => self.sweep(&store?, work).await.map_err(failed),
             Work::Verify(work) => self.verify(&store?, spec.read_only, work).await.map_err(failed),
+            Work::DeleteTier(work) => self.delete_tier(store?, work).await.map_err(failed),
         }
     }
 
@@ -159,6 +160,7 @@ impl Attempt {
             attempt: self.number,
             era,
             kind: snapshot.kind(),
+            tier: work.tier.map(conversions::tier_label),
             wrapped_key: key.map(|key| key.to_string()),
             volume_name: work.volume,
             snapshot_name: work.name,
@@ -171,6 +173,31 @@ impl Attempt {
             tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
         let base = made.base.map(|id| id.to_string()).unwrap_or_default();
         Ok(pb::TaskOutcome { base, mismatch: made.mismatch, ..Default::default() })
+    }
+
+    async fn delete_tier(
+        &self,
+        store: Store,
+        work: pb::DeleteTierWork,
+    ) -> Result<pb::TaskOutcome, Error> {
+        let owners =
+            work.volume_ids.iter().map(|id| TierOwner::of(&work.cluster, VolumeId::new(*id)));
+        let owners = Vec::from_iter(owners);
+        let deleted =
+            TierFolder::new(store, &work.folder, None)?.delete(&owners, &self.progress).await?;
+        if deleted.is_none() {
+            tracing::warn!(
+                folder = work.folder,
+                "a tier stays, another file system has taken it over"
+            );
+        }
+
+        let deleted = deleted.unwrap_or_default();
+        Ok(pb::TaskOutcome {
+            objects: deleted.objects,
+            removed_bytes: deleted.bytes,
+            ..Default::default()
+        })
     }
 
     async fn sweep(&self, store: &Store, work: pb::SweepWork) -> Result<pb::TaskOutcome, Error> {

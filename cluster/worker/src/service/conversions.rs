@@ -1,15 +1,26 @@
 //! Translates between the messages of the metadata server and the words of the backup library.
 
-use crate::stores::StoreSpec;
-use spline_backup::{BackupId, BackupRef, Error, Family, ListedBackup, Store};
+use spline_backup::{
+    BackupId, BackupRef, Error, Family, ListedBackup, Store, StoreSpec, TierLabel,
+};
 use spline_client::MetaError;
 use spline_rpc::mds as pb;
 use spline_types::{Fault, VolumeId};
 
 pub(super) fn store_spec(store: Option<pb::BackupStore>) -> StoreSpec {
     let pb::BackupStore { name, url, endpoint, region, read_only } = store.unwrap_or_default();
-    let given = |text: String| (!text.is_empty()).then_some(text);
-    StoreSpec { name, url, endpoint: given(endpoint), region: given(region), read_only }
+    StoreSpec { name, url, endpoint, region, read_only }
+}
+
+pub(super) fn tier_label(told: pb::TierSettings) -> TierLabel {
+    let pb::TierSettings { store, folder, after_seconds, keep_seconds } = told;
+    TierLabel { store, folder, after_seconds, keep_seconds }
+}
+
+fn tier_settings(
+    TierLabel { store, folder, after_seconds, keep_seconds }: TierLabel,
+) -> pb::TierSettings {
+    pb::TierSettings { store, folder, after_seconds, keep_seconds }
 }
 
 pub(super) fn backup(address: Option<pb::BackupAddress>) -> Result<BackupRef, Error> {
@@ -52,6 +63,7 @@ pub(super) fn listed(store: &str, listed: ListedBackup) -> pb::VolumeBackup {
             stored_bytes: info.stored_bytes,
             own_bytes: info.own_bytes,
             kind: info.kind.to_string(),
+            tier: info.tier.map(tier_settings),
             wrapped_key: info.wrapped_key.unwrap_or_default(),
             ..Default::default()
         },

@@ -2,7 +2,7 @@
 //! it, because ids mean something else in every other one.
 
 use super::conversions;
-use crate::stores::BackupLocation;
+use crate::backup_layers::BackupLocation;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::workers_client::WorkersClient;

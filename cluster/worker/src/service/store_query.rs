@@ -2,10 +2,9 @@
 
 use super::conversions::{self, Failure};
 use crate::Shared;
-use crate::stores::StoreSpec;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_backup::{Error, ListedBackup, ProbeReport, Store};
+use spline_backup::{Error, ListedBackup, ProbeReport, Store, StoreSpec};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question;
 use std::sync::Arc;

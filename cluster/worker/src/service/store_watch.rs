@@ -3,9 +3,8 @@
 
 use super::conversions;
 use crate::Shared;
-use crate::stores::StoreSpec;
 use futures_util::future::join_all;
-use spline_backup::{Error, Marker};
+use spline_backup::{Error, Marker, StoreSpec};
 use spline_rpc::mds as pb;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -112,7 +111,7 @@ fn pending(watched: pb::WatchedStore) -> pb::StoreSighting {
 
 async fn watch(shared: Arc<Shared>, watched: pb::WatchedStore, first_read: oneshot::Sender<()>) {
     let spec = conversions::store_spec(watched.store.clone());
-    let (recorded, is_bucket) = (watched.marker.clone(), spec.endpoint.is_some());
+    let (recorded, is_bucket) = (watched.marker.clone(), !spec.endpoint.is_empty());
     let has_several_disks = !is_bucket && !watched.former_markers.is_empty();
     let (mut sighting, mut first_read) = (pending(watched), Some(first_read));
     loop {
@@ -143,7 +142,7 @@ async fn read(shared: &Shared, spec: &StoreSpec, recorded: &str) -> Result<Optio
         Marker::Missing if recorded.is_empty() && !spec.read_only => {
             Ok(store.ensure_marker().await.unwrap_or_default())
         }
-        found => Ok(presumed_id(found, recorded, spec.endpoint.is_some())),
+        found => Ok(presumed_id(found, recorded, !spec.endpoint.is_empty())),
     }
 }
 

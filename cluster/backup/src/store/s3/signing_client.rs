@@ -143,7 +143,7 @@ impl Client {
         };
         match *request {
             Request::Put { key, .. } => (Method::PUT, object(key)),
-            Request::Get(key) => (Method::GET, object(key)),
+            Request::Get(key) | Request::GetRange(key, _) => (Method::GET, object(key)),
             Request::Head(key) => (Method::HEAD, object(key)),
             Request::Delete(key) => (Method::DELETE, object(key)),
             Request::List { prefix, is_shallow, token } => {
@@ -184,6 +184,11 @@ impl Client {
         AwsAuthorizer::new(&self.credential, "s3", &self.bucket.region)
             .try_authorize(&mut head, Some(&hash))?;
         *signed.headers_mut() = head.into_parts().0.headers;
+        // Unsigned, because caching proxies change it.
+        if let Request::GetRange(_, range) = request {
+            let bytes = format!("bytes={}-{}", range.start, range.end - 1);
+            signed.headers_mut().insert(reqwest::header::RANGE, bytes.parse()?);
+        }
         Ok(signed)
     }
 }

@@ -72,6 +72,16 @@ async fn a_body_that_may_be_cut_off_is_no_object() {
 }
 
 #[tokio::test]
+async fn a_range_is_cut_out_if_the_server_ignores_it() {
+    let part = "HTTP/1.1 206 X\r\nContent-Length: 1\r\n\r\nb".to_owned();
+    let whole = format!("HTTP/1.1 200 X\r\n{ETAG}Content-Length: 3\r\n\r\nabc");
+    for answer in [part, whole] {
+        let store = Mock::always(answer).await.store();
+        assert_eq!(store.get_range("k", 1..2).await, Ok(Some("b".into())));
+    }
+}
+
+#[tokio::test]
 async fn a_listing_that_may_be_incomplete_is_refused() {
     let one = object("p/f/1", "STANDARD");
     for page in [

@@ -1,12 +1,12 @@
-//! Joins what the metadata server says about a store with the keys of this worker. Must not know
-//! what is done with a store.
+//! Joins what the metadata server says about a store with the keys in `worker.toml`. Must not
+//! know what is done with a store.
 
-use crate::config::{Config, KeyTable};
+use crate::{Error, Keys, Location, Metrics, Store};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
-use spline_backup::{BackupRef, Error, Keys, Location, Metrics, Store};
 use spline_process::{config, text_decoder};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most stores that stay open, far more than a cluster has. Beyond that all are opened anew.
@@ -14,42 +14,62 @@ const OPEN_MAX: usize = 256;
 
 /// A store, as the metadata server knows it.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) struct StoreSpec {
-    pub(crate) name: String,
-    pub(crate) url: String,
-    pub(crate) endpoint: Option<String>,
-    pub(crate) region: Option<String>,
-    pub(crate) read_only: bool,
+pub struct StoreSpec {
+    /// Its keys have this name too.
+    pub name: String,
+    /// As for [`Location::parse`].
+    pub url: String,
+    /// Empty for a directory.
+    pub endpoint: String,
+    /// May be empty.
+    pub region: String,
+    /// Nothing may be written to it.
+    pub read_only: bool,
 }
 
-/// A backup in its store.
-#[derive(PartialEq, Eq)]
-pub(crate) struct BackupLocation {
-    pub(crate) store: StoreSpec,
-    pub(crate) backup: BackupRef,
+/// The sections `[keys.NAME]`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(transparent)]
+pub struct KeyTable {
+    /// By the name of the store.
+    pub stores: BTreeMap<String, Keys>,
+    /// The config file, from which they are read again while the program runs.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
+}
+
+/// What matters here of that file.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConfigFile {
+    keys: KeyTable,
 }
 
 /// The stores that were used. Their users share connections.
-pub(crate) struct Stores {
+pub struct Stores {
     keys: Arc<KeyTable>,
     metrics: Metrics,
     open: Mutex<HashMap<StoreSpec, Store>>,
 }
 
 impl Stores {
-    pub(crate) fn new(mut keys: KeyTable, registry: &mut Registry) -> Self {
+    /// Adds the metrics of all stores to `registry`.
+    pub fn new(mut keys: KeyTable, registry: &mut Registry) -> Self {
         // A pipe can be read only once.
         keys.file.take_if(|file| !file.is_file());
         Self { keys: Arc::new(keys), metrics: Metrics::register(registry), open: Mutex::default() }
     }
 
-    pub(crate) fn open(&self, spec: &StoreSpec) -> Result<Store, Error> {
+    /// Sends no request yet.
+    ///
+    /// # Errors
+    /// If its keys are missing, or can not be read.
+    pub fn open(&self, spec: &StoreSpec) -> Result<Store, Error> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(store) = open.get(spec) {
             return Ok(store.clone());
         }
-        let location =
-            Location::parse(&spec.url, spec.endpoint.as_deref(), spec.region.as_deref())?;
+        let location = Location::parse(&spec.url, Some(&spec.endpoint), Some(&spec.region))?;
         let table = self.keys.clone();
         let name = spec.name.clone();
         let keys = if location.needs_keys() {
@@ -80,14 +100,16 @@ struct KeysFile {
     session_token: Option<String>,
 }
 
-fn unreadable(error: anyhow::Error) -> Error {
-    Error::Refused(format!("the worker can not read the settings of the store: {error:#}"))
+fn unreadable(error: impl std::fmt::Display) -> Error {
+    Error::Refused(format!("the settings of the store can not be read: {error:#}"))
 }
 
 /// The keys of a store, as the files have them now.
 fn present_keys(at_start: &KeyTable, name: &str) -> Result<Keys, Error> {
     match &at_start.file {
-        Some(file) => keys_in(&config::load::<Config>(Some(file)).map_err(unreadable)?.keys, name),
+        Some(file) => {
+            keys_in(&config::load::<ConfigFile>(Some(file)).map_err(unreadable)?.keys, name)
+        }
         None => keys_in(at_start, name),
     }
 }
@@ -95,11 +117,11 @@ fn present_keys(at_start: &KeyTable, name: &str) -> Result<Keys, Error> {
 fn keys_in(table: &KeyTable, name: &str) -> Result<Keys, Error> {
     let mut keys = table.stores.get(name).cloned().ok_or_else(|| {
         Error::Refused(format!(
-            "the worker has no keys for this store; add [keys.{name}] with access_key and \
-             secret_key to worker.toml of every worker, and restart them: store={name}"
+            "this host has no keys for the store; add [keys.{name}] with access_key and secret_key \
+             to worker.toml on every host, and restart its worker and file server: store={name}"
         ))
     })?;
-    keys.check().map_err(|why| unreadable(anyhow::anyhow!("keys.{name}.{why}")))?;
+    keys.check().map_err(|why| unreadable(format!("keys.{name}.{why}")))?;
 
     if let Some(file) = &keys.ca_file {
         keys.ca_text = text_decoder::read(file).map_err(|error| {
@@ -123,22 +145,23 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn keys_follow_their_files_and_a_slip_stops_no_store() -> anyhow::Result<()> {
+    fn keys_follow_their_files_and_a_slip_stops_no_store() -> Result<(), Box<dyn std::error::Error>>
+    {
         let dir = tempfile::tempdir()?;
         let (file, keys_file) = (dir.path().join("worker.toml"), dir.path().join("keys.toml"));
         let pair = "access_key = 'A'\nsecret_key = 'S'\n";
         fs::write(&file, format!("[keys.old]\n{pair}"))?;
         let table =
-            KeyTable { file: Some(file.clone()), ..config::load::<Config>(Some(&file))?.keys };
+            KeyTable { file: Some(file.clone()), ..config::load::<ConfigFile>(Some(&file))?.keys };
         let stores = Stores::new(table, &mut Registry::default());
         let open = |name: &str| {
-            let endpoint = Some("http://127.0.0.1".into());
+            let endpoint = "http://127.0.0.1".into();
             stores
                 .open(&StoreSpec {
                     name: name.into(),
                     url: "s3://b".into(),
                     endpoint,
-                    region: None,
+                    region: String::new(),
                     read_only: false,
                 })
                 .map(drop)
