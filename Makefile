@@ -227,7 +227,7 @@ soak: root nightly-tools upgrade
 	$(CARGO) build --release --workspace --bins --tests --locked
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
 	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
-	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::)'
+	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::) | binary(=files) & test(s3_store)'
 	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/release")"
 	$(SEPARATE_DEBUG)
 

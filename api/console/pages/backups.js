@@ -46,6 +46,7 @@ const addStore = () => ({
 
 function state(backup) {
   if (backup.unreadable || backup.damaged_objects) return html`<${Badge} tone="bad">damaged<//>`;
+  if (backup.expired) return html`<${Badge} tone="bad">expired<//>`;
   if (backup.deleted || backup.archived) return html`<${Badge} tone="warn">${backup.deleted ? "deleted" : "archived"}<//>`;
   return backup.scheduled ? html`<${Badge}>scheduled<//>` : null;
 }

@@ -39,6 +39,17 @@ const State = ({ state, obstacle }) => html`
 
 const used = ({ usage }) => (usage ? `${bytes(usage.used_bytes)} in ${count(usage.files)} files` : none);
 
+const MODES = { leaving: "ending: its data comes back", off: "off: the volume has all data" };
+
+const tierRows = ({ store, mode, after_seconds, foreign, usage, obstacle }) => [
+  ["Tier", html`${store}, ${MODES[mode] ?? `after ${duration(after_seconds)}`}
+    ${foreign && html`<p class="notice warn">Its objects belong to the original, which may delete them.</p>`}
+    ${obstacle && html`<p class="notice warn">${obstacle}</p>`}`],
+  usage && ["Hot", bytes(usage.hot_bytes)],
+  usage && ["Cold", bytes(usage.cold_bytes)],
+  usage && ["Dead", `${bytes(usage.dead_bytes)} of ${bytes(usage.stored_bytes)} in the store`],
+];
+
 const ofLimit = (value, limit, format) => `${format(value)}${limit === null ? "" : ` of ${format(limit)}`}`;
 
 const QUOTA_COLUMNS = [
@@ -95,6 +106,7 @@ export function FileSystemCards({ name }) {
     ["State", html`<${State} ...${found} />`],
     ["Server", found.server || none],
     ["Used", used(found)],
+    ...(found.tier ? tierRows(found.tier) : []),
     found.waiting_mounts.length > 0 && ["Mounts that wait", found.waiting_mounts.map(waits)],
     ["Mount", html`<${Code} text=${`sudo ${command("fs mount", name, "/mnt/shared")}`} />`],
   ];
@@ -107,6 +119,7 @@ const COLUMNS = [
   ["Name", (row) => html`<${VolumeLink} name=${row.name} />`],
   ["Size", (row) => bytes(row.size_bytes), "number"],
   ["Used", used, "number"],
+  ["Cold", ({ tier }) => (tier?.usage ? bytes(tier.usage.cold_bytes) : none), "number"],
   ["State", (row) => html`<${State} ...${row} />`],
   ["Server", (row) => row.server || none],
   ["Mounts", (row) => html`${count(row.mounts)}${row.silent_mounts > 0 && html` <${Badge} tone="warn">${row.silent_mounts} silent<//>`}`, "number"],

@@ -8,7 +8,9 @@ mod list;
 mod mount;
 mod quota;
 mod server;
+mod tier;
 mod virtiofs;
+mod walk;
 
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::{Global, KeyDirFlag, value};
@@ -65,6 +67,14 @@ pub(crate) enum FsCommand {
                             spline fs quota shared /home/alice --files none\n  \
                             spline fs quota shared")]
     Quota(quota::QuotaFlags),
+    /// Move the cold data of a file system to a backup store, bring it back, or show where it lies.
+    /// The volume then limits only what is hot
+    #[command(after_help = "Examples:\n  spline fs tier shared --store offsite --after 7d\n  \
+                            spline fs tier shared\n  spline fs tier shared --off")]
+    Tier(tier::TierFlags),
+    /// Fetch the cold data of a directory or a file from its tier
+    #[command(after_help = "Example:\n  spline fs warm shared /datasets/a")]
+    Warm(walk::WarmFlags),
     /// Print what gives a guest a mounted directory over virtio-fs, for QEMU or libvirt
     #[command(after_help = "Examples:\n  spline fs virtiofs /mnt/shared\n  \
                             spline fs virtiofs /mnt/shared/web --tag web --xml")]
@@ -84,10 +94,16 @@ pub(crate) enum FsCommand {
     },
     /// Check the metadata of a file system, also while it is mounted. Repairs nothing. The exit
     /// status is 1 if there is a problem
-    #[command(after_help = "Examples:\n  spline fs check shared\n  spline fs check shared@monday")]
+    #[command(
+        after_help = "Examples:\n  spline fs check shared\n  spline fs check shared@monday\n  \
+                            spline fs check shared --data"
+    )]
     Check {
         /// NAME@SNAPSHOT, or a file system as it is now
         name: VolumeName,
+        /// Also read all data, in the volume and in a tier, and name the files that are damaged
+        #[arg(long)]
+        data: bool,
         #[command(flatten)]
         keys: KeyDirFlag,
         #[command(flatten)]
@@ -120,13 +136,15 @@ pub(crate) async fn run(command: FsCommand, global: &Global, output: Output) -> 
         FsCommand::Info { name } => info::run(&connect().await?, &name, output).await,
         FsCommand::Mount(flags) => mount::run(&connect().await?, flags, global, output).await,
         FsCommand::Quota(flags) => quota::run(&connect().await?, flags, output).await,
+        FsCommand::Tier(flags) => tier::run(&connect().await?, flags, output).await,
+        FsCommand::Warm(flags) => walk::warm(&connect().await?, flags, output).await,
         FsCommand::Virtiofs(flags) => virtiofs::run(flags, output),
         FsCommand::Evict { name, host, force } => {
             evict(&connect().await?, &name, &host, force, output).await
         }
-        FsCommand::Check { name, keys, progress } => {
+        FsCommand::Check { name, data, keys, progress } => {
             let cluster = Cluster::connect(connect().await?, &keys).await?;
-            check::run(&cluster, &name, progress, output).await
+            check::run(&cluster, &name, data, progress, output).await
         }
         FsCommand::Adopt { name, keys } => {
             adopt(&Cluster::connect(connect().await?, &keys).await?, &name, output).await

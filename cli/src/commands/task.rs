@@ -286,6 +286,9 @@ fn describe(task: &Task) -> String {
         "sweep" => {
             format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes))
         }
+        "delete_tier" => {
+            format!("deleted the tier {target}: {objects} objects, {}", ByteSize(removed_bytes))
+        }
         "verify" if objects + damaged_objects + archived_objects == 0 => {
             format!("verified nothing in {target}: no backup with data was found")
         }

@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::error::{Error, Result};
 use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::tiers::{Tier, TierUsage};
 use crate::volumes::{Volume, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
@@ -46,6 +47,8 @@ pub struct FileSystem {
     pub silent_mounts: u32,
     /// Mounts that reach no server.
     pub waiting_mounts: Vec<WaitingMount>,
+    /// Missing if all its data stays in its volume.
+    pub tier: Option<Tier>,
 }
 
 plain_message!(FileSystemUsage { used_bytes: u64, total_bytes: u64, files: u64 });
@@ -92,6 +95,8 @@ pub struct FileSystemDetails {
     pub locks: Vec<FileLock>,
     /// The number of all locks.
     pub lock_count: u64,
+    /// Missing if it has no tier.
+    pub tier_usage: Option<TierUsage>,
 }
 
 /// New limits for a directory. `None` keeps a limit, and 0 lifts it.
@@ -118,6 +123,7 @@ impl From<pb::FileSystem> for FileSystem {
             mounts: told.mounts,
             silent_mounts: told.silent_mounts,
             waiting_mounts: plain_list(told.waiting_mounts),
+            tier: told.tier.map(|tier| Tier::of(tier, told.tier_report)),
         }
     }
 }
@@ -164,6 +170,7 @@ impl MdsClient {
             mounts: plain_list(told.mounts),
             locks: plain_list(told.locks),
             lock_count: told.lock_count,
+            tier_usage: told.tier_usage.map(Into::into),
         })
     }
 

@@ -28,6 +28,7 @@ pub mod salvage;
 pub mod scrub;
 pub mod snapshots;
 pub mod tasks;
+pub mod tiers;
 pub mod tokens;
 pub mod trash;
 pub mod volume_limits;

@@ -186,6 +186,7 @@ pub(crate) struct OpenedSnapshot {
     /// Whether all chunkservers know requests for a diff.
     pub(crate) has_diffs: bool,
     pub(crate) oldest_base: Era,
+    pub(crate) tier_store: Option<String>,
     pub(crate) kind: VolumeKind,
 }
 

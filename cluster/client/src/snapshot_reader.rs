@@ -17,7 +17,7 @@ use crate::volume::{ChunkView, Session};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_keys::WrappedKey;
+use spline_keys::{VolumeKey, WrappedKey};
 use spline_types::geometry::chunk_ranges;
 use spline_types::limits::{DIFF_CHUNKS, EIGHTH_BYTES};
 use spline_types::{
@@ -41,6 +41,7 @@ pub struct SnapshotReader {
     geometry: Geometry,
     has_diffs: bool,
     oldest_base: Era,
+    tier_store: Option<String>,
     kind: VolumeKind,
     /// Its first layer is the snapshot.
     session: Arc<Session<Transport>>,
@@ -121,6 +122,7 @@ impl ClusterClient {
             geometry: opened.geometry,
             has_diffs: opened.has_diffs,
             oldest_base: opened.oldest_base,
+            tier_store: opened.tier_store.clone(),
             kind: opened.kind,
             session,
             _renewing,
@@ -156,6 +158,11 @@ impl SnapshotReader {
         self.kind
     }
 
+    /// That of an encrypted volume, unless its data is read as it is stored.
+    pub fn key(&self) -> Option<&VolumeKey> {
+        self.session.key.as_deref()
+    }
+
     /// The volume from which the snapshot was cut.
     pub fn volume(&self) -> VolumeId {
         self.lease.snapshot.0
@@ -170,6 +177,11 @@ impl SnapshotReader {
     /// of earlier snapshots.
     pub fn oldest_base(&self) -> Era {
         self.oldest_base
+    }
+
+    /// The store that may have cold data of its file system, which a read does not give.
+    pub fn tier_store(&self) -> Option<&str> {
+        self.tier_store.as_deref()
     }
 
     /// Its size and block size.

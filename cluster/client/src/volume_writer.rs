@@ -12,6 +12,7 @@ use crate::unsynced_changes::Change;
 use crate::volume_client::VolumeClient;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use spline_keys::VolumeKey;
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::{
     BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault,
@@ -218,7 +219,7 @@ impl VolumeWriter {
         for (index, range) in chunk_ranges(range) {
             self.span(ChunkOp::Write, index, range).await?;
         }
-        Ok(self.client.session.eras.now())
+        Ok(self.era())
     }
 
     /// Counts a write of a mount as the session's own, for a salvage (`loss_is_listed`). `logged`
@@ -247,6 +248,16 @@ impl VolumeWriter {
     /// The volume.
     pub fn volume(&self) -> VolumeId {
         self.client.volume
+    }
+
+    /// No later change belongs to an earlier era.
+    pub fn era(&self) -> Era {
+        self.client.session.eras.now()
+    }
+
+    /// That of an encrypted volume.
+    pub fn key(&self) -> Option<&VolumeKey> {
+        self.client.session.key.as_deref()
     }
 
     /// Its size and block size.

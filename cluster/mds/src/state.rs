@@ -34,6 +34,7 @@ pub(crate) mod segment;
 pub(crate) mod shadow;
 pub(crate) mod snapshots;
 pub(crate) mod task_table;
+mod tiers;
 mod tokens;
 pub(crate) mod trash;
 mod volumes;
@@ -108,6 +109,7 @@ impl MetaState {
             Command::Pools(command) => self.change_pools(command),
             Command::Trash(command) => self.change_trash(command),
             Command::Attributes(command) => self.change_attributes(command),
+            Command::Tier(volume, command) => self.change_tier(*volume, command),
             Command::Tokens(command) => self.change_tokens(command),
             Command::Keys(command) => self.change_keys(command),
             Command::Nvme(volume, command) => self.change_nvme(*volume, command),

@@ -2,7 +2,10 @@
 
 use crate::link::ServerLink;
 use crate::locator::{LocateError, Locator, Target};
-use spline_files::{DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, ToMount, ToServer};
+use spline_files::{
+    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, TierUsage, ToMount, ToServer, Walk,
+    WalkError, WalkStep,
+};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -116,6 +119,28 @@ impl Admin {
     ) -> Result<Result<QuotaInfo, Errno>, AdminError> {
         match self.ask(&ToServer::SetQuota { path: path.clone(), change }).await? {
             ToMount::QuotaSet(quota) => Ok(quota),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// Where its data lies; `None` if it has no tier.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn tier_usage(&mut self) -> Result<Option<TierUsage>, AdminError> {
+        match self.ask(&ToServer::TierUsage).await? {
+            ToMount::TierUsage(usage) => Ok(usage),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// Makes one step of a walk, or tells why that can not go on.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn walk(&mut self, walk: Walk) -> Result<Result<WalkStep, WalkError>, AdminError> {
+        match self.ask(&ToServer::Walk(walk)).await? {
+            ToMount::Walked(step) => Ok(step),
             other => Err(self.unexpected(other)),
         }
     }

@@ -193,7 +193,9 @@ impl<K: Kernel> Client<K> {
             | ToMount::EvictedMounts(_)
             | ToMount::Resolved(_)
             | ToMount::Quotas(_)
-            | ToMount::QuotaSet(_) => {}
+            | ToMount::QuotaSet(_)
+            | ToMount::TierUsage(_)
+            | ToMount::Walked(_) => {}
         }
     }
 

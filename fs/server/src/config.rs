@@ -33,6 +33,9 @@ pub struct Config {
     pub local_tls: bool,
     /// The directory with the wrapping keys of encrypted file systems.
     pub key_dir: PathBuf,
+    /// The worker's config file, whose sections `[keys.NAME]` let tiers reach their stores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker_config: Option<PathBuf>,
     /// Time between two fences that free the space of deleted files, unless that space is needed.
     /// Each costs a log entry in every copyset of the file system.
     #[serde(with = "duration")]
@@ -49,6 +52,7 @@ impl Default for Config {
             trust_dir: spline_trust::DEFAULT_DIR.into(),
             local_tls: false,
             key_dir: spline_keys::DEFAULT_DIR.into(),
+            worker_config: None,
             fence_every: Duration::from_secs(60),
         }
     }

@@ -3,26 +3,32 @@
 //!
 //! The tasks of that thread share one [`engine`]. Each [`connection`] brings requests, which
 //! [`requests`] executes, or [`operators`]. The [`committer`] makes them durable, the [`cleaner`]
-//! frees space, and the [`ticker`] keeps time. [`lending`] is the direct path.
+//! frees space, and the [`ticker`] keeps time. [`lending`] is the direct path. The [`tier`] moves
+//! cold data; the engine has its [`tiering`] and its [`downloads`].
 
 mod cleaner;
 mod committer;
 mod connection;
+mod downloads;
 mod engine;
 mod lending;
 mod operators;
 mod requests;
 mod shared;
 mod ticker;
+mod tier;
+mod tiering;
 
 use crate::metrics::Metrics;
 use crate::rights::Admission;
 use crate::storage::{self, StorageError, VolumeIo};
+use crate::tier_link::{TierLink, TierStatus};
 use crate::volume::Volume;
 use engine::Engine;
 use shared::Shared;
 use spline_files::limits::MOUNTS_MAX;
 use spline_files::{Origin, Usage};
+use spline_process::clock::Moment;
 use spline_trust::Stream;
 use std::convert::Infallible;
 use std::io;
@@ -41,6 +47,8 @@ const STOP_LIMIT: Duration = Duration::from_secs(3);
 /// How long a file system stays open for its first connection, and after its last.
 const FIRST_CONNECTION_LIMIT: Duration = Duration::from_secs(5);
 const IDLE_LIMIT: Duration = Duration::from_millis(500);
+/// Time between two looks whether the tier still keeps it open.
+const TIER_LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What a file system is opened as.
 #[derive(Clone, Debug)]
@@ -51,6 +59,8 @@ pub struct Opening {
     pub cluster: String,
     /// If the file system has had another, its mounts and locks are dropped.
     pub origin: Origin,
+    /// Used only if it has a tier, or is to get one.
+    pub tier: Arc<dyn TierLink>,
     /// Its mounts change nothing, and need no record.
     pub is_snapshot: bool,
     /// As in the [`Config`](crate::Config).
@@ -92,12 +102,14 @@ pub struct Status {
     pub read_bytes: u64,
     /// The same of writes.
     pub written_bytes: u64,
+    /// `None` if it has no tier.
+    pub tier: Option<TierStatus>,
 }
 
 /// Why a file system has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum End {
-    /// It has no mount, and nothing to free.
+    /// It has no mount, nothing to free, and no work on its tier.
     Idle,
     /// As it was told.
     Stopped,
@@ -229,6 +241,9 @@ impl Thread {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(committer::run(shared.clone()));
         tasks.spawn_local(cleaner::run(shared.clone()));
+        tasks.spawn_local(tier::run_moves(shared.clone()));
+        tasks.spawn_local(tier::run_deletion(shared.clone()));
+        tasks.spawn_local(tier::copy_back(shared.clone()));
         tasks.spawn_local(ticker::prove(shared.clone()));
         tasks.spawn_local(ticker::run(shared.clone(), self.publish.clone()));
 
@@ -242,7 +257,13 @@ impl Thread {
         };
 
         // It decides whether the session is closed, and the last tick may have missed a mount.
-        self.publish.send_modify(|status| status.mounts = shared.engine().mounts.all.len() as u32);
+        let engine = shared.engine();
+        self.publish.send_modify(|status| {
+            status.mounts = engine.mounts.all.len() as u32;
+            if end == End::Idle {
+                status.tier = tier::status(&engine, Moment::now());
+            }
+        });
         end
     }
 
@@ -250,14 +271,9 @@ impl Thread {
     async fn obey(&mut self, shared: &Rc<Shared>) -> End {
         let (mut tasks, mut patience) = (JoinSet::new(), FIRST_CONNECTION_LIMIT);
         let end = loop {
-            let idle = async move {
-                sleep(patience).await;
-                shared.until(|engine| engine.mounts.all.is_empty()).await;
-                cleaner::finish(shared).await;
-            };
             tokio::select! {
                 () = self.stop.cancelled() => break End::Stopped,
-                () = idle, if tasks.is_empty() => break End::Idle,
+                () = idle(shared, patience), if tasks.is_empty() => break End::Idle,
                 Some(ended) = tasks.join_next() => match ended {
                     Ok(()) => patience = IDLE_LIMIT,
                     Err(panic) => return End::Failed(panic.to_string()),
@@ -287,6 +303,25 @@ impl Thread {
             End::Damaged(error.to_string())
         } else {
             End::Failed(error.to_string())
+        }
+    }
+}
+
+/// Returns when the file system may be closed. `patience` is the time for a mount to come.
+async fn idle(shared: &Shared, patience: Duration) {
+    sleep(IDLE_LIMIT).await;
+    let is_awaited = shared.until(|engine| engine.tier.orders.must_close_soon);
+    drop(timeout(patience.saturating_sub(IDLE_LIMIT), is_awaited).await);
+
+    loop {
+        shared.until(|engine| engine.mounts.all.is_empty()).await;
+        // What it deletes may leave work for the tier, and the other way round.
+        cleaner::finish(shared).await;
+        if tier::is_idle(&shared.engine()) {
+            return;
+        }
+        while !tier::is_idle(&shared.engine()) {
+            sleep(TIER_LOOK_EVERY).await;
         }
     }
 }

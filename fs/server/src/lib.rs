@@ -1,8 +1,9 @@
 //! The file server: serves shared file systems to their mounts. It keeps all their state in their
 //! volumes, so any number may run, and any of them may be killed at any time.
 //!
-//! Knows: the cluster client, the messages of mounts, how a file system lies in its volume. Must
-//! never know: FUSE, raft, how chunks are stored, which server should have a file system.
+//! Knows: the cluster client, the messages of mounts, how a file system lies in its volume and
+//! its tier. Must never know: FUSE, raft, how chunks are stored, which server should have a file
+//! system.
 //!
 //! Modules in the order of a request: `listener` → `file_system` → `mounts` → `storage` → `volume`.
 //! `service` opens and closes file systems as the metadata server orders, and snapshots as mounts
@@ -19,6 +20,7 @@ mod mounts;
 mod rights;
 mod service;
 mod storage;
+mod tier_link;
 mod volume;
 
 pub use cluster_volume::{check_snapshot, has_superblock};
@@ -27,12 +29,16 @@ pub use file_system::{End, FileSystem, Hold, Opening, State, Status};
 pub use metrics::Metrics;
 pub use rights::{Admission, Rights};
 pub use storage::{StorageError, check, format, is_formatted};
+pub use tier_link::{
+    SnapshotEras, TierEvent, TierLink, TierMode, TierOrder, TierOrders, TierStatus,
+};
 pub use volume::{Lender, Volume};
 
 use anyhow::Context;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use service::Service;
+use spline_backup::{KeyTable, Stores};
 use spline_client::{ClientConfig, ClusterClient};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,7 +67,7 @@ impl FileServer {
     async fn open(config: Config, registry: &mut Registry) -> anyhow::Result<Self> {
         config.check()?;
 
-        let Config { mds, listen, advertise, key_dir, fence_every, .. } = config;
+        let Config { mds, listen, advertise, key_dir, fence_every, worker_config, .. } = config;
         let listen = match listen {
             Some(listen) => listen,
             None => service::usual_address(&mds, advertise, listener::PORT).await?,
@@ -73,8 +79,9 @@ impl FileServer {
         spline_trust::current().register(registry);
         let client =
             ClusterClient::new(ClientConfig { mds, key_dir, ..Default::default() }, registry);
-        let service =
-            Arc::new(Service::new(client, advertise.unwrap_or(address), fence_every, registry));
+        let stores = Stores::new(KeyTable { file: worker_config, ..KeyTable::default() }, registry);
+        let advertised = advertise.unwrap_or(address);
+        let service = Arc::new(Service::new(client, stores, advertised, fence_every, registry));
 
         let stop = CancellationToken::new();
         let listener = listener::run(Arc::clone(&service), socket);

@@ -10,6 +10,7 @@ use spline_process::flags::exit_code;
 use spline_process::{CommonFlags, allocator, environment, metrics, open_files, signals};
 use spline_trust::{HostDir, Settings, Trust};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Most threads for requests to volumes. They get half of the CPUs, because each file system has a
@@ -35,6 +36,9 @@ struct Flags {
     /// Tell others this address instead
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<Listen>,
+    /// The worker's config file, with the keys of the stores that tiers use
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    worker_config: Option<PathBuf>,
     /// Serve metrics over HTTP here
     #[arg(long, value_name = "ADDRESS")]
     metrics_listen: Option<Listen>,
@@ -54,6 +58,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         config.listen = flags.listen.or(config.listen);
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);
+        config.worker_config = flags.worker_config.clone().or(config.worker_config.take());
+        config.worker_config.iter_mut().try_for_each(|it| path::expand("worker_config", it))?;
         path::expand("key_dir", &mut config.key_dir)?;
         path::expand("trust_dir", &mut config.trust_dir)
     };

@@ -23,6 +23,14 @@ pub struct Metrics {
     pub(crate) freed_bytes: Counter,
     pub(crate) io_errors: Counter,
     pub(crate) protocol_errors: Counter,
+    pub(crate) tier_uploads: Counter,
+    pub(crate) tier_uploaded_bytes: Counter,
+    pub(crate) tier_read_bytes: Counter,
+    pub(crate) tier_fetched_bytes: Counter,
+    pub(crate) tier_compactions: Counter,
+    pub(crate) tier_deleted_objects: Counter,
+    pub(crate) tier_unknown_objects: Counter,
+    pub(crate) tier_failures: Counter,
     pub(crate) commit_seconds: Histogram,
     pub(crate) checkpoint_seconds: Histogram,
 }
@@ -62,6 +70,26 @@ impl Metrics {
             freed_bytes: counter("freed_bytes", "Bytes that were discarded and freed"),
             io_errors: counter("io_errors", "Requests that have met damaged data or metadata"),
             protocol_errors: counter("protocol_errors", "Connections that broke the protocol"),
+            tier_uploads: counter("tier_uploads", "Objects that were uploaded"),
+            tier_uploaded_bytes: counter("tier_uploaded_bytes", "The data in those objects"),
+            tier_read_bytes: counter("tier_read_bytes", "Bytes that mounts have read from objects"),
+            tier_fetched_bytes: counter(
+                "tier_fetched_bytes",
+                "Bytes that were copied back into volumes",
+            ),
+            tier_compactions: counter(
+                "tier_compactions",
+                "Objects that were made from mostly dead ones",
+            ),
+            tier_deleted_objects: counter("tier_deleted_objects", "Dead objects that were deleted"),
+            tier_unknown_objects: counter(
+                "tier_unknown_objects",
+                "Objects that only a listing has found",
+            ),
+            tier_failures: counter(
+                "tier_failures",
+                "Uploads, compactions, fetches and deletions that have failed",
+            ),
             commit_seconds,
             checkpoint_seconds,
         }

@@ -31,6 +31,8 @@ struct Mark {
 pub(crate) struct Mounts {
     pub(crate) all: BTreeMap<MountId, Mount>,
     marks: HashMap<Ino, Mark>,
+    /// The inodes whose cold data has been copied into a batch, until that is durable.
+    fetched: HashMap<Ino, BatchNumber>,
     leases: Leases,
     /// Those with changes in the batch that is being committed.
     committing: Vec<MountId>,
@@ -49,7 +51,8 @@ impl Mounts {
             mount.is_awaited = !row.missed_grace;
             (row.id, mount)
         }));
-        Self { all, marks: HashMap::new(), leases, committing: Vec::new(), invalidations }
+        let (marks, fetched) = (HashMap::new(), HashMap::new());
+        Self { all, marks, fetched, leases, committing: Vec::new(), invalidations }
     }
 
     pub(crate) fn ids_of(&self, is_wanted: impl Fn(&Mount) -> bool) -> Vec<MountId> {
@@ -71,7 +74,12 @@ impl Mounts {
 
     /// Whether the volume may still lack data of an inode.
     pub(crate) fn is_marked(&self, ino: Ino) -> bool {
-        self.marks.contains_key(&ino)
+        self.marks.contains_key(&ino) || self.fetched.contains_key(&ino)
+    }
+
+    /// No answer waits for that, because the file has not changed.
+    pub(crate) fn mark_fetched(&mut self, inodes: &[Ino], batch: BatchNumber) {
+        self.fetched.extend(inodes.iter().map(|ino| (*ino, batch)));
     }
 
     /// Drops the connections that have ended or are silent, and returns the grantees of the others.
@@ -95,6 +103,7 @@ impl Mounts {
 
     pub(crate) fn end_commit(&mut self, durable: BatchNumber) {
         self.marks.retain(|_, mark| mark.batch > durable);
+        self.fetched.retain(|_, batch| *batch > durable);
         for mount in self.committing.iter().filter_map(|id| self.all.get(id)) {
             mount.send(&ToMount::Durable(mount.committed));
         }

@@ -8,6 +8,7 @@
 mod activity;
 mod address;
 mod assignments;
+mod cluster_tier;
 mod renewable_volume;
 mod session;
 mod snapshots;
@@ -21,6 +22,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use session::Session;
 use snapshots::Snapshots;
+use spline_backup::Stores;
 use spline_client::ClusterClient;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::fault_of;
@@ -42,6 +44,7 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Service {
     client: ClusterClient,
+    stores: Arc<Stores>,
     /// The advertised one. The metadata server knows this server and its sessions by it.
     address: SocketAddr,
     /// The first that has answered. Ids mean something else in every other cluster.
@@ -56,6 +59,7 @@ pub(crate) struct Service {
 impl Service {
     pub(crate) fn new(
         client: ClusterClient,
+        stores: Stores,
         address: SocketAddr,
         fence_every: Duration,
         registry: &mut Registry,
@@ -63,10 +67,11 @@ impl Service {
         let connected = Gauge::default();
         let help = "1 while the metadata server answers the polls of this file server";
         registry.register("spline_fileserver_connected", help, connected.clone());
-        let metrics = Arc::new(Metrics::register(registry));
+        let (metrics, stores) = (Arc::new(Metrics::register(registry)), Arc::new(stores));
         Self {
-            snapshots: Snapshots::new(client.clone(), Arc::clone(&metrics)),
+            snapshots: Snapshots::new(client.clone(), Arc::clone(&stores), Arc::clone(&metrics)),
             client,
+            stores,
             address,
             cluster: OnceLock::new(),
             assignments: Assignments::default(),
@@ -127,6 +132,7 @@ impl Service {
                         let session = Session {
                             assignment,
                             client: self.client.clone(),
+                            stores: Arc::clone(&self.stores),
                             holder: self.address.to_string(),
                             fence_every: self.fence_every,
                             metrics: Arc::clone(&self.metrics),

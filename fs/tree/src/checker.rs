@@ -96,7 +96,14 @@ struct Checker<'a> {
 impl Checker<'_> {
     fn row(&mut self, id: RowId, value: Bytes) -> Verdict {
         let rows = self.rows;
-        if matches!(id, RowId::Area { .. } | RowId::FreeBySize { .. } | RowId::Orphan(_) | RowId::RegionByAge { .. } | RowId::ObjectByClass { .. }) {
+        if matches!(
+            id,
+            RowId::Area { .. }
+                | RowId::FreeBySize { .. }
+                | RowId::Orphan(_)
+                | RowId::RegionByAge { .. }
+                | RowId::ObjectByClass { .. }
+        ) {
             require(value.is_empty(), "has a value")?;
         }
 
@@ -134,7 +141,8 @@ impl Checker<'_> {
             }
             RowId::Region { ino, index } => {
                 let seconds = u64::from_bytes(value)?;
-                get::<Empty>(rows, RowId::RegionByAge { seconds, ino, index })?.ok_or("is not queued")?;
+                get::<Empty>(rows, RowId::RegionByAge { seconds, ino, index })?
+                    .ok_or("is not queued")?;
             }
             RowId::RegionByAge { seconds, ino, index } => {
                 let region = get(rows, RowId::Region { ino, index })?;
@@ -215,11 +223,16 @@ impl Checker<'_> {
     fn extent(&mut self, ino: Ino, extent: Extent) -> Verdict {
         let is_live = self.owner(ino).map_or(Ok(false), |file| file.add_extent(extent));
         self.report.data_bytes += self.claim(extent.blocks())?;
-        if is_live? { self.tier.require_queued(ino, extent) } else { self.require_trim(ino, extent.start) }
+        if is_live? {
+            self.tier.require_queued(ino, extent)
+        } else {
+            self.require_trim(ino, extent.start)
+        }
     }
 
     fn cold_extent(&mut self, extent: ColdExtent) -> Verdict {
-        let is_live = self.owner(extent.ino).map_or(Ok(false), |file| file.add_cold_extent(extent))?;
+        let is_live =
+            self.owner(extent.ino).map_or(Ok(false), |file| file.add_cold_extent(extent))?;
         self.report.cold_bytes += if extent.is_cached { 0 } else { extent.length() };
         self.tier.cold_extent(extent, is_live)?;
         if is_live { Ok(()) } else { self.require_trim(extent.ino, extent.start) }
@@ -312,7 +325,9 @@ fn describe(id: RowId) -> String {
             format!("inode {}, region {index}", ino.0)
         }
         RowId::Tier => "tier".into(),
-        RowId::Object(id) | RowId::ColdByObject { object: id, .. } | RowId::ObjectByClass { id, .. } => {
+        RowId::Object(id)
+        | RowId::ColdByObject { object: id, .. }
+        | RowId::ObjectByClass { id, .. } => {
             format!("object {:016x}", id.0)
         }
         RowId::Name { directory, name } => {

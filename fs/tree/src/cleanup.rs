@@ -69,7 +69,8 @@ pub(crate) fn trim_from(tx: &mut Transaction, file: &mut Inode, offset: u64) -> 
     // The last block may be overwritten next; see `cold_extents::drop_cached`.
     tx.effects.ends_batch |= cold.had_cached && !offset.is_multiple_of(BLOCK_BYTES);
 
-    let rest = [hot.rest, cold.rest, regions::trim(tx, file.ino, offset)?].into_iter().flatten().min();
+    let rest =
+        [hot.rest, cold.rest, regions::trim(tx, file.ino, offset)?].into_iter().flatten().min();
     if file.needs_trim || rest.is_some() {
         file.needs_trim = rest.is_some();
         set_rest(tx, file.ino, rest)?;

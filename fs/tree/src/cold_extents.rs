@@ -34,7 +34,9 @@ pub(crate) fn scan(
         let row = row?;
         Ok(ColdExtent::from_row(ino, row.number, row.value)?)
     });
-    extents.take_while(move |it: &Result<ColdExtent>| !it.as_ref().is_ok_and(|it| it.start >= range.end))
+    extents.take_while(move |it: &Result<ColdExtent>| {
+        !it.as_ref().is_ok_and(|it| it.start >= range.end)
+    })
 }
 
 /// What the uploaded objects have of `range`.
@@ -154,10 +156,15 @@ pub(crate) fn cut(
 ///
 /// The overwrite must go into a later batch. Otherwise a crash could leave new bytes in blocks that
 /// count as a copy of an object, and their eviction would bring the old bytes back.
-pub(crate) fn drop_cached(tx: &mut Transaction, file: &mut Inode, range: Range<u64>) -> Result<bool> {
+pub(crate) fn drop_cached(
+    tx: &mut Transaction,
+    file: &mut Inode,
+    range: Range<u64>,
+) -> Result<bool> {
     // Whole parts, so that not each small write ends a batch.
     let range = range.start / PART_BYTES * PART_BYTES..range.end.next_multiple_of(PART_BYTES);
-    let cached = scan(tx, file, range.clone()).filter(|it| !it.as_ref().is_ok_and(|it| !it.is_cached));
+    let cached =
+        scan(tx, file, range.clone()).filter(|it| !it.as_ref().is_ok_and(|it| !it.is_cached));
     let cached: Vec<_> = cached.take(STEP_ITEMS_MAX).collect::<Result<_>>()?;
 
     cached.iter().try_for_each(|extent| take(tx, file, *extent, range.clone()))?;

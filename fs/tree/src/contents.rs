@@ -35,7 +35,9 @@ pub(crate) fn write(tx: &mut Transaction, write: &Write, now: Time) -> Result<Pr
         return Ok(Progress::Again);
     }
 
+    let cold_bytes = file.extras.cold_bytes;
     let rest = cold_extents::cut(tx, &mut file, offset..end, COLD_EXTENTS_MAX)?.rest;
+    let replaced_bytes = cold_bytes - file.extras.cold_bytes;
     let stop = rest.unwrap_or(end);
     extents::write(tx, &mut file, offset, &write.data.slice(..(stop - offset) as usize))?;
     regions::touch(tx, file.ino, offset..stop, seconds_of(now))?;
@@ -46,6 +48,8 @@ pub(crate) fn write(tx: &mut Transaction, write: &Write, now: Time) -> Result<Pr
     drop_privileges(tx, &mut file, write.clears_setuid)?;
     file.mark_modified(now);
     tx.save(&file)?;
+    // A block that is partly hot and partly cold counts twice, which must not refuse an overwrite.
+    tx.exceeds_quota &= replaced_bytes == 0 || end - offset >= replaced_bytes + BLOCK_BYTES;
     Ok(Progress::Done(Value::Done))
 }
 

@@ -49,7 +49,11 @@ pub(crate) struct Cut {
 }
 
 /// The extents that have bytes in `range`.
-pub(crate) fn scan(tx: &Transaction, ino: Ino, range: Range<u64>) -> impl Iterator<Item = Result<Extent>> {
+pub(crate) fn scan(
+    tx: &Transaction,
+    ino: Ino,
+    range: Range<u64>,
+) -> impl Iterator<Item = Result<Extent>> {
     let mut last_end = 0;
     let extents = tx.scan(RowId::Extent { ino, end: range.start + 1 }).map(move |row| {
         let row = row?;
@@ -72,7 +76,12 @@ fn remove(tx: &mut Transaction, ino: Ino, extent: Extent) -> Result<()> {
     tx.remove_known(RowId::Extent { ino, end: extent.end }, &extent.span(extent.start, extent.end))
 }
 
-pub(crate) fn plan_read(tx: &mut Transaction, file: &Inode, at: u64, length: u32) -> Result<ReadPlan> {
+pub(crate) fn plan_read(
+    tx: &mut Transaction,
+    file: &Inode,
+    at: u64,
+    length: u32,
+) -> Result<ReadPlan> {
     let start = at.min(file.size);
     let end = file.size.min(start + u64::from(length));
     let mut cold = cold_extents::stored(tx, file, start..end)?;

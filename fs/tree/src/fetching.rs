@@ -29,7 +29,9 @@ fn replace_parts(
     found.truncate(EXTENTS_MAX);
     found.retain(|extent| extent.is_in_line_with(old));
 
-    found.iter().try_for_each(|extent| cold_extents::take(tx, &mut file, *extent, range.clone()))?;
+    found
+        .iter()
+        .try_for_each(|extent| cold_extents::take(tx, &mut file, *extent, range.clone()))?;
     for part in found.into_iter().filter_map(|extent| extent.within(range.clone())) {
         if let Some(new) = replace(tx, &mut file, part)? {
             cold_extents::insert(tx, &mut file, new)?;

@@ -182,7 +182,9 @@ impl<'a> RowId<'a> {
                 let (ino, index) = split_number(rest)?;
                 Self::RegionByAge { seconds: first, ino: Ino(ino), index: number(index)? }
             }
-            (b'Y', [b'o', id @ ..]) => Self::ObjectByClass { class: first, id: ObjectId(number(id)?) },
+            (b'Y', [b'o', id @ ..]) => {
+                Self::ObjectByClass { class: first, id: ObjectId(number(id)?) }
+            }
             _ => return Err(MALFORMED),
         })
     }

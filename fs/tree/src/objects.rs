@@ -67,8 +67,12 @@ fn replace(
 ) -> Result<()> {
     let [old_class, new_class] = [old, new].map(|object| Some(object?.class()? as u64));
     if old_class != new_class {
-        old_class.into_iter().try_for_each(|class| tx.remove(RowId::ObjectByClass { class, id }))?;
-        new_class.into_iter().try_for_each(|class| tx.put(RowId::ObjectByClass { class, id }, &Empty))?;
+        old_class
+            .into_iter()
+            .try_for_each(|class| tx.remove(RowId::ObjectByClass { class, id }))?;
+        new_class
+            .into_iter()
+            .try_for_each(|class| tx.put(RowId::ObjectByClass { class, id }, &Empty))?;
     }
     match &new {
         Some(object) => tx.update(RowId::Object(id), object)?,

@@ -10,7 +10,7 @@ use crate::regions::{self, REGION_BYTES, Region};
 use crate::tier_values::{ColdExtent, FilePosition, OBJECT_BYTES_MAX, ObjectId, TierState};
 use crate::transaction::{STEP_ITEMS_MAX, Transaction};
 use crate::values::{Extent, Inode, round_down, round_up, subtract};
-use crate::{cold_extents, objects};
+use crate::{areas, cold_extents, objects};
 use spline_files::codec::Malformed;
 use spline_files::limits::BLOCK_BYTES;
 use spline_files::{Errno, Ino};
@@ -24,6 +24,8 @@ const WINDOW_EXTENTS_MAX: usize = STEP_ITEMS_MAX / 4;
 pub struct Packed {
     /// Reads the data.
     pub plan: ReadPlan,
+    /// The hot data that it has passed, with what objects have already.
+    pub passed_bytes: u64,
     /// Where the region goes on.
     pub rest: Option<u64>,
 }
@@ -103,7 +105,15 @@ pub(crate) fn pack(
     }
 
     tx.save_quietly(&file)?;
-    Ok(Packed { plan, rest: Some(rest).filter(|rest| *rest < range.end.min(file.size)) })
+    let passed = |hot: &Extent| {
+        round_up(hot.end).min(rest).saturating_sub(hot.start.max(window.range.start))
+    };
+    let passed_bytes = window.hot.iter().map(passed).sum();
+    Ok(Packed {
+        plan,
+        passed_bytes,
+        rest: Some(rest).filter(|rest| *rest < range.end.min(file.size)),
+    })
 }
 
 /// One step of retiring the blocks of a region, from `offset` on, whose bytes the store has.
@@ -154,7 +164,9 @@ fn retire(tx: &mut Transaction, file: &mut Inode, blocks: Range<u64>) -> Result<
     cached.retain(|extent| extent.is_cached);
     cached.iter().try_for_each(|extent| cold_extents::take(tx, file, *extent, blocks.clone()))?;
     let mut parts = cached.into_iter().filter_map(|extent| extent.within(blocks.clone()));
-    parts.try_for_each(|part| cold_extents::insert(tx, file, ColdExtent { is_cached: false, ..part }))
+    parts.try_for_each(|part| {
+        cold_extents::insert(tx, file, ColdExtent { is_cached: false, ..part })
+    })
 }
 
 /// One step of queueing the data from before the tier, by the times of its files. Returns whether
@@ -162,6 +174,7 @@ fn retire(tx: &mut Transaction, file: &mut Inode, blocks: Range<u64>) -> Result<
 pub(crate) fn queue_older_data(tx: &mut Transaction, now_seconds: u64) -> Result<bool> {
     let state: TierState = tx.get(RowId::Tier)?.ok_or(Malformed("tier"))?;
     let mut next = state.unqueued;
+    ensure(next.is_none() || !areas::is_overdrawn(tx.totals()?), Errno::NoSpace)?;
 
     for _ in 0..STEP_ITEMS_MAX {
         let Some(FilePosition { ino, offset }) = next else { break };

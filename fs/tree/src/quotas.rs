@@ -97,7 +97,8 @@ pub(crate) fn usage(tx: &mut Transaction, ino: Ino) -> Result<Usage> {
     if let Some(TierState { settings, totals, .. }) = tx.get(RowId::Tier)? {
         let more_bytes = if settings.is_on { TIER_FREE_BYTES } else { 0 };
         usage.free_bytes = usage.free_bytes.saturating_add(more_bytes);
-        usage.total_bytes = usage.total_bytes.saturating_add(totals.cold_bytes).saturating_add(more_bytes);
+        usage.total_bytes =
+            usage.total_bytes.saturating_add(totals.cold_bytes).saturating_add(more_bytes);
     }
     let Some(quota) = of(tx, ino)? else { return Ok(usage) };
 

@@ -88,7 +88,8 @@ pub(crate) fn trim(tx: &mut Transaction, ino: Ino, offset: u64) -> Result<Option
         return Ok(None);
     }
     let rows = tx.scan(RowId::Region { ino, index: offset.div_ceil(REGION_BYTES) });
-    let regions = rows.map(|row| row.map(|row| Region { seconds: row.value, ino, index: row.number }));
+    let regions =
+        rows.map(|row| row.map(|row| Region { seconds: row.value, ino, index: row.number }));
     let regions: Vec<_> = regions.take(STEP_ITEMS_MAX + 1).collect::<Result<_>>()?;
 
     regions.iter().take(STEP_ITEMS_MAX).try_for_each(|region| remove(tx, *region))?;

@@ -29,7 +29,12 @@ impl Tier<'_, '_> {
         self.0.get(RowId::Tier)
     }
 
-    /// `None` likewise.
+    /// Whether the transaction has changed so many rows that it should end.
+    pub fn has_full_step(&self) -> bool {
+        self.0.changed_rows() >= STEP_ITEMS_MAX
+    }
+
+    /// `None` if the file system has no tier.
     pub fn usage(&mut self) -> Result<Option<TierUsage>> {
         let Some(TierState { totals, .. }) = self.state()? else { return Ok(None) };
         let volume = grants::usage(self.0)?;
@@ -131,7 +136,10 @@ impl Tier<'_, '_> {
         if !objects::load(self.0, id)?.is_uploaded() {
             let extents = self.extents_in(id, 0, STEP_ITEMS_MAX)?;
             if !extents.is_empty() {
-                return extents.into_iter().try_for_each(|it| self.drop_cached(it).map(drop)).map(|()| true);
+                return extents
+                    .into_iter()
+                    .try_for_each(|it| self.drop_cached(it).map(drop))
+                    .map(|()| true);
             }
         }
 
@@ -179,7 +187,12 @@ impl Tier<'_, '_> {
     }
 
     /// The objects of a class, by their ids.
-    pub fn objects(&mut self, class: ObjectClass, from: ObjectId, limit: usize) -> Result<Vec<Object>> {
+    pub fn objects(
+        &mut self,
+        class: ObjectClass,
+        from: ObjectId,
+        limit: usize,
+    ) -> Result<Vec<Object>> {
         objects::list(self.0, class, from, limit)
     }
 
@@ -192,7 +205,12 @@ impl Tier<'_, '_> {
     }
 
     /// The extents in an object, from `offset` of its data on.
-    pub fn extents_in(&mut self, id: ObjectId, offset: u64, limit: usize) -> Result<Vec<ColdExtent>> {
+    pub fn extents_in(
+        &mut self,
+        id: ObjectId,
+        offset: u64,
+        limit: usize,
+    ) -> Result<Vec<ColdExtent>> {
         cold_extents::of_object(self.0, id, offset, limit)
     }
 
@@ -203,7 +221,10 @@ impl Tier<'_, '_> {
             return Ok(false);
         }
         let stage = ObjectStage::Complete;
-        objects::add(self.0, Object { name, stage, length, live_bytes: 0, death: None }.checked(name.id)?)?;
+        objects::add(
+            self.0,
+            Object { name, stage, length, live_bytes: 0, death: None }.checked(name.id)?,
+        )?;
         Ok(true)
     }
 

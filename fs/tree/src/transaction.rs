@@ -115,6 +115,10 @@ impl<'a> Transaction<'a> {
         !self.rows.changes.is_empty()
     }
 
+    pub(crate) fn changed_rows(&self) -> usize {
+        self.rows.changes.len()
+    }
+
     pub(crate) fn create_header(&mut self, header: Header) -> Result<()> {
         let exists = self.header.is_some() || self.rows.get(&RowId::Header.key())?.is_some();
         ensure(!exists, Errno::Exists)?;

@@ -236,7 +236,12 @@ impl Inode {
     pub(crate) fn deleted(ino: Ino) -> Self {
         let many = u64::MAX / 2;
         let extras = InodeExtras { quota: None, stored_bytes: many, cold_bytes: many };
-        Self { ino, extras, counts: InodeTotals { blocks: many, ..Default::default() }, ..Self::default() }
+        Self {
+            ino,
+            extras,
+            counts: InodeTotals { blocks: many, ..Default::default() },
+            ..Self::default()
+        }
     }
 
     /// Refuses numbers with which operations could overflow.

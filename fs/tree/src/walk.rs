@@ -50,7 +50,8 @@ pub(crate) fn file_at(tx: &mut Transaction, cursor: &mut Vec<WalkLevel>) -> Resu
     }
 
     let position = at.saturating_add(1);
-    let next = tx.scan::<Listed>(RowId::Position { directory: ino, position }).next().transpose()?;
+    let next =
+        tx.scan::<Listed>(RowId::Position { directory: ino, position }).next().transpose()?;
     if let Some(next) = next {
         ensure(cursor.len() + 2 <= LIST_ITEMS_MAX, Errno::Loop)?;
         cursor.push(WalkLevel { ino, at: next.number });
@@ -84,10 +85,14 @@ pub(crate) fn path_of(
     cursor: &[WalkLevel],
 ) -> Result<String> {
     let mut path = start.to_string().trim_end_matches('/').to_owned();
-    for &WalkLevel { ino: directory, at: position } in cursor.split_last().map_or(&[][..], |it| it.1) {
+    for &WalkLevel { ino: directory, at: position } in
+        cursor.split_last().map_or(&[][..], |it| it.1)
+    {
         let listed = tx.get::<Listed>(RowId::Position { directory, position })?;
         path.push('/');
-        path.push_str(&listed.map_or("?".into(), |it| String::from_utf8_lossy(it.name.bytes()).into_owned()));
+        path.push_str(
+            &listed.map_or("?".into(), |it| String::from_utf8_lossy(it.name.bytes()).into_owned()),
+        );
     }
     Ok(path)
 }

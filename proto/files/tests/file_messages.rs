@@ -12,6 +12,7 @@ const ORIGIN: Origin = Origin { volume: 6, generation: 7 };
 const USAGE: Usage =
     Usage { total_bytes: 1, free_bytes: 2, metadata_bytes: 3, inodes: 4, inodes_max: Some(5) };
 const SPAN: Span = Span { address: 6, length: 7 };
+const LEVEL: WalkLevel = WalkLevel { ino: FILE, at: 2 };
 const OWNER: LockOwner = LockOwner { family: LockFamily::Flock, id: 8 };
 const LOCK: Lock = Lock { owner: OWNER, lock_type: LockType::Shared, first: 3, last: 4, pid: 5 };
 
@@ -143,6 +144,8 @@ fn to_server() -> Vec<ToServer> {
             path: path(),
             change: QuotaChange { bytes_max: Some(2), files_max: None },
         },
+        ToServer::TierUsage,
+        ToServer::Walk(Walk { action: WalkAction::Warm, path: path(), cursor: vec![LEVEL] }),
     ]
 }
 
@@ -202,6 +205,22 @@ fn to_mount() -> Vec<ToMount> {
         ToMount::Quotas(vec![quota.clone()]),
         ToMount::QuotaSet(Ok(quota)),
         ToMount::Banned(vec![2, 3]),
+        ToMount::TierUsage(Some(TierUsage {
+            hot_bytes: 2,
+            cold_bytes: 3,
+            stored_bytes: 4,
+            dead_bytes: 5,
+            objects: 6,
+            needed_bytes: 7,
+        })),
+        ToMount::Walked(Ok(WalkStep {
+            cursor: vec![LEVEL],
+            files: 3,
+            bytes: 4,
+            cold_bytes: 5,
+            unreadable: vec![UnreadableFile { path: "/a".into(), reason: "b".into() }],
+        })),
+        ToMount::Walked(Err(WalkError::Failed { reason: "no".into() })),
     ]
 }
 

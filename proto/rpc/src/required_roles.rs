@@ -216,6 +216,10 @@ pub const RIGHTS: &[Right] = &[
     scoped("spline.mds.v1.FileSystems/ListQuotas", Role::Reader, "list directory quotas")
         .and_mounts(),
     scoped("spline.mds.v1.FileSystems/SetQuota", Role::Admin, "change a directory quota"),
+    scoped("spline.mds.v1.FileSystems/Walk", Role::Admin, "fetch or verify the data of files"),
+    scoped("spline.mds.v1.FileSystems/SetTier", Role::Admin, "change the tier of a file system"),
+    right("spline.mds.v1.FileSystems/DescribeTier", Role::Worker, "use a store as a file server"),
+    right("spline.mds.v1.FileSystems/NoteTier", Role::Gateway, "report a tier as a file server"),
     right("spline.mds.v1.FileSystems/Poll", Role::Gateway, "report as a file server"),
     right("spline.mds.v1.FileSystems/MarkFormatted", Role::Gateway, "format as a file server"),
     scoped("spline.mds.v1.Tasks/List", Role::Reader, "list tasks"),

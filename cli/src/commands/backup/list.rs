@@ -49,7 +49,11 @@ pub(super) async fn run(client: &MdsClient, args: ListFlags, output: Output) -> 
 /// The newest usable backup for each name of each cluster. Warns of those that are left out.
 pub(super) fn latest_by_name(mut found: Vec<VolumeBackup>, output: Output) -> Vec<VolumeBackup> {
     for it in found.iter().filter(|it| !it.deleted && !is_sound(it)) {
-        let which = if is_damaged(it) { "a damaged" } else { "an archived" };
+        let which = match it {
+            _ if is_damaged(it) => "a damaged",
+            _ if it.expired => "an expired",
+            _ => "an archived",
+        };
         output.warn(&format!("{which} backup is left out: backup={} volume={}", it.id, it.volume));
     }
     found = latest(found);
@@ -63,7 +67,7 @@ pub(super) fn latest_by_name(mut found: Vec<VolumeBackup>, output: Output) -> Ve
 }
 
 pub(super) fn is_sound(backup: &VolumeBackup) -> bool {
-    !is_damaged(backup) && !backup.archived
+    !is_damaged(backup) && !backup.archived && !backup.expired
 }
 
 fn is_damaged(backup: &VolumeBackup) -> bool {
@@ -108,6 +112,7 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
         let notes = [
             (is_damaged(it), "DAMAGED"),
             (it.archived, "ARCHIVED"),
+            (it.expired, "EXPIRED"),
             (it.deleted, "deleted"),
             (it.scheduled, "scheduled"),
         ];

@@ -108,7 +108,7 @@ impl Servers {
         pages.serve(registry)?;
 
         let mut registry = Registry::default();
-        let settings = json!({ "listen": anywhere, "mds": [state.mds], "key_dir": dir.key_dir() });
+        let settings = json!({ "listen": anywhere, "mds": [state.mds], "key_dir": dir.key_dir(), "worker_config": dir.worker_config() });
         let file_server = FileServer::start(config(settings)?, &mut registry)
             .await
             .context("can not start the file server")?;

@@ -1,9 +1,11 @@
-//! `spline fs check`. This process reads the snapshot itself, so it needs no file server.
+//! `spline fs check`. This process reads the snapshot itself, so only `--data` needs a file server.
 
+use super::walk::{Tree, ensure_readable, unreadable_lines};
 use crate::transfer::Cluster;
 use crate::ui::output::{Output, counted};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, ensure};
+use spline_admin::tiers::WalkAction;
 use spline_client::SnapshotReader;
 use spline_types::{ByteSize, VolumeName};
 use std::pin::pin;
@@ -17,6 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 pub(super) async fn run(
     cluster: &Cluster,
     name: &VolumeName,
+    reads_data: bool,
     flags: ProgressFlags,
     output: Output,
 ) -> anyhow::Result<()> {
@@ -39,21 +42,31 @@ pub(super) async fn run(
     };
     let report = read_snapshot(cluster, name, check).await?;
 
+    let mut unreadable = Vec::new();
+    if reads_data {
+        let tree = Tree { client: &cluster.mds, name, path: "/".into(), flags, output };
+        let total_bytes = tree.measure().await?.bytes;
+        unreadable = tree.walk(WalkAction::Verify, "reading", Some(total_bytes)).await?.unreadable;
+    }
+
     let json = serde_json::json!({
         "name": name.as_str(),
         "inodes": report.inodes,
         "directories": report.directories,
         "data_bytes": report.data_bytes,
+        "cold_bytes": report.cold_bytes,
+        "unreadable": reads_data.then_some(&unreadable),
         "problem_count": report.problem_count,
         "problems": report.problems,
     });
     output.print(&json, |_| {
         format!(
-            "{}{name}: {}, {} of data, {}",
+            "{}{}{name}: {}, {} of data, {}",
             String::from_iter(report.problems.iter().map(|problem| format!("! {problem}\n"))),
+            unreadable_lines(&unreadable),
             counted(report.inodes, "inode"),
-            ByteSize(report.data_bytes),
-            counted(report.problem_count, "problem")
+            ByteSize(report.data_bytes + report.cold_bytes),
+            counted(report.problem_count + unreadable.len() as u64, "problem")
         )
     })?;
     ensure!(
@@ -61,7 +74,7 @@ pub(super) async fn run(
         "the file system is damaged; copy its files to a new one, or check an older snapshot: \
          name={name}"
     );
-    Ok(())
+    ensure_readable(name, &unreadable)
 }
 
 /// Gives `read` a snapshot. For a volume that is a temporary one, which also Ctrl-C deletes.

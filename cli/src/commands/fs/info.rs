@@ -1,6 +1,6 @@
 //! `spline fs info`: what the metadata leader knows, and what only the file server does.
 
-use super::server;
+use super::{server, tier};
 use crate::ui::output::{Output, ago, or_dash, pairs, table};
 use serde::Serialize;
 use spline_admin::MdsClient;
@@ -37,6 +37,9 @@ impl Report {
         // The server's figures are newer than its last report.
         file_system.mounts = details.mounts.len() as u32;
         file_system.usage = Some(details.usage.clone());
+        if let Some(tier) = &mut file_system.tier {
+            tier.usage.clone_from(&details.tier_usage);
+        }
         Self { file_system, details: Some(details) }
     }
 
@@ -60,6 +63,7 @@ impl Report {
             rows.push(("files", usage.files.to_string()));
             rows.push(("used", ByteSize(usage.used_bytes).to_string()));
         }
+        rows.extend(file_system.tier.iter().flat_map(tier::rows));
 
         let Some(details) = details else { return pairs(&rows) };
         rows.push(("metadata", ByteSize(details.metadata_bytes).to_string()));

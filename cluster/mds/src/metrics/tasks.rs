@@ -55,7 +55,7 @@ impl TaskMetrics {
 
     pub(crate) fn set(&self, state: &MetaState, workers: usize, now_ms: u64) {
         let task_table = state.task_table();
-        for kind in ["flatten", "backup", "sweep", "verify"] {
+        for kind in ["flatten", "backup", "sweep", "verify", "delete_tier"] {
             for stage in [Stage::Waiting, Stage::Running] {
                 let count = task_table
                     .open

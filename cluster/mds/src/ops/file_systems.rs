@@ -4,6 +4,7 @@
 //! Called by [`crate::service`] and other operations. Must never know: generated types.
 
 pub(crate) mod server_client;
+pub(crate) mod tiers;
 
 use crate::metrics::file_systems::FileSystemLevels;
 use crate::ops::context::Context;
@@ -14,6 +15,7 @@ use crate::state::command::Command;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::record::Volume;
 use crate::state::record::snapshots::SnapshotId;
+use crate::state::record::tiers::Tier;
 use crate::state::refusal::Refusal;
 use spline_rpc::token;
 use spline_types::{AssignmentId, Epoch, Era, VolumeId, VolumeName};
@@ -36,6 +38,8 @@ pub(crate) struct Order {
     pub generation: u64,
     pub may_format: bool,
     pub size: u64,
+    pub tier: Option<Tier>,
+    pub must_close_soon: bool,
 }
 
 /// The answer to a poll.
@@ -174,6 +178,8 @@ pub(crate) async fn poll(
 
 fn orders(context: &Context, state: &MetaState, server: &str) -> Result<Orders, Refusal> {
     state.require_recovered()?;
+    let mut placements = decide(context, state, None);
+    let (assigned, now) = (placements.orders(server), Instant::now());
     let order = |(volume, assignment)| {
         let row = state.volume(volume)?;
         Some(Order {
@@ -183,9 +189,10 @@ fn orders(context: &Context, state: &MetaState, server: &str) -> Result<Orders, 
             generation: row.file_system().generation,
             may_format: row.file_system().may_format,
             size: row.size,
+            tier: row.tier().cloned(),
+            must_close_soon: placements.must_close_soon(volume, now),
         })
     };
-    let assigned = decide(context, state, None).orders(server);
     let all = Vec::from_iter(assigned.into_iter().filter_map(order));
 
     let mut hasher = DefaultHasher::new();
@@ -235,7 +242,8 @@ pub(crate) async fn locate_snapshot(
         let id = target.find(state)?;
         let name = state.title(id);
         let turn = id.volume.get().wrapping_add(id.era.get()).wrapping_add(attempt.into());
-        let server = decide(context, state, None).any_server(turn, &name)?;
+        let has_tier = state.owner(id.volume).is_some_and(|it| it.tier_at(id.era).is_some());
+        let server = decide(context, state, None).any_server(turn, &name, has_tier)?;
         Ok(Location { server, volume: id.volume, snapshot: Some(id.era), name })
     };
     context.meta_log.read(locate).await?
@@ -275,9 +283,25 @@ pub(crate) fn is_closing(context: &Context, volume: &Volume) -> bool {
 /// Gives the server of a file system time to close it, as it does soon after the last unmount.
 /// Returns at once for a block volume.
 pub(crate) async fn await_closed(context: &Context, find: impl Fn(&MetaState) -> Option<&Volume>) {
-    let is_open = |volume: &Volume| volume.is_file_system() && volume.session.is_some();
-    let _ = retry(context, |state| if find(state).is_some_and(is_open) { Err(()) } else { Ok(()) })
-        .await;
+    let tiered =
+        context.meta_log.peek(|state| Some(find(state).filter(|it| it.tier().is_some())?.id));
+    if let Some(volume) = tiered {
+        context.file_placements().close_soon(volume, Instant::now());
+        context.file_server_news.notify_waiters();
+    }
+
+    let check = |state: &MetaState| {
+        let is_open = |it: &Volume| {
+            it.session.is_some()
+                || (tiered.is_some() && decide(context, state, None).is_assigned(it))
+        };
+        if find(state).is_some_and(|it| it.is_file_system() && is_open(it)) {
+            Err(())
+        } else {
+            Ok(())
+        }
+    };
+    let _ = retry(context, check).await;
 }
 
 /// Waits until the session of a file system can be cut, or is over. Before the end of its grace

@@ -1,6 +1,7 @@
 //! The service `Backups`: stores, and the backups of volumes in them. For the command line and
 //! orchestrators.
 
+use super::file_systems::tiers;
 use super::tasks::{shown, shown_if_any};
 use super::{Service, name, optional_name};
 use crate::ops::leadership::Leadership;
@@ -220,9 +221,14 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
             pb::VolumeBackup { block_size: 0, unreadable: true, ..backup },
         ),
     };
+    let tier = backup.tier.map(tiers::told_settings);
     StoredBackup {
         key,
         kind,
+        expired: tier
+            .as_ref()
+            .is_some_and(|it| it.has_expired(backup.created_unix_ms, crate::clock::unix_ms())),
+        tier,
         address: Address { store: backup.store, cluster: backup.cluster, volume, id: backup.id },
         era: Era::new(backup.era),
         size: backup.size_bytes,
@@ -245,6 +251,8 @@ fn message(backup: StoredBackup) -> pb::VolumeBackup {
     let Address { store, cluster, volume, id } = backup.address;
     pb::VolumeBackup {
         kind: backup.kind.to_string(),
+        tier: backup.tier.as_ref().map(tiers::settings),
+        expired: backup.expired,
         wrapped_key: String::new(),
         key: backup.key.map(|key| key.name.to_string()).unwrap_or_default(),
         id,

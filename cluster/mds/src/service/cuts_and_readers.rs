@@ -89,6 +89,7 @@ fn opened(
         lease_ms,
         wrapped_key: keys::text(keys::key_for(volume, knows_keys)?),
         kind: volume.kind().to_string(),
+        tier_store: volume.tier_at(id.era).map(|it| it.settings.store.clone()).unwrap_or_default(),
         has_diffs: state.level() >= Level::REDIRECTS,
         oldest_base: state.oldest_base(id.volume).get(),
     })

@@ -1,11 +1,13 @@
 //! The service `FileSystems`: for operators, mounts and file servers.
 
 mod details;
+pub(super) mod tiers;
 
 use super::cluster::legible;
 use super::volumes::volume;
 use super::{Service, name, optional, optional_name};
 use crate::ops::chunkservers::registration::Caller;
+use crate::ops::file_systems::tiers::TierRequest;
 use crate::ops::file_systems::{self, Order, SnapshotTarget, Target, server_client};
 use crate::ops::session::GATEWAY_BYTES_MAX;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
@@ -17,6 +19,7 @@ use crate::state::refusal::Refusal;
 use spline_files::{Ino, QuotaChange};
 use spline_rpc::caller::Origin;
 use spline_rpc::{mds as pb, token};
+use spline_trust::Role;
 use spline_types::{AssignmentId, Epoch, Era, Level, VolumeId, VolumeName};
 use std::num::NonZeroU16;
 use std::time::{Duration, Instant};
@@ -169,11 +172,101 @@ impl pb::file_systems_server::FileSystems for Service {
         .await
     }
 
+    async fn walk(
+        &self,
+        request: Request<pb::WalkFilesRequest>,
+    ) -> Result<Response<pb::WalkFilesReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.walk", async {
+            let (name, walk) = (name(&asked.name)?, tiers::walk(asked)?);
+            server_client::walk(&leadership.context, &name, walk).await.map(tiers::step)
+        })
+        .await
+    }
+
+    async fn set_tier(
+        &self,
+        request: Request<pb::SetTierRequest>,
+    ) -> Result<Response<pb::FileSystem>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.set_tier", async {
+            let (context, name) = (&leadership.context, name(&asked.name)?);
+            let pb::SetTierRequest { store, after_seconds, keep_seconds, take_over, .. } = asked;
+            if take_over && token::is_scoped() {
+                return Err(Refusal::precondition(
+                    "a token with a prefix can not take the objects of another cluster over; ask an admin",
+                ));
+            }
+
+            if asked.off {
+                file_systems::tiers::turn_off(context, &name).await?;
+            } else {
+                let store = Some(store).filter(|store| !store.is_empty());
+                let request = TierRequest { store, after_seconds, keep_seconds, takes_over: take_over };
+                file_systems::tiers::turn_on(context, &name, request).await?;
+            }
+
+            let target = Target::Named(name);
+            context.meta_log.peek(|state| {
+                let row = target.find(state)?;
+                Ok(file_system(state, &file_systems::decide(context, state, None), row))
+            })
+        })
+        .await
+    }
+
+    async fn describe_tier(
+        &self,
+        request: Request<pb::DescribeTierRequest>,
+    ) -> Result<Response<pb::DescribeTierReply>, Status> {
+        let (leadership, asked) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.describe_tier", async {
+            let (context, id) = (&leadership.context, VolumeId::new(asked.volume_id));
+            // Objects are deleted on this answer, so rows that may be out of date must give none.
+            context.may_decide().await?;
+            let describe = |state: &MetaState| {
+                state.require_recovered()?;
+                let gone = || Refusal::not_found(format!("the file system was deleted: id={id}"));
+                let (volume, clock) = (state.owner(id).ok_or_else(gone)?, context.clock.read());
+                Ok(pb::DescribeTierReply {
+                    era: volume.lineage.era.get(),
+                    generation: volume.file_system().generation,
+                    store: Some(super::workers::watched_store(
+                        state.task_table().store(&asked.store)?,
+                    )),
+                    snapshots: state
+                        .snapshots()
+                        .of_volume(id)
+                        .map(|(id, _)| id.era.get())
+                        .collect(),
+                    earliest_unix_ms: clock.earliest_ms,
+                    latest_unix_ms: clock.latest_ms,
+                })
+            };
+            context.meta_log.read(describe).await?
+        })
+        .await
+    }
+
+    async fn note_tier(
+        &self,
+        request: Request<pb::TierEvent>,
+    ) -> Result<Response<pb::NoteTierReply>, Status> {
+        let (leadership, told) = (self.leadership().await?, request.into_inner());
+        self.serve("file_systems.note_tier", async {
+            let id = VolumeId::new(told.volume_id);
+            file_systems::tiers::change(&leadership.context, id, tiers::command(told)?).await?;
+            Ok(pb::NoteTierReply {})
+        })
+        .await
+    }
+
     async fn poll(
         &self,
         request: Request<pb::FileServerPollRequest>,
     ) -> Result<Response<pb::FileServerPollReply>, Status> {
-        let caller = self.caller(&Origin::of(&request));
+        let origin = Origin::of(&request);
+        let caller = self.caller(&origin);
         let (leadership, asked) = (self.leadership().await?, request.into_inner());
         self.serve("file_systems.poll", async {
             let context = &leadership.context;
@@ -187,6 +280,9 @@ impl pb::file_systems_server::FileSystems for Service {
             let heartbeat = Heartbeat {
                 version: legible(asked.version),
                 is_leaving: asked.leaving,
+                may_use_stores: origin.host.is_none_or(|host| {
+                    host.may_act_as(Role::Worker, spline_trust::current().policy().as_deref())
+                }),
                 reports: reports.collect(),
             };
             let orders =
@@ -260,6 +356,7 @@ fn report(told: &pb::FileSystemReport) -> Report {
         usage: (total_bytes > 0).then_some(Usage { used_bytes, total_bytes, files }),
         mounts,
         silent_mounts,
+        tier: told.tier.as_ref().map(tiers::report),
     }
 }
 
@@ -271,6 +368,8 @@ fn order(order: &Order) -> pb::FileSystemOrder {
         generation: order.generation,
         may_format: order.may_format,
         size_bytes: order.size,
+        tier: order.tier.as_ref().map(tiers::tier),
+        close_soon: order.must_close_soon,
     }
 }
 
@@ -300,6 +399,13 @@ fn file_system(state: &MetaState, placements: &FilePlacements, row: &Volume) -> 
         mounts: status.mounts,
         silent_mounts: status.silent_mounts,
         waiting_mounts: status.waiting.into_iter().map(mount).collect(),
+        tier: row.tier().map(tiers::tier),
+        tier_report: status.tier.map(|report| pb::TierReport {
+            usage: report.usage.map(tiers::usage),
+            obstacle: report.obstacle.unwrap_or_default(),
+            revision: report.revision,
+            next_work_seconds: report.next_work.as_secs() as u32,
+        }),
     }
 }
 

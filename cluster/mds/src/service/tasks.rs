@@ -129,7 +129,7 @@ fn is_covered(leadership: &Leadership, task: &Task) -> bool {
         _ if !token::is_scoped() => return true,
         Work::Flatten(volume) => *volume,
         Work::Backup(backup) => backup.address.volume,
-        Work::Sweep { .. } | Work::Verify { .. } => return false,
+        Work::Sweep { .. } | Work::Verify { .. } | Work::DeleteTier { .. } => return false,
     };
     let name = leadership.context.meta_log.peek(|it| Some(it.owner(volume)?.name.to_string()));
     token::covers(name.as_ref().unwrap_or(&task.target))

@@ -2,6 +2,7 @@
 
 use super::Service;
 use super::backups::{listed, location, store};
+use super::file_systems::tiers;
 use crate::ops::context::Context;
 use crate::ops::soft_state::store_query::{Question, Reply, Seen, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
@@ -195,13 +196,15 @@ fn report(asked: pb::PollWorkRequest) -> Result<Report, Refusal> {
 }
 
 fn watched_stores(state: &MetaState) -> Vec<pb::WatchedStore> {
-    let rows = state.task_table().stores().map(|row| &row.location);
-    let watched = |row: &Location| pb::WatchedStore {
+    state.task_table().stores().map(|row| watched_store(&row.location)).collect()
+}
+
+pub(super) fn watched_store(row: &Location) -> pb::WatchedStore {
+    pb::WatchedStore {
         store: Some(store(row)),
         marker: row.marker.clone(),
         former_markers: row.former_markers.clone(),
-    };
-    rows.map(watched).collect()
+    }
 }
 
 fn sighting(told: pb::StoreSighting) -> Sighting {
@@ -280,6 +283,8 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             backup: Some(address(&backup.address)),
             oldest_base: state.oldest_base(backup.address.volume).get(),
             era: backup.era.get(),
+            tier: (state.owner(backup.address.volume))
+                .and_then(|volume| Some(tiers::settings(&volume.tier_at(backup.era)?.settings))),
             volume: backup.volume,
             name: backup.name,
             created_unix_ms: backup.cut_ms,
@@ -298,6 +303,11 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         Work::Verify { only, percent, .. } => WorkMessage::Verify(pb::VerifyWork {
             filter: Some(only.as_ref().map(address).unwrap_or_default()),
             percent,
+        }),
+        Work::DeleteTier { folder, .. } => WorkMessage::DeleteTier(pb::DeleteTierWork {
+            volume_ids: task_table.abandoned(&folder)?.owners(),
+            folder,
+            cluster: state.cluster().to_owned(),
         }),
     };
 

@@ -13,6 +13,7 @@ pub(crate) mod replicas;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub(crate) mod tiers;
 pub(crate) mod tokens;
 
 use crate::state::json_encoding::{block_size, id, ids, text};
@@ -86,6 +87,8 @@ pub enum Command {
     Trash(pools::TrashCommand),
     /// Changes labels, protection or quotas.
     Attributes(pools::AttributeCommand),
+    /// Changes the tier of a file system.
+    Tier(#[serde(with = "id")] VolumeId, tiers::TierCommand),
     /// Changes the tokens of the HTTP API.
     Tokens(tokens::TokenCommand),
     /// Changes keys.
@@ -412,6 +415,7 @@ impl Command {
             Self::Pools(_) => "pools",
             Self::Trash(_) => "trash",
             Self::Attributes(_) => "attributes",
+            Self::Tier(..) => "tier",
             Self::Tokens(_) => "tokens",
             Self::Keys(_) => "keys",
             Self::Nvme(..) => "nvme",

@@ -75,6 +75,7 @@ impl Volume {
         if let Some(file_system) = &mut self.attributes.file_system {
             file_system.generation = file_system.generation.max(epoch.get());
         }
+        self.reopen_tier();
     }
 }
 

@@ -13,6 +13,7 @@ pub mod pools;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub(crate) mod tiers;
 pub(crate) mod tokens;
 
 pub use super::segment::Segment;

@@ -8,6 +8,7 @@
 //! snapshots. Parts: `tasks`, `stores` and `schedules` apply commands; `upkeep` ends what has lost
 //! its purpose.
 
+mod abandoned_tiers;
 mod schedules;
 mod snapshot_retention;
 mod stores;
@@ -24,6 +25,7 @@ use crate::state::command::{Answer, Outcome};
 use crate::state::record::tasks::{
     Backup, Cleanup, Pin, RowId, Schedule, Stage, Store, Task, Work,
 };
+use crate::state::record::tiers::AbandonedTier;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_types::VolumeId;
@@ -50,6 +52,7 @@ pub(super) enum Row {
     Pin(Pin),
     #[serde(rename = "chore")]
     Cleanup(Cleanup),
+    AbandonedTier(AbandonedTier),
 }
 
 /// The rows, by kind.
@@ -68,6 +71,7 @@ pub struct TaskTable {
     pub pins: BTreeMap<RowId, Pin>,
     /// What is still to be cleaned up in stores.
     pub cleanups: BTreeMap<RowId, Cleanup>,
+    abandoned_tiers: BTreeMap<RowId, AbandonedTier>,
     /// The snapshots that open tasks read.
     needed: BTreeSet<(SnapshotId, RowId)>,
     /// Rows that have changed since the last [`MetaState::take_changed`].
@@ -121,6 +125,7 @@ impl TaskTable {
         let ids = self.open.keys().chain(self.ended.keys()).chain(self.stores.keys());
         let ids =
             ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.cleanups.keys());
+        let ids = ids.chain(self.abandoned_tiers.keys());
         ids.copied().chain(self.last.map(|_| COUNTER)).map(Key::TaskTable)
     }
 
@@ -131,6 +136,7 @@ impl TaskTable {
             .or_else(|| self.schedules.get(&id).cloned().map(Row::Schedule))
             .or_else(|| self.pins.get(&id).cloned().map(Row::Pin))
             .or_else(|| self.cleanups.get(&id).cloned().map(Row::Cleanup))
+            .or_else(|| self.abandoned_tiers.get(&id).cloned().map(Row::AbandonedTier))
     }
 
     pub(super) fn put(&mut self, id: RowId, row: Row) {
@@ -146,6 +152,7 @@ impl TaskTable {
             Row::Schedule(schedule) => drop(self.schedules.insert(id, schedule)),
             Row::Pin(pin) => drop(self.pins.insert(id, pin)),
             Row::Cleanup(cleanup) => drop(self.cleanups.insert(id, cleanup)),
+            Row::AbandonedTier(tier) => drop(self.abandoned_tiers.insert(id, tier)),
         }
     }
 
@@ -158,6 +165,7 @@ impl TaskTable {
         self.schedules.remove(&id);
         self.pins.remove(&id);
         self.cleanups.remove(&id);
+        self.abandoned_tiers.remove(&id);
         self.changed.insert(Key::TaskTable(id));
     }
 }

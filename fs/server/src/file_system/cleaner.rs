@@ -49,8 +49,20 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
 /// Waits until all that has been deleted so far is free.
 pub(super) async fn finish(shared: &Shared) {
     let pass = shared.engine().cleaning.begun + 1;
-    shared.update(|Engine { cleaning, .. }| (cleaning.awaited, cleaning.must_free) = (pass, pass));
+    shared.update(hasten);
     shared.until(|engine| engine.cleaning.completed >= pass).await;
+}
+
+/// Has the next pass begin at once, and free all that is retired.
+pub(super) fn hasten(Engine { cleaning, .. }: &mut Engine) {
+    (cleaning.awaited, cleaning.must_free) = (cleaning.begun + 1, cleaning.begun + 1);
+}
+
+/// The same, if a write waits for the blocks that the tier retires.
+pub(super) fn hasten_for_tier(engine: &mut Engine) {
+    if engine.mounts.all.values().any(|mount| mount.waits_for_uploads()) {
+        hasten(engine);
+    }
 }
 
 /// Returns whether all mounts have answered, no fence has failed, and no grant has space that is

@@ -189,6 +189,8 @@ impl<'a> Conversation<'a> {
             | ToServer::Evict { .. }
             | ToServer::Resolve(_)
             | ToServer::Quotas { .. }
+            | ToServer::TierUsage
+            | ToServer::Walk(_)
             | ToServer::SetQuota { .. } => return Err(Malformed("message of a mount").into()),
         }
         Ok(())

@@ -1,11 +1,12 @@
 //! All that the tasks of a file system share, and the changes that no mount could replay.
 
+use super::tiering::Tiering;
 use super::{Opening, State, Status};
 use crate::mounts::{Connection, Mounts};
 use crate::storage::{BatchNumber, StorageError, Store};
 use spline_files::{Errno, Ino, MountId, ToMount};
 use spline_process::clock::Moment;
-use spline_tree::{RowError, Tree};
+use spline_tree::{RowError, Tier, Tree};
 use spline_types::Epoch;
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -44,6 +45,7 @@ pub(super) struct Engine {
     pub(super) mounts: Mounts,
     pub(super) cleaning: Cleaning,
     pub(super) lending: Lending,
+    pub(super) tier: Tiering,
     pub(super) status: Status,
     /// Until then no newer server can have ended its grace period. Leases and answers end there.
     pub(super) proven_until: Rc<Cell<Moment>>,
@@ -64,7 +66,11 @@ impl Engine {
         let rows = Tree::new(store.rows()).mounts();
         let failure = rows.as_ref().err().map(|error| error.clone().into());
         let invalidations = opening.metrics.invalidations.clone();
+        // The first job reports a damaged row.
+        let tier = Tree::new(store.rows()).tier().state().ok().flatten();
+        let place = tier.map(|state| state.settings.place);
         Self {
+            tier: Tiering::new(opening.tier.clone(), store.io().clone(), place),
             mounts: Mounts::new(rows.unwrap_or_default(), invalidations, now),
             has_quotas: Tree::new(store.rows()).has_quotas(),
             opening,
@@ -128,10 +134,10 @@ impl Engine {
     ) -> Result<T, StorageError> {
         let mut tree = self.tree();
         let value = change(&mut tree)?;
-        let effects = tree.finish()?;
+        let mut effects = tree.finish()?;
 
         if !effects.rows.is_empty() {
-            self.store.apply(effects.rows, effects.data);
+            self.store.apply(&mut effects);
             self.barrier = self.store.open_batch();
         }
         effects.unlocked.into_iter().for_each(|ino| self.mounts.announce_unlock(ino));
@@ -152,6 +158,24 @@ impl Engine {
             })
         });
         refusal.map_or_else(|| done.map(Ok), |errno| Ok(Err(errno)))
+    }
+
+    /// Makes a change of the tier. A replay has the same result with it and without, so no answer
+    /// waits for it.
+    pub(super) fn change_tier<T>(
+        &mut self,
+        change: impl FnOnce(&mut Tier) -> Result<T, spline_tree::Error>,
+    ) -> Result<T, spline_tree::Error> {
+        let mut tree = self.tree();
+        let value = change(&mut tree.tier())?;
+        let (touched, mut effects) = (tree.touched(), tree.finish()?);
+
+        if !effects.data.is_empty() {
+            self.mounts.mark_fetched(&touched, self.store.open_batch());
+        }
+        self.is_space_low = effects.is_space_low;
+        self.store.apply(&mut effects);
+        Ok(value)
     }
 
     /// Drops a mount with its locks, and refuses its requests from now on.

@@ -2,6 +2,7 @@
 
 use super::engine::Engine;
 use super::shared::Shared;
+use super::tier;
 use crate::mounts::Mount;
 use crate::rights::Rights;
 use crate::storage::StorageError;
@@ -32,6 +33,10 @@ pub(super) async fn answer(
             let quotas = shared.update_quietly(|it| it.try_maintain(|tree| tree.quotas(after)))?;
             let damaged = |_| ToMount::Refused { reason: "its quotas are damaged".into() };
             quotas.map_or_else(damaged, ToMount::Quotas)
+        }
+        ToServer::TierUsage => ToMount::TierUsage(shared.engine().tree().tier().usage()?),
+        ToServer::Walk(walk) if !rights.is_confined() => {
+            ToMount::Walked(tier::walk(shared, walk).await?)
         }
         ToServer::Evict { .. } | ToServer::SetQuota { .. } if !may_change => {
             ToMount::Refused { reason: "only operators may do that, to a file system".into() }

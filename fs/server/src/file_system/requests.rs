@@ -4,6 +4,8 @@
 //! changes, which the mount can replay (`shared_is_durable`, `change_once`).
 
 use super::engine::Engine;
+use super::tier;
+use super::tiering::TierError;
 use crate::mounts::{Conditions, Connection, Held, Operation, Outgoing, WaitForSpace};
 use crate::storage::StorageError;
 use spline_files::limits::SMALL_FILE_BYTES_MAX;
@@ -13,11 +15,12 @@ use spline_files::{
 };
 use spline_process::clock::Moment;
 use spline_tree::{Error, Grantee, Progress, Request, RowError, StoredAnswer, Tree};
-use spline_types::Fault;
 use std::time::Duration;
 
 /// Longest wait of a change for mounts that may have deleted files open. It outlasts an eviction.
 const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
+/// Longest wait of a change for the tier to make room.
+const UPLOAD_WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// The lease on a listing of a directory in which another mount is at work. It is enough for
 /// `ls -l`, and spares that mount an invalidation for each file.
 const SHORT_LEASE: Duration = Duration::from_millis(100);
@@ -68,8 +71,8 @@ pub(super) fn replay(
         tree.record(mount, request.number, request.number, None)?;
     }
 
-    let effects = tree.finish()?;
-    engine.store.apply(effects.rows, effects.data);
+    let mut effects = tree.finish()?;
+    engine.store.apply(&mut effects);
     engine.barrier = engine.store.open_batch();
     if is_done && let Some(mount) = engine.mounts.all.get_mut(&mount) {
         mount.executed = request.number;
@@ -143,8 +146,8 @@ impl Execution<'_> {
                 StoredAnswer { result: Ok(value), inodes, changed }
             }
             Ok(Progress::Again) => {
-                let effects = tree.finish()?;
-                self.engine.store.apply(effects.rows, effects.data);
+                let mut effects = tree.finish()?;
+                self.engine.store.apply(&mut effects);
                 self.engine.barrier = self.engine.store.open_batch();
                 effects.unlocked.iter().for_each(|ino| self.engine.mounts.announce_unlock(*ino));
                 return Ok(Outcome::Again);
@@ -158,18 +161,21 @@ impl Execution<'_> {
                 StoredAnswer { result: Err(errno), inodes: Vec::new(), changed: Vec::new() }
             }
         };
-        if let (Change::Map(map), Ok(_)) = (&request.change, &stored.result)
-            && !self.engine.store.io().accept_direct_write(map)
-        {
+        let needs_data = match (&request.change, &stored.result) {
+            (Change::Map(map), Ok(_)) => !self.engine.store.io().accept_direct_write(map),
+            (Change::Map(_), Err(errno)) => *errno == Errno::Again,
+            _ => false,
+        };
+        if needs_data {
             // On its next connection the mount sends the data.
             self.connection().inspect(|connection| connection.close());
             return Ok(Outcome::Blocked);
         }
         tree.record(mount, request.number, request.received, Some(&stored))?;
-        let effects = tree.finish()?;
+        let mut effects = tree.finish()?;
 
         let Engine { store, mounts, status, is_space_low, opening, .. } = self.engine;
-        store.apply(effects.rows, effects.data);
+        store.apply(&mut effects);
         mounts.all.entry(mount).and_modify(|mount| mount.executed = request.number);
         *is_space_low = effects.is_space_low;
         status.changes += 1;
@@ -212,7 +218,18 @@ impl Execution<'_> {
         let engine = &mut *self.engine;
         if matches!(errno, Errno::NoSpace | Errno::QuotaExceeded) {
             let pass = engine.cleaning.begun + 1;
-            let wait = wait.get_or_insert(WaitForSpace { pass, since: self.now });
+            let new = WaitForSpace { pass, since: self.now, is_for_uploads: false };
+            let wait = wait.get_or_insert(new);
+            if wait.is_for_uploads {
+                wait.pass = pass;
+            }
+            wait.is_for_uploads = errno == Errno::NoSpace
+                && self.now < wait.since + UPLOAD_WAIT_LIMIT
+                && tier::can_make_room(engine);
+            if wait.is_for_uploads {
+                return Some(Outcome::Blocked);
+            }
+
             let has_passed = engine.cleaning.begun > wait.pass;
             // The space is there, and a fault keeps it retired.
             let awaits_fence = errno == Errno::NoSpace && engine.lending.has_failed;
@@ -253,7 +270,7 @@ impl Execution<'_> {
             Query::Read { ino, offset, length } => return self.read(id, ino, offset, length),
             Query::ReadOrLocate { ino, offset, length } => {
                 return self
-                    .locate(id, ino, offset)?
+                    .locate(id, ino, offset, length)?
                     .map_or_else(|| self.read(id, ino, offset, length), Ok);
             }
             Query::Sync => return Ok(self.sync(id)),
@@ -288,7 +305,7 @@ impl Execution<'_> {
     fn read(&mut self, id: u64, ino: Ino, offset: u64, length: u32) -> Result<Outcome, Error> {
         let plan = self.engine.tree().plan_read(ino, offset, length)?;
         self.engine.status.read_bytes += u64::from(plan.length);
-        let data = self.engine.store.read(plan);
+        let data = tier::read(self.engine, ino, offset, plan);
 
         let mut answer = self.answer(id, Err(Errno::Io), Vec::new());
         let (opening, proven_until) =
@@ -296,10 +313,14 @@ impl Execution<'_> {
         let answer = Box::pin(async move {
             match data.await {
                 Ok(data) => answer.result = Ok(Value::Bytes(data)),
-                Err(Fault::Fenced) => return None,
-                Err(fault) => {
+                Err(TierError::Storage(_)) => return None,
+                Err(TierError::Volume(fault)) => {
                     let (volume, remedy) = (opening.name, fault.remedy());
                     tracing::error!(volume, inode = ino.0, %fault, remedy, "a file can not be read");
+                    opening.metrics.io_errors.inc();
+                }
+                Err(error) => {
+                    tracing::error!(volume = opening.name, inode = ino.0, %error, "cold data can not be read");
                     opening.metrics.io_errors.inc();
                 }
             }
@@ -309,8 +330,15 @@ impl Execution<'_> {
         Ok(Outcome::Answer(self.conditions_of(&[ino]), Outgoing::Deferred(answer)))
     }
 
-    /// The extents of a large file whose data is all in the volume, if the mount can read there.
-    fn locate(&mut self, id: u64, ino: Ino, offset: u64) -> Result<Option<Outcome>, Error> {
+    /// The extents of a large file, if the volume has all data of the read, and the mount can read
+    /// there.
+    fn locate(
+        &mut self,
+        id: u64,
+        ino: Ino,
+        offset: u64,
+        length: u32,
+    ) -> Result<Option<Outcome>, Error> {
         if !self.connection().is_some_and(|it| it.has_direct_path)
             || self.engine.mounts.is_marked(ino)
         {
@@ -322,6 +350,9 @@ impl Execution<'_> {
         }
 
         let list = self.engine.tree().extents(ino, offset)?;
+        if list.end < attributes.size.min(offset + u64::from(length)) {
+            return Ok(None);
+        }
         let connection = self.connection().cloned().ok_or(Errno::Stale)?;
         let Some(epoch) = self.engine.lend_epoch(&connection) else { return Ok(None) };
         let value = Value::Extents(ExtentList { epoch: epoch.get(), ..list });

@@ -15,6 +15,7 @@ struct Demands {
     is_commit_urgent: bool,
     awaited_pass: u64,
     has_failed: bool,
+    has_copies: bool,
 }
 
 impl Demands {
@@ -24,6 +25,7 @@ impl Demands {
             is_commit_urgent: engine.store.is_commit_urgent(),
             awaited_pass: engine.cleaning.awaited,
             has_failed: engine.failure.is_some(),
+            has_copies: !engine.tier.copies.is_empty(),
         }
     }
 }

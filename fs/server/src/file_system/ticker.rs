@@ -6,7 +6,7 @@
 use super::engine::Engine;
 use super::lending::FENCE_WAITS;
 use super::shared::Shared;
-use super::{State, Status};
+use super::{State, Status, cleaner, tier};
 use crate::mounts::GRACE_PERIOD;
 use crate::storage::{BatchNumber, StorageError};
 use spline_files::ToMount;
@@ -16,7 +16,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const TICK: Duration = Duration::from_millis(250);
 const PROOF_PERIOD: Duration = Duration::from_secs(1);
@@ -106,6 +106,10 @@ impl Ticker {
         self.stall = if is_stalled { self.stall + passed } else { Duration::ZERO };
         self.durable = store.durable_batch();
 
+        engine.tier.follow_orders();
+        engine.tier.downloads.prune(Instant::now());
+        cleaner::hasten_for_tier(engine);
+
         engine.mounts.expire_leases(now);
         if engine.is_proven(now) {
             // No mount is welcomed while commits stall.
@@ -168,11 +172,18 @@ impl Ticker {
             tracing::warn!(volume = engine.opening.name, obstacle, "mounts wait");
         }
 
+        let tier = tier::status(engine, now);
+        let [old, new] = [&engine.status.tier, &tier].map(|it| it.as_ref()?.obstacle.as_ref());
+        if new.is_some() && new != old {
+            tracing::warn!(volume = engine.opening.name, obstacle = new, "the tier is hindered");
+        }
+
         let (usage, is_space_low) = (engine.tree().usage()?, engine.tree().is_space_low()?);
         engine.is_space_low = is_space_low;
         engine.status = Status {
             obstacle,
             usage,
+            tier,
             mounts: engine.mounts.all.len() as u32,
             silent_mounts: engine.mounts.ids_of(|it| it.silence >= REPORTED_AFTER).len() as u32,
             ..engine.status

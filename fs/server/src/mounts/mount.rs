@@ -64,6 +64,8 @@ pub(crate) struct WaitForSpace {
     /// The first pass of the cleaner that begins afterwards.
     pub(crate) pass: u64,
     pub(crate) since: Moment,
+    /// The tier is making room.
+    pub(crate) is_for_uploads: bool,
 }
 
 /// What a message waits for.
@@ -131,6 +133,10 @@ impl Mount {
 
     pub(crate) fn waits_for_space(&self) -> bool {
         self.queue.front().is_some_and(|queued| queued.wait_for_space.is_some())
+    }
+
+    pub(crate) fn waits_for_uploads(&self) -> bool {
+        self.queue.front().and_then(|it| it.wait_for_space).is_some_and(|wait| wait.is_for_uploads)
     }
 
     /// Whether it loses what another mount needs.

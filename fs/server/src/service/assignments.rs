@@ -3,8 +3,10 @@
 //! Changed by the orders and by each `session`; read for reports and by the listener. Must never
 //! know how a file system is opened.
 
+use super::cluster_tier;
 use crate::file_system::{FileSystem, State, Status};
 use crate::rights::{Admission, Rights};
+use crate::tier_link::TierStatus;
 use spline_rpc::mds as pb;
 use spline_types::{Epoch, VolumeId};
 use std::collections::BTreeMap;
@@ -31,6 +33,7 @@ pub(super) enum Phase {
     /// Only a new assignment opens it again. With an obstacle, other servers are tried first.
     Closed {
         obstacle: Option<String>,
+        tier: Option<TierStatus>,
     },
 }
 
@@ -72,7 +75,7 @@ impl Assignments {
                     Phase::Opening { obstacle: None }
                 } else {
                     let why = "the file server has too many file systems open, start another one";
-                    Phase::Closed { obstacle: Some(format!("{why}: limit={OPEN_MAX}")) }
+                    Phase::Closed { obstacle: Some(format!("{why}: limit={OPEN_MAX}")), tier: None }
                 };
                 table.insert(volume, Entry { order, phase });
             }
@@ -124,7 +127,7 @@ impl Assignments {
             }
             Some(Entry {
                 phase:
-                    Phase::Opening { obstacle: Some(why) } | Phase::Closed { obstacle: Some(why) },
+                    Phase::Opening { obstacle: Some(why) } | Phase::Closed { obstacle: Some(why), .. },
                 ..
             }) => Err(why.clone()),
             _ => Err(format!("the file system is not open on this server, try again: id={volume}")),
@@ -181,7 +184,10 @@ impl Entry {
 
         match &self.phase {
             Phase::Opening { obstacle } => report(pb::FileSystemState::Opening, obstacle),
-            Phase::Closed { obstacle } => report(pb::FileSystemState::Closed, obstacle),
+            Phase::Closed { obstacle, tier } => pb::FileSystemReport {
+                tier: tier.as_ref().map(cluster_tier::report),
+                ..report(pb::FileSystemState::Closed, obstacle)
+            },
             Phase::Open { file_system, epoch } => {
                 let status = file_system.status().borrow().clone();
                 let state = match status.state {
@@ -196,6 +202,7 @@ impl Entry {
                     files: status.usage.inodes,
                     mounts: status.mounts,
                     silent_mounts: status.silent_mounts,
+                    tier: status.tier.as_ref().map(cluster_tier::report),
                     ..report(state, &status.obstacle)
                 }
             }

@@ -5,11 +5,14 @@
 //! servers, and after a pause this one again. Must never know what mounts ask.
 
 use super::assignments::{Assignment, Phase};
+use super::cluster_tier::{ClusterTier, Writer};
 use super::renewable_volume::RenewableVolume;
 use crate::file_system::{End, FileSystem, Opening, State, Status};
 use crate::metrics::Metrics;
 use crate::storage;
+use crate::tier_link::TierStatus;
 use crate::volume::{Lender, Volume};
+use spline_backup::Stores;
 use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions};
 use spline_files::Origin;
 use spline_rpc::mds::{self as pb, volumes_client::VolumesClient};
@@ -39,6 +42,7 @@ const CUT_OFF: &str = "no chunkserver of its volume answers this file server; ch
 pub(super) struct Session {
     pub(super) assignment: Assignment,
     pub(super) client: ClusterClient,
+    pub(super) stores: Arc<Stores>,
     pub(super) holder: String,
     pub(super) fence_every: Duration,
     pub(super) metrics: Arc<Metrics>,
@@ -46,8 +50,9 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) async fn run(self) {
+        let mut tier = None;
         let end = match self.while_assigned(self.open()).await {
-            Ok(opened) => self.run_on(opened).await,
+            Ok(opened) => self.run_on(opened, &mut tier).await,
             Err(end) => end,
         };
 
@@ -61,7 +66,7 @@ impl Session {
         }
         let obstacle =
             if let End::Failed(why) | End::Damaged(why) = end { Some(why) } else { None };
-        self.assignment.enter(Phase::Closed { obstacle });
+        self.assignment.enter(Phase::Closed { obstacle, tier });
     }
 
     fn name(&self) -> String {
@@ -75,7 +80,8 @@ impl Session {
         self.persist(|| self.client.open_file_system(&name, &self.holder, options)).await
     }
 
-    async fn run_on(&self, opened: FileSystemSession) -> End {
+    /// Leaves the last status of the tier in `tier`, if the file system has become idle.
+    async fn run_on(&self, opened: FileSystemSession, tier: &mut Option<TierStatus>) -> End {
         let FileSystemSession { writer, generation, may_format, given_back } = opened;
         let origin = Origin { volume: writer.volume().get(), generation };
         let order = self.assignment.order.clone();
@@ -85,7 +91,9 @@ impl Session {
             match self.while_assigned(self.start(&volume, origin, may_format)).await {
                 Ok(file_system) => {
                     let end = self.serve(&volume, &file_system).await;
-                    let may_close = may_close(&end, &file_system.status().borrow(), given_back);
+                    let last = file_system.status().borrow().clone();
+                    let may_close = may_close(&end, &last, given_back);
+                    *tier = last.tier.filter(|_| end == End::Idle);
                     (end, may_close)
                 }
                 Err(end) => (end, given_back),
@@ -142,10 +150,14 @@ impl Session {
             self.persist(|| self.client.mark_formatted(writer.volume(), writer.epoch())).await?;
         }
 
+        let writer =
+            Some(Writer { volume: Arc::clone(volume), order: self.assignment.order.clone() });
+        let (client, stores) = (self.client.clone(), Arc::clone(&self.stores));
         let opening = Opening {
             name: self.name(),
             cluster: self.client.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
             origin,
+            tier: ClusterTier::new(client, stores, origin, volume.current().key(), writer),
             is_snapshot: false,
             fence_every: self.fence_every,
             metrics: Arc::clone(&self.metrics),

@@ -1,10 +1,12 @@
 //! The snapshots that mounts read through this server. A snapshot never changes, so it needs no
 //! assignment: it is opened for its first connection, and closed after its last.
 
+use super::cluster_tier::ClusterTier;
 use crate::file_system::{End, FileSystem, Opening, State};
 use crate::metrics::Metrics;
 use crate::rights::{Admission, Rights};
 use crate::storage::ScratchVolume;
+use spline_backup::Stores;
 use spline_client::ClusterClient;
 use spline_files::Origin;
 use spline_rpc::mds::{self as pb, file_systems_client::FileSystemsClient};
@@ -37,13 +39,14 @@ pub(crate) struct SnapshotId {
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     client: ClusterClient,
+    stores: Arc<Stores>,
     metrics: Arc<Metrics>,
     open: Arc<Mutex<BTreeMap<SnapshotId, FileSystem>>>,
 }
 
 impl Snapshots {
-    pub(super) fn new(client: ClusterClient, metrics: Arc<Metrics>) -> Self {
-        Self { client, metrics, open: Arc::default() }
+    pub(super) fn new(client: ClusterClient, stores: Arc<Stores>, metrics: Arc<Metrics>) -> Self {
+        Self { client, stores, metrics, open: Arc::default() }
     }
 
     /// The file system of a snapshot, or why this server does not serve it to such a peer.
@@ -96,10 +99,13 @@ impl Snapshots {
         let name = self.name(id).await?;
         let reader = self.client.open_snapshot_at(id.volume, id.era).await;
         let reader = reader.map_err(|error| error.to_string())?;
+        let origin = Origin { volume: id.volume.get(), generation: GENERATION };
+        let (client, stores) = (self.client.clone(), Arc::clone(&self.stores));
         let opening = Opening {
             name,
             cluster: self.client.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
-            origin: Origin { volume: id.volume.get(), generation: GENERATION },
+            origin,
+            tier: ClusterTier::new(client, stores, origin, reader.key(), None),
             is_snapshot: true,
             fence_every: Duration::ZERO,
             metrics: Arc::clone(&self.metrics),

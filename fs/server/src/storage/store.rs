@@ -12,7 +12,9 @@ use super::{StorageError, blocking};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use spline_tree::{Changes, Overlay, Piece, ReadPart, ReadPlan, RowError, Rows, Scan, Tree};
+use spline_tree::{
+    Changes, Effects, Overlay, Piece, ReadPart, ReadPlan, RowError, Rows, Scan, Tree,
+};
 use spline_types::Fault;
 use std::mem::take;
 use std::sync::Arc;
@@ -55,6 +57,8 @@ pub(crate) struct Store {
     /// What the open batch has got.
     row_bytes: usize,
     data: DirtyData,
+    /// It takes no further change.
+    is_ended: bool,
     /// The data of the batch that is being committed.
     committing: DirtyData,
     open: BatchNumber,
@@ -80,6 +84,7 @@ impl Store {
             journal,
             row_bytes: 0,
             data: DirtyData::default(),
+            is_ended: false,
             committing: DirtyData::default(),
             open: BatchNumber(1),
             awaited: BatchNumber::default(),
@@ -111,15 +116,19 @@ impl Store {
     }
 
     fn is_below_limits(&self, batches: usize) -> bool {
-        self.row_bytes < batches * BATCH_ROW_BYTES_MAX
+        !self.is_ended
+            && self.row_bytes < batches * BATCH_ROW_BYTES_MAX
             && self.rows.changes.len() < batches * BATCH_ROWS_MAX
             && self.data.bytes() < batches * BATCH_DATA_BYTES_MAX
             && self.rows.below.changes.len() < 2 * CHECKPOINT_ROWS
             && self.journal.used_bytes() < 2 * CHECKPOINT_JOURNAL_BYTES
     }
 
-    /// Adds a change to the open batch.
-    pub(crate) fn apply(&mut self, rows: Changes, data: Vec<Piece>) {
+    /// Takes the rows and the data of a change into the open batch.
+    pub(crate) fn apply(&mut self, effects: &mut Effects) {
+        let (rows, data) = (take(&mut effects.rows), take(&mut effects.data));
+        self.is_ended |= effects.ends_batch;
+
         let sizes =
             rows.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         self.row_bytes += sizes.sum::<usize>();
@@ -129,6 +138,11 @@ impl Store {
 
     pub(crate) fn has_changes(&self) -> bool {
         self.row_bytes > 0
+    }
+
+    /// The data of the open batch.
+    pub(crate) fn uncommitted_data_bytes(&self) -> usize {
+        self.data.bytes()
     }
 
     pub(crate) fn open_batch(&self) -> BatchNumber {
@@ -159,6 +173,7 @@ impl Store {
     /// Whether the open batch should not wait for more changes.
     pub(crate) fn is_commit_urgent(&self) -> bool {
         self.awaited >= self.open
+            || self.is_ended
             || self.row_bytes + self.data.bytes() >= COMMIT_BYTES
             || self.rows.changes.len() >= BATCH_ROWS_MAX
     }
@@ -178,7 +193,7 @@ impl Store {
             io.write(batch).await
         });
         self.rows.below.apply(rows.0);
-        self.row_bytes = 0;
+        (self.row_bytes, self.is_ended) = (0, false);
         self.open.0 += 1;
         Ok(commit)
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Requests of one call that run at the same time.
 pub(super) const PARALLEL: usize = 32;
@@ -75,6 +76,15 @@ impl VolumeIo {
     {
         let task = self.runtime.spawn(work(self.clone()));
         Box::pin(async { task.await.unwrap_or(Err(Fault::Fenced)) })
+    }
+
+    /// As [`Self::spawn`], but the work ends when the returned future is dropped.
+    pub(crate) fn run<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<T, Fault>> + use<T, F> {
+        let task = AbortOnDropHandle::new(self.runtime.spawn(work));
+        async { task.await.map_err(|_| Fault::Fenced) }
     }
 
     /// As [`Self::spawn`], but blocks the thread, which must not be one of the shared runtime.

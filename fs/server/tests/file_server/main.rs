@@ -1,5 +1,6 @@
 //! One file system on a volume in memory, with mounts that the tests play message by message.
 
+mod directory_tier;
 mod lending;
 mod memory_volume;
 mod obstacles;
@@ -7,3 +8,4 @@ mod protocol;
 mod rig;
 mod rights;
 mod storage;
+mod tier;

@@ -1,5 +1,6 @@
 //! A running file system, and connections to it.
 
+use crate::directory_tier::DirectoryTier;
 use crate::memory_volume::MemoryVolume;
 use bytes::Bytes;
 use spline_files::codec::Codec;
@@ -37,11 +38,21 @@ impl Server {
         volume: Arc<MemoryVolume>,
         origin: Origin,
     ) -> Self {
+        Self::open_with(front, volume, origin, DirectoryTier::new(None))
+    }
+
+    pub(crate) fn open_with(
+        front: Arc<dyn Volume>,
+        volume: Arc<MemoryVolume>,
+        origin: Origin,
+        tier: Arc<DirectoryTier>,
+    ) -> Self {
         let metrics = Arc::new(Metrics::register(&mut Default::default()));
         let opening = Opening {
             name: "test".into(),
             cluster: String::new(),
             origin,
+            tier,
             is_snapshot: false,
             fence_every: Duration::ZERO,
             metrics,

@@ -64,7 +64,10 @@ impl InodeRows {
         require(child.links > 0 && ino != Ino::ROOT, "names an orphan or the root")?;
         require(!child.is_directory() || child.parent == directory, "has another parent")?;
         let begins_quota = self.inode.extras.quota.is_none() && child.extras.quota == Some(ino);
-        require(child.extras.quota == self.inode.extras.quota || begins_quota, "has another quota")?;
+        require(
+            child.extras.quota == self.inode.extras.quota || begins_quota,
+            "has another quota",
+        )?;
 
         let listed = get::<Listed>(rows, RowId::Position { directory, position })?;
         require(listed.is_some_and(|at| at.ino == ino && at.name.bytes() == name), "is not listed")

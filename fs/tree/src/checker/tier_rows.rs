@@ -73,7 +73,8 @@ impl<'a> TierRows<'a> {
         for row in first.scan(self.rows) {
             let row = row.map_err(Finding::Failure)?;
             let FilePosition { ino, offset: end } = FilePosition::from_bytes(row.value)?;
-            let cold: Cold = get(self.rows, RowId::Cold { ino, end })?.ok_or("has a lost extent")?;
+            let cold: Cold =
+                get(self.rows, RowId::Cold { ino, end })?.ok_or("has a lost extent")?;
             let extent = ColdExtent::from_row(ino, end, cold)?;
 
             let is_own = extent.object == id && extent.in_object().end == first.number(&row.key)?;
@@ -85,7 +86,8 @@ impl<'a> TierRows<'a> {
     }
 
     pub(super) fn finish(&self) -> Verdict {
-        let (recorded, found) = (self.state.as_ref().map(|it| it.totals).unwrap_or_default(), self.totals);
+        let (recorded, found) =
+            (self.state.as_ref().map(|it| it.totals).unwrap_or_default(), self.totals);
         require(recorded == found, &format!("records {recorded:?}, but there are {found:?}"))
     }
 }

@@ -15,8 +15,10 @@ const TRIM: &[u8] = b"T\x03\x01\0\x01";
 
 #[test]
 fn each_missing_or_malformed_row_is_noticed() {
-    let whole = sample();
-    for (key, value) in &whole.rows.changes {
+    let samples = [sample(), crate::tier::sample()];
+    let rows =
+        samples.iter().flat_map(|whole| whole.rows.changes.iter().map(move |row| (whole, row)));
+    for (whole, (key, value)) in rows {
         for damaged in [None, Some([&value.clone().unwrap()[..], &[0]].concat().into())] {
             let mut fs = whole.clone();
             fs.rows.changes.insert(key.clone(), damaged);

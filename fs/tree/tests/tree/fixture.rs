@@ -1,5 +1,6 @@
 //! A file system in memory, used as the file server uses it. The fuzz target `files` shares it.
 
+use bytes::Bytes;
 use spline_files::limits::BLOCK_BYTES;
 use spline_files::*;
 use spline_tree::*;
@@ -19,6 +20,8 @@ pub(crate) struct Fixture {
     pub(crate) rows: Overlay<NoRows>,
     /// Blocks that were never written hold garbage, and freed ones keep their data.
     disk: BTreeMap<u64, Vec<u8>>,
+    /// The objects of its tier.
+    pub(crate) store: BTreeMap<ObjectId, Bytes>,
     /// Of the last transaction that succeeded.
     pub(crate) effects: Effects,
     pub(crate) touched: Vec<Ino>,
@@ -100,6 +103,21 @@ impl Fixture {
 
     pub(crate) fn read(&mut self, ino: Ino, offset: u64, length: u32) -> Result<Vec<u8>, Errno> {
         let plan = self.run(|tree| tree.plan_read(ino, offset, length))?;
+        let cold = Vec::from_iter(plan.cold.iter().map(|stored| stored.extent));
+        let mut data = self.execute(plan);
+        for extent in cold {
+            let part = self.download(extent);
+            data[(extent.start - offset) as usize..][..part.len()].copy_from_slice(&part);
+        }
+        Ok(data)
+    }
+
+    pub(crate) fn download(&self, extent: ColdExtent) -> Bytes {
+        self.store[&extent.object].slice(extent.offset as usize..extent.in_object().end as usize)
+    }
+
+    /// Reads what the volume has.
+    pub(crate) fn execute(&mut self, plan: ReadPlan) -> Vec<u8> {
         let mut data = vec![0; plan.length as usize];
         for part in plan.parts {
             let mut at = part.at as usize;
@@ -108,7 +126,7 @@ impl Fixture {
                 at += bytes.len();
             });
         }
-        Ok(data)
+        data
     }
 
     /// Deletes all orphans, and frees all that can be freed.

@@ -52,6 +52,12 @@ fn rows_of_version_1_with_a_quota_and_a_grant() {
 }
 
 #[test]
+fn rows_of_version_1_with_a_tier() {
+    let rows = rows(crate::tier::sample());
+    assert!(rows == include_str!("rows_1_tier.txt"), "the rows are now:\n{rows}");
+}
+
+#[test]
 fn a_later_version_is_refused() {
     let mut fs = Fixture::new();
     fs.set_field(b"H", 0, 2);

@@ -15,3 +15,4 @@ mod properties;
 mod quotas;
 mod space;
 mod strategies;
+mod tier;

@@ -103,6 +103,7 @@ fn opened(reply: pb::OpenSnapshotReply) -> Result<OpenedSnapshot, String> {
         layers,
         key: super::wrapped_key(&reply.wrapped_key)?,
         has_diffs: reply.has_diffs,
+        tier_store: Some(reply.tier_store).filter(|store| !store.is_empty()),
         oldest_base: Era::new(reply.oldest_base),
         kind: reply.kind.parse()?,
     })

@@ -1,12 +1,14 @@
 //! Passes an operator's requests on to the server of a file system. So they have the rights and the
 //! audit log of all other calls, and their callers need no key. Each opens a closed file system.
 
-use super::{Target, locate};
+use super::{SnapshotTarget, Target, locate, locate_snapshot};
 use crate::ops::context::Context;
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_fileclient::{Admin, AdminError};
-use spline_files::{DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo};
-use spline_types::VolumeName;
+use spline_files::{
+    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, TierUsage, Walk, WalkError, WalkStep,
+};
+use spline_types::{Era, VolumeName};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,12 +18,48 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(9);
 const CONNECT_LIMIT: Duration = Duration::from_secs(6);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// What only the server of a file system knows.
+pub(crate) struct Inspection {
+    pub info: Info,
+    pub tier_usage: Option<TierUsage>,
+}
+
 /// The space, mounts and locks of a file system.
 ///
 /// # Errors
 /// As [`locate`]; `Precondition` if its server does not answer.
-pub(crate) async fn inspect(context: &Context, name: &VolumeName) -> Result<Info, Refusal> {
-    in_time(name, async { connect(context, name).await?.info().await.map_err(failed) }).await
+pub(crate) async fn inspect(context: &Context, name: &VolumeName) -> Result<Inspection, Refusal> {
+    let inspect = async {
+        let mut server = connect(context, name).await?;
+        let info = server.info().await.map_err(failed)?;
+        Ok(Inspection { info, tier_usage: server.tier_usage().await.map_err(failed)? })
+    };
+    in_time(name, inspect).await
+}
+
+/// One step through the files of a file system or a snapshot.
+///
+/// # Errors
+/// As [`inspect`], or why the walk can not go on.
+pub(crate) async fn walk(
+    context: &Context,
+    name: &VolumeName,
+    walk: Walk,
+) -> Result<WalkStep, Refusal> {
+    let path = walk.path.to_string();
+    let step = async { connect_any(context, name, true).await?.walk(walk).await.map_err(failed) };
+    in_time(name, step).await?.map_err(|error| {
+        let (kind, why) = match error {
+            WalkError::NotFound => (RefusalKind::NotFound, "no such directory or file".to_owned()),
+            WalkError::NoSpace => (
+                RefusalKind::NoSpace,
+                "the volume has no room for the data; enlarge it with spline volume resize"
+                    .to_owned(),
+            ),
+            WalkError::Failed { reason } => (RefusalKind::Precondition, reason),
+        };
+        Refusal { kind, message: format!("{why}: name={name} path={path:?}") }
+    })
 }
 
 /// Evicts the mounts of a host, and returns their number.
@@ -104,10 +142,22 @@ pub(crate) async fn set_quota(
 }
 
 async fn connect(context: &Context, name: &VolumeName) -> Result<Admin, Refusal> {
-    let (target, deadline) = (Target::Named(name.clone()), Instant::now() + CONNECT_LIMIT);
+    connect_any(context, name, false).await
+}
+
+async fn connect_any(
+    context: &Context,
+    name: &VolumeName,
+    takes_snapshot: bool,
+) -> Result<Admin, Refusal> {
+    let deadline = Instant::now() + CONNECT_LIMIT;
     let cluster = context.meta_log.peek(|state| state.cluster().to_owned());
     loop {
-        let found = locate(context, &target, None).await?;
+        let found = if takes_snapshot && name.snapshot().is_some() {
+            locate_snapshot(context, &SnapshotTarget::Named(name.clone()), 0).await?
+        } else {
+            locate(context, &Target::Named(name.clone()), None).await?
+        };
         let address = found.server.parse().map_err(|_| {
             Refusal::precondition(format!(
                 "the file server has told an invalid address, set its `advertise`: value={}",
@@ -116,7 +166,8 @@ async fn connect(context: &Context, name: &VolumeName) -> Result<Admin, Refusal>
         })?;
 
         let (cluster, volume) = (cluster.clone(), found.volume.get());
-        let target = spline_fileclient::Target { cluster, volume, snapshot: None };
+        let target =
+            spline_fileclient::Target { cluster, volume, snapshot: found.snapshot.map(Era::get) };
         match Admin::connect_to(address, target).await {
             Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
             connected => return connected.map_err(failed),

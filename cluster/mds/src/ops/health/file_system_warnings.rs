@@ -13,11 +13,12 @@ const FULL_PERCENT: u64 = 95;
 /// Returns the text of a warning, if that is due.
 type Check = fn(&VolumeName, &FileSystemStatus) -> Option<String>;
 
-const CHECKS: [(&str, Check); 4] = [
+const CHECKS: [(&str, Check); 5] = [
     ("file_system_unserved", unserved),
     ("mounts_waiting", waiting_mounts),
     ("mounts_silent", silent_mounts),
     ("file_system_full", nearly_full),
+    ("file_system_tier", hindered_tier),
 ];
 
 impl Condition {
@@ -78,10 +79,18 @@ fn silent_mounts(name: &VolumeName, status: &FileSystemStatus) -> Option<String>
     })
 }
 
+fn hindered_tier(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {
+    Some(format!("the tier of file system {name}: {}", status.tier.as_ref()?.obstacle.as_ref()?))
+}
+
 fn nearly_full(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {
     // The usage of a closed one does not show a later resize or rollback.
     let usage = status.usage.filter(|_| status.server.is_some())?;
-    let percent = usage.used_bytes.saturating_mul(100).checked_div(usage.total_bytes)?;
+    // A tier that works takes the hot data away.
+    let working = status.tier.as_ref().filter(|tier| tier.obstacle.is_none());
+    let movable_bytes = working.and_then(|tier| tier.usage).map_or(0, |usage| usage.hot_bytes);
+    let used_bytes = usage.used_bytes.saturating_sub(movable_bytes);
+    let percent = used_bytes.saturating_mul(100).checked_div(usage.total_bytes)?;
     (percent >= FULL_PERCENT).then(|| {
         format!(
             "file system {name} is {percent} % full: delete files, or run spline volume resize \

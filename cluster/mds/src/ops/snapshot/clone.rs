@@ -71,6 +71,7 @@ impl Snapshots {
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked, attributes).await;
         }
+        asked.parent.ensure_clonable(asked.parent.lineage.era)?;
         let name = &asked.parent.name;
         let cut = self.cut_hidden(name).await?;
         if cut.id.volume != asked.parent.id {

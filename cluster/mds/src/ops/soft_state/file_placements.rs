@@ -5,7 +5,7 @@
 //! Called by [`crate::ops::file_systems`], which passes the time. Must never know: the log, the
 //! network.
 
-use super::file_servers::{FileServers, Report, Stage, Usage};
+use super::file_servers::{FileServers, Report, Stage, TierReport, Usage};
 use crate::state::MetaState;
 use crate::state::record::Volume;
 use crate::state::refusal::Refusal;
@@ -21,6 +21,14 @@ const FAILURE_KEPT_FOR: Duration = Duration::from_mins(1);
 const WAITING_KEPT_FOR: Duration = Duration::from_secs(3);
 /// Most waiting mounts that are remembered for one file system (`bounded`).
 const WAITING_MAX: usize = 256;
+/// Most file systems that are open only for the work on their tiers.
+const TIER_WORKS_MAX: usize = 8;
+/// A closed file system is opened for its tier after so long, whatever its last server has said.
+const TIER_REST_MAX: Duration = Duration::from_hours(6);
+/// The same if no server has said anything, because none could open it.
+const TIER_RETRY_AFTER: Duration = Duration::from_mins(1);
+/// For so long a tier does not keep its file system open after an operator has needed it closed.
+const CLOSE_SOON_FOR: Duration = Duration::from_secs(10);
 
 const NO_SERVER: &str = "no file server runs; start spline-fileserver on a host of the cluster";
 
@@ -43,6 +51,7 @@ pub(crate) struct FileSystemStatus {
     pub mounts: u32,
     pub silent_mounts: u32,
     pub waiting: Vec<WaitingMount>,
+    pub tier: Option<TierReport>,
 }
 
 #[derive(Debug)]
@@ -50,6 +59,8 @@ struct Assignment {
     server: String,
     /// `None` for that of an earlier leader, until its server polls.
     id: Option<AssignmentId>,
+    /// Nobody has asked for it.
+    is_for_tier: bool,
 }
 
 #[derive(Debug)]
@@ -66,17 +77,26 @@ struct Placement {
     failures: BTreeMap<String, Failure>,
     usage: Option<Usage>,
     waiting: Vec<WaitingMount>,
+    tier: Option<TierReport>,
+    /// When it is opened for its tier. `None`: at once.
+    tier_due_at: Option<Instant>,
+    /// That of the tier for which this time was set.
+    tier_revision: u64,
+    close_soon_until: Option<Instant>,
 }
 
 impl Placement {
     fn inherited(volume: &Volume) -> Self {
         let holder = volume.session.as_ref().map(|session| session.gateway.id.clone());
-        Self { assignment: holder.map(|server| Assignment { server, id: None }), ..Self::default() }
+        Self {
+            assignment: holder.map(|server| Assignment { server, id: None, is_for_tier: false }),
+            ..Self::default()
+        }
     }
 
     /// The report about the present assignment.
     fn report<'a>(&self, servers: &'a FileServers, volume: VolumeId) -> Option<&'a Report> {
-        let Assignment { server, id } = self.assignment.as_ref()?;
+        let Assignment { server, id, .. } = self.assignment.as_ref()?;
         servers.report(server, volume).filter(|it| id.is_none_or(|id| id == it.assignment))
     }
 
@@ -86,10 +106,15 @@ impl Placement {
         self.waiting.retain(|mount| now < mount.heard_at + WAITING_KEPT_FOR);
 
         let report = self.report(servers, volume);
-        let Some(Assignment { server, id }) = &mut self.assignment else { return };
+        let Some(Assignment { server, id, is_for_tier }) = &mut self.assignment else { return };
         if let Some(report) = report {
             *id = Some(report.assignment);
             self.usage = report.usage.or(self.usage);
+            *is_for_tier &= report.mounts == 0;
+            if let Some(tier) = &report.tier {
+                self.tier_due_at = Some(now + tier.next_work.min(TIER_REST_MAX));
+                (self.tier_revision, self.tier) = (tier.revision, Some(tier.clone()));
+            }
             match (report.stage, report.obstacle.clone()) {
                 (Stage::Closed, Some(obstacle)) => {
                     self.failures.insert(server.clone(), Failure { obstacle, at: now });
@@ -103,6 +128,14 @@ impl Placement {
         if !servers.is_live(server) || report.is_some_and(|it| it.stage == Stage::Closed) {
             self.assignment = None;
         }
+    }
+
+    fn is_tier_due(&self, volume: &Volume, now: Instant) -> bool {
+        volume
+            .tier()
+            .is_some_and(|it| it.revision != self.tier_revision || self.tier_due_at <= Some(now))
+            && volume.unaccepted_loss().is_none()
+            && self.close_soon_until <= Some(now)
     }
 
     fn last_failure(&self) -> Option<String> {
@@ -126,7 +159,7 @@ impl FilePlacements {
     }
 
     /// Ends the assignments that are over. Then finds servers for the file systems that have a
-    /// session, and for the `wanted` one. Returns whether any has got a server.
+    /// session or work on their tier, and for the `wanted` one. Returns whether any has got a server.
     pub(crate) fn decide(
         &mut self,
         state: &MetaState,
@@ -139,24 +172,41 @@ impl FilePlacements {
         }
 
         self.placements.retain(|id, _| state.volume(*id).is_some());
-        let mut unserved = Vec::new();
+        let (mut unserved, mut tiered) = (Vec::new(), Vec::new());
         for volume in state.file_systems() {
             let placement =
                 self.placements.entry(volume.id).or_insert_with(|| Placement::inherited(volume));
             placement.update(&self.servers, volume.id, now);
-            if placement.assignment.is_none()
-                && (volume.session.is_some() || wanted == Some(volume.id))
-            {
+            if placement.assignment.is_some() {
+                continue;
+            }
+            if volume.session.is_some() || wanted == Some(volume.id) {
                 unserved.push(volume);
+            } else if placement.is_tier_due(volume, now)
+                && state.snapshots().rollback(volume.id).is_none()
+            {
+                tiered.push(volume);
             }
         }
 
-        !unserved.is_empty() && self.assign(&unserved, now)
+        let assignments = self.placements.values().flat_map(|it| &it.assignment);
+        let room = TIER_WORKS_MAX.saturating_sub(assignments.filter(|it| it.is_for_tier).count());
+        tiered.sort_by_key(|volume| self.placements[&volume.id].tier_due_at);
+        tiered.truncate(room);
+
+        let before = self.last_id;
+        for (volumes, is_for_tier) in [(unserved, false), (tiered, true)] {
+            if !volumes.is_empty() {
+                self.assign(&volumes, is_for_tier, now);
+            }
+        }
+        self.last_id > before
     }
 
-    /// Prefers servers that have not failed, and of those the one with the fewest file systems.
-    fn assign(&mut self, volumes: &[&Volume], now: Instant) -> bool {
-        let (mut loads, before) = (self.loads(), self.last_id);
+    /// Prefers servers that have not failed, then those that reach a tier, and then the one with
+    /// the fewest file systems.
+    fn assign(&mut self, volumes: &[&Volume], is_for_tier: bool, now: Instant) {
+        let mut loads = self.loads();
         for volume in volumes {
             let placement = self.placements.entry(volume.id).or_default();
             let failed_at = |server: &str| placement.failures.get(server).map(|it| it.at);
@@ -164,18 +214,34 @@ impl FilePlacements {
                 .servers
                 .up()
                 .filter(|it| failed_at(it).is_none_or(|at| at + RETRY_AFTER <= now));
-            let Some(server) = able.min_by_key(|it| (failed_at(it), loads.get(*it).copied()))
-            else {
-                continue;
-            };
+            let lacks_store =
+                |it: &str| volume.tier().is_some() && !self.servers.may_use_stores(it);
+            let rank = |it: &&str| (failed_at(it), lacks_store(it), loads.get(*it).copied());
+            let Some(server) = able.min_by_key(rank) else { continue };
 
             tracing::info!(name = %volume.name, server, "file system assigned");
             *loads.entry(server.to_owned()).or_default() += 1;
             self.last_id += 1;
             let id = Some(AssignmentId::new(self.last_id));
-            placement.assignment = Some(Assignment { server: server.to_owned(), id });
+            placement.assignment = Some(Assignment { server: server.to_owned(), id, is_for_tier });
+            placement.tier_due_at = Some(now + TIER_RETRY_AFTER);
+            placement.tier_revision = volume.tier().map_or(0, |tier| tier.revision);
         }
-        self.last_id > before
+    }
+
+    /// Tells the server of a file system not to keep it open for its tier.
+    pub(crate) fn close_soon(&mut self, volume: VolumeId, now: Instant) {
+        let until = Some(now + CLOSE_SOON_FOR);
+        self.placements.entry(volume).and_modify(|it| it.close_soon_until = until);
+    }
+
+    pub(crate) fn must_close_soon(&self, volume: VolumeId, now: Instant) -> bool {
+        self.placements.get(&volume).is_some_and(|it| it.close_soon_until > Some(now))
+    }
+
+    /// Whether a server may be about to open it for its tier.
+    pub(crate) fn is_assigned(&self, volume: &Volume) -> bool {
+        self.assignment(volume).is_some()
     }
 
     /// The number of file systems of each server that has any.
@@ -238,8 +304,16 @@ impl FilePlacements {
     }
 
     /// The server whose turn it is among those that are up, for the snapshot `name`.
-    pub(crate) fn any_server(&self, turn: u64, name: &str) -> Result<String, Refusal> {
-        let up = Vec::from_iter(self.servers.up());
+    pub(crate) fn any_server(
+        &self,
+        turn: u64,
+        name: &str,
+        has_tier: bool,
+    ) -> Result<String, Refusal> {
+        let mut up = Vec::from_iter(self.servers.up());
+        if has_tier && up.iter().any(|server| self.servers.may_use_stores(server)) {
+            up.retain(|server| self.servers.may_use_stores(server));
+        }
         let at = turn.checked_rem(up.len() as u64).ok_or_else(|| self.no_server(name))?;
         Ok(up[at as usize].to_owned())
     }
@@ -292,6 +366,7 @@ impl FilePlacements {
             mounts: report.map_or(0, |it| it.mounts),
             silent_mounts: report.map_or(0, |it| it.silent_mounts),
             waiting: placement.waiting.clone(),
+            tier: placement.tier.clone().filter(|_| volume.tier().is_some()),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! nobody has reported, the log, the network.
 
 use crate::state::refusal::Refusal;
+use spline_files::TierUsage;
 use spline_types::{AssignmentId, Epoch, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -52,6 +53,15 @@ pub(crate) struct Usage {
     pub files: u64,
 }
 
+/// What a server says of a tier.
+#[derive(Clone, Debug)]
+pub(crate) struct TierReport {
+    pub usage: Option<TierUsage>,
+    pub obstacle: Option<String>,
+    pub next_work: Duration,
+    pub revision: u64,
+}
+
 /// What a server says of one file system.
 #[derive(Debug)]
 pub(crate) struct Report {
@@ -62,6 +72,7 @@ pub(crate) struct Report {
     pub usage: Option<Usage>,
     pub mounts: u32,
     pub silent_mounts: u32,
+    pub tier: Option<TierReport>,
 }
 
 /// What a server says in one poll.
@@ -69,6 +80,8 @@ pub(crate) struct Report {
 pub(crate) struct Heartbeat {
     pub version: String,
     pub is_leaving: bool,
+    /// Its host has the role `worker`.
+    pub may_use_stores: bool,
     pub reports: BTreeMap<VolumeId, Report>,
 }
 
@@ -144,6 +157,10 @@ impl FileServers {
 
     pub(crate) fn down(&self) -> impl Iterator<Item = &str> {
         self.all().map(|(address, _)| address).filter(|address| !self.is_live(address))
+    }
+
+    pub(super) fn may_use_stores(&self, address: &str) -> bool {
+        self.servers.get(address).is_some_and(|server| server.last.may_use_stores)
     }
 
     pub(super) fn report(&self, address: &str, volume: VolumeId) -> Option<&Report> {

@@ -137,13 +137,16 @@ pub(crate) struct StoredBackup {
     pub(crate) damaged_objects: u64,
     pub(crate) unreadable: bool,
     pub(crate) archived: bool,
+    /// The cold data of its file system may be gone.
+    pub(crate) expired: bool,
     pub(crate) kind: spline_types::VolumeKind,
+    pub(crate) tier: Option<crate::state::record::tiers::TierSettings>,
     pub(crate) key: Option<spline_keys::WrappedKey>,
 }
 
 impl StoredBackup {
     /// Whether all of it can be read at once, as far as is known.
     pub(crate) const fn is_sound(&self) -> bool {
-        self.damaged_objects == 0 && !self.archived
+        self.damaged_objects == 0 && !self.archived && !self.expired
     }
 }

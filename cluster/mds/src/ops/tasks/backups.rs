@@ -2,6 +2,8 @@
 
 use super::Tasks;
 use super::store_queries::random_id;
+use crate::clock::unix_ms;
+use crate::ops::file_systems::tiers;
 use crate::ops::soft_state::store_query::Question;
 use crate::state::MetaState;
 use crate::state::command::tasks::TaskCommand;
@@ -132,6 +134,15 @@ impl Tasks {
         };
         self.context.meta_log.peek(|state| {
             let row = state.snapshots().ready(snapshot)?;
+            if let Some(tier) = state.owner(snapshot.volume).and_then(|it| it.tier_at(snapshot.era))
+            {
+                tiers::ensure_worth_backup(
+                    tier,
+                    &state.title(snapshot),
+                    row.created_ms,
+                    unix_ms(),
+                )?;
+            }
             let name =
                 name.or(row.name.as_ref().map(SnapshotName::as_str)).unwrap_or_default().to_owned();
             let volume = state

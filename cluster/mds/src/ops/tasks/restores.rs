@@ -4,6 +4,7 @@
 use super::Tasks;
 use super::store_queries::random_id;
 use crate::clock::unix_ms;
+use crate::ops::file_systems::tiers;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
 use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size};
@@ -54,7 +55,10 @@ impl Tasks {
             let backup = self.existing(store, id).await?;
             let attributes = self.context.meta_log.peek(|state| {
                 check_count(state)?;
-                asked.of_copy(state, PoolId::DEFAULT, backup.kind, backup.key.as_ref())
+                let tier = tiers::of_restore(state, &backup, lazy)?;
+                let attributes =
+                    asked.of_copy(state, PoolId::DEFAULT, backup.kind, backup.key.as_ref());
+                attributes.map(|attributes| Attributes { tier, ..attributes })
             })?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(

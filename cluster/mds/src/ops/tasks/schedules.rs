@@ -217,7 +217,7 @@ fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
     })
 }
 
-/// A damaged or archived backup expires like any other, but takes the place of no sound one.
+/// A backup that is not sound expires like any other, but takes the place of no sound one.
 fn expired<'a>(rule: &Rule, backups: &'a [StoredBackup], from: Era) -> Vec<&'a Address> {
     let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
     let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));

@@ -43,7 +43,7 @@ impl Tasks {
 
         let stores = || {
             self.context.meta_log.read(|state| {
-                state.task_table().has_store(&store)?;
+                state.knows_store(&store)?;
                 Ok::<Vec<_>, Refusal>(
                     state.task_table().stores().map(|row| row.location.clone()).collect(),
                 )

@@ -89,6 +89,7 @@ const ACTIONS: &[Action] = actions! {
     "Recovery/AcceptLoss" => "mds.accept_loss", AcceptLossRequest {} if confirmed;
     "FileSystems/Evict" => "fs.evict", EvictMountsRequest { name, host, force };
     "FileSystems/SetQuota" => "fs.quota", SetDirectoryQuotaRequest { name, path, bytes_max, files_max };
+    "FileSystems/SetTier" => "fs.tier", SetTierRequest { name, off, store, after_seconds, keep_seconds, take_over };
     "Tasks/Flatten" => "volume.flatten", FlattenRequest { volume };
     "Tasks/Cancel" => "task.cancel", TaskRequest { id };
     "Backups/AddStore" => "store.add", BackupStore { name, url, endpoint };

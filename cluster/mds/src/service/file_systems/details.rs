@@ -1,12 +1,14 @@
 //! What only a file server knows, as messages of the service `FileSystems`.
 
+use crate::ops::file_systems::server_client::Inspection;
 use spline_files::{Info, LockFamily, LockInfo, LockType, MountId, MountInfo, QuotaInfo};
 use spline_rpc::mds as pb;
 
 /// The last byte of a lock that has no end.
 const NO_END: u64 = i64::MAX as u64;
 
-pub(super) fn details(Info { usage, mounts, locks, lock_count }: Info) -> pb::FileSystemDetails {
+pub(super) fn details(Inspection { info, tier_usage }: Inspection) -> pb::FileSystemDetails {
+    let Info { usage, mounts, locks, lock_count } = info;
     pb::FileSystemDetails {
         usage: Some(pb::FileSystemUsage {
             used_bytes: usage.total_bytes.saturating_sub(usage.free_bytes),
@@ -17,6 +19,7 @@ pub(super) fn details(Info { usage, mounts, locks, lock_count }: Info) -> pb::Fi
         mounts: mounts.into_iter().map(mount).collect(),
         locks: locks.into_iter().map(lock).collect(),
         lock_count,
+        tier_usage: tier_usage.map(super::tiers::usage),
     }
 }
 

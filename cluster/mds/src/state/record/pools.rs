@@ -105,6 +105,9 @@ pub struct Attributes {
     /// `None` for a block volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file_system: Option<super::file_systems::FileSystem>,
+    /// Where a file system has its cold data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tier: Option<Box<super::tiers::Tier>>,
 }
 
 /// How a volume has come into the trash.

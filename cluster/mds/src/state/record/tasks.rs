@@ -110,6 +110,16 @@ pub enum Work {
         /// The share of the objects.
         percent: u32,
     },
+    /// Deletes the cold data of a file system that is gone. Not before format 9.
+    DeleteTier {
+        /// The store.
+        store: String,
+        /// The tier's folder.
+        folder: String,
+        /// Its last owner.
+        #[serde(with = "id")]
+        volume: VolumeId,
+    },
 }
 
 impl Work {
@@ -120,6 +130,7 @@ impl Work {
             Self::Backup(_) => "backup",
             Self::Sweep { .. } => "sweep",
             Self::Verify { .. } => "verify",
+            Self::DeleteTier { .. } => "delete_tier",
         }
     }
 
@@ -128,7 +139,9 @@ impl Work {
         match self {
             Self::Flatten(_) => None,
             Self::Backup(backup) => Some(&backup.address.store),
-            Self::Sweep { store, .. } | Self::Verify { store, .. } => Some(store),
+            Self::Sweep { store, .. }
+            | Self::Verify { store, .. }
+            | Self::DeleteTier { store, .. } => Some(store),
         }
     }
 
@@ -148,7 +161,7 @@ impl Work {
     /// Tasks of one lane run one after the other. So each backup can build on the one before.
     pub fn lane(&self) -> (&'static str, Option<&str>, Option<VolumeId>) {
         let volume = match self {
-            Self::Flatten(volume) => Some(*volume),
+            Self::Flatten(volume) | Self::DeleteTier { volume, .. } => Some(*volume),
             Self::Backup(backup) => Some(backup.address.volume),
             Self::Sweep { .. } => None,
             Self::Verify { only, .. } => only.as_ref().map(|address| address.volume),

@@ -114,7 +114,8 @@ impl MetaState {
         for id in &all {
             let gaps = (self.era_reached(*id).get() / RESTORE_GAP + 2).max(now_ms / 60_000);
             self.change_volume(*id, |volume| {
-                volume.lineage.era = Era::new(gaps.saturating_mul(RESTORE_GAP))
+                volume.lineage.era = Era::new(gaps.saturating_mul(RESTORE_GAP));
+                volume.reopen_tier();
             });
         }
         self.end_layers(&all);

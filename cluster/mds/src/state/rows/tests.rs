@@ -69,6 +69,7 @@ fn each_kind_has_a_sample() {
     assert_complete::<crate::state::command::tokens::TokenCommand>(COMMANDS);
     assert_complete::<crate::state::command::keys::KeyCommand>(COMMANDS);
     assert_complete::<crate::state::command::nvme::NvmeCommand>(COMMANDS);
+    assert_complete::<crate::state::command::tiers::TierCommand>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
     assert_complete::<crate::state::command::moves::MoveCommand>(COMMANDS);
     assert_complete::<crate::state::command::salvage::SalvageCommand>(COMMANDS);

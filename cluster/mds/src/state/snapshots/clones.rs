@@ -138,6 +138,9 @@ impl MetaState {
             Source::Volume(_) => self.snapshots.ready(layer.id).map(drop)?,
             Source::Backup(_) => {}
         }
+        if let Some(parent) = self.owner(layer.id.volume).filter(|_| !layer.is_backup) {
+            parent.ensure_clonable(layer.id.era)?;
+        }
         if *size < layer.size {
             return Err(Refusal::invalid(format!(
                 "a clone can not be smaller than its source: size={size} min={}",

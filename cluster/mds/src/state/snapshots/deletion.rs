@@ -116,6 +116,8 @@ impl MetaState {
         self.snapshots.put_pending_orders(id, Vec::new());
         self.free_segments(id);
         self.remove_export(id);
-        self.take_volume(id);
+        if let Some(volume) = self.take_volume(id) {
+            self.abandon_tier(&volume);
+        }
     }
 }

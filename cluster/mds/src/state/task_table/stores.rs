@@ -110,10 +110,13 @@ impl TaskTable {
     }
 
     /// A known store has passed its test, perhaps with another disk.
-    fn renew_store(&mut self, Location { name, read_only, marker, .. }: &Location) {
+    fn renew_store(&mut self, new: &Location) {
+        let Location { name, read_only, marker, endpoint, region, .. } = new;
         for (id, store) in self.stores.iter_mut().filter(|(_, store)| store.location.name == *name)
         {
             store.location.read_only = *read_only;
+            store.location.endpoint.clone_from(endpoint);
+            store.location.region.clone_from(region);
             let former = store.location.markers().filter(|it| *it != marker);
             let former = Vec::from_iter(former.take(FORMER_MARKERS_MAX).cloned());
             store.location.former_markers = former;
@@ -159,9 +162,39 @@ impl MetaState {
         location
     }
 
+    /// The store of this name, if it has the folder of a tier.
+    fn store_of_tiers(&self, name: &str) -> Option<&Location> {
+        let mut abandoned = self.task_table.abandoned_tiers.values();
+        let is_used =
+            abandoned.any(|row| row.settings.store == name) || self.tiers_in(name).next().is_some();
+        let mut all = self.task_table.stores().map(|store| &store.location);
+        all.find(|it| is_used && it.name == name && !it.marker.is_empty())
+    }
+
+    /// As [`TaskTable::has_store`]. The bucket of a tier may get another endpoint, because it can
+    /// not be removed and added again.
+    pub fn knows_store(&self, new: &Location) -> Result<bool, Refusal> {
+        match self.store_of_tiers(&new.name) {
+            Some(old) if old.is_bucket() && old.url == new.url => Ok(true),
+            _ => self.task_table.has_store(new),
+        }
+    }
+
     pub(super) fn add_store(&mut self, location: Location, now_ms: u64) -> Result<(), Refusal> {
         let location = self.storable(location);
-        if !self.task_table.has_store(&location)? {
+        let is_known = self.knows_store(&location)?;
+        if let Some(old) = self.store_of_tiers(&location.name)
+            && old.marker != location.marker
+            && !(old.is_bucket() && old.is_same_store(&location))
+        {
+            return Err(Refusal::in_use(format!(
+                "the store has the cold data of a file system, and this is another disk or bucket; \
+                 put the former one back, or add this one elsewhere under a new name: store={}",
+                old.name
+            )));
+        }
+
+        if !is_known {
             require_room(self.task_table.stores.len(), STORES_MAX, "backup stores, remove one")?;
             self.add_task_row(Row::Store(Store { location, swept_ms: now_ms }));
         } else if self.format_level() >= Level::WORKERS {
@@ -192,6 +225,8 @@ impl MetaState {
         Vec::from_iter(stores.chain(cleanups))
             .into_iter()
             .for_each(|id| self.task_table.remove(id));
+        self.task_table.forget_abandoned(|settings| settings.store == name);
+        self.forget_tiers_in(name);
 
         for (id, task) in self
             .task_table
@@ -237,7 +272,9 @@ impl MetaState {
             })
         });
         let tasks = open.iter().filter(move |(_, task)| task.work.store() == Some(name));
-        pins.chain(schedules)
+        self.tier_users(name)
+            .chain(pins)
+            .chain(schedules)
             .chain(tasks.map(|(id, _)| format!("task {id}, wait for it or cancel it")))
     }
 
@@ -267,7 +304,12 @@ impl MetaState {
             )));
         };
         clone.layer.id = self.backup_layer_id();
+        let tier = clone.attributes.tier.as_deref();
+        tier.map(|tier| self.ensure_folder_free(&tier.settings)).transpose()?;
         let volume = self.create_clone(&clone)?;
+        if let Some(tier) = tier {
+            self.put_tier(volume, Some(tier.clone()));
+        }
         self.task_table.put(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
         if !lazy {
             self.add_task(Work::Flatten(volume), clone.now_ms);

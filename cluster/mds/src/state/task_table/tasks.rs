@@ -210,6 +210,7 @@ impl MetaState {
             Work::Backup(backup) => self.title(backup.snapshot()),
             Work::Verify { only: Some(backup), .. } => backup.id.clone(),
             Work::Sweep { store, .. } | Work::Verify { store, .. } => store.clone(),
+            Work::DeleteTier { folder, .. } => folder.clone(),
         };
         self.add_task_row(Row::Task(Box::new(Task {
             work,
@@ -308,6 +309,9 @@ impl MetaState {
     pub(super) fn end_task(&mut self, id: RowId, mut task: Task, now_ms: u64) {
         match (&task.work, task.stage) {
             (Work::Flatten(volume), Stage::Done) => self.flattened(*volume),
+            (Work::DeleteTier { folder, .. }, Stage::Done) => {
+                self.task_table.forget_abandoned(|settings| settings.folder == *folder);
+            }
             // A backup that a restored copy shows as unfinished may have been finished, and
             // reported so.
             (Work::Backup(backup), Stage::Failed | Stage::Cancelled)

@@ -540,3 +540,4 @@ fn rows_and_commands_keep_their_bytes() {
 }
 
 mod schedules;
+mod tiers;

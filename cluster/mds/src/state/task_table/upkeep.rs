@@ -1,5 +1,5 @@
 //! What follows from the state and the time alone: tasks, schedules and pins lose their purpose,
-//! and stores are swept each day.
+//! stores are swept each day, and the tiers of deleted file systems expire.
 //!
 //! So the many ways in which a volume or a layer ends need not know the task table.
 
@@ -7,6 +7,7 @@ use super::stores::NO_LAYER;
 use super::{Row, TaskTable};
 use crate::state::MetaState;
 use crate::state::record::tasks::{Pin, RowId, Stage, Store, Task, Work};
+use crate::state::record::tiers::AbandonedTier;
 use spline_types::VolumeId;
 
 pub(super) const SWEEP_EVERY_MS: u64 = 24 * 3600 * 1000;
@@ -18,6 +19,7 @@ enum Step {
     Unschedule,
     Release,
     Sweep(Store),
+    Advance(AbandonedTier),
 }
 
 impl MetaState {
@@ -43,6 +45,9 @@ impl MetaState {
                 "the metadata was restored; `spline backup ls` shows whether the backup was \
                  finished",
             )),
+            Work::DeleteTier { ref folder, .. } if !self.may_delete_folder(folder) => {
+                Some((Stage::Cancelled, "a file system has the tier again"))
+            }
             _ if task
                 .work
                 .written_store()
@@ -55,7 +60,7 @@ impl MetaState {
     }
 
     fn upkeep_steps(&self, now_ms: u64) -> impl Iterator<Item = (RowId, Step)> {
-        let TaskTable { open, schedules, pins, stores, .. } = &self.task_table;
+        let TaskTable { open, schedules, pins, stores, abandoned_tiers, .. } = &self.task_table;
         let ends = open.iter().filter_map(|(id, task)| {
             let (stage, why) = self.moot(*id, task)?;
             Some((*id, Step::End(Task { stage, error: why.to_owned(), ..task.clone() }.into())))
@@ -68,6 +73,7 @@ impl MetaState {
         let unswept = stores.iter().filter(move |(_, store)| {
             !store.location.read_only && now_ms.abs_diff(store.swept_ms) >= SWEEP_EVERY_MS
         });
+        let due = abandoned_tiers.iter().filter(move |(_, row)| row.due_ms <= now_ms);
         ends.chain(orphans.map(|(id, _)| (*id, Step::Unschedule)))
             .chain(
                 pins.iter()
@@ -75,6 +81,7 @@ impl MetaState {
                     .map(|(id, _)| (*id, Step::Release)),
             )
             .chain(unswept.map(|(id, store)| (*id, Step::Sweep(store.clone()))))
+            .chain(due.map(|(id, row)| (*id, Step::Advance(row.clone()))))
     }
 
     /// Goes on with the flatten of a volume that was in the trash.
@@ -100,6 +107,7 @@ impl MetaState {
                 }
                 Step::Unschedule => self.task_table.remove(id),
                 Step::Release => self.release_pin(id),
+                Step::Advance(row) => self.advance_abandoned(id, row, now_ms),
                 Step::Sweep(Store { location, .. }) => {
                     let work = Work::Sweep { store: location.name.clone(), all_clusters: false };
                     if self.task_table.open.values().all(|task| task.work != work) {

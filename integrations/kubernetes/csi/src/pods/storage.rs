@@ -182,6 +182,7 @@ impl StoragePod {
         if self.membership.role == Role::Mds {
             let mut file_server = client("fileserver");
             file_server
+                .arg("--worker-config=/etc/spline/worker.toml")
                 .arg(format!("--listen={}", SocketAddr::new(self.address, FILE_SERVER_PORT)));
             programs.push(file_server);
         }

@@ -1,0 +1,346 @@
+//! The downloads of one file system: shared by all who need them, and kept for some seconds. Must
+//! never know about files.
+
+use crate::storage::VolumeIo;
+use crate::tier_link::TierLink;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use spline_backup::{Error, FRAME_BYTES, TierFolder, TierObject, TierOwner, Urgency};
+use spline_files::limits::{REQUEST_WEIGHT_MIN, WINDOW_BYTES};
+use spline_tree::{ObjectId, ObjectName, StoredExtent, TierPlace};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// What is usually downloaded at once. It brings the neighbours of a small file along.
+const UNIT_BYTES: u64 = 1 << 20;
+/// Whole units are fetched up to this amount, or up to so many times what is needed.
+const WHOLE_UNITS_BYTES: u64 = 8 << 20;
+const WHOLE_UNITS_FACTOR: u64 = 4;
+/// Downloads of either urgency that run at once. At 30 ms each, they move 1 GiB a second.
+const PARALLEL: usize = 32;
+/// What is kept, with the downloads that run.
+const KEPT_BYTES_MAX: u64 = 128 << 20;
+const KEPT_FOR: Duration = Duration::from_secs(10);
+/// The same for what no read has reached yet.
+const AHEAD_KEPT_FOR: Duration = Duration::from_mins(5);
+/// A download is given up after so long without progress, and a read after so long in any case.
+const DOWNLOAD_LIMIT: Duration = Duration::from_secs(120);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// A store that makes no progress for so long counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// So does one for so long after a failure, which is longer than the next attempt takes.
+const FAILURE_STALLS_FOR: Duration = Duration::from_secs(15);
+/// For so long the status shows a failure that no success has followed.
+const FAILURE_SHOWN_FOR: Duration = Duration::from_mins(10);
+/// Reads that may wait for a stalled store, by their weight. More would fill a mount's window.
+const WAITING_BYTES_MAX: usize = WINDOW_BYTES / 5;
+/// A part is copied if it would keep so many times its bytes in memory.
+const COPIED_SHARE: usize = 4;
+
+type Download = watch::Receiver<Option<Result<Bytes, Error>>>;
+
+/// Whole frames of one object.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Unit {
+    object: ObjectName,
+    start: u64,
+    end: u64,
+}
+
+struct Entry {
+    download: Download,
+    kept_until: Instant,
+}
+
+struct Failure {
+    error: Error,
+    at: Instant,
+}
+
+#[derive(Default)]
+struct Line {
+    place: Option<TierPlace>,
+    folder: Option<TierFolder>,
+    /// Those who are opening the folder keep this alive.
+    opening_since: Weak<Instant>,
+    failure: Option<Failure>,
+}
+
+/// The way to the folder. Tasks of the shared runtime use it too.
+pub(super) struct Folder {
+    link: Arc<dyn TierLink>,
+    line: Mutex<Line>,
+    awaited: Semaphore,
+    background: Semaphore,
+    waiting_reads: Semaphore,
+}
+
+impl Folder {
+    // No update can panic half way, so a poisoned lock is usable.
+    fn line(&self) -> MutexGuard<'_, Line> {
+        self.line.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// As it was opened before, if it was.
+    pub(super) async fn get(&self) -> Result<TierFolder, Error> {
+        let opened = self.line().folder.clone();
+        if let Some(folder) = opened { Ok(folder) } else { self.open().await }
+    }
+
+    /// Asks the metadata server, and checks the store's place again.
+    pub(super) async fn open(&self) -> Result<TierFolder, Error> {
+        let place = self.line().place.clone();
+        let place = place.ok_or_else(|| Error::NotFound("the file system has no tier".into()))?;
+
+        let since = self.line().opening_since.upgrade().unwrap_or_else(|| Arc::new(Instant::now()));
+        self.line().opening_since = Arc::downgrade(&since);
+        let opened = self.link.open(place.clone()).await;
+
+        let mut line = self.line();
+        if line.place == Some(place) {
+            line.folder = opened.as_ref().ok().cloned();
+        }
+        opened
+    }
+
+    /// For how long requests have been waiting without any progress.
+    pub(super) fn silent_for(&self) -> Duration {
+        let line = self.line();
+        let opening = line.opening_since.upgrade().map(|since| since.elapsed());
+        opening.max(line.folder.as_ref().map(TierFolder::silent_for)).unwrap_or_default()
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.silent_for() >= STALLED_AFTER || self.outage().is_some()
+    }
+
+    /// Why downloads are being repeated.
+    pub(super) fn outage(&self) -> Option<Error> {
+        let is_fresh =
+            |it: &&Failure| it.error.is_transient() && it.at.elapsed() < FAILURE_STALLS_FOR;
+        self.line().failure.as_ref().filter(is_fresh).map(|failure| failure.error.clone())
+    }
+
+    /// Why a download has failed lately.
+    pub(super) fn failure(&self) -> Option<Error> {
+        let line = self.line();
+        let shown = line.failure.as_ref().filter(|it| it.at.elapsed() < FAILURE_SHOWN_FOR);
+        shown.map(|failure| failure.error.clone())
+    }
+
+    /// Returns when a read should fail: it is one too many for a stalled store, or has waited for
+    /// too long.
+    pub(super) async fn end_of_patience(&self, read_bytes: usize) -> Error {
+        let is_crowded = async {
+            while !self.is_stalled() {
+                sleep(RETRY_PAUSE).await;
+            }
+            let weight = read_bytes.max(REQUEST_WEIGHT_MIN) as u32;
+            if let Ok(_permit) = self.waiting_reads.try_acquire_many(weight) {
+                std::future::pending().await
+            }
+        };
+
+        let too_many = |()| Error::Unavailable("too many reads wait for the store".into());
+        timeout(DOWNLOAD_LIMIT, is_crowded).await.map_or_else(|_| self.note_timeout(), too_many)
+    }
+
+    fn note_timeout(&self) -> Error {
+        let limit = DOWNLOAD_LIMIT.as_secs();
+        let error = Error::Unavailable(format!("a download has not ended within {limit} s"));
+        self.line().failure = Some(Failure { error: error.clone(), at: Instant::now() });
+        error
+    }
+
+    async fn download(&self, unit: Unit, urgency: Urgency) -> Result<Bytes, Error> {
+        let turn = if urgency == Urgency::Awaited { &self.awaited } else { &self.background };
+        let attempts = async {
+            let _turn = turn.acquire().await;
+            loop {
+                let read = async {
+                    let folder = self.get().await?;
+                    folder.read(key_of(unit.object), unit.start..unit.end, urgency).await
+                };
+                match self.noted(read.await) {
+                    Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
+                    result => return result,
+                }
+            }
+        };
+        let stall = async {
+            let mut moved_at = Instant::now();
+            while moved_at.elapsed() < DOWNLOAD_LIMIT {
+                sleep(STALLED_AFTER).await;
+                if !self.is_stalled() {
+                    moved_at = Instant::now();
+                }
+            }
+        };
+
+        tokio::select! {
+            result = attempts => result,
+            () = stall => Err(self.note_timeout()),
+        }
+    }
+
+    /// Damage stays in the status although other objects can be read.
+    fn noted(&self, result: Result<Bytes, Error>) -> Result<Bytes, Error> {
+        let failure = &mut self.line().failure;
+        match &result {
+            Ok(_) => drop(failure.take_if(|it| !concerns_one_object(&it.error))),
+            Err(error) => *failure = Some(Failure { error: error.clone(), at: Instant::now() }),
+        }
+        result
+    }
+}
+
+pub(super) fn concerns_one_object(error: &Error) -> bool {
+    matches!(error, Error::Damaged(_) | Error::Archived(_))
+}
+
+pub(super) fn key_of(ObjectName { version, owner, era, id }: ObjectName) -> TierObject {
+    TierObject { id: id.0, owner: TierOwner(owner), era, version }
+}
+
+pub(super) fn name_of(TierObject { id, owner, era, version }: TierObject) -> ObjectName {
+    ObjectName { version, owner: owner.0, era, id: ObjectId(id) }
+}
+
+pub(super) struct Downloads {
+    pub(super) folder: Arc<Folder>,
+    io: VolumeIo,
+    entries: BTreeMap<Unit, Entry>,
+}
+
+impl Downloads {
+    pub(super) fn new(link: Arc<dyn TierLink>, io: VolumeIo, place: Option<TierPlace>) -> Self {
+        let folder = Folder {
+            link,
+            line: Mutex::new(Line { place, ..Line::default() }),
+            awaited: Semaphore::new(PARALLEL),
+            background: Semaphore::new(PARALLEL),
+            waiting_reads: Semaphore::new(WAITING_BYTES_MAX),
+        };
+        Self { folder: Arc::new(folder), io, entries: BTreeMap::new() }
+    }
+
+    /// For new settings, with which the store may have changed too.
+    pub(super) fn reopen(&mut self, place: Option<TierPlace>) {
+        *self.folder.line() = Line { place, ..Line::default() };
+    }
+
+    /// Begins to download extents. The result has the data of each, in their order.
+    pub(super) fn begin(
+        &mut self,
+        extents: &[StoredExtent],
+        urgency: Urgency,
+    ) -> impl Future<Output = Vec<Result<Bytes, Error>>> + use<> {
+        self.begin_and_keep(extents, urgency, KEPT_FOR)
+    }
+
+    /// Downloads what a read will soon ask for.
+    pub(super) fn begin_ahead(&mut self, extents: &[StoredExtent]) {
+        drop(self.begin_and_keep(extents, Urgency::Background, AHEAD_KEPT_FOR));
+    }
+
+    fn begin_and_keep(
+        &mut self,
+        extents: &[StoredExtent],
+        urgency: Urgency,
+        kept_for: Duration,
+    ) -> impl Future<Output = Vec<Result<Bytes, Error>>> + use<> {
+        let kept_until = Instant::now() + kept_for;
+        let whole = BTreeSet::from_iter(extents.iter().flat_map(|it| units_of(it, UNIT_BYTES)));
+        let needed_bytes: u64 = extents.iter().map(|it| it.extent.length()).sum();
+        let is_scattered = whole.len() as u64 * UNIT_BYTES
+            > WHOLE_UNITS_BYTES.max(WHOLE_UNITS_FACTOR * needed_bytes);
+        let unit_bytes = if is_scattered { FRAME_BYTES } else { UNIT_BYTES };
+
+        let all = Vec::from_iter(extents.iter().map(|stored| {
+            let units = units_of(stored, unit_bytes)
+                .map(|unit| (unit, self.join(unit, urgency, kept_until)));
+            collect(stored.extent.in_object(), units.collect())
+        }));
+        self.prune(Instant::now());
+        join_all(all)
+    }
+
+    fn join(&mut self, unit: Unit, urgency: Urgency, kept_until: Instant) -> Download {
+        let has_failed = |entry: &Entry| matches!(*entry.download.borrow(), Some(Err(_)));
+        if let Some(entry) = self.entries.get_mut(&unit).filter(|entry| !has_failed(entry)) {
+            entry.kept_until = kept_until;
+            return entry.download.clone();
+        }
+
+        let ((done, download), folder) = (watch::channel(None), Arc::clone(&self.folder));
+        drop(self.io.spawn(|_| async move {
+            tokio::select! {
+                result = folder.download(unit, urgency) => drop(done.send(Some(result))),
+                () = done.closed() => {}
+            }
+            Ok(())
+        }));
+        self.entries.insert(unit, Entry { download: download.clone(), kept_until });
+        download
+    }
+
+    /// The bytes of the downloads that run.
+    pub(super) fn running_bytes(&self) -> u64 {
+        let running = self.entries.iter().filter(|(_, entry)| entry.download.borrow().is_none());
+        running.map(|(unit, _)| unit.end - unit.start).sum()
+    }
+
+    pub(super) fn is_running(&self, id: ObjectId) -> bool {
+        self.entries.iter().any(|(unit, it)| unit.object.id == id && it.download.borrow().is_none())
+    }
+
+    /// Forgets finished downloads that are old, or too many.
+    pub(super) fn prune(&mut self, now: Instant) {
+        let mut bytes: u64 = self.entries.keys().map(|unit| unit.end - unit.start).sum();
+        let finished = self.entries.iter().filter(|(_, entry)| entry.download.borrow().is_some());
+        let finished = BTreeSet::from_iter(finished.map(|(unit, entry)| (entry.kept_until, *unit)));
+
+        for (kept_until, unit) in finished {
+            if bytes <= KEPT_BYTES_MAX && now < kept_until {
+                break;
+            }
+            self.entries.remove(&unit);
+            bytes -= unit.end - unit.start;
+        }
+    }
+}
+
+fn units_of(stored: &StoredExtent, unit_bytes: u64) -> impl Iterator<Item = Unit> + use<> {
+    let (Range { start, end }, object) = (stored.extent.in_object(), stored.object);
+    (start / unit_bytes..end.div_ceil(unit_bytes)).map(move |index| {
+        let start = index * unit_bytes;
+        Unit { object: object.name, start, end: object.length.clamp(start + 1, start + unit_bytes) }
+    })
+}
+
+/// The bytes of `range`, from the units that have them.
+async fn collect(range: Range<u64>, units: Vec<(Unit, Download)>) -> Result<Bytes, Error> {
+    let mut parts = Vec::new();
+    for (unit, mut download) in units {
+        let ended = download.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        let data = ended.ok_or_else(|| Error::Unavailable("the file server stops".into()))??;
+
+        let [start, end] =
+            [range.start, range.end].map(|at| at.clamp(unit.start, unit.end) - unit.start);
+        let part = data.slice(start as usize..end as usize);
+        let is_small = part.len() * COPIED_SHARE <= data.len();
+        parts.push(if is_small { Bytes::copy_from_slice(&part) } else { part });
+    }
+
+    let data = if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() };
+    if data.len() as u64 != range.end - range.start {
+        return Err(Error::Damaged(
+            "an extent lies outside its object, see `spline fs check`".into(),
+        ));
+    }
+    Ok(data)
+}

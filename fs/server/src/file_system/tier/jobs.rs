@@ -1,0 +1,228 @@
+//! Decides when each job of a tier is due, runs it, and tells what hinders it.
+
+use super::steps::{self, linger, look};
+use super::{compaction, deletion, leaving, packing, reconciling};
+use crate::file_system::engine::Engine;
+use crate::file_system::shared::Shared;
+use crate::file_system::tiering::{Job, LastRun, TierError, TierResult, now_seconds};
+use crate::storage::StorageError;
+use crate::tier_link::{TierEvent, TierMode, TierOrder, TierStatus};
+use spline_process::clock::Moment;
+use spline_tree::{ObjectClass, ObjectId, Region};
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const MOVES: [Job; 4] = [Job::Reconcile, Job::Pack, Job::Compact, Job::Leave];
+const DELETION: [Job; 4] = [Job::RecordDeaths, Job::Delete, Job::List, Job::End];
+/// Time between two looks at what is due.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The pause after a failure doubles from the first to the second.
+const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// A file system without mounts is not opened more often for a job that fails.
+const CLOSED_FAILURE_PAUSE: Duration = Duration::from_mins(1);
+/// A store that makes no progress for so long shows in the status.
+const SILENCE_SHOWN_AFTER: Duration = Duration::from_secs(5);
+/// After so long, writes stop waiting for it: they hold up the later calls of their mounts.
+const SILENCE_ENDS_WAITS_AFTER: Duration = Duration::from_secs(15);
+
+pub(in crate::file_system) async fn run_moves(
+    shared: Rc<Shared>,
+) -> Result<Infallible, StorageError> {
+    run(&shared, MOVES).await
+}
+
+pub(in crate::file_system) async fn run_deletion(
+    shared: Rc<Shared>,
+) -> Result<Infallible, StorageError> {
+    run(&shared, DELETION).await
+}
+
+async fn run(shared: &Shared, jobs: [Job; 4]) -> Result<Infallible, StorageError> {
+    loop {
+        shared.until(|it| it.tier.exists() && it.is_serving() && !it.opening.is_snapshot).await;
+        let mut has_run = false;
+        for job in jobs {
+            let wait = wait(&shared.engine(), job, Moment::now());
+            if !wait.as_ref().is_ok_and(|wait| *wait != Some(Duration::ZERO)) {
+                run_once(shared, job, wait.err()).await?;
+                has_run = true;
+            }
+        }
+        if has_run { tokio::task::yield_now().await } else { sleep(LOOK_EVERY).await }
+    }
+}
+
+/// New orders end a job wherever it stands, as a crash would.
+async fn run_once(
+    shared: &Shared,
+    job: Job,
+    failure: Option<TierError>,
+) -> Result<(), StorageError> {
+    let order = shared.engine().tier.order().cloned();
+    let ended = match failure {
+        Some(failure) => Err(failure),
+        None => tokio::select! {
+            biased;
+            () = shared.until(|engine| engine.tier.order() != order.as_ref()) => return Ok(()),
+            ended = execute(shared, job, order.as_ref()) => ended,
+        },
+    };
+    if let Err(TierError::Storage(error)) = ended {
+        return Err(error);
+    }
+
+    shared.update(|Engine { tier, opening, .. }| {
+        let failures = tier.last_runs.get(&job).map_or(0, |last| last.failures);
+        let last = match ended {
+            Ok(pause) => LastRun { not_before: Moment::now() + pause, failure: None, failures: 0 },
+            Err(error) => {
+                opening.metrics.tier_failures.inc();
+                let pause = FAILURE_PAUSES.0.saturating_mul(2_u32.saturating_pow(failures));
+                let not_before = Moment::now() + pause.min(FAILURE_PAUSES.1);
+                LastRun { not_before, failure: Some(error), failures: failures + 1 }
+            }
+        };
+        tier.last_runs.insert(job, last);
+    });
+    Ok(())
+}
+
+/// Returns the pause before its next run.
+async fn execute(shared: &Shared, job: Job, order: Option<&TierOrder>) -> TierResult<Duration> {
+    let Some(order) = order else { return reconciling::run(shared, None).await };
+    let ended = match job {
+        Job::Reconcile => reconciling::run(shared, Some(order)).await,
+        Job::Pack => packing::run(shared, order).await,
+        Job::Compact => compaction::run(shared, order).await,
+        Job::Leave => leaving::run(shared, order).await,
+        Job::RecordDeaths => deletion::record_deaths(shared, order).await,
+        Job::Delete => deletion::delete_expired(shared, order).await,
+        Job::List => deletion::list(shared).await,
+        Job::End => deletion::end(shared, order).await,
+    };
+
+    match ended {
+        // Nothing in that folder is its own any more.
+        Err(TierError::TakenOver) if order.mode == TierMode::Off => {
+            steps::tell(shared, TierEvent::Emptied(order.revision)).await.map(|()| linger(0))
+        }
+        ended => ended,
+    }
+}
+
+/// The time until a job is due; `None` if it has nothing to do. An error counts as due.
+fn wait(engine: &Engine, job: Job, now: Moment) -> TierResult<Option<Duration>> {
+    let pause =
+        engine.tier.last_runs.get(&job).map_or(Duration::ZERO, |it| it.not_before.since(now));
+    match wait_by_rows(engine, job) {
+        Err(_) if !pause.is_zero() => Ok(Some(pause)),
+        wait => Ok(wait?.map(|wait| wait.max(pause))),
+    }
+}
+
+fn wait_by_rows(engine: &Engine, job: Job) -> TierResult<Option<Duration>> {
+    let (order, state) = (engine.tier.order(), look(engine, |tier| tier.state())?);
+    let has = |class| look(engine, |tier| Ok(!tier.objects(class, ObjectId(0), 1)?.is_empty()));
+    let at_once = |is_due: bool| Ok(is_due.then_some(Duration::ZERO));
+
+    let (order, state) = match (order, state) {
+        (Some(order), Some(state)) if order.settings == state.settings => (order, state),
+        (order, state) => {
+            return at_once(job == Job::Reconcile && (order.is_some() || state.is_some()));
+        }
+    };
+    let (is_on, is_own) = (order.mode == TierMode::On, !order.is_foreign);
+    let is_in_use = || look(engine, |tier| Ok(tier.first_in_use(ObjectId(0))?.is_some()));
+
+    match job {
+        Job::Reconcile => at_once(has(ObjectClass::Open)? || (is_on && state.unqueued.is_some())),
+        Job::Pack if is_on => packing::wait(engine, order),
+        Job::Compact => at_once(is_on && has(ObjectClass::Sparse)?),
+        Job::Leave => at_once(!is_on && (order.mode == TierMode::Leaving || is_in_use()?)),
+        Job::RecordDeaths => at_once(is_own && has(ObjectClass::Unused)?),
+        Job::Delete => at_once(is_own && has(ObjectClass::Dead)?),
+        Job::List if is_own => {
+            let is_listed = state.history == engine.tier.link.history();
+            let listed_seconds = if is_listed { state.listed_seconds } else { 0 };
+            // A clock that was wrong must not put the listing off.
+            let age = Duration::from_secs(listed_seconds.abs_diff(now_seconds()));
+            Ok(Some(deletion::list_period(order).saturating_sub(age)))
+        }
+        Job::End if order.mode == TierMode::Off => {
+            at_once(state.totals.objects == 0 || (!is_own && !is_in_use()?))
+        }
+        Job::Pack | Job::List | Job::End => Ok(None),
+    }
+}
+
+/// The time until any job is due. A job counts as due while it runs.
+fn next_work(engine: &Engine, now: Moment) -> Duration {
+    let of = |job| {
+        let has_failed = engine.tier.last_runs.get(&job).is_some_and(|it| it.failure.is_some());
+        let wait = wait(engine, job, now).unwrap_or(Some(Duration::ZERO))?;
+        Some(if has_failed { wait.max(CLOSED_FAILURE_PAUSE) } else { wait })
+    };
+    MOVES.into_iter().chain(DELETION).filter_map(of).min().unwrap_or(Duration::MAX)
+}
+
+/// Whether the file system may be closed, as far as its tier goes.
+pub(in crate::file_system) fn is_idle(engine: &Engine) -> bool {
+    !engine.tier.exists()
+        || engine.opening.is_snapshot
+        || engine.tier.orders.must_close_soon
+        || !next_work(engine, Moment::now()).is_zero()
+}
+
+/// Whether a write that finds no space should wait for uploads.
+pub(in crate::file_system) fn can_make_room(engine: &Engine) -> bool {
+    let has_failed = |job| engine.tier.last_runs.get(&job).is_some_and(|it| it.failure.is_some());
+    if engine.tier.mode() != Some(TierMode::On)
+        || has_failed(Job::Reconcile)
+        || has_failed(Job::Pack)
+        || engine.tier.downloads.folder.silent_for() >= SILENCE_ENDS_WAITS_AFTER
+    {
+        return false;
+    }
+
+    let has_hot_data = look(engine, |tier| {
+        let is_queueing = tier.state()?.is_none_or(|state| state.unqueued.is_some());
+        Ok(is_queueing || tier.oldest(Region::default())?.is_some())
+    });
+    has_hot_data.unwrap_or(false)
+}
+
+/// `None` if the file system has no tier.
+pub(in crate::file_system) fn status(engine: &Engine, now: Moment) -> Option<TierStatus> {
+    if !engine.tier.exists() {
+        return None;
+    }
+    Some(TierStatus {
+        usage: look(engine, |tier| tier.usage()).ok().flatten(),
+        obstacle: obstacle(engine, now),
+        next_work: next_work(engine, now),
+        revision: engine.tier.order().map_or(0, |order| order.revision),
+    })
+}
+
+fn obstacle(engine: &Engine, now: Moment) -> Option<String> {
+    let Engine { tier, .. } = engine;
+    let is_wanted = |job| !matches!(wait(engine, job, now), Ok(None));
+    let mut failures = tier.last_runs.iter().filter(|(job, _)| is_wanted(**job));
+    let of_job = failures.find_map(|(_, last)| last.failure.clone());
+
+    let text = if tier.downloads.folder.silent_for() >= SILENCE_SHOWN_AFTER {
+        "it does not answer, check it and the way to it".to_owned()
+    } else {
+        match of_job.or_else(|| tier.downloads.folder.failure().map(TierError::Store))? {
+            TierError::Store(spline_backup::Error::Damaged(text)) => {
+                format!("`spline fs check --data` names the files that are lost: {text}")
+            }
+            error => error.to_string(),
+        }
+    };
+    let place = steps::state(engine).ok().map(|state| state.settings.place);
+    let place = place.or_else(|| Some(tier.order()?.settings.place.clone()));
+    Some(format!("backup store {}: {text}", place?.store))
+}

@@ -1,0 +1,157 @@
+//! Reads of cold data. They are answered from the downloads, and their data is copied into the
+//! volume afterwards. So they need no space there, and do not wait for its disks.
+
+use super::steps::{self, look};
+use crate::file_system::engine::Engine;
+use crate::file_system::shared::Shared;
+use crate::file_system::tiering::{ReadStream, TierError, TierResult, WantedCopy};
+use crate::storage::StorageError;
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use spline_backup::Urgency;
+use spline_files::Ino;
+use spline_tree::{FileRange, ReadPlan, StoredExtent};
+use std::convert::Infallible;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Files whose reads are followed.
+const STREAMS_MAX: usize = 64;
+/// A read counts as the next one within this distance. The kernel sends several at once.
+const STREAM_GAP_BYTES: u64 = 4 << 20;
+/// A stream is downloaded ahead by so many times what it has read, up to a limit.
+const AHEAD_FACTOR: u64 = 4;
+const AHEAD_BYTES_MAX: u64 = 32 << 20;
+/// Nothing more is downloaded ahead while so much is under way.
+const RUNNING_BYTES_MAX: u64 = 48 << 20;
+/// Copies that wait. Beyond that a read has outrun the volume, and its data stays cold.
+const COPIES_MAX: usize = 4096;
+const COPY_BYTES_MAX: u64 = 64 << 20;
+/// Copies leave this share of the volume to writes.
+const FREE_SHARE: u64 = 10;
+
+/// Begins a read from `offset` on, of hot and cold data.
+pub(in crate::file_system) fn read(
+    engine: &mut Engine,
+    ino: Ino,
+    offset: u64,
+    mut plan: ReadPlan,
+) -> LocalBoxFuture<'static, TierResult<Bytes>> {
+    let cold = std::mem::take(&mut plan.cold);
+    if cold.is_empty() {
+        let hot = engine.store.read(plan);
+        return Box::pin(async { Ok(hot.await?) });
+    }
+
+    let (length, range) = (plan.length as usize, offset..offset + u64::from(plan.length));
+    let cold_bytes: u64 = cold.iter().map(|it| it.extent.length()).sum();
+    engine.opening.metrics.tier_read_bytes.inc_by(cold_bytes);
+    let downloads = engine.tier.downloads.begin(&cold, Urgency::Awaited);
+    let hot = (cold_bytes < length as u64).then(|| engine.store.read(plan));
+    read_ahead(engine, ino, range.clone());
+    want_copy(engine, FileRange::around(ino, range.start));
+    want_copy(engine, FileRange::around(ino, range.end - 1));
+
+    let folder = Arc::clone(&engine.tier.downloads.folder);
+    Box::pin(async move {
+        let parts = tokio::select! {
+            biased;
+            parts = downloads => parts.into_iter().collect::<Result<Vec<_>, _>>()?,
+            error = folder.end_of_patience(length) => return Err(error.into()),
+        };
+        let mut data = match (hot, &parts[..]) {
+            (None, [whole]) => return Ok(whole.clone()),
+            (None, parts) => return Ok(parts.concat().into()),
+            (Some(hot), _) => Vec::from(hot.await?),
+        };
+
+        for (StoredExtent { extent, .. }, part) in cold.iter().zip(parts) {
+            data[(extent.start - offset) as usize..][..part.len()].copy_from_slice(&part);
+        }
+        Ok(data.into())
+    })
+}
+
+/// What only the store has of a file's bytes.
+pub(super) fn cold_extents(engine: &Engine, data: FileRange) -> TierResult<Vec<StoredExtent>> {
+    let mut stored = look(engine, |tier| tier.stored(data))?;
+    stored.retain(|it| !it.extent.is_cached);
+    Ok(stored)
+}
+
+fn read_ahead(engine: &mut Engine, ino: Ino, read: Range<u64>) {
+    let streams = &mut engine.tier.streams;
+    let follows =
+        |it: &ReadStream| it.ino == ino && it.end.abs_diff(read.start) <= STREAM_GAP_BYTES;
+    let known = streams.iter().position(follows).and_then(|at| streams.remove(at));
+    let is_first = known.is_none();
+    let mut stream =
+        known.unwrap_or(ReadStream { ino, start: read.start, end: 0, ahead: read.end });
+    stream.end = stream.end.max(read.end);
+
+    let ahead_bytes = AHEAD_FACTOR.saturating_mul(stream.end.saturating_sub(stream.start));
+    let range = stream.ahead.max(stream.end)..stream.end + ahead_bytes.min(AHEAD_BYTES_MAX);
+    if !is_first && !range.is_empty() && engine.tier.downloads.running_bytes() < RUNNING_BYTES_MAX {
+        stream.ahead = range.end;
+        // The read that gets there reports a failure.
+        let extents = cold_extents(engine, FileRange { ino, range }).unwrap_or_default();
+        engine.tier.downloads.begin_ahead(&extents);
+    }
+
+    let streams = &mut engine.tier.streams;
+    streams.push_back(stream);
+    if streams.len() > STREAMS_MAX {
+        streams.pop_front();
+    }
+}
+
+fn want_copy(engine: &mut Engine, data: FileRange) {
+    let copies = &engine.tier.copies;
+    if engine.opening.is_snapshot
+        || copies.len() >= COPIES_MAX
+        || copies.iter().any(|copy| copy.data == data)
+        || copies.iter().map(|copy| copy.cold_bytes).sum::<u64>() >= COPY_BYTES_MAX
+    {
+        return;
+    }
+
+    let extents = cold_extents(engine, data.clone()).unwrap_or_default();
+    let cold_bytes = extents.iter().map(|it| it.extent.length()).sum();
+    engine.tier.copies.push_back(WantedCopy { data, cold_bytes });
+}
+
+/// Whether a copy leaves enough space to writes.
+pub(super) fn has_room_for_copies(engine: &Engine) -> TierResult<bool> {
+    let usage = engine.tree().usage()?;
+    let is_awaited = engine.mounts.all.values().any(|mount| mount.waits_for_uploads());
+    Ok(!is_awaited && usage.free_bytes >= usage.total_bytes / FREE_SHARE)
+}
+
+/// Copies what was read into the volume, as far as that is possible.
+pub(in crate::file_system) async fn copy_back(
+    shared: Rc<Shared>,
+) -> Result<Infallible, StorageError> {
+    loop {
+        shared.until(|engine| !engine.tier.copies.is_empty()).await;
+        let first = shared.engine().tier.copies.front().map(|copy| copy.data.clone());
+        if let Some(data) = first
+            && let Err(TierError::Storage(error)) = copy(&shared, data).await
+        {
+            return Err(error);
+        }
+        shared.update_quietly(|engine| engine.tier.copies.pop_front());
+    }
+}
+
+async fn copy(shared: &Shared, data: FileRange) -> TierResult {
+    if !has_room_for_copies(&shared.engine())? {
+        return Ok(());
+    }
+    let extents = cold_extents(&shared.engine(), data)?;
+    let parts = shared.update_quietly(|it| it.tier.downloads.begin(&extents, Urgency::Background));
+    for (stored, part) in extents.iter().zip(parts.await) {
+        steps::cache(shared, stored.extent, &part?).await?;
+    }
+    Ok(())
+}

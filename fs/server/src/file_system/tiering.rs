@@ -1,0 +1,151 @@
+//! What a file system remembers of the work on its tier. All that must last is in its rows.
+
+use super::downloads::Downloads;
+use crate::storage::{StorageError, VolumeIo};
+use crate::tier_link::{TierLink, TierMode, TierOrder, TierOrders};
+use spline_files::{Errno, Ino};
+use spline_process::clock::Moment;
+use spline_tree::{FileRange, ObjectId, RowError, TierPlace};
+use spline_types::{ByteSize, Fault};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Why work on a tier has ended early. The texts are for operators.
+#[derive(thiserror::Error, Clone, Debug)]
+pub(super) enum TierError {
+    #[error(transparent)]
+    Store(#[from] spline_backup::Error),
+    #[error(
+        "another file system has taken its objects over, and will delete them; run `spline fs \
+         tier NAME --off` at once"
+    )]
+    TakenOver,
+    #[error(
+        "the volume is too small for the cold data that is to come back; delete files, or run \
+         `spline volume resize`: needed={0}"
+    )]
+    TooSmall(ByteSize),
+    #[error("the volume has no room; delete files, or run `spline volume resize`")]
+    NoSpace,
+    #[error("hot data can not be read, `spline fs check --data` names its files: {0}")]
+    Volume(Fault),
+    #[error(transparent)]
+    Rows(spline_tree::Error),
+    /// It ends the file system.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+impl From<spline_tree::Error> for TierError {
+    fn from(error: spline_tree::Error) -> Self {
+        match error {
+            spline_tree::Error::Rows(error @ RowError::Unreadable(_)) => {
+                Self::Storage(error.into())
+            }
+            spline_tree::Error::Refused(Errno::NoSpace) => Self::NoSpace,
+            error => Self::Rows(error),
+        }
+    }
+}
+
+impl From<Fault> for TierError {
+    fn from(fault: Fault) -> Self {
+        if fault == Fault::Fenced { Self::Storage(fault.into()) } else { Self::Volume(fault) }
+    }
+}
+
+pub(super) type TierResult<T = ()> = Result<T, TierError>;
+
+/// A kind of work. Each is due by what the rows say.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Job {
+    Reconcile,
+    Pack,
+    Compact,
+    Leave,
+    RecordDeaths,
+    Delete,
+    List,
+    End,
+}
+
+/// How the last run of a job has ended.
+pub(super) struct LastRun {
+    pub(super) not_before: Moment,
+    pub(super) failure: Option<TierError>,
+    /// In a row.
+    pub(super) failures: u32,
+}
+
+/// A file that is being read from its start to its end.
+pub(super) struct ReadStream {
+    pub(super) ino: Ino,
+    /// Where that has begun, and where its last read has ended.
+    pub(super) start: u64,
+    pub(super) end: u64,
+    /// Up to here it is downloaded ahead.
+    pub(super) ahead: u64,
+}
+
+/// Data that was read from the store, and is to be copied into the volume.
+pub(super) struct WantedCopy {
+    pub(super) data: FileRange,
+    pub(super) cold_bytes: u64,
+}
+
+pub(super) struct Tiering {
+    pub(super) link: Arc<dyn TierLink>,
+    pub(super) orders: TierOrders,
+    /// Whether the rows have a tier.
+    pub(super) has_rows: bool,
+    pub(super) downloads: Downloads,
+    pub(super) last_runs: BTreeMap<Job, LastRun>,
+    /// The next object that a compaction looks at.
+    pub(super) compact_from: ObjectId,
+    /// The most recent last.
+    pub(super) streams: VecDeque<ReadStream>,
+    pub(super) copies: VecDeque<WantedCopy>,
+}
+
+impl Tiering {
+    pub(super) fn new(link: Arc<dyn TierLink>, io: VolumeIo, place: Option<TierPlace>) -> Self {
+        Self {
+            orders: link.orders(),
+            has_rows: place.is_some(),
+            downloads: Downloads::new(Arc::clone(&link), io, place),
+            link,
+            last_runs: BTreeMap::new(),
+            compact_from: ObjectId(0),
+            streams: VecDeque::new(),
+            copies: VecDeque::new(),
+        }
+    }
+
+    /// Whether there is anything to do, ever.
+    pub(super) fn exists(&self) -> bool {
+        self.has_rows || self.orders.tier.is_some()
+    }
+
+    pub(super) fn order(&self) -> Option<&TierOrder> {
+        self.orders.tier.as_ref()
+    }
+
+    pub(super) fn mode(&self) -> Option<TierMode> {
+        self.order().map(|order| order.mode)
+    }
+
+    /// Takes the newest orders. A new tier or new settings get a fresh start.
+    pub(super) fn follow_orders(&mut self) {
+        let orders = self.link.orders();
+        if orders.tier != self.orders.tier {
+            self.last_runs.clear();
+        }
+        self.orders = orders;
+    }
+}
+
+/// The time by which data ages.
+pub(super) fn now_seconds() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
