@@ -5,6 +5,7 @@
 mod direct_path;
 mod pauses;
 mod systems;
+mod tier;
 mod workloads;
 
 use crate::builds::Build;
@@ -32,10 +33,10 @@ pub struct Run {
 pub fn section(filter: &str, build: &Build, has_peers: bool, run: &Run) -> anyhow::Result<String> {
     let is_wanted = |name: &&str| filter.split('|').any(|text| name.contains(text));
     let workloads = Vec::from_iter(WORKLOADS.iter().filter(|it| it.rows.iter().any(is_wanted)));
-    let [has_nbd, has_pauses] = ["NBD", "pauses"].each_ref().map(is_wanted);
+    let [has_nbd, has_pauses, has_tier] = ["NBD", "pauses", "tier"].each_ref().map(is_wanted);
     ensure!(
-        has_nbd || has_pauses || !workloads.is_empty(),
-        "no such workload, try tar, NBD or pauses: {filter}"
+        has_nbd || has_pauses || has_tier || !workloads.is_empty(),
+        "no such workload, try tar, NBD, pauses or tier: {filter}"
     );
 
     let mut text = "\n## Shared file systems\n".to_owned();
@@ -48,6 +49,9 @@ pub fn section(filter: &str, build: &Build, has_peers: bool, run: &Run) -> anyho
     }
     if has_pauses {
         text += &pauses::table(build, run.rounds)?;
+    }
+    if has_tier {
+        text += &tier::table(build, run)?;
     }
     Ok(text)
 }

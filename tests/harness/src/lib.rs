@@ -49,6 +49,7 @@ mod proxy;
 mod qmp;
 mod rig;
 pub mod rounds;
+pub mod s3;
 pub mod small_disk;
 mod stalls;
 pub mod storage_daemon;

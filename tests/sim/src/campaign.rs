@@ -2,7 +2,7 @@
 //! static variable carries anything from one to the next.
 
 use crate::coverage;
-use crate::plan::FIRST_FILE_SYSTEM_SEED;
+use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_TIER_SEED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::{Command, ExitCode};
@@ -10,7 +10,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
-/// Of so many seeds of a mixed campaign, one has a file system. No plan depends on this factor.
+/// Of so many seeds of a mixed campaign, one has a file system, and another a tier too. No plan
+/// depends on this factor.
 const MIXED_SEEDS: u64 = 7;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
@@ -41,9 +42,10 @@ struct Tally {
 impl Campaign {
     pub(crate) fn run(self) -> ExitCode {
         println!("seeds from {} on, {} at once", self.seeds.start, self.jobs);
-        let seeds = self.seeds.clone().map(|seed| {
-            let is_replaced = self.mixes && seed.is_multiple_of(MIXED_SEEDS);
-            if is_replaced { FIRST_FILE_SYSTEM_SEED + seed } else { seed }
+        let seeds = self.seeds.clone().map(|seed| match seed % MIXED_SEEDS {
+            0 if self.mixes => FIRST_FILE_SYSTEM_SEED + seed,
+            1 if self.mixes => FIRST_TIER_SEED + seed,
+            _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
         let shared = Mutex::new(Tally::default());
@@ -75,6 +77,9 @@ impl Campaign {
         }
         if self.seeds.start >= FIRST_FILE_SYSTEM_SEED || self.mixes {
             all.extend(coverage::required_of_file_systems());
+        }
+        if self.seeds.start >= FIRST_TIER_SEED || self.mixes {
+            all.extend(coverage::required_of_tiers());
         }
         all
     }

@@ -237,9 +237,11 @@ impl Cluster {
             0 => [(Role::Worker, "worker", 1), (Role::Gateway, "gateway", GATEWAY_HOSTS)],
             mounts => [(Role::FileServer, "fs", FILE_SERVERS), (Role::Mount, "mount", mounts)],
         };
-        let nodes = servers.into_iter().chain(users).flat_map(|(role, name, count)| {
-            (1..=count).map(move |at| Node::new(role, format!("{name}{at}"), plan.drift))
-        });
+        let of_tier = (Role::Worker, "worker", plan.has_tier().into());
+        let nodes =
+            servers.into_iter().chain(users).chain([of_tier]).flat_map(|(role, name, count)| {
+                (1..=count).map(move |at| Node::new(role, format!("{name}{at}"), plan.drift))
+            });
         let mut nodes: Vec<Node> = nodes.collect();
         if plan.shares_machines {
             let chunkservers = nodes.iter().filter(|node| node.role == Role::Chunkserver);

@@ -112,6 +112,31 @@ const OF_FILE_SYSTEMS: &[&str] = &[
     "step.Snapshot",
 ];
 
+/// As [`PATHS`], of tiers.
+const TIER_PATHS: &[(&str, &str)] = &[
+    ("path.upload", "spline_fileserver_tier_uploads_total"),
+    ("path.cold_read_bytes", "spline_fileserver_tier_read_bytes_total"),
+    ("path.fetched_bytes", "spline_fileserver_tier_fetched_bytes_total"),
+    ("path.compaction", "spline_fileserver_tier_compactions_total"),
+    ("path.deleted_object", "spline_fileserver_tier_deleted_objects_total"),
+    (UNKNOWN_OBJECT, "spline_fileserver_tier_unknown_objects_total"),
+];
+pub(crate) const UNKNOWN_OBJECT: &str = "path.unknown_object";
+
+/// As [`OWN`], in runs with a tier.
+const OF_TIERS: &[&str] = &[
+    "check.only_needed_objects",
+    "check.tiered_file",
+    "step.BackUp",
+    "step.DeleteSnapshot",
+    "step.EndTier",
+    "step.KillAtUpload",
+    "step.RestoreMetadata",
+    "step.RollBack",
+    "step.StallStore",
+    "step.Warm",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -143,6 +168,11 @@ pub(crate) fn required_of_file_systems() -> impl Iterator<Item = String> {
     faults.chain(OF_FILE_SYSTEMS.iter().chain(paths).map(ToString::to_string))
 }
 
+/// What seeds with a tier must reach too.
+pub(crate) fn required_of_tiers() -> impl Iterator<Item = String> {
+    OF_TIERS.iter().chain(TIER_PATHS.iter().map(|(name, _)| name)).map(ToString::to_string)
+}
+
 /// All counts, as `name=count`.
 pub(crate) fn report() -> String {
     let counts = COUNTS.lock().expect("no panic under the lock");
@@ -163,6 +193,7 @@ impl Metrics {
         PATHS
             .iter()
             .chain(FILE_SYSTEM_PATHS)
+            .chain(TIER_PATHS)
             .for_each(|(name, series)| add(name, metrics.sum(series)));
         metrics
     }

@@ -3,8 +3,9 @@
 //! The `workload` has four parts, each with its own model: `private_files`, `registers`, `races`
 //! and `large_files`. They make `system_calls` on a `mount`, whose real client talks to a simulated
 //! `fuse`, and may suffer a `suspension`. A `registration` says whether a mount may have lost
-//! changes.
+//! changes. Runs about the history of a tier have `contents` in place of the workload.
 
+mod contents;
 mod fuse;
 mod large_files;
 mod mount;
@@ -16,6 +17,7 @@ mod suspension;
 mod system_calls;
 mod workload;
 
+pub(crate) use contents::{Contents, Edit};
 pub(crate) use large_files::LargeFiles;
 pub(crate) use mount::Mount;
 pub(crate) use workload::{Expected, Workload};

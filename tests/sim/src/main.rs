@@ -46,8 +46,8 @@ struct Flags {
     /// With --seed: also trace each request, and the debug lines of the product
     #[arg(long)]
     verbose: bool,
-    /// The first of the seeds to run. Those from 4294967296 on have a file system [default: a
-    /// random one, and both kinds]
+    /// The first of the seeds to run. Those from 4294967296 on have a file system, and those from
+    /// 8589934592 on a tier too [default: a random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes

@@ -9,6 +9,8 @@ mod pools;
 mod servers;
 mod shared_files;
 mod snapshots;
+mod tier;
+mod tiered_files;
 mod trash;
 mod volumes;
 
@@ -25,6 +27,7 @@ use spline_types::Level;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use tiered_files::TieredFiles;
 use tokio::task::LocalSet;
 use trash::Trash;
 use volumes::Volumes;
@@ -74,6 +77,13 @@ pub(crate) enum Step {
     Evict,
     /// Of a mount, in the middle of a direct read or write.
     Suspend,
+    /// Fetches all cold data.
+    Warm,
+    /// The tier is turned off, and on again.
+    EndTier,
+    /// The file servers are killed just after an upload or a deletion.
+    KillAtUpload,
+    StallStore,
 }
 
 impl Step {
@@ -126,7 +136,7 @@ impl Step {
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
-            Evict | Suspend => Level::FILE_SYSTEMS,
+            Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore => Level::FILE_SYSTEMS,
         }
     }
 
@@ -164,6 +174,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     servers.wait_until_healthy().await;
     if calls.cluster.plan.encrypts {
         add_key(&calls).await;
+    }
+    if calls.cluster.plan.has_tier_history {
+        return LocalSet::new().run_until(use_tier(&calls, &servers, begin_faults)).await;
     }
     if calls.cluster.plan.mounts > 0 {
         return LocalSet::new().run_until(use_file_system(&calls, &servers, begin_faults)).await;
@@ -250,7 +263,8 @@ async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: imp
     let steps = repeat(&calls.cluster, &plan.volume_steps, async |step| match step {
         Step::Evict => files.evict_any().await,
         Step::Suspend => files.suspend_any().await,
-        _ => files.add_snapshot().await,
+        Step::Snapshot => files.add_snapshot().await,
+        _ => files.disturb_tier(step).await,
     });
     // The first snapshot would be empty.
     let steps = tokio::time::sleep(up_to(plan.duration)).then(|()| steps);
@@ -260,6 +274,19 @@ async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: imp
     servers.wait_until_healthy().await;
     files.check().await;
     calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
+}
+
+async fn use_tier(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl FnOnce()) {
+    let mut files = TieredFiles::create(calls).await;
+    begin_faults();
+
+    let steps = &calls.cluster.plan.volume_steps;
+    let steps = repeat(&calls.cluster, steps, async |step| files.take(step, servers).await);
+    tokio::join!(steps, work_on_servers(calls, servers));
+
+    trace::event("final checks");
+    servers.wait_until_healthy().await;
+    files.check().await;
 }
 
 async fn work_on_servers(calls: &Calls, servers: &Servers) {

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// From this one on, seeds have a file system in place of guests.
 pub(crate) const FIRST_FILE_SYSTEM_SEED: u64 = 1 << 32;
+/// From this one on, the file system has a tier.
+pub(crate) const FIRST_TIER_SEED: u64 = 2 << 32;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -150,6 +152,10 @@ pub(crate) struct Plan {
     pub(crate) spares_mounts: bool,
     /// The probability that a client is killed just before or after it tells the kernel something.
     pub(crate) kills_within_calls: f64,
+    /// For how long the tier keeps dead objects; 0 without a tier.
+    pub(crate) tier_keep: Duration,
+    /// The run is about snapshots, rollbacks and backups of the tier, and has one mount at a time.
+    pub(crate) has_tier_history: bool,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -215,12 +221,15 @@ impl Plan {
             mounts: 0,
             spares_mounts: false,
             kills_within_calls: 0.0,
+            tier_keep: Duration::ZERO,
+            has_tier_history: false,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_TIER_SEED => plan.with_file_system().with_tier(),
             _ if seed >= FIRST_FILE_SYSTEM_SEED => plan.with_file_system(),
             _ if seed % 10 == 5 => plan.with_trash(),
             _ if seed % 10 == 8 => plan.with_disasters(),
@@ -287,6 +296,40 @@ impl Plan {
             server_steps: vec![Scrub],
             ..plan
         }
+    }
+
+    pub(crate) fn has_tier(&self) -> bool {
+        !self.tier_keep.is_zero()
+    }
+
+    /// A run whose file system moves all its data to a store.
+    fn with_tier(self) -> Self {
+        use Step::*;
+        let secs = Duration::from_secs;
+        let plan = Self { tier_keep: secs(draw(1..=3)), ..self };
+        let disturbances = mixture(&[Warm, KillAtUpload, KillAtUpload, StallStore]);
+        if chance(0.3) {
+            return Self { volume_steps: [plan.volume_steps, disturbances].concat(), ..plan };
+        }
+
+        let history = [Snapshot, DeleteSnapshot, RollBack, RollBack, EndTier, RestoreMetadata];
+        let steps = [mixture(&history), disturbances, vec![Snapshot; 3]].concat();
+        let plan = Self {
+            duration: plan.duration * 3,
+            has_tier_history: true,
+            fault_pause_max: secs(one_of(&[3, 10])),
+            step_pause_max: secs(1),
+            server_steps: vec![Scrub],
+            volume_steps: steps,
+            ..plan
+        };
+        if chance(0.9) {
+            return plan;
+        }
+
+        // The backup must stay valid through all faults.
+        let volume_steps = vec![BackUp, BackUp, Snapshot, RollBack, KillAtUpload];
+        Self { tier_keep: secs(60), duration: plan.duration / 2, volume_steps, ..plan }
     }
 
     /// A run with a trash, and with either pools and quotas, or too little space.

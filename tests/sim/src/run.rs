@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Role, block_on, direct};
 use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
-use crate::operator::{self, Progress};
+use crate::operator::{self, Progress, Step};
 use crate::plan::{Plan, one_of};
 use crate::trace::{self, Detail};
 use crate::{allocator, coverage, encryption, sectors, write_order};
@@ -49,6 +49,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         block_on(operator::run(Rc::clone(&cluster), progress, begin_faults));
         check_metrics(&cluster);
         check_write_order(&cluster);
+        check_uploads(&cluster.plan);
 
         coverage::add(coverage::SIMULATED_MILLIS, kernel::now().as_millis() as u64);
         let hash = kernel::with(|kernel| kernel.hash.finish());
@@ -169,5 +170,16 @@ fn check_write_order(cluster: &Cluster) {
         if let Some(tag) = write_order::early_write(node.host) {
             trace::violation("log_before_chunk", format!("{tag:?} on {}", node.name));
         }
+    }
+}
+
+/// Follows [`check_metrics`]. A listing repairs what it finds, and would hide an upload that the
+/// journal lacks. Only a server that was held up, or a volume that went back, may cause that.
+fn check_uploads(plan: &Plan) {
+    let causes = [Step::RollBack, Step::BackUp, Step::StallStore, Step::RestoreMetadata];
+    let has_cause = causes.iter().any(|step| plan.volume_steps.contains(step))
+        || [Fault::Pause, Fault::Suspension].iter().any(|fault| plan.faults.contains(fault));
+    if !has_cause && coverage::count(coverage::UNKNOWN_OBJECT) > 0 {
+        trace::violation("space_comes_back", "the store has had an object that the rows lack");
     }
 }

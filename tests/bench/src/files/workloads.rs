@@ -25,7 +25,11 @@ pub(super) struct Workload {
 }
 
 pub(super) static WORKLOADS: [Workload; 6] = [
-    Workload { rows: &["`tar x`"], unit: "files/s", run: unpack },
+    Workload {
+        rows: &["`tar x`"],
+        unit: "files/s",
+        run: |job| Ok(vec![unpack_in(&job.dir, job.run)?]),
+    },
     Workload { rows: &["small files with an fsync each"], unit: "files/s", run: sync_each },
     Workload {
         rows: &["1 MiB writes", "1 MiB reads"],
@@ -93,26 +97,23 @@ impl<'a> Job<'a> {
     }
 }
 
-fn unpack(job: &Job<'_>) -> anyhow::Result<Vec<f64>> {
+/// The files per second of `tar x`.
+pub(super) fn unpack_in(dir: &Path, run: &Run) -> anyhow::Result<f64> {
     // In memory, so that the disk has nothing else to write.
     let source = tempfile::tempdir_in("/dev/shm")?;
     let name = |number: u32| format!("tree/{:06}/{number:08}", number / DIRECTORY_FILES);
-    for (number, content) in (0..).zip(contents(job.run.files)) {
+    for (number, content) in (0..).zip(contents(run.files)) {
         let path = source.path().join(name(number));
         fs::create_dir_all(path.parent().context("no directory")?)?;
         fs::write(path, content)?;
     }
     Tool::new("tar").args(["cf", "archive", "--sort=name", "tree"]).within(source.path()).run()?;
 
-    Ok(vec![rate(job.run.files, || {
-        Tool::new("tar")
-            .args(["xf"])
-            .args([source.path().join("archive")])
-            .within(&job.dir)
-            .run()?;
-        sync(&job.dir.join(name(job.run.files - 1)))?;
-        sync(&job.dir)
-    })?])
+    rate(run.files, || {
+        Tool::new("tar").args(["xf"]).args([source.path().join("archive")]).within(dir).run()?;
+        sync(&dir.join(name(run.files - 1)))?;
+        sync(dir)
+    })
 }
 
 fn sync_each(job: &Job<'_>) -> anyhow::Result<Vec<f64>> {

@@ -35,7 +35,13 @@ impl Fixture {
     }
 
     pub(crate) fn on(cluster: Cluster) -> Result<Self> {
-        let FileServer { process: server, metrics, .. } = cluster.start_file_server()?;
+        Self::with_keys(cluster, "")
+    }
+
+    /// `keys` are those of stores.
+    pub(crate) fn with_keys(cluster: Cluster, keys: &str) -> Result<Self> {
+        let FileServer { process: server, metrics, .. } =
+            cluster.start_file_server_with_keys(keys)?;
         spline(&cluster, "fs create shared 1G")?;
         let mount = |host| Mount::new(&cluster, "shared", host, &[]);
         Ok(Self { a: mount("a")?, b: mount("b")?, server, metrics, cluster })

@@ -4,6 +4,7 @@ mod faults;
 mod fixture;
 mod loads;
 mod sessions;
+mod tiered;
 
 mod system {
     mod direct_path;
@@ -13,6 +14,7 @@ mod system {
     mod mount_role;
     mod parts;
     mod posix;
+    mod tier;
     mod volumes;
 }
 
@@ -21,5 +23,6 @@ mod soak {
     mod guest;
     mod outages;
     mod suites;
+    mod tier;
     mod virtio_fs;
 }

@@ -22,6 +22,14 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn start_file_server(&self) -> anyhow::Result<FileServer> {
+        self.start_file_server_with_keys("")
+    }
+
+    /// The same with the keys of stores, as in a worker's config file.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn start_file_server_with_keys(&self, keys: &str) -> anyhow::Result<FileServer> {
         let addresses = ports::free(2)?;
         let (address, metrics) = (addresses[0], addresses[1]);
         let text = format!(
@@ -31,6 +39,12 @@ impl Cluster {
         );
         let name = format!("fileserver-{}", address.port());
         let mut process = configured(self.dir(), &name, "spline-fileserver", &text)?;
+
+        if !keys.is_empty() {
+            let file = self.dir().join(format!("{name}-keys.toml"));
+            std::fs::write(&file, keys)?;
+            process.add_arguments(&["--worker-config", &file.to_string_lossy()]);
+        }
 
         process.start()?;
         wait_until("a file server", START_LIMIT, || Ok(Some(TcpStream::connect(address)?)))

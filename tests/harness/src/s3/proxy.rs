@@ -1,10 +1,9 @@
 //! A faulty way to an S3 server. It takes one request on each connection.
 
+use crate::wait_until;
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::wait_until;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -13,17 +12,27 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
+const WAIT_LIMIT: Duration = Duration::from_secs(90);
+const SILENCE_POLL: Duration = Duration::from_millis(50);
+
+/// What happens to a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Fault {
+pub enum Fault {
     /// 503, and the server hears nothing.
     Busy,
     /// 500, after the server has executed it.
     Failed,
+    /// By a moment.
     Delayed,
+    /// It waits until the fault has ended.
+    Silent,
     /// The server gets it again, some requests later.
     Repeated,
+    /// The last tenth is missing.
     CutAnswer,
+    /// In one bit.
     AlteredAnswer,
+    /// Likewise.
     AlteredRequest,
     /// 200 to a put that the server never gets.
     Dropped,
@@ -65,12 +74,15 @@ impl Fault {
             Self::Busy
             | Self::Failed
             | Self::Delayed
+            | Self::Silent
             | Self::CutAnswer
             | Self::Away
             | Self::Page => true,
             Self::Unfinished => line.contains('?'),
             Self::Denied => line.starts_with("PUT") || line.starts_with("DELETE"),
-            Self::AlteredRequest => line.starts_with("PUT") && line.contains("/d/"),
+            Self::AlteredRequest => {
+                line.starts_with("PUT") && ["/d/", "/tier-"].iter().any(|it| line.contains(it))
+            }
             Self::Dropped | Self::Full => line.starts_with("PUT"),
             Self::AlteredAnswer | Self::Hidden | Self::Archived => {
                 line.starts_with("GET") && !line.contains('?')
@@ -128,8 +140,10 @@ struct State {
     /// A fault for all requests that it fits and that have this in their first line, and how often
     /// it is still to happen.
     lasting: Option<(Fault, &'static str, usize)>,
-    /// Puts with this in their first line wait until their sender in `held` is dropped.
-    hold: Option<&'static str>,
+    /// The next request with this method and this text in its first line waits until its sender in
+    /// `held` is dropped.
+    hold: Option<(&'static str, &'static str)>,
+    delay: Duration,
     held: Vec<Sender<()>>,
     /// The paths of the objects that the server has.
     objects: BTreeSet<String>,
@@ -168,13 +182,16 @@ struct Upstream {
     state: Mutex<State>,
 }
 
-pub(super) struct Proxy {
-    pub(super) address: SocketAddr,
+/// It ends when it is dropped.
+pub struct Proxy {
+    /// Where it listens.
+    pub address: SocketAddr,
     way: Arc<Upstream>,
 }
 
 impl Proxy {
-    pub(super) fn start(server: SocketAddr) -> anyhow::Result<Self> {
+    /// Without any fault so far.
+    pub fn start(server: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let way = Arc::new(Upstream { server, state: Mutex::default() });
         let proxy = Self { address: listener.local_addr()?, way: way.clone() };
@@ -188,12 +205,18 @@ impl Proxy {
         Ok(proxy)
     }
 
-    pub(super) fn begin_faults(&self, seed: u64) {
+    /// Adds a time to each request.
+    pub fn delay(&self, time: Duration) {
+        self.way.state().delay = time;
+    }
+
+    /// Those that a client must get over by itself.
+    pub fn begin_faults(&self, seed: u64) {
         self.way.state().dice = Some(StdRng::seed_from_u64(seed));
     }
 
     /// Executes the remaining repetitions. Returns the faults that never happened.
-    pub(super) fn end_faults(&self) -> anyhow::Result<Vec<Fault>> {
+    pub fn end_faults(&self) -> anyhow::Result<Vec<Fault>> {
         self.way.state().dice = None;
         let late = std::mem::take(&mut self.way.state().late);
         late.iter().try_for_each(|request| self.way.forward(request).map(drop))?;
@@ -205,7 +228,7 @@ impl Proxy {
 
     /// Runs `work` while the next requests with `pattern` in their first line meet a fault, so many
     /// `times` at most.
-    pub(super) fn during<T>(
+    pub fn during<T>(
         &self,
         fault: Fault,
         pattern: &'static str,
@@ -219,20 +242,25 @@ impl Proxy {
         result
     }
 
-    /// Keeps the next put back that has `pattern` in its first line.
-    pub(super) fn hold(&self, pattern: &'static str) {
-        self.way.state().hold = Some(pattern);
+    /// Keeps the next request back that has `pattern` in its first line.
+    pub fn hold(&self, method: &'static str, pattern: &'static str) {
+        self.way.state().hold = Some((method, pattern));
     }
 
-    /// Waits for that put. It goes on when the result is dropped, even if its sender is dead by
+    /// Waits for that request. It goes on when the result is dropped, even if its sender is dead by
     /// then.
-    pub(super) fn held(&self) -> anyhow::Result<Sender<()>> {
-        wait_until("a put to hold", RECOVERY_LIMIT, || Ok(self.way.state().held.pop()))
+    pub fn held(&self) -> anyhow::Result<Sender<()>> {
+        wait_until("a request to hold", WAIT_LIMIT, || Ok(self.way.state().held.pop()))
     }
 
     /// How many objects have `pattern` in their key.
-    pub(super) fn objects(&self, pattern: &str) -> usize {
-        self.way.state().objects.iter().filter(|path| path.contains(pattern)).count()
+    pub fn objects(&self, pattern: &str) -> usize {
+        self.paths(pattern).len()
+    }
+
+    /// The paths of those objects.
+    pub fn paths(&self, pattern: &str) -> Vec<String> {
+        self.way.state().objects.iter().filter(|path| path.contains(pattern)).cloned().collect()
     }
 }
 
@@ -253,7 +281,7 @@ impl Upstream {
         if self
             .state()
             .hold
-            .take_if(|pattern| line.starts_with("PUT") && line.contains(*pattern))
+            .take_if(|(method, pattern)| line.starts_with(*method) && line.contains(*pattern))
             .is_some()
         {
             let (sender, release) = channel();
@@ -262,13 +290,22 @@ impl Upstream {
             return Ok(client.write_all(&self.forward(&request)?)?);
         }
 
-        let (fault, late) = self.state().draw(&line);
+        let ((fault, late), delay) = {
+            let mut state = self.state();
+            (state.draw(&line), state.delay)
+        };
+        thread::sleep(delay);
         late.iter().try_for_each(|request| self.forward(request).map(drop))?;
         // Another bit each way, or the answer would undo what happened to the request.
         let alter =
             |bytes: &mut [u8], bit: u8| bytes.last_mut().into_iter().for_each(|last| *last ^= bit);
         match fault {
             Some(Fault::Delayed) => thread::sleep(Duration::from_millis(50)),
+            Some(Fault::Silent) => {
+                while self.state().lasting.is_some() {
+                    thread::sleep(SILENCE_POLL);
+                }
+            }
             Some(Fault::Repeated) => self.state().late.push(request.clone()),
             Some(Fault::AlteredRequest) => alter(&mut request, 1),
             _ => (),
@@ -287,7 +324,7 @@ impl Upstream {
 
     fn forward(&self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
         let mut server = TcpStream::connect(self.server)?;
-        server.set_read_timeout(Some(RECOVERY_LIMIT))?;
+        server.set_read_timeout(Some(WAIT_LIMIT))?;
         server.write_all(request)?;
         let (_, answer) = receive(&server, !request.starts_with(b"HEAD"))?;
         let words: Vec<_> =
@@ -301,9 +338,9 @@ impl Upstream {
     }
 }
 
-/// A request or an answer: its first line, and all of it with `Connection: close`, which is not
-/// signed. Does not wait for the end of the connection, which SeaweedFS sometimes keeps open all
-/// the same.
+/// A request or an answer: its first line with its range, and all of it with `Connection: close`,
+/// which is not signed. Does not wait for the end of the connection, which SeaweedFS sometimes
+/// keeps open all the same.
 fn receive(peer: &TcpStream, has_body: bool) -> anyhow::Result<(String, Vec<u8>)> {
     let (mut peer, mut head, mut body) = (BufReader::new(peer), String::new(), Vec::new());
     while !head.ends_with("\r\n\r\n") {
@@ -319,5 +356,6 @@ fn receive(peer: &TcpStream, has_body: bool) -> anyhow::Result<(String, Vec<u8>)
         ensure!(peer.read_until(b'\n', &mut body)? > 0, "closed");
     }
     let message = [head.trim_end().as_bytes(), b"\r\nconnection: close\r\n\r\n", &body].concat();
-    Ok((head.lines().next().unwrap_or_default().into(), message))
+    let range = fields.lines().find(|line| line.starts_with("range: ")).unwrap_or_default();
+    Ok((format!("{}{range}", head.lines().next().unwrap_or_default()), message))
 }

@@ -1,29 +1,34 @@
 //! Servers for S3, on loopback. `SPLINE_S3_SERVER` chooses one: Ceph's `radosgw` (the default) or
 //! `seaweedfs`.
 
+use crate::cluster::START_LIMIT;
+use crate::{Ceph, Process, Tool, ports, wait_calmly, wait_until};
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
-use spline_harness::cluster::START_LIMIT;
-use spline_harness::{Ceph, Process, Tool, ports, wait_calmly, wait_until};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
-pub(super) const BUCKET: &str = "backups";
-pub(super) const ACCESS_KEY: &str = "spline-test";
-pub(super) const SECRET_KEY: &str = "spline-test-secret";
+/// The one that it has.
+pub const BUCKET: &str = "backups";
+/// That of its user.
+pub const ACCESS_KEY: &str = "spline-test";
+/// Likewise.
+pub const SECRET_KEY: &str = "spline-test-secret";
 
 /// A server with an empty bucket. It ends when it is dropped.
-pub(super) struct Server {
-    pub(super) address: SocketAddr,
+pub struct Server {
+    /// Where it listens.
+    pub address: SocketAddr,
     _process: Process,
     _ceph: Option<Ceph>,
     _dir: tempfile::TempDir,
 }
 
 impl Server {
-    pub(super) fn start() -> anyhow::Result<Self> {
+    /// Returns when it has the bucket.
+    pub fn start() -> anyhow::Result<Self> {
         let (dir, address) = (tempfile::tempdir()?, ports::free(1)?[0]);
         let (process, ceph) = match std::env::var("SPLINE_S3_SERVER").as_deref() {
             Err(_) | Ok("radosgw") => {

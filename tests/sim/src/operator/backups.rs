@@ -7,22 +7,18 @@ use crate::kernel::SHARED_DIR;
 use crate::plan::chance;
 use crate::trace;
 use spline_admin::backups::BackupStore;
+use spline_types::VolumeName;
 
-pub(super) async fn back_up_and_restore(
-    calls: &Calls,
-    snapshots: &mut Snapshots,
-    volumes: &mut Volumes,
-) -> bool {
-    if !volumes.has_room() {
-        return false;
-    }
-    let mds = &calls.mds;
+pub(super) async fn add_store(calls: &Calls) {
     let store = BackupStore { name: "store".into(), url: SHARED_DIR.into(), ..Default::default() };
-    calls.persist("add the store", async || mds.add_store(store.clone()).await).await;
+    calls.persist("add the store", async || calls.mds.add_store(store.clone()).await).await;
+}
 
-    let (snapshot, content) = snapshots.read_any(volumes).await;
-    let create = async || mds.create_backup(&snapshot.name, None, None, false).await;
-    let backup = calls.persist(&format!("back up {}", snapshot.name), create).await;
+/// Returns the id of the backup, when that is complete.
+pub(super) async fn back_up(calls: &Calls, snapshot: &VolumeName) -> String {
+    let mds = &calls.mds;
+    let create = async || mds.create_backup(snapshot, None, None, false).await;
+    let backup = calls.persist(&format!("back up {snapshot}"), create).await;
     if let Some(task) = &backup.task {
         let has_ended = async || {
             let task = mds.task(task.id).await.map_err(|error| error.to_string())?;
@@ -36,12 +32,25 @@ pub(super) async fn back_up_and_restore(
         };
         calls.persist("finish the backup", has_ended).await;
     }
+    backup.id
+}
+
+pub(super) async fn back_up_and_restore(
+    calls: &Calls,
+    snapshots: &mut Snapshots,
+    volumes: &mut Volumes,
+) -> bool {
+    if !volumes.has_room() {
+        return false;
+    }
+    add_store(calls).await;
+    let (snapshot, content) = snapshots.read_any(volumes).await;
+    let (id, mds) = (back_up(calls, &snapshot.name).await, &calls.mds);
 
     let (name, is_lazy) = (calls.new_name("restored"), chance(0.5));
     let attributes = super::pools::any_attributes(calls);
-    let restore =
-        async || mds.restore_backup(&backup.id, None, &name, is_lazy, None, &attributes).await;
-    calls.persist(&format!("restore {} as {name}", backup.id), restore).await;
+    let restore = async || mds.restore_backup(&id, None, &name, is_lazy, None, &attributes).await;
+    calls.persist(&format!("restore {id} as {name}"), restore).await;
     volumes.add(name, Some(content));
     true
 }

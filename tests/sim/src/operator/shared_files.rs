@@ -2,6 +2,7 @@
 //! the end checks the file system and its snapshots.
 
 use super::calls::Calls;
+use super::{Step, tier};
 use crate::cluster::{Node, Role};
 use crate::file_system::{Expected, LargeFiles, Mount, Workload};
 use crate::guest::BURST;
@@ -9,6 +10,7 @@ use crate::plan::{any, chance, up_to};
 use crate::{coverage, kernel, trace};
 use anyhow::ensure;
 use prometheus_client::registry::Registry;
+use spline_admin::tiers::WalkAction;
 use spline_admin::volumes::{Attributes, VolumeSpec};
 use spline_client::{ClientConfig, ClusterClient};
 use spline_fileclient::{Admin, Locator};
@@ -37,17 +39,17 @@ pub(super) struct SharedFiles {
     snapshots: RefCell<Vec<Snapshot>>,
 }
 
-async fn find(calls: &Calls, name: &VolumeName) -> Locator {
+pub(super) async fn find(calls: &Calls, name: &VolumeName) -> Locator {
     let find = async || Locator::find(calls.cluster.mds_addresses(), name.as_str()).await;
     calls.persist(&format!("find {name}"), find).await
 }
 
-fn mount(calls: &Calls, node: &Rc<Node>, locator: &Locator) -> Rc<Mount> {
+pub(super) fn mount(calls: &Calls, node: &Rc<Node>, locator: &Locator) -> Rc<Mount> {
     let host = calls.unique(&format!("{}-", node.name));
     Mount::start(&calls.cluster, node, host, locator.target())
 }
 
-async fn unmount(calls: &Calls, mount: &Mount) {
+pub(super) async fn unmount(calls: &Calls, mount: &Mount) {
     calls.persist(&format!("unmount {}", mount.host), async || mount.ensure_idle()).await;
     mount.unmount();
     calls.until(&format!("end {}", mount.host), || mount.has_ended.get()).await;
@@ -60,18 +62,48 @@ async fn create_clone(calls: &Calls, source: &VolumeName) -> VolumeName {
     clone
 }
 
+pub(super) async fn create_file_system(calls: &Calls) -> VolumeName {
+    let (name, encrypt) = (calls.new_name("shared"), calls.cluster.plan.encrypts);
+    let spec = VolumeSpec {
+        kind: Some(VolumeKind::FileSystem),
+        attributes: Attributes { encrypt, ..Attributes::default() },
+        ..VolumeSpec::of_size(ByteSize(FILE_SYSTEM_BYTES_MIN))
+    };
+    let create = async || calls.mds.create(&name, &spec).await;
+    let volume = calls.persist(&format!("create {name}"), create).await;
+    coverage::add("file_system.encrypted", u64::from(!volume.key.is_empty()));
+    name
+}
+
+/// Returns whether the mount was registered.
+pub(super) async fn evict(calls: &Calls, locator: &Locator, mount: &Mount) -> bool {
+    mount.is_unwanted.set(true);
+    let evict = async || anyhow::Ok(Admin::connect(locator).await?.evict(&mount.host).await?);
+    calls.persist(&format!("evict {}", mount.host), evict).await > 0
+}
+
+pub(super) async fn cut(calls: &Calls, file_system: &VolumeName) -> VolumeName {
+    let name = calls.new_name(&format!("{file_system}@snapshot"));
+    let cut = async || calls.mds.cut(std::slice::from_ref(&name), false, &[]).await;
+    calls.persist(&format!("cut {name}"), cut).await;
+    name
+}
+
+pub(super) async fn run_checker(calls: &Calls, name: &VolumeName) {
+    let config = ClientConfig { mds: calls.cluster.mds_addresses(), ..Default::default() };
+    let client = ClusterClient::new(config, &mut Registry::default());
+    let open = async || client.open_snapshot(name).await;
+    let snapshot = calls.persist(&format!("check {name}"), open).await;
+
+    match spline_fileserver::check_snapshot(snapshot.clone(), Default::default()).await {
+        Ok(report) if report.problems.is_empty() => snapshot.close().await,
+        found => trace::violation("tree_is_whole", format!("{name}: {found:?}")),
+    }
+}
+
 impl SharedFiles {
     pub(super) async fn create(calls: &Rc<Calls>) -> Self {
-        let (mut name, encrypt) = (calls.new_name("shared"), calls.cluster.plan.encrypts);
-        let spec = VolumeSpec {
-            kind: Some(VolumeKind::FileSystem),
-            attributes: Attributes { encrypt, ..Attributes::default() },
-            ..VolumeSpec::of_size(ByteSize(FILE_SYSTEM_BYTES_MIN))
-        };
-        let create = async || calls.mds.create(&name, &spec).await;
-        let volume = calls.persist(&format!("create {name}"), create).await;
-        coverage::add("file_system.encrypted", u64::from(!volume.key.is_empty()));
-
+        let mut name = create_file_system(calls).await;
         let mut large_files = LargeFiles::default();
         if chance(0.3) {
             let node = any(calls.cluster.with_role(Role::Mount)).expect("there are several");
@@ -80,6 +112,10 @@ impl SharedFiles {
             unmount(calls, &of_parent).await;
             name = create_clone(calls, &name).await;
             coverage::add("file_system.clone", 1);
+        }
+
+        if calls.cluster.plan.has_tier() {
+            tier::turn_on(calls, &name).await;
         }
 
         let locator = find(calls, &name).await;
@@ -128,13 +164,17 @@ impl SharedFiles {
     }
 
     async fn evict(&self, mount: &Mount) -> bool {
-        mount.is_unwanted.set(true);
-        let evict = async || anyhow::Ok(self.admin().await?.evict(&mount.host).await?);
-        self.calls.persist(&format!("evict {}", mount.host), evict).await > 0
+        evict(&self.calls, &self.locator, mount).await
     }
 
-    async fn admin(&self) -> anyhow::Result<Admin> {
-        Ok(Admin::connect(&self.locator).await?)
+    /// Returns whether a step of a tier was possible.
+    pub(super) async fn disturb_tier(&self, step: Step) -> bool {
+        match step {
+            Step::KillAtUpload => return tier::kill_at_change(&self.calls).await,
+            Step::Warm => tier::walk(&self.calls, &self.name, WalkAction::Warm).await,
+            _ => tier::stall_store(),
+        }
+        true
     }
 
     pub(super) async fn add_snapshot(&self) -> bool {
@@ -146,16 +186,12 @@ impl SharedFiles {
         self.workload.begin_burst(&self.calls.cluster.plan);
         tokio::time::sleep(up_to(Duration::from_millis(20))).await;
 
-        let snapshot = Snapshot { expected: self.workload.expected(), name: self.cut().await };
+        let snapshot = Snapshot {
+            expected: self.workload.expected(),
+            name: cut(&self.calls, &self.name).await,
+        };
         self.snapshots.borrow_mut().push(snapshot);
         true
-    }
-
-    async fn cut(&self) -> VolumeName {
-        let name = self.calls.new_name(&format!("{}@snapshot", self.name));
-        let cut = async || self.calls.mds.cut(std::slice::from_ref(&name), false, &[]).await;
-        self.calls.persist(&format!("cut {name}"), cut).await;
-        name
     }
 
     pub(super) async fn check(&self) {
@@ -166,7 +202,8 @@ impl SharedFiles {
         }
         self.evict_dead_mounts().await;
         self.wait_until_closed().await;
-        self.run_checker(&self.cut().await).await;
+        let whole = cut(calls, &self.name).await;
+        run_checker(calls, &whole).await;
 
         let node = any(calls.cluster.with_role(Role::Mount)).expect("there are several");
         let last = mount(calls, node, &self.locator);
@@ -175,12 +212,22 @@ impl SharedFiles {
         calls.persist("see an empty file system (space_comes_back)", is_empty).await;
         unmount(calls, &last).await;
 
-        for Snapshot { name, expected } in self.snapshots.take() {
-            self.run_checker(&name).await;
-            let clone = create_clone(calls, &name).await;
-            let mount = mount(calls, node, &find(calls, &clone).await);
-            workload.check(&mount, &expected).await;
+        let (snapshots, has_tier) = (self.snapshots.take(), calls.cluster.plan.has_tier());
+        for Snapshot { name, expected } in &snapshots {
+            run_checker(calls, name).await;
+            let mounted = if has_tier { name.clone() } else { create_clone(calls, name).await };
+            let mount = mount(calls, node, &find(calls, &mounted).await);
+            workload.check(&mount, expected).await;
             unmount(calls, &mount).await;
+        }
+
+        if has_tier {
+            tier::walk(calls, &whole, WalkAction::Verify).await;
+            for name in snapshots.iter().map(|snapshot| &snapshot.name).chain([&whole]) {
+                let delete = async || calls.mds.delete_snapshot(name.as_str()).await;
+                calls.persist(&format!("delete {name}"), delete).await;
+            }
+            tier::wait_until_empty(calls).await;
         }
         self.wait_until_closed().await;
     }
@@ -201,17 +248,5 @@ impl SharedFiles {
             Ok(())
         };
         self.calls.persist("see that all file systems are closed", are_closed).await;
-    }
-
-    async fn run_checker(&self, name: &VolumeName) {
-        let config = ClientConfig { mds: self.calls.cluster.mds_addresses(), ..Default::default() };
-        let client = ClusterClient::new(config, &mut Registry::default());
-        let open = async || client.open_snapshot(name).await;
-        let snapshot = self.calls.persist(&format!("check {name}"), open).await;
-
-        match spline_fileserver::check_snapshot(snapshot.clone(), Default::default()).await {
-            Ok(report) if report.problems.is_empty() => snapshot.close().await,
-            found => trace::violation("tree_is_whole", format!("{name}: {found:?}")),
-        }
     }
 }

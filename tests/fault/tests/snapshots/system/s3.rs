@@ -1,17 +1,13 @@
 //! `backup_restores` with real workers, and a real S3 server behind a faulty proxy.
 
-mod proxy;
-mod server;
-
 use crate::volume_io;
 use anyhow::{Context, ensure};
-use proxy::{Fault, Proxy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
-use server::{ACCESS_KEY, BUCKET, SECRET_KEY, Server};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
+use spline_harness::s3::{BUCKET, Fault, Proxy, SECRET_KEY, Server, keys};
 use spline_harness::{Cluster, Process, rounds, seed, wait_calmly, wait_until};
 use std::collections::BTreeMap;
 
@@ -54,9 +50,6 @@ impl Fixture {
     }
 
     fn worker(&self, tasks: u32) -> anyhow::Result<Process> {
-        let keys = |store, secret| {
-            format!("[keys.{store}]\naccess_key = {ACCESS_KEY:?}\nsecret_key = {secret:?}\n")
-        };
         self.cluster.start_worker(&format!(
             "tasks = {tasks}\n{}{}",
             keys("s3a", SECRET_KEY),
@@ -211,7 +204,7 @@ fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow
         fixture.change("vm1", &[round % 4])?;
         // The base goes before the manifest arrives, or before the pin does.
         let (pattern, builds_on) = [("/b/", base.as_str()), ("-backup-", "")][round % 2];
-        fixture.proxy.hold(pattern);
+        fixture.proxy.hold("PUT", pattern);
         let (id, task) = fixture.begin("vm1")?;
         let put = fixture.proxy.held()?;
         fixture.delete_and_sweep(&base)?;
@@ -243,7 +236,7 @@ fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Res
 
     // One worker stops in the second segment, the other with its manifest under way. Each has room
     // for one task.
-    fixture.proxy.hold("-1-0 ");
+    fixture.proxy.hold("PUT", "-1-0 ");
     let (large, large_task) = fixture.begin("large")?;
     let data = fixture.proxy.held()?;
     let lists = format!("/s/{large}/");
@@ -251,7 +244,7 @@ fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Res
         Ok((fixture.proxy.objects(&lists) == 1).then_some(()))
     })?;
     let mut suspended = fixture.worker(1)?;
-    fixture.proxy.hold("/b/");
+    fixture.proxy.hold("PUT", "/b/");
     let (small, small_task) = fixture.begin("small")?;
     let manifest = fixture.proxy.held()?;
     killed.kill9()?;

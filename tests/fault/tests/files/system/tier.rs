@@ -1,0 +1,43 @@
+//! The commands of a tier, with a directory as its store.
+
+use crate::fixture::{Fixture, shell, spline, start_cluster};
+use crate::tiered::TURN_ON;
+use anyhow::{Context, Result, ensure};
+use spline_fault::operator::ensure_refused;
+
+#[test]
+fn cold_data_is_encrypted_checked_and_brought_back() -> Result<()> {
+    let mut fixture = Fixture::on(start_cluster()?.encrypted()?)?;
+    let _worker = fixture.cluster.start_worker("")?;
+    let (store, dir) = (fixture.cluster.add_store("cold")?, fixture.directory("dir")?);
+    dir.shell("seq -f secret-%g 300000 >large; echo secret-small >small; cp large small $A")?;
+
+    let begun = fixture.cluster.command(&Vec::from_iter(TURN_ON.split(' ')))?.output()?;
+    let notice = String::from_utf8_lossy(&begun.stderr);
+    ensure!(begun.status.success() && notice.contains("can not be cloned"), "{begun:?}");
+    let usage = fixture.make_cold()?;
+    ensure!(usage.cold_bytes > 3 << 20 && usage.objects == 1, "{usage:?}");
+    shell(&store, "prints '' sh -c '! grep -rlF secret-'; cp -a spline1 ../kept")?;
+    dir.shell("[ $(($(stat -f -c '%a * %S' $A))) -gt $((1 << 40)) ]; [ $(du -k $A/large | cut -f1) -gt 3000 ]")?;
+
+    let (cluster, image) = (&fixture.cluster, dir.local.join("image").display().to_string());
+    ensure_refused(cluster, &["backup", "store", "rm", "cold"], "spline fs tier shared --off")?;
+    ensure_refused(cluster, &["clone", "shared", "copy"], "can not be cloned")?;
+    ensure_refused(cluster, &["volume", "save", "shared", &image], "can not be saved")?;
+
+    shell(&store, "printf x | dd of=$(echo spline1/*/tier-*/?/*) bs=1 seek=99 conv=notrunc")?;
+    dir.shell("fails 'Input/output error' cat $B/large; cmp small $B/small")?;
+    ensure_refused(cluster, &["fs", "check", "shared", "--data"], "/dir/large")?;
+    fixture.wait_for_warning("fs check --data")?;
+
+    shell(&store, "cp -a ../kept/. spline1")?;
+    let warmed = spline(cluster, "fs warm shared /dir")?;
+    ensure!(warmed["files"] == 2 && warmed["fetched_bytes"].as_u64().context("none")? > 0, warmed);
+
+    let ended = spline(cluster, "fs tier shared --off")?;
+    ensure!(ended["tier"].is_null() || ended["tier"]["mode"] == "off", ended);
+    spline(cluster, "backup store rm cold")?;
+    shell(&store, "rm -r spline1")?;
+    dir.shell("cmp large $B/large; cmp small $B/small")?;
+    fixture.finish()
+}
