@@ -284,6 +284,12 @@ fn attributes(pool: &str, labels: &[String], encrypt: bool) -> Result<AskedAttri
     Ok(AskedAttributes { pool: optional(pool)?, labels: label_list(labels)?, encrypt })
 }
 
+/// A text from another process, without control characters that could disturb a terminal.
+fn legible(text: String) -> String {
+    const CHARS_MAX: usize = 400;
+    text.chars().filter(|c| !c.is_control()).take(CHARS_MAX).collect()
+}
+
 fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
 }

@@ -4,9 +4,10 @@
 //! The tasks of that thread share one [`engine`]. Each [`connection`] brings requests, which
 //! [`requests`] executes, or [`operators`]. The [`committer`] makes them durable, the [`cleaner`]
 //! frees space, and the [`ticker`] keeps time. [`lending`] is the direct path. The [`tier`] moves
-//! cold data; the engine has its [`tiering`] and its [`downloads`].
+//! cold data; the engine has its [`tiering`] and its [`downloads`], which answer [`cold_reads`].
 
 mod cleaner;
+mod cold_reads;
 mod committer;
 mod connection;
 mod downloads;

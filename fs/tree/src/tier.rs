@@ -105,6 +105,12 @@ impl Tier<'_, '_> {
         regions::first(self.0, from)
     }
 
+    /// Whether the queue has a region, or may still get one from before the tier.
+    pub fn has_hot_data(&mut self) -> Result<bool> {
+        let is_queueing = self.state()?.is_none_or(|state| state.unqueued.is_some());
+        Ok(is_queueing || self.oldest(Region::default())?.is_some())
+    }
+
     /// Moves data to the end of the queue.
     pub fn touch(&mut self, FileRange { ino, range }: FileRange, now_seconds: u64) -> Result<()> {
         regions::touch(self.0, ino, range, now_seconds)

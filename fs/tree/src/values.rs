@@ -151,7 +151,11 @@ impl Codec for InodeExtras {
     }
 
     fn decode(input: &mut Bytes) -> Decoded<Self> {
-        let mut next = || if input.is_empty() { Ok(0) } else { u64::decode(input) };
+        let mut next = || match input[..] {
+            [] => Ok(0),
+            [0] => Err(Malformed("inode")),
+            _ => u64::decode(input),
+        };
         let quota = Some(Ino(next()?)).filter(|quota| quota.0 > 0);
         Ok(Self { quota, stored_bytes: next()?, cold_bytes: next()? })
     }

@@ -95,6 +95,7 @@ fn the_label_of_a_file_system_is_golden() {
     assert!(label.ends_with(
         r#""tier":{"store":"s","folder":"c/tier-1","after_seconds":1,"keep_seconds":2}}"#
     ));
+    let encoded = format::encode_manifest(MANIFEST, &manifest);
     assert_eq!(format::decode_manifest(MANIFEST, &encoded), Ok(manifest));
 }
 

@@ -2,7 +2,7 @@
 //! the busiest.
 
 use super::Service;
-use super::cluster::legible;
+use super::legible;
 use crate::activity::{Reports, Watchers};
 use crate::scheduler::topology::{GatewayReport, RefusedVolume, Topology, VolumeWait};
 use crate::state::MetaState;

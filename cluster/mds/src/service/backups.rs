@@ -1,15 +1,15 @@
 //! The service `Backups`: stores, and the backups of volumes in them. For the command line and
 //! orchestrators.
 
-use super::file_systems::tiers;
 use super::tasks::{shown, shown_if_any};
-use super::{Service, name, optional_name};
+use super::{Service, legible, name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::store_query::StoredBackup;
 use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
 use crate::ops::tasks::restores::Restored;
 use crate::ops::tasks::stores::AddedStore;
 use crate::state::record::tasks::{Address, Location};
+use crate::state::record::tiers::TierSettings;
 use crate::state::refusal::{Refusal, RefusalKind};
 use spline_rpc::{mds as pb, token};
 use spline_types::{Era, VolumeId};
@@ -221,7 +221,7 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
             pb::VolumeBackup { block_size: 0, unreadable: true, ..backup },
         ),
     };
-    let tier = backup.tier.map(tiers::told_settings);
+    let tier = backup.tier.map(told_tier_settings);
     StoredBackup {
         key,
         kind,
@@ -247,11 +247,22 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
     }
 }
 
+pub(super) fn tier_settings(settings: &TierSettings) -> pb::TierSettings {
+    let TierSettings { store, folder, after_seconds, keep_seconds } = settings.clone();
+    pb::TierSettings { store, folder, after_seconds, keep_seconds }
+}
+
+/// From a store or a volume, which may hold anything.
+pub(super) fn told_tier_settings(told: pb::TierSettings) -> TierSettings {
+    let pb::TierSettings { store, folder, after_seconds, keep_seconds } = told;
+    TierSettings { store: legible(store), folder: legible(folder), after_seconds, keep_seconds }
+}
+
 fn message(backup: StoredBackup) -> pb::VolumeBackup {
     let Address { store, cluster, volume, id } = backup.address;
     pb::VolumeBackup {
         kind: backup.kind.to_string(),
-        tier: backup.tier.as_ref().map(tiers::settings),
+        tier: backup.tier.as_ref().map(tier_settings),
         expired: backup.expired,
         wrapped_key: String::new(),
         key: backup.key.map(|key| key.name.to_string()).unwrap_or_default(),

@@ -3,7 +3,7 @@
 
 mod status;
 
-use super::{Service, millis};
+use super::{Service, legible, millis};
 use crate::condition::Warning;
 use crate::ops::address_book;
 use crate::ops::address_book::PeerAddress;
@@ -28,7 +28,6 @@ use tonic::{Request, Response, Status};
 /// Most refused connections of a chunkserver that the status shows, and the longest text of each.
 /// More would not help an operator.
 const REFUSALS_MAX: usize = 4;
-const REFUSAL_CHARS_MAX: usize = 400;
 
 impl Service {
     pub(super) fn caller(&self, who: &Origin) -> Caller {
@@ -360,11 +359,6 @@ pub(super) fn warning(warning: Warning) -> pb::Warning {
 
 fn raw(ids: &[ChunkserverId]) -> Vec<u32> {
     ids.iter().map(|id| id.get()).collect()
-}
-
-/// A text from another process, without control characters that could disturb a terminal.
-pub(super) fn legible(text: String) -> String {
-    text.chars().filter(|c| !c.is_control()).take(REFUSAL_CHARS_MAX).collect()
 }
 
 fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaReport {

@@ -1,9 +1,9 @@
 //! The service `FileSystems`: for operators, mounts and file servers.
 
 mod details;
-pub(super) mod tiers;
+mod tiers;
 
-use super::cluster::legible;
+use super::legible;
 use super::volumes::volume;
 use super::{Service, name, optional, optional_name};
 use crate::ops::chunkservers::registration::Caller;

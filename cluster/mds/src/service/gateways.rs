@@ -1,6 +1,6 @@
 //! The service `Gateways`: their heartbeats.
 
-use super::cluster::legible;
+use super::legible;
 use super::{Service, parsed};
 use crate::ops::gateways::{self, MoveOrder, Orders};
 use crate::ops::session::check_gateway;

@@ -1,8 +1,7 @@
 //! The service `Workers`, and the workers' part of the routes.
 
 use super::Service;
-use super::backups::{listed, location, store};
-use super::file_systems::tiers;
+use super::backups::{listed, location, store, tier_settings};
 use crate::ops::context::Context;
 use crate::ops::soft_state::store_query::{Question, Reply, Seen, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
@@ -284,7 +283,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             oldest_base: state.oldest_base(backup.address.volume).get(),
             era: backup.era.get(),
             tier: (state.owner(backup.address.volume))
-                .and_then(|volume| Some(tiers::settings(&volume.tier_at(backup.era)?.settings))),
+                .and_then(|volume| Some(tier_settings(&volume.tier_at(backup.era)?.settings))),
             volume: backup.volume,
             name: backup.name,
             created_unix_ms: backup.cut_ms,

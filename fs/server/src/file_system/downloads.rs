@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use spline_backup::{Error, FRAME_BYTES, TierFolder, TierObject, TierOwner, Urgency};
 use spline_files::limits::{REQUEST_WEIGHT_MIN, WINDOW_BYTES};
 use spline_tree::{ObjectId, ObjectName, StoredExtent, TierPlace};
+use spline_types::Fault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -263,7 +264,11 @@ impl Downloads {
         let all = Vec::from_iter(extents.iter().map(|stored| {
             let units = units_of(stored, unit_bytes)
                 .map(|unit| (unit, self.join(unit, urgency, kept_until)));
-            collect(stored.extent.in_object(), units.collect())
+            let (units, line) = (units.collect(), (Arc::clone(&self.folder), self.io.clone()));
+            collect(*stored, units, move |frames| {
+                let (folder, io) = line.clone();
+                io.run(async move { folder.download(frames, urgency).await })
+            })
         }));
         self.prune(Instant::now());
         join_all(all)
@@ -322,12 +327,27 @@ fn units_of(stored: &StoredExtent, unit_bytes: u64) -> impl Iterator<Item = Unit
     })
 }
 
-/// The bytes of `range`, from the units that have them.
-async fn collect(range: Range<u64>, units: Vec<(Unit, Download)>) -> Result<Bytes, Error> {
-    let mut parts = Vec::new();
-    for (unit, mut download) in units {
+/// The bytes of an extent, from the units that have them. Damage elsewhere in a unit must not fail
+/// them, so then their own frames are downloaded `again`.
+async fn collect<F: Future<Output = Result<Result<Bytes, Error>, Fault>>>(
+    stored: StoredExtent,
+    units: Vec<(Unit, Download)>,
+    again: impl Fn(Unit) -> F,
+) -> Result<Bytes, Error> {
+    let stops = || Error::Unavailable("the file server stops".into());
+    let (range, mut parts) = (stored.extent.in_object(), Vec::new());
+    for (whole, mut download) in units {
+        let start = whole.start.max(range.start / FRAME_BYTES * FRAME_BYTES);
+        let frames =
+            Unit { start, end: whole.end.min(range.end.next_multiple_of(FRAME_BYTES)), ..whole };
+
         let ended = download.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        let data = ended.ok_or_else(|| Error::Unavailable("the file server stops".into()))??;
+        let (unit, data) = match ended.ok_or_else(stops)? {
+            Err(Error::Damaged(_)) if frames != whole && frames.start < frames.end => {
+                (frames, again(frames).await.map_err(|_| stops())??)
+            }
+            data => (whole, data?),
+        };
 
         let [start, end] =
             [range.start, range.end].map(|at| at.clamp(unit.start, unit.end) - unit.start);

@@ -178,6 +178,11 @@ impl Engine {
         Ok(value)
     }
 
+    /// Whether a write that finds no space should wait for uploads.
+    pub(super) fn can_tier_make_room(&self) -> bool {
+        self.tier.can_upload() && self.tree().tier().has_hot_data().unwrap_or(false)
+    }
+
     /// Drops a mount with its locks, and refuses its requests from now on.
     pub(super) fn evict(&mut self, id: MountId, reason: &str) -> Result<(), StorageError> {
         let Some(mount) = self.mounts.all.get_mut(&id) else { return Ok(()) };

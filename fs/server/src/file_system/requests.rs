@@ -3,8 +3,8 @@
 //! An answer goes out before its commit if it depends only on durable state and on the mount's own
 //! changes, which the mount can replay (`shared_is_durable`, `change_once`).
 
+use super::cold_reads;
 use super::engine::Engine;
-use super::tier;
 use super::tiering::TierError;
 use crate::mounts::{Conditions, Connection, Held, Operation, Outgoing, WaitForSpace};
 use crate::storage::StorageError;
@@ -225,7 +225,7 @@ impl Execution<'_> {
             }
             wait.is_for_uploads = errno == Errno::NoSpace
                 && self.now < wait.since + UPLOAD_WAIT_LIMIT
-                && tier::can_make_room(engine);
+                && engine.can_tier_make_room();
             if wait.is_for_uploads {
                 return Some(Outcome::Blocked);
             }
@@ -305,7 +305,7 @@ impl Execution<'_> {
     fn read(&mut self, id: u64, ino: Ino, offset: u64, length: u32) -> Result<Outcome, Error> {
         let plan = self.engine.tree().plan_read(ino, offset, length)?;
         self.engine.status.read_bytes += u64::from(plan.length);
-        let data = tier::read(self.engine, ino, offset, plan);
+        let data = cold_reads::read(self.engine, ino, offset, length, plan);
 
         let mut answer = self.answer(id, Err(Errno::Io), Vec::new());
         let (opening, proven_until) =

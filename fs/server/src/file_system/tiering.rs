@@ -9,7 +9,10 @@ use spline_tree::{FileRange, ObjectId, RowError, TierPlace};
 use spline_types::{ByteSize, Fault};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+
+/// Writes wait only so long for a silent store: they hold up the later calls of their mounts.
+const SILENCE_ENDS_WAITS_AFTER: Duration = Duration::from_secs(15);
 
 /// Why work on a tier has ended early. The texts are for operators.
 #[derive(thiserror::Error, Clone, Debug)]
@@ -131,8 +134,16 @@ impl Tiering {
         self.orders.tier.as_ref()
     }
 
-    pub(super) fn mode(&self) -> Option<TierMode> {
-        self.order().map(|order| order.mode)
+    pub(super) fn has_failed(&self, job: Job) -> bool {
+        self.last_runs.get(&job).is_some_and(|last| last.failure.is_some())
+    }
+
+    /// Whether data goes to the store, as far as is known.
+    pub(super) fn can_upload(&self) -> bool {
+        self.order().is_some_and(|order| order.mode == TierMode::On)
+            && !self.has_failed(Job::Reconcile)
+            && !self.has_failed(Job::Pack)
+            && self.downloads.folder.silent_for() < SILENCE_ENDS_WAITS_AFTER
     }
 
     /// Takes the newest orders. A new tier or new settings get a fresh start.

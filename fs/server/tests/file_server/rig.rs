@@ -138,7 +138,8 @@ impl Peer {
     }
 
     pub(crate) async fn answer(&mut self) -> Result<Value, Errno> {
-        let Some(ToMount::Answer(answer)) = self.next().await else { panic!("no answer") };
+        let message = self.next().await;
+        let Some(ToMount::Answer(answer)) = message else { panic!("no answer: {message:?}") };
         self.received = self.received.max(answer.id);
         answer.result
     }

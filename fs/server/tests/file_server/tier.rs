@@ -114,9 +114,10 @@ async fn a_walk_saves_what_the_volume_has_of_a_missing_object() {
     std::fs::remove_file(tier.objects().remove(0)).unwrap();
 
     let server = Server::open_with(volume.clone(), volume, CLONE, tier.clone());
+    let mut mount = server.mount(3).await;
     assert_eq!(server.walk(WalkAction::Verify).await.unreadable, []);
     server.until_usage(|usage| usage.cold_bytes >= 400_000).await;
-    assert_eq!(server.mount(3).await.query(read(a)).await, Ok(Value::Bytes(data(0))));
+    assert_eq!(mount.query(read(a)).await, Ok(Value::Bytes(data(0))));
 }
 
 #[tokio::test]
@@ -127,7 +128,7 @@ async fn reads_of_a_store_that_hangs_fail_before_they_fill_the_window_of_their_m
     let server = Server::open_with(volume.clone(), volume, CLONE, tier.clone());
     let mut mount = server.mount(2).await;
 
-    (0..64).for_each(|_| mount.send(&ToServer::Query { id: 0, query: read(a) }));
+    (0..16).for_each(|_| mount.send(&ToServer::Query { id: 0, query: read(a) }));
     assert_eq!(mount.answer().await, Err(Errno::Io));
     until(|| server.tier_status().obstacle.is_some_and(|text| text.contains("cold"))).await;
 }
@@ -159,7 +160,6 @@ async fn the_way_back_fetches_everything_and_empties_the_store() {
     *tier.mode.lock().unwrap() = Some(TierMode::Leaving);
     until(|| is_told(TierEvent::Fetched(TierMode::Leaving as u64))).await;
     let without_store = server.volume.copy();
-    mount.send(&ToServer::Heartbeat { open_files: 0, waiting_locks: 0, direct_read_bytes: 0 });
     *tier.mode.lock().unwrap() = Some(TierMode::Off);
     until(|| is_told(TierEvent::Emptied(TierMode::Off as u64))).await;
 

@@ -252,7 +252,7 @@ fn cold_data_takes_no_space_but_counts_for_its_file_and_its_quota() {
 
 #[test]
 fn a_file_with_very_many_cold_extents_is_changed_in_bounded_steps() {
-    let (mut fs, mut server) = (Fixture::new(), Server::default());
+    let (mut fs, mut server) = (Fixture::large(), Server::default());
     fs.begin_tier();
     let ino = fs.fragmented("f", 1400);
     let data = fs.read(ino, 0, MIB as u32).unwrap();

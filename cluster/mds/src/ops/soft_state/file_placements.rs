@@ -159,7 +159,8 @@ impl FilePlacements {
     }
 
     /// Ends the assignments that are over. Then finds servers for the file systems that have a
-    /// session or work on their tier, and for the `wanted` one. Returns whether any has got a server.
+    /// session or work on their tier, and for the `wanted` one. Returns whether any has got a
+    /// server.
     pub(crate) fn decide(
         &mut self,
         state: &MetaState,

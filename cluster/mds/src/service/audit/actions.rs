@@ -21,14 +21,14 @@ pub(super) struct Action {
 /// count.
 macro_rules! actions {
     (
-        $($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident)?;)*
+        $($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident $(.$test:ident())?)?;)*
     ) => {
         &[$(Action {
             call: $call,
             name: $name,
             details: |bytes| {
                 let pb::$request { $($field,)* $($flag,)? .. } = Message::decode(bytes).ok()?;
-                $($flag.then_some(())?;)?
+                $($flag$(.$test())?.then_some(())?;)?
                 Some(details(&[$((stringify!($field), &$field)),*]))
             },
         }),*]
@@ -89,6 +89,7 @@ const ACTIONS: &[Action] = actions! {
     "Recovery/AcceptLoss" => "mds.accept_loss", AcceptLossRequest {} if confirmed;
     "FileSystems/Evict" => "fs.evict", EvictMountsRequest { name, host, force };
     "FileSystems/SetQuota" => "fs.quota", SetDirectoryQuotaRequest { name, path, bytes_max, files_max };
+    "FileSystems/Walk" => "fs.walk", WalkFilesRequest { name, action, path } if cursor.is_empty();
     "FileSystems/SetTier" => "fs.tier", SetTierRequest { name, off, store, after_seconds, keep_seconds, take_over };
     "Tasks/Flatten" => "volume.flatten", FlattenRequest { volume };
     "Tasks/Cancel" => "task.cancel", TaskRequest { id };

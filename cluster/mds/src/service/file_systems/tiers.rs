@@ -1,9 +1,9 @@
 //! The messages about tiers, and about walks through files.
 
 use crate::ops::soft_state::file_servers::TierReport;
-use crate::service::cluster::legible;
+use crate::service::backups::{tier_settings, told_tier_settings};
 use crate::state::command::tiers::TierCommand;
-use crate::state::record::tiers::{Tier, TierSettings};
+use crate::state::record::tiers::Tier;
 use crate::state::refusal::Refusal;
 use spline_files::codec::Codec;
 use spline_files::{TierUsage, Walk, WalkAction, WalkStep};
@@ -12,20 +12,9 @@ use spline_rpc::mds::tier_event::Event;
 use spline_types::Epoch;
 use std::time::Duration;
 
-pub(in crate::service) fn settings(settings: &TierSettings) -> pb::TierSettings {
-    let TierSettings { store, folder, after_seconds, keep_seconds } = settings.clone();
-    pb::TierSettings { store, folder, after_seconds, keep_seconds }
-}
-
-/// From a store or a volume, which may hold anything.
-pub(in crate::service) fn told_settings(told: pb::TierSettings) -> TierSettings {
-    let pb::TierSettings { store, folder, after_seconds, keep_seconds } = told;
-    TierSettings { store: legible(store), folder: legible(folder), after_seconds, keep_seconds }
-}
-
 pub(super) fn tier(tier: &Tier) -> pb::FileSystemTier {
     pb::FileSystemTier {
-        settings: Some(settings(&tier.settings)),
+        settings: Some(tier_settings(&tier.settings)),
         mode: tier.mode.name().to_owned(),
         foreign: tier.is_foreign,
         revision: tier.revision,
@@ -63,7 +52,7 @@ pub(super) fn command(told: pb::TierEvent) -> Result<TierCommand, Refusal> {
     Ok(match told.event.ok_or_else(|| Refusal::invalid("unknown event of a tier"))? {
         Event::Found(found) => TierCommand::Found {
             epoch,
-            settings: told_settings(found.settings.unwrap_or_default()),
+            settings: told_tier_settings(found.settings.unwrap_or_default()),
             is_on: found.on,
             is_foreign: found.foreign,
         },

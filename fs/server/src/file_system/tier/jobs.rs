@@ -8,7 +8,7 @@ use crate::file_system::tiering::{Job, LastRun, TierError, TierResult, now_secon
 use crate::storage::StorageError;
 use crate::tier_link::{TierEvent, TierMode, TierOrder, TierStatus};
 use spline_process::clock::Moment;
-use spline_tree::{ObjectClass, ObjectId, Region};
+use spline_tree::{ObjectClass, ObjectId};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,8 +24,6 @@ const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::
 const CLOSED_FAILURE_PAUSE: Duration = Duration::from_mins(1);
 /// A store that makes no progress for so long shows in the status.
 const SILENCE_SHOWN_AFTER: Duration = Duration::from_secs(5);
-/// After so long, writes stop waiting for it: they hold up the later calls of their mounts.
-const SILENCE_ENDS_WAITS_AFTER: Duration = Duration::from_secs(15);
 
 pub(in crate::file_system) async fn run_moves(
     shared: Rc<Shared>,
@@ -160,9 +158,8 @@ fn wait_by_rows(engine: &Engine, job: Job) -> TierResult<Option<Duration>> {
 /// The time until any job is due. A job counts as due while it runs.
 fn next_work(engine: &Engine, now: Moment) -> Duration {
     let of = |job| {
-        let has_failed = engine.tier.last_runs.get(&job).is_some_and(|it| it.failure.is_some());
         let wait = wait(engine, job, now).unwrap_or(Some(Duration::ZERO))?;
-        Some(if has_failed { wait.max(CLOSED_FAILURE_PAUSE) } else { wait })
+        Some(if engine.tier.has_failed(job) { wait.max(CLOSED_FAILURE_PAUSE) } else { wait })
     };
     MOVES.into_iter().chain(DELETION).filter_map(of).min().unwrap_or(Duration::MAX)
 }
@@ -173,24 +170,6 @@ pub(in crate::file_system) fn is_idle(engine: &Engine) -> bool {
         || engine.opening.is_snapshot
         || engine.tier.orders.must_close_soon
         || !next_work(engine, Moment::now()).is_zero()
-}
-
-/// Whether a write that finds no space should wait for uploads.
-pub(in crate::file_system) fn can_make_room(engine: &Engine) -> bool {
-    let has_failed = |job| engine.tier.last_runs.get(&job).is_some_and(|it| it.failure.is_some());
-    if engine.tier.mode() != Some(TierMode::On)
-        || has_failed(Job::Reconcile)
-        || has_failed(Job::Pack)
-        || engine.tier.downloads.folder.silent_for() >= SILENCE_ENDS_WAITS_AFTER
-    {
-        return false;
-    }
-
-    let has_hot_data = look(engine, |tier| {
-        let is_queueing = tier.state()?.is_none_or(|state| state.unqueued.is_some());
-        Ok(is_queueing || tier.oldest(Region::default())?.is_some())
-    });
-    has_hot_data.unwrap_or(false)
 }
 
 /// `None` if the file system has no tier.

@@ -1,10 +1,10 @@
 //! An operator's walk through a tree of files, a few seconds at a time: to measure it, to fetch its
 //! cold data, or to read all its data.
 
-use super::jobs;
-use super::reading::{cold_extents, has_room_for_copies};
+use super::copies::has_room_for_copies;
 use super::steps::{self, look, step};
 use crate::file_system::cleaner;
+use crate::file_system::cold_reads::cold_extents;
 use crate::file_system::downloads::concerns_one_object;
 use crate::file_system::engine::Engine;
 use crate::file_system::shared::Shared;
@@ -211,7 +211,7 @@ async fn cache_with_patience(shared: &Shared, stored: &StoredExtent, data: &Byte
                 Err(TierError::NoSpace) => shared.update(cleaner::hasten),
                 cached => return cached,
             }
-        } else if !jobs::can_make_room(&shared.engine()) {
+        } else if !shared.engine().can_tier_make_room() {
             return Err(TierError::NoSpace);
         }
         sleep(ROOM_PAUSE).await;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::state::command::tiers::TierCommand;
+use crate::state::record::Gateway;
 use crate::state::record::file_systems::FileSystem;
 use crate::state::record::pools::Attributes;
 use crate::state::record::tiers::{Tier, TierMode, TierSettings};
@@ -50,7 +51,7 @@ impl Lab {
     /// As the file server that opens it next.
     fn report(&mut self, volume: VolumeId, report: impl FnOnce(Epoch) -> TierCommand) {
         let (epoch, now_ms) = (self.state.volume(volume).unwrap().epoch, self.now);
-        let gateway = serde_json::from_str(r#"{"gateway":"g"}"#).unwrap();
+        let gateway = Gateway { id: "g".into(), place: None, level: Level::FILE_SYSTEMS };
         self.apply(Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms })
             .unwrap();
 

@@ -1,19 +1,14 @@
 //! Reads of cold data. They are answered from the downloads, and their data is copied into the
 //! volume afterwards. So they need no space there, and do not wait for its disks.
 
-use super::steps::{self, look};
-use crate::file_system::engine::Engine;
-use crate::file_system::shared::Shared;
-use crate::file_system::tiering::{ReadStream, TierError, TierResult, WantedCopy};
-use crate::storage::StorageError;
+use super::engine::Engine;
+use super::tiering::{ReadStream, TierResult, WantedCopy};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use spline_backup::Urgency;
 use spline_files::Ino;
 use spline_tree::{FileRange, ReadPlan, StoredExtent};
-use std::convert::Infallible;
 use std::ops::Range;
-use std::rc::Rc;
 use std::sync::Arc;
 
 /// Files whose reads are followed.
@@ -28,14 +23,13 @@ const RUNNING_BYTES_MAX: u64 = 48 << 20;
 /// Copies that wait. Beyond that a read has outrun the volume, and its data stays cold.
 const COPIES_MAX: usize = 4096;
 const COPY_BYTES_MAX: u64 = 64 << 20;
-/// Copies leave this share of the volume to writes.
-const FREE_SHARE: u64 = 10;
 
-/// Begins a read from `offset` on, of hot and cold data.
-pub(in crate::file_system) fn read(
+/// Begins a read of hot and cold data. `asked_bytes` may reach beyond the end of the file.
+pub(super) fn read(
     engine: &mut Engine,
     ino: Ino,
     offset: u64,
+    asked_bytes: u32,
     mut plan: ReadPlan,
 ) -> LocalBoxFuture<'static, TierResult<Bytes>> {
     let cold = std::mem::take(&mut plan.cold);
@@ -58,7 +52,7 @@ pub(in crate::file_system) fn read(
         let parts = tokio::select! {
             biased;
             parts = downloads => parts.into_iter().collect::<Result<Vec<_>, _>>()?,
-            error = folder.end_of_patience(length) => return Err(error.into()),
+            error = folder.end_of_patience(asked_bytes as usize) => return Err(error.into()),
         };
         let mut data = match (hot, &parts[..]) {
             (None, [whole]) => return Ok(whole.clone()),
@@ -75,7 +69,7 @@ pub(in crate::file_system) fn read(
 
 /// What only the store has of a file's bytes.
 pub(super) fn cold_extents(engine: &Engine, data: FileRange) -> TierResult<Vec<StoredExtent>> {
-    let mut stored = look(engine, |tier| tier.stored(data))?;
+    let mut stored = engine.tree().tier().stored(data)?;
     stored.retain(|it| !it.extent.is_cached);
     Ok(stored)
 }
@@ -119,39 +113,4 @@ fn want_copy(engine: &mut Engine, data: FileRange) {
     let extents = cold_extents(engine, data.clone()).unwrap_or_default();
     let cold_bytes = extents.iter().map(|it| it.extent.length()).sum();
     engine.tier.copies.push_back(WantedCopy { data, cold_bytes });
-}
-
-/// Whether a copy leaves enough space to writes.
-pub(super) fn has_room_for_copies(engine: &Engine) -> TierResult<bool> {
-    let usage = engine.tree().usage()?;
-    let is_awaited = engine.mounts.all.values().any(|mount| mount.waits_for_uploads());
-    Ok(!is_awaited && usage.free_bytes >= usage.total_bytes / FREE_SHARE)
-}
-
-/// Copies what was read into the volume, as far as that is possible.
-pub(in crate::file_system) async fn copy_back(
-    shared: Rc<Shared>,
-) -> Result<Infallible, StorageError> {
-    loop {
-        shared.until(|engine| !engine.tier.copies.is_empty()).await;
-        let first = shared.engine().tier.copies.front().map(|copy| copy.data.clone());
-        if let Some(data) = first
-            && let Err(TierError::Storage(error)) = copy(&shared, data).await
-        {
-            return Err(error);
-        }
-        shared.update_quietly(|engine| engine.tier.copies.pop_front());
-    }
-}
-
-async fn copy(shared: &Shared, data: FileRange) -> TierResult {
-    if !has_room_for_copies(&shared.engine())? {
-        return Ok(());
-    }
-    let extents = cold_extents(&shared.engine(), data)?;
-    let parts = shared.update_quietly(|it| it.tier.downloads.begin(&extents, Urgency::Background));
-    for (stored, part) in extents.iter().zip(parts.await) {
-        steps::cache(shared, stored.extent, &part?).await?;
-    }
-    Ok(())
 }
