@@ -16,7 +16,7 @@ const STREAMS_MAX: usize = 64;
 /// A read counts as the next one within this distance. The kernel sends several at once.
 const STREAM_GAP_BYTES: u64 = 4 << 20;
 /// A stream is downloaded ahead by so many times what it has read, up to a limit.
-const AHEAD_FACTOR: u64 = 4;
+const AHEAD_FACTOR: u64 = 8;
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
 /// Nothing more is downloaded ahead while so much is under way.
 const RUNNING_BYTES_MAX: u64 = 48 << 20;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use spline_backup::{Error, FRAME_BYTES, TierFolder, TierObject, TierOwner, Urgency};
 use spline_files::limits::{REQUEST_WEIGHT_MIN, WINDOW_BYTES};
-use spline_tree::{ObjectId, ObjectName, StoredExtent, TierPlace};
+use spline_tree::{Object, ObjectId, ObjectName, StoredExtent, TierPlace};
 use spline_types::Fault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// What is usually downloaded at once. It brings the neighbours of a small file along.
 const UNIT_BYTES: u64 = 1 << 20;
+/// The same ahead of a read. Each request costs the store as much as some hundred KiB.
+const AHEAD_UNIT_BYTES: u64 = 4 << 20;
 /// Whole units are fetched up to this amount, or up to so many times what is needed.
 const WHOLE_UNITS_BYTES: u64 = 8 << 20;
 const WHOLE_UNITS_FACTOR: u64 = 4;
@@ -55,6 +57,12 @@ struct Unit {
 struct Entry {
     download: Download,
     kept_until: Instant,
+}
+
+impl Entry {
+    fn has_failed(&self) -> bool {
+        matches!(*self.download.borrow(), Some(Err(_)))
+    }
 }
 
 struct Failure {
@@ -240,30 +248,36 @@ impl Downloads {
         extents: &[StoredExtent],
         urgency: Urgency,
     ) -> impl Future<Output = Vec<Result<Bytes, Error>>> + use<> {
-        self.begin_and_keep(extents, urgency, KEPT_FOR)
+        self.begin_and_keep(extents, urgency, UNIT_BYTES, KEPT_FOR)
     }
 
     /// Downloads what a read will soon ask for.
     pub(super) fn begin_ahead(&mut self, extents: &[StoredExtent]) {
-        drop(self.begin_and_keep(extents, Urgency::Background, AHEAD_KEPT_FOR));
+        drop(self.begin_and_keep(extents, Urgency::Background, AHEAD_UNIT_BYTES, AHEAD_KEPT_FOR));
     }
 
     fn begin_and_keep(
         &mut self,
         extents: &[StoredExtent],
         urgency: Urgency,
+        unit_bytes: u64,
         kept_for: Duration,
     ) -> impl Future<Output = Vec<Result<Bytes, Error>>> + use<> {
         let kept_until = Instant::now() + kept_for;
-        let whole = BTreeSet::from_iter(extents.iter().flat_map(|it| units_of(it, UNIT_BYTES)));
+        let whole = BTreeSet::from_iter(extents.iter().flat_map(|it| units_of(it, unit_bytes)));
         let needed_bytes: u64 = extents.iter().map(|it| it.extent.length()).sum();
-        let is_scattered = whole.len() as u64 * UNIT_BYTES
+        let is_scattered = whole.len() as u64 * unit_bytes
             > WHOLE_UNITS_BYTES.max(WHOLE_UNITS_FACTOR * needed_bytes);
-        let unit_bytes = if is_scattered { FRAME_BYTES } else { UNIT_BYTES };
+        let unit_bytes = if is_scattered { FRAME_BYTES } else { unit_bytes };
 
         let all = Vec::from_iter(extents.iter().map(|stored| {
-            let units = units_of(stored, unit_bytes)
-                .map(|unit| (unit, self.join(unit, urgency, kept_until)));
+            let widen = |unit: Unit| {
+                let wide = unit_at(stored.object, unit.start, AHEAD_UNIT_BYTES);
+                if self.entries.get(&wide).is_some_and(|it| !it.has_failed()) { wide } else { unit }
+            };
+            let units = BTreeSet::from_iter(units_of(stored, unit_bytes).map(widen));
+            let units = units.into_iter().map(|unit| (unit, self.join(unit, urgency, kept_until)));
+
             let (units, line) = (units.collect(), (Arc::clone(&self.folder), self.io.clone()));
             collect(*stored, units, move |frames| {
                 let (folder, io) = line.clone();
@@ -275,8 +289,7 @@ impl Downloads {
     }
 
     fn join(&mut self, unit: Unit, urgency: Urgency, kept_until: Instant) -> Download {
-        let has_failed = |entry: &Entry| matches!(*entry.download.borrow(), Some(Err(_)));
-        if let Some(entry) = self.entries.get_mut(&unit).filter(|entry| !has_failed(entry)) {
+        if let Some(entry) = self.entries.get_mut(&unit).filter(|entry| !entry.has_failed()) {
             entry.kept_until = kept_until;
             return entry.download.clone();
         }
@@ -321,10 +334,13 @@ impl Downloads {
 
 fn units_of(stored: &StoredExtent, unit_bytes: u64) -> impl Iterator<Item = Unit> + use<> {
     let (Range { start, end }, object) = (stored.extent.in_object(), stored.object);
-    (start / unit_bytes..end.div_ceil(unit_bytes)).map(move |index| {
-        let start = index * unit_bytes;
-        Unit { object: object.name, start, end: object.length.clamp(start + 1, start + unit_bytes) }
-    })
+    (start / unit_bytes..end.div_ceil(unit_bytes))
+        .map(move |index| unit_at(object, index * unit_bytes, unit_bytes))
+}
+
+fn unit_at(object: Object, offset: u64, unit_bytes: u64) -> Unit {
+    let start = offset / unit_bytes * unit_bytes;
+    Unit { object: object.name, start, end: object.length.clamp(start + 1, start + unit_bytes) }
 }
 
 /// The bytes of an extent, from the units that have them. Damage elsewhere in a unit must not fail

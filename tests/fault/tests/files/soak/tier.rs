@@ -111,7 +111,8 @@ fn fsx_and_a_tree_survive_a_faulty_s3_store_and_kills_in_each_step() -> Result<(
     tiered.proxy.begin_faults(seed);
     let loads = vec![Load::start(&tiered.fixture, FSX)?, Load::start(&tiered.fixture, TREE)?];
 
-    let steps = [("PUT", DATA), ("GET", DATA), ("DELETE", DATA), ("GET", "/owner"), ("HEAD", DATA)];
+    let steps =
+        [("PUT", DATA), ("GET", DATA), ("DELETE", DATA), ("GET", "/owner"), ("GET", "range:")];
     let (mut kills, mut read_bytes, mut compactions) = (0, 0.0, 0.0);
     for round in 0..2 * rounds(2) {
         for (method, pattern) in steps.into_iter().filter(|_| !loads.iter().any(Load::has_failed)) {
