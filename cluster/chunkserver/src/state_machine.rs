@@ -228,9 +228,9 @@ impl Shared {
         join_all(misses.into_iter().map(|miss| self.store.disk().io.fetch(miss))).await;
     }
 
-    /// For each piece of a chunk, an index after which no entry has changed it.
+    /// For each piece of a chunk, an index after which it has not changed on this replica.
     pub fn changed(&self, chunk: ChunkId) -> PieceIndexes {
-        self.freshness().of(chunk)
+        self.freshness().here(chunk)
     }
 
     fn freshness(&self) -> MutexGuard<'_, Freshness> {

@@ -58,4 +58,10 @@ impl Freshness {
     pub fn of(&self, chunk: ChunkId) -> PieceIndexes {
         self.chunks.get(&chunk).copied().unwrap_or([self.since; PIECES as usize])
     }
+
+    /// The same, but a replica transfer counts as a change of all pieces. It does not tell when a
+    /// piece was discarded.
+    pub fn here(&self, chunk: ChunkId) -> PieceIndexes {
+        self.of(chunk).map(|index| index.max(self.since))
+    }
 }
