@@ -310,11 +310,14 @@ impl<K: Kernel> Client<K> {
     /// The new id comes last, so that after a kill all this is done again.
     fn register_anew(&mut self, now: Moment) {
         let lost_at_most = self.state.slots.numbers_of(CallSlot::is_acknowledged).len();
-        tracing::warn!(
-            lost_at_most,
-            "this mount was evicted, and its last changes may be lost; programs must open again the \
+        // Otherwise only the answer to its goodbye was lost.
+        if !self.is_unmounted || lost_at_most > 0 {
+            tracing::warn!(
+                lost_at_most,
+                "this mount was evicted, and its last changes may be lost; programs must open again the \
              files that they had written or locked"
-        );
+            );
+        }
         self.break_handles();
         if lost_at_most > 0 {
             let last = self.state.handles.last();

@@ -21,10 +21,9 @@ pub struct ByteSize(pub u64);
 const UNITS: [(&str, u32); 6] = [("K", 10), ("M", 20), ("G", 30), ("T", 40), ("P", 50), ("E", 60)];
 
 impl ByteSize {
-    /// Rounded up, for a size that is advised.
-    #[must_use]
-    pub const fn in_whole_gib(self) -> Self {
-        Self(self.0.div_ceil(1 << 30).saturating_mul(1 << 30))
+    /// Rounded up to whole GiB, as the argument of a command that is advised.
+    pub fn advised(self) -> String {
+        format!("{}G", self.0.div_ceil(1 << 30))
     }
 }
 

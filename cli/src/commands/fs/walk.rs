@@ -74,7 +74,7 @@ pub(super) async fn warm(
     let used_bytes = client.inspect_file_system(&name).await?.metadata_bytes + measured.bytes;
     let needed_bytes = used_bytes.saturating_mul(100) / HOT_PERCENT_MAX;
     if measured.cold_bytes > 0 && needed_bytes > file_system.size_bytes {
-        let needed = ByteSize(needed_bytes).in_whole_gib();
+        let needed = ByteSize(needed_bytes).advised();
         bail!(
             "the files would not stay in the volume; warm fewer, or run spline volume resize \
              {name} {needed}: path={:?} bytes={}",

@@ -6,7 +6,7 @@ use crate::tier_link::{TierLink, TierMode, TierOrder, TierOrders};
 use spline_files::{Errno, Ino};
 use spline_process::clock::Moment;
 use spline_tree::{FileRange, ObjectId, RowError, TierPlace};
-use spline_types::{ByteSize, Fault};
+use spline_types::Fault;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -28,7 +28,7 @@ pub(super) enum TierError {
         "the volume is too small for the cold data that is to come back; delete files, or run \
          `spline volume resize`: needed={0}"
     )]
-    TooSmall(ByteSize),
+    TooSmall(String),
     #[error("the volume has no room; delete files, or run `spline volume resize`")]
     NoSpace,
     #[error("hot data can not be read, `spline fs check --data` names its files: {0}")]

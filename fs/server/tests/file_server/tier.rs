@@ -165,8 +165,8 @@ async fn the_way_back_fetches_everything_and_empties_the_store() {
 
     assert_eq!(tier.objects().len(), 0);
     assert_eq!(mount.query(read(a)).await, Ok(Value::Bytes(data(0))));
-    let mut other = Server::open(without_store, CLONE).mount(2).await;
-    assert_eq!(other.query(read(a)).await, Ok(Value::Bytes(data(0))));
+    let other = Server::open(without_store, CLONE);
+    assert_eq!(other.mount(2).await.query(read(a)).await, Ok(Value::Bytes(data(0))));
 }
 
 #[tokio::test]

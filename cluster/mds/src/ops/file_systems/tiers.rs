@@ -106,7 +106,7 @@ pub(crate) async fn turn_off(context: &Context, name: &VolumeName) -> Result<(),
         context.meta_log.read(|state| target.find(state).cloned()).await??;
 
     if let Some(usage) = usage.filter(|it| it.cold_bytes > 0 && it.needed_bytes > size) {
-        let needed = ByteSize(usage.needed_bytes).in_whole_gib();
+        let needed = ByteSize(usage.needed_bytes).advised();
         return Err(Refusal::no_space(format!(
             "the volume is too small for the cold data; delete files, or run spline volume resize \
              {name} {needed}: name={name} size={} needed={needed}",

@@ -17,7 +17,7 @@ const EXTENTS_MAX: usize = 4096;
 pub(super) async fn run(shared: &Shared, order: &TierOrder) -> TierResult<Duration> {
     let usage = look(&shared.engine(), |tier| tier.usage())?.unwrap_or_default();
     if usage.cold_bytes > 0 && usage.needed_bytes > shared.engine().store.io().size() {
-        return Err(TierError::TooSmall(ByteSize(usage.needed_bytes).in_whole_gib()));
+        return Err(TierError::TooSmall(ByteSize(usage.needed_bytes).advised()));
     }
 
     let (mut next, mut damage) = (Some(ObjectId(0)), None);

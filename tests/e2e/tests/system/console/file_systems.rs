@@ -12,6 +12,8 @@ fn a_file_system_is_managed_in_a_browser() -> anyhow::Result<()> {
     let cluster =
         Cluster::start_as(&Shape { copysets: Some(3), ..Shape::default() })?.upgraded()?;
     let _server = cluster.start_file_server()?;
+    let _worker = cluster.start_worker("")?;
+    cluster.add_store("offsite")?;
     let console = Console::open(cluster)?;
 
     console.go("File systems")?;
@@ -26,7 +28,9 @@ fn a_file_system_is_managed_in_a_browser() -> anyhow::Result<()> {
     console.spline("fs quota shared /<b>x --size 10M")?;
     let locked = File::create(mount.path().join("locked"))?;
     locked.lock()?;
-    for text in ["web1", "flock, exclusive", "/<b>x", "@monday"] {
+    std::fs::write(mount.path().join("cold"), vec![1; 3 << 20])?;
+    console.spline("fs tier shared --after 0")?;
+    for text in ["web1", "flock, exclusive", "/<b>x", "@monday", "of 3 MiB in the store"] {
         console.reads(text)?;
     }
     console.look("file-system")?;
