@@ -60,8 +60,9 @@ pub(super) async fn run(cluster: &Cluster, args: Save, output: Output) -> anyhow
     let newer = cluster.open(source).await?;
     if let Some(store) = newer.tier_store() {
         bail!(
-            "a file system can not be saved with data in a store; mount it and copy the files, or \
-             run spline fs tier {} --off and save it then: name={source} store={store}",
+            "a file system can not be saved with data in a store; mount it and copy the files. \
+             After spline fs tier {} --off it can be saved, but its older snapshots can not: \
+             name={source} store={store}",
             volume_of(source)
         );
     }

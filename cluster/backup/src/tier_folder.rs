@@ -154,17 +154,26 @@ impl TierFolder {
 
     /// Reads the owner mark. The caller may go by several names.
     pub async fn ownership(&self, owners: &[TierOwner]) -> Result<Ownership> {
-        let mut ownership = Ownership::Missing;
+        let mut ownership = Ok(Ownership::Missing);
         for _ in 0..READS_MAX {
             match self.store.get(&self.key(OWNER_MARK)).await? {
                 Some(mark) if owners.iter().any(|it| mark == owner_mark(*it)) => {
                     return Ok(Ownership::Own);
                 }
-                Some(_) => ownership = Ownership::Other,
+                Some(mark) if is_owner_mark(&mark) => ownership = Ok(Ownership::Other),
+                Some(_) => ownership = Err(self.unknown_mark()),
                 None => {}
             }
         }
-        Ok(ownership)
+        ownership
+    }
+
+    fn unknown_mark(&self) -> Error {
+        Error::Refused(format!(
+            "the owner mark of a tier is damaged, or of a newer build; unless a restored copy uses \
+             the tier, delete that file, and it is written again: key={}",
+            self.key(OWNER_MARK)
+        ))
     }
 
     /// Replaces the owner mark.
@@ -211,6 +220,12 @@ fn owner_mark(TierOwner(owner): TierOwner) -> Bytes {
     format!("spline-tier {TIER_VERSION}\n{owner:016x}\n").into()
 }
 
+fn is_owner_mark(mark: &[u8]) -> bool {
+    let digits = str::from_utf8(mark).ok().and_then(|text| text.lines().nth(1));
+    let owner = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    owner.is_some_and(|owner| mark == owner_mark(TierOwner(owner)))
+}
+
 fn cipher_failed() -> Error {
     Error::Refused("the cipher has failed, see the log of the file server".into())
 }
@@ -239,6 +254,9 @@ mod tests {
 
         let mark = std::fs::read(dir.path().join("spline1/c/tier-1/owner")).unwrap();
         assert_eq!(mark, b"spline-tier 1\n00000000000000ab\n");
+        std::fs::write(dir.path().join("spline1/c/tier-1/owner"), "").unwrap();
+        assert!(matches!(folder.ownership(&[owner]).await, Err(Error::Refused(_))));
+        folder.claim(owner).await?;
         assert_eq!(folder.list(3).await?, [(object, 4)]);
         assert!(store.families().await?.is_empty());
         let newer = folder.read(TierObject { version: 2, ..object }, 0..4, Urgency::Awaited).await;

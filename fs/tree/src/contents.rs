@@ -35,7 +35,7 @@ pub(crate) fn write(tx: &mut Transaction, write: &Write, now: Time) -> Result<Pr
         return Ok(Progress::Again);
     }
 
-    let cold_bytes = file.extras.cold_bytes;
+    let (cold_bytes, blocks) = (file.extras.cold_bytes, file.counts.blocks);
     let rest = cold_extents::cut(tx, &mut file, offset..end, COLD_EXTENTS_MAX)?.rest;
     let replaced_bytes = cold_bytes - file.extras.cold_bytes;
     let stop = rest.unwrap_or(end);
@@ -49,7 +49,9 @@ pub(crate) fn write(tx: &mut Transaction, write: &Write, now: Time) -> Result<Pr
     file.mark_modified(now);
     tx.save(&file)?;
     // A block that is partly hot and partly cold counts twice, which must not refuse an overwrite.
-    tx.exceeds_quota &= replaced_bytes == 0 || end - offset >= replaced_bytes + BLOCK_BYTES;
+    let new_blocks = file.counts.blocks.saturating_sub(blocks);
+    tx.exceeds_quota &=
+        replaced_bytes == 0 || new_blocks > replaced_bytes.div_ceil(BLOCK_BYTES) + 1;
     Ok(Progress::Done(Value::Done))
 }
 

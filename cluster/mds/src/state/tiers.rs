@@ -79,8 +79,8 @@ impl Volume {
         let Some(Tier { settings, .. }) = self.tier_at(era) else { return Ok(()) };
         Err(Refusal::precondition(format!(
             "a file system can not be cloned with data in a store; mount it or its snapshot and \
-             copy the files, or run spline fs tier {name} --off and clone it then: name={name} \
-             store={}",
+             copy the files. After spline fs tier {name} --off it can be cloned, but its older \
+             snapshots can not: name={name} store={}",
             settings.store,
             name = self.name
         )))
@@ -151,7 +151,7 @@ impl MetaState {
         self.permit(volume, Operation::Configure)?;
         let (name, store) = (&volume.name, self.task_table.store(&new.store)?);
         store.require_writable()?;
-        if !store.former_markers.is_empty() {
+        if !store.is_bucket() && !store.former_markers.is_empty() {
             return Err(Refusal::precondition(format!(
                 "the store has had several disks, and a tier needs all its objects in one place; \
                  use another store: store={}",

@@ -54,6 +54,16 @@ struct Unit {
     end: u64,
 }
 
+impl Unit {
+    /// Those of its frames that an extent has.
+    fn frames_of(self, stored: StoredExtent) -> Self {
+        let Range { start, end } = stored.extent.in_object();
+        let start = self.start.max(start / FRAME_BYTES * FRAME_BYTES);
+        let end = self.end.min(end.next_multiple_of(FRAME_BYTES));
+        if start < end { Self { start, end, ..self } } else { self }
+    }
+}
+
 struct Entry {
     download: Download,
     kept_until: Instant,
@@ -271,11 +281,8 @@ impl Downloads {
         let unit_bytes = if is_scattered { FRAME_BYTES } else { unit_bytes };
 
         let all = Vec::from_iter(extents.iter().map(|stored| {
-            let widen = |unit: Unit| {
-                let wide = unit_at(stored.object, unit.start, AHEAD_UNIT_BYTES);
-                if self.entries.get(&wide).is_some_and(|it| !it.has_failed()) { wide } else { unit }
-            };
-            let units = BTreeSet::from_iter(units_of(stored, unit_bytes).map(widen));
+            let units = units_of(stored, unit_bytes).map(|unit| self.adapt(unit, stored));
+            let units = BTreeSet::from_iter(units);
             let units = units.into_iter().map(|unit| (unit, self.join(unit, urgency, kept_until)));
 
             let (units, line) = (units.collect(), (Arc::clone(&self.folder), self.io.clone()));
@@ -286,6 +293,16 @@ impl Downloads {
         }));
         self.prune(Instant::now());
         join_all(all)
+    }
+
+    /// The unit to download instead: a larger one that is there already, or less of a damaged one.
+    fn adapt(&self, unit: Unit, stored: &StoredExtent) -> Unit {
+        let wide = unit_at(stored.object, unit.start, AHEAD_UNIT_BYTES);
+        match [wide, unit].map(|it| self.entries.get(&it).map(Entry::has_failed)) {
+            [Some(false), _] => wide,
+            [_, Some(true)] => unit.frames_of(*stored),
+            _ => unit,
+        }
     }
 
     fn join(&mut self, unit: Unit, urgency: Urgency, kept_until: Instant) -> Download {
@@ -353,13 +370,10 @@ async fn collect<F: Future<Output = Result<Result<Bytes, Error>, Fault>>>(
     let stops = || Error::Unavailable("the file server stops".into());
     let (range, mut parts) = (stored.extent.in_object(), Vec::new());
     for (whole, mut download) in units {
-        let start = whole.start.max(range.start / FRAME_BYTES * FRAME_BYTES);
-        let frames =
-            Unit { start, end: whole.end.min(range.end.next_multiple_of(FRAME_BYTES)), ..whole };
-
+        let frames = whole.frames_of(stored);
         let ended = download.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let (unit, data) = match ended.ok_or_else(stops)? {
-            Err(Error::Damaged(_)) if frames != whole && frames.start < frames.end => {
+            Err(Error::Damaged(_)) if frames != whole => {
                 (frames, again(frames).await.map_err(|_| stops())??)
             }
             data => (whole, data?),
@@ -375,7 +389,7 @@ async fn collect<F: Future<Output = Result<Result<Bytes, Error>, Fault>>>(
     let data = if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() };
     if data.len() as u64 != range.end - range.start {
         return Err(Error::Damaged(
-            "an extent lies outside its object, see `spline fs check`".into(),
+            "an extent lies outside its object, see `spline fs check NAME`".into(),
         ));
     }
     Ok(data)

@@ -26,12 +26,12 @@ pub(super) enum TierError {
     TakenOver,
     #[error(
         "the volume is too small for the cold data that is to come back; delete files, or run \
-         `spline volume resize`: needed={0}"
+         `spline volume resize NAME SIZE`: needed={0}"
     )]
     TooSmall(String),
-    #[error("the volume has no room; delete files, or run `spline volume resize`")]
+    #[error("the volume has no room; delete files, or run `spline volume resize NAME SIZE`")]
     NoSpace,
-    #[error("hot data can not be read, `spline fs check --data` names its files: {0}")]
+    #[error("hot data can not be read, `spline fs check NAME --data` names its files: {0}")]
     Volume(Fault),
     #[error(transparent)]
     Rows(spline_tree::Error),

@@ -244,6 +244,7 @@ fn cold_data_takes_no_space_but_counts_for_its_file_and_its_quota() {
 
     // At its limit it may still be overwritten.
     fs.apply(write(ino, 9, "x"));
+    fs.apply(write(ino, 0, vec![2; BLOCK + 100]));
     fs.apply(write(ino, 0, vec![2; 5 * BLOCK]));
     assert_eq!(fs.tier_usage().dead_bytes, 5 * BLOCK_BYTES);
     assert_eq!(fs.tier(|tier| tier.objects(ObjectClass::Sparse, ObjectId(0), ALL)).len(), 1);

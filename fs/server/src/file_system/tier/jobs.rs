@@ -196,7 +196,7 @@ fn obstacle(engine: &Engine, now: Moment) -> Option<String> {
     } else {
         match of_job.or_else(|| tier.downloads.folder.failure().map(TierError::Store))? {
             TierError::Store(spline_backup::Error::Damaged(text)) => {
-                format!("`spline fs check --data` names the files that are lost: {text}")
+                format!("`spline fs check NAME --data` names the files that are lost: {text}")
             }
             error => error.to_string(),
         }

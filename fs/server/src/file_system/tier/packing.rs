@@ -9,6 +9,7 @@ use crate::file_system::tiering::{TierError, TierResult, now_seconds};
 use crate::tier_link::TierOrder;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use spline_backup::Error;
 use spline_files::limits::BLOCK_BYTES;
 use spline_tree::{FileRange, OBJECT_BYTES_MAX, ObjectName, ReadPart, ReadPlan, Region, Tier};
 use std::time::Duration;
@@ -149,13 +150,19 @@ pub(super) async fn run(shared: &Shared, order: &TierOrder) -> TierResult<Durati
         steps::complete(shared, name.id).await
     }));
     let uploaded = uploads.await.into_iter().collect::<TierResult>();
-    if uploaded.is_err() && is_pressed {
-        // Copies of cold data make room without an upload.
-        step(shared, |tier| selection.skip_ahead(tier)).await?;
+    match uploaded {
+        // It can still be read, so copies of cold data can make room.
+        Err(TierError::Store(Error::Full(_))) if is_pressed => {
+            step(shared, |tier| selection.skip_ahead(tier)).await?;
+        }
+        Err(error) => return Err(error),
+        Ok(()) => {}
     }
 
     for regions in selection.regions.chunks(STEP_PARTS) {
-        evict(shared, regions, is_pressed).await?;
+        if uploaded.is_ok() || self::is_pressed(&shared.engine())? {
+            evict(shared, regions, is_pressed).await?;
+        }
     }
     shared.update(cleaner::hasten_for_tier);
     uploaded.map(|()| if selection.has_ended { PAUSE } else { Duration::ZERO })

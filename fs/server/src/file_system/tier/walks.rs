@@ -172,6 +172,10 @@ impl Visit {
     }
 
     async fn read(&mut self, shared: &Shared, action: WalkAction) -> TierResult {
+        if let Some(hot) = &mut self.hot {
+            hot.await?;
+        }
+
         let (mut parts, mut only_copies) = (Vec::new(), Vec::new());
         for (stored, part) in self.extents.iter().zip((&mut self.downloads).await) {
             match part {
@@ -187,9 +191,6 @@ impl Visit {
         }
 
         let parts = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
-        if let Some(hot) = &mut self.hot {
-            hot.await?;
-        }
         if action != WalkAction::Warm || !shared.engine().tier.has_rows {
             return Ok(());
         }

@@ -28,7 +28,7 @@ fn cold_data_is_encrypted_checked_and_brought_back() -> Result<()> {
     shell(&store, "printf x | dd of=$(echo spline1/*/tier-*/?/*) bs=1 seek=99 conv=notrunc")?;
     dir.shell("fails 'Input/output error' cat $B/large; cmp small $B/small")?;
     ensure_refused(cluster, &["fs", "check", "shared", "--data"], "/dir/large")?;
-    fixture.wait_for_warning("fs check --data")?;
+    fixture.wait_for_warning("fs check NAME --data")?;
 
     shell(&store, "cp -a ../kept/. spline1")?;
     let warmed = spline(cluster, "fs warm shared /dir")?;
