@@ -7,7 +7,7 @@ use super::engine::Engine;
 use super::lending::FENCE_WAITS;
 use super::shared::Shared;
 use super::{State, Status, cleaner, tier};
-use crate::mounts::GRACE_PERIOD;
+use crate::mounts::{GRACE_PERIOD, Mount};
 use crate::storage::{BatchNumber, StorageError};
 use spline_files::ToMount;
 use spline_process::clock::Moment;
@@ -125,8 +125,14 @@ impl Ticker {
             let size = engine.store.io().size();
             engine.maintain(|tree| tree.grow(size))?;
             self.end_grace(engine)?;
-            if let Some(id) = engine.mounts.ids_of(|it| it.silence >= SILENCE_LIMIT).first() {
-                engine.evict(*id, "it has been silent for ten minutes")?;
+            // The mount of a snapshot may return, or go on at another server, and loses nothing.
+            let is_snapshot = engine.opening.is_snapshot;
+            let is_gone = |it: &Mount| {
+                it.silence >= SILENCE_LIMIT
+                    || (is_snapshot && !it.is_connected() && it.is_presumed_dead())
+            };
+            if let Some(id) = engine.mounts.ids_of(is_gone).first() {
+                engine.evict(*id, "it has been silent for too long")?;
             }
         }
         self.report(engine, now)

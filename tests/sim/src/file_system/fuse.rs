@@ -35,6 +35,8 @@ pub(super) struct Fuse {
     invalidations: VecDeque<Invalidation>,
     /// `Stop` or `Unmounted`.
     end: Option<Event>,
+    /// Each later client learns that too.
+    is_unmounted: bool,
     client: Waker,
 }
 
@@ -77,6 +79,7 @@ impl Fuse {
             cache: HashMap::new(),
             invalidations: VecDeque::new(),
             end: None,
+            is_unmounted: false,
             client: Waker::noop().clone(),
         }
     }
@@ -111,13 +114,14 @@ impl Fuse {
     }
 
     pub(super) fn end_client(&mut self, end: Event) {
+        self.is_unmounted |= end == Event::Unmounted;
         self.end = Some(end);
         self.client.wake_by_ref();
     }
 
     pub(super) fn forget_client(&mut self) {
         self.invalidations.clear();
-        self.end.take_if(|end| *end == Event::Stop);
+        self.end = self.is_unmounted.then_some(Event::Unmounted);
         self.client = Waker::noop().clone();
     }
 
