@@ -78,7 +78,7 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         ("spline-chunkserver", "spline-chunkserver", ""),
         ("spline-mds", "spline-mds", ""),
         ("spline-worker", "spline-worker", ""),
-        ("spline-fileserver", "spline-fileserver", ""),
+        ("spline-fileserver", "spline-fileserver", "worker_config = \"/a\"\n"),
         ("spline-api", "spline-api", ""),
         ("spline-nvme", "spline-nvme", ""),
     ] {
