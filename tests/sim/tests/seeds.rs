@@ -139,12 +139,6 @@ fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
     reach(4_294_967_297, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
 }
 
-/// `transfer-is-no-change`
-#[test]
-fn a_scrub_takes_no_replica_transfer_for_a_difference() {
-    reach(8_589_934_821, &["path.replica_transfer", "step.Scrub"]);
-}
-
 /// This seed has found no bug.
 #[test]
 fn cold_data_survives_rollbacks_and_kills_and_the_store_ends_empty() {

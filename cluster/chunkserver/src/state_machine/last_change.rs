@@ -65,3 +65,22 @@ impl Freshness {
         self.of(chunk).map(|index| index.max(self.since))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_types::ChunkIndex;
+
+    const CHUNK: ChunkId = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };
+
+    /// Else a scrub compares a hash from before the transfer with one from after it.
+    #[test]
+    fn a_replica_transfer_changes_all_pieces_on_its_receiver() {
+        let (written, transferred, rewritten) = (3, 10, 12);
+        let mut freshness = Freshness::since(transferred, [(CHUNK, [written; _])].into_iter());
+        freshness.note(CHUNK, ChunkRange::new(0, PIECE_BYTES).expect("inside"), rewritten);
+
+        assert_eq!(freshness.of(CHUNK)[..2], [rewritten, written]);
+        assert_eq!(freshness.here(CHUNK)[..2], [rewritten, transferred]);
+    }
+}
