@@ -36,6 +36,7 @@ macro_rules! id {
 
 id! {
     /// A volume. Never reused: a volume created under the name of a deleted one gets a new id.
+    /// Its upper bits name its [tenant](Self::tenant).
     VolumeId(u64)
 }
 id! {

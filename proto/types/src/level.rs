@@ -34,6 +34,8 @@ impl Level {
     pub const REDIRECTS: Self = Self::SALVAGE;
     /// A volume may be a shared file system.
     pub const FILE_SYSTEMS: Self = Self::SALVAGE;
+    /// Volumes and hosts may belong to tenants, and NVMe hosts may have secrets.
+    pub const TENANTS: Self = Self::SALVAGE;
     /// This build's own.
     const OWN: Self = Self::SALVAGE;
 
