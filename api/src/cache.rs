@@ -22,8 +22,8 @@ const AGE_MAX: Duration = Duration::from_secs(2);
 const ANSWERS_MAX: usize = 256;
 const BYTES_MAX: usize = 8 << 20;
 
-/// Role, prefix and address.
-type Key = (String, String, String);
+/// Role, tenant, prefix and address.
+type Key = (String, String, String, String);
 
 pub(crate) struct Cache {
     /// A cell is empty while the first caller waits for the metadata server.
@@ -72,7 +72,7 @@ pub(crate) async fn serve(
         return response;
     }
 
-    let key = (token.role, token.prefix, request.uri().to_string());
+    let key = (token.role, token.tenant, token.prefix, request.uri().to_string());
     let max_age = max_age(request.headers()).filter(|_| request.method() == Method::GET);
     let Some(cell) = max_age.and_then(|age| cache.cell(key, age)) else {
         return next.run(request).await;

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const VALID_FOR: Duration = Duration::from_secs(2);
 /// A token that was not used for so long is forgotten.
 const KEPT_FOR: Duration = Duration::from_mins(1);
-/// Most tokens that are remembered: all that a cluster can have.
+/// Most tokens that are remembered: as many as one call checks.
 const KNOWN_MAX: usize = 2000;
 /// Attempts a second with tokens that are not known, from one address and from all.
 const ATTEMPTS_PER_SECOND: [u32; 2] = [20, 200];

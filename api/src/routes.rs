@@ -9,6 +9,7 @@ mod pools;
 mod session;
 mod snapshots;
 mod tasks;
+mod tenants;
 mod tokens;
 mod trash;
 mod volumes;
@@ -51,6 +52,7 @@ pub(crate) fn guarded() -> OpenApiRouter {
         trash::routes(),
         backups::routes(),
         tasks::routes(),
+        tenants::routes(),
         tokens::routes(),
     ];
     let all = subjects.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge);

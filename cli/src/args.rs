@@ -168,6 +168,9 @@ pub(crate) enum Command {
     /// Limit the size and the number of volumes whose names have a prefix
     #[command(subcommand, after_help = "Example:\n  spline quota set team-a/ --size 10T")]
     Quota(crate::commands::quota::QuotaCommand),
+    /// Give a team or a customer volumes, hosts and tokens that reach nobody else's data
+    #[command(subcommand, after_help = "Example:\n  spline tenant add acme --size 10T")]
+    Tenant(crate::commands::tenant::TenantCommand),
     /// Found a cluster, and start this host's metadata server, gateway, file server, worker and
     /// console. May be repeated, and then goes on where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \

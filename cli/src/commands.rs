@@ -27,6 +27,7 @@ pub(crate) mod quota;
 pub(crate) mod schedule;
 pub(crate) mod snapshot;
 pub(crate) mod task;
+pub(crate) mod tenant;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod trash;

@@ -60,7 +60,7 @@ pub(crate) async fn prepare_data_path(mds: &MdsClient) -> anyhow::Result<()> {
     );
     if let Some(host) = host {
         anyhow::ensure!(
-            host.has(spline_trust::Role::Gateway),
+            host.runs_gateway(),
             "this needs a host with the role gateway, see spline host ls: host={}",
             host.name
         );

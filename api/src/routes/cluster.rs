@@ -135,6 +135,8 @@ struct NewHost {
     /// By default `gateway` and `chunkserver`.
     #[serde(default)]
     roles: Vec<String>,
+    /// The tenant to which it belongs. It then has no role, or only `mount`.
+    tenant: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -157,9 +159,13 @@ async fn invite_host(
     Target(name): Target<String>,
     Json(host): Json<NewHost>,
 ) -> Reply<Invitation> {
-    let made = mds.add_hosts(vec![name], host.roles, false).await?.pop();
-    let made =
-        made.ok_or_else(|| Code::Internal.because("the metadata server has made no token"))?;
+    let mut made = match super::optional(host.tenant.as_deref())? {
+        Some(tenant) => mds.add_hosts_of(tenant, vec![name], host.roles).await?,
+        None => mds.add_hosts(vec![name], host.roles, false).await?,
+    };
+    let made = made
+        .pop()
+        .ok_or_else(|| Code::Internal.because("the metadata server has made no token"))?;
     let (token, servers, roles) = (made.token, made.servers, made.roles);
     Ok(Json(Invitation { token, servers, roles, expires_unix_ms: made.expires_unix_ms }))
 }

@@ -8,7 +8,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use spline_admin::Error;
-use spline_admin::nvme::{NewNvmeExport, NvmeExport};
+use spline_admin::nvme::{NewNvmeExport, NvmeExport, SecretChange};
 use spline_types::VolumeName;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -101,6 +101,8 @@ struct HostPath {
 struct HostNetworks {
     /// From where it may connect: 1 to 16 addresses, or networks such as `192.0.2.0/24`.
     networks: Vec<String>,
+    /// By default it keeps the secret that it has, or stays without one.
+    secret: Option<SecretChange>,
 }
 
 /// Let a host discover an export and connect to it
@@ -112,7 +114,7 @@ async fn allow_nvme_host(
     Path(host): Path<HostPath>,
     Json(body): Json<HostNetworks>,
 ) -> Reply<NvmeExport> {
-    Ok(Json(mds.allow_nvme_host(&name, host.nqn, body.networks).await?))
+    Ok(Json(mds.allow_nvme_host(&name, host.nqn, body.networks, body.secret).await?))
 }
 
 /// Take a host off the list of an export, and disconnect it

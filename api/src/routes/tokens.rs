@@ -1,6 +1,6 @@
 //! Tokens.
 
-use super::{Mds, Outcome, Page, Paging, Reply, parsed};
+use super::{Mds, Outcome, Page, Paging, Reply, optional, parsed};
 use crate::extractors::{Json, Query, Target};
 use crate::problem::{Problem, invalid};
 use axum::Extension;
@@ -31,6 +31,8 @@ struct TokenRequest {
     role: String,
     /// Keeps an operator to the volumes, and a signer to the hosts, whose names begin with this.
     prefix: Option<String>,
+    /// Keeps it to the volumes of this tenant, or a signer to the tenant's hosts.
+    tenant: Option<String>,
     /// For how long it is valid; by default until it is removed.
     #[schema(minimum = 1)]
     seconds: Option<u32>,
@@ -56,7 +58,8 @@ async fn add_token(Extension(mds): Mds, Json(new): Json<TokenRequest>) -> Outcom
     }
 
     let (role, prefix) = (parsed(&new.role)?, new.prefix.unwrap_or_default());
-    let made = mds.add_token(new.name, role, prefix, new.seconds).await?;
+    let tenant = optional(new.tenant.as_deref())?;
+    let made = mds.add_token(new.name, role, prefix, tenant, new.seconds).await?;
     Ok((StatusCode::CREATED, Json(AddedToken { stored: made.token, token: made.secret.reveal() })))
 }
 

@@ -17,6 +17,7 @@ use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::hosts::{Host, Hosts, RemovedHost};
 use spline_trust::{Role, VolumePrefix};
+use spline_types::TenantName;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -40,6 +41,7 @@ pub(crate) enum HostCommand {
                             joined\n  \
                             spline host add guests1 --only gateway\n  \
                             spline host add app1 --role mount --prefix team-a/\n  \
+                            spline host add node1 node2 --tenant acme\n  \
                             spline host add --all                  in a cluster that is still \
                             open")]
     Add {
@@ -63,6 +65,10 @@ pub(crate) enum HostCommand {
         /// With the role mount: only the file systems whose names begin like this
         #[arg(long, conflicts_with = "all")]
         prefix: Option<VolumePrefix>,
+        /// They belong to this tenant, and reach only its volumes and file systems. They run a gateway
+        /// and no other server; with the role mount not even that
+        #[arg(long, conflicts_with_all = ["all", "prefix", "only"])]
+        tenant: Option<TenantName>,
         /// Every host that runs a server of the cluster and has not joined, with the roles that it
         /// needs
         #[arg(long)]
@@ -131,7 +137,15 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
-        HostCommand::Add { names, roles, only, prefix, all, start }
+        HostCommand::Add { names, roles, tenant: Some(tenant), start, .. } => {
+            ensure!(roles.is_empty() || (roles == [MOUNT] && !start), WrongUsage("the host of a tenant has no further role; only --role mount, without --start, \
+                     narrows it".into()));
+            let known = client.hosts().await?.hosts;
+            let tokens = client.add_hosts_of(tenant, names, roles).await?.into_iter();
+            let invited = Vec::from_iter(tokens.map(|token| Invitation::new(token, &known, start)));
+            output.print(&invited, |all| invitation::describe(all))
+        }
+        HostCommand::Add { names, roles, only, prefix, all, start, .. }
             if prefix.is_some() || roles.iter().chain(&only).any(|role| role == MOUNT) =>
         {
             ensure!(

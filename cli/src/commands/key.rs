@@ -31,7 +31,8 @@ pub(crate) enum KeyCommand {
     #[command(after_help = "Example:\n  spline key ls")]
     Ls,
     /// Make a key the current one, and wrap the keys of all volumes with it. No data is touched.
-    /// Refused until every gateway can load the key. Backups keep the key that they have
+    /// Refused until every gateway can load the key. Backups keep the key that they have. A tenant's
+    /// key wraps only that tenant's volumes, and no other key does
     #[command(after_help = "Example:\n  sudo spline key rotate second")]
     Rotate {
         /// The key, which was added before
@@ -78,7 +79,12 @@ pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> 
             let key = named(&client, &name).await?;
             output.print(&key, |key| {
                 format!(
-                    "{name} wraps all volume keys: {}",
+                    "{name} wraps all volume keys{}: {}",
+                    if key.tenant.is_empty() {
+                        String::new()
+                    } else {
+                        format!(" of {}", key.tenant)
+                    },
                     counted(key.volumes, "encrypted volume")
                 )
             })
@@ -149,10 +155,14 @@ async fn named(client: &MdsClient, name: &KeyName) -> anyhow::Result<Key> {
 
 fn list(keys: &[Key]) -> String {
     let row = |key: &Key| {
-        let current = if key.current { "yes" } else { "no" };
+        let current = match (key.current, key.tenant.as_str()) {
+            (true, "") => "yes".to_owned(),
+            (true, tenant) => format!("for {tenant}"),
+            (false, _) => "no".to_owned(),
+        };
         let missing_on =
             if key.missing_on.is_empty() { "-".into() } else { key.missing_on.join(",") };
-        vec![key.name.clone(), key.id.clone(), current.into(), key.volumes.to_string(), missing_on]
+        vec![key.name.clone(), key.id.clone(), current, key.volumes.to_string(), missing_on]
     };
     table(&["key", "id", "current", "volumes", "missing on"], &[3], keys.iter().map(row))
 }

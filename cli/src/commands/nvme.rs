@@ -6,7 +6,7 @@ use crate::mds_connection;
 use crate::ui::output::{Output, pairs, table};
 use crate::ui::shell_quoting::quoted;
 use serde_json::json;
-use spline_admin::nvme::{NewNvmeExport, NvmeExport, NvmeHost, NvmePortal};
+use spline_admin::nvme::{NewNvmeExport, NvmeExport, NvmeHost, NvmePortal, SecretChange};
 use spline_trust::Network;
 use spline_types::VolumeName;
 use std::net::SocketAddr;
@@ -39,7 +39,7 @@ pub(crate) enum NvmeCommand {
     },
     /// Let a host discover an export and connect to it
     #[command(after_help = "Example:\n  \
-        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17")]
+        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17 --secret")]
     Allow {
         /// The volume
         volume: VolumeName,
@@ -49,6 +49,16 @@ pub(crate) enum NvmeCommand {
         /// The addresses or networks from which it may connect. They replace those that it had
         #[arg(long, value_name = "NETWORK", num_args = 1.., required = true)]
         from: Vec<Network>,
+        /// It must prove who it is, with a secret that the printed commands have. One that it has
+        /// stays. Linux 6.1 of Debian 12 can not do that
+        #[arg(long, group = "authentication")]
+        secret: bool,
+        /// Likewise, and replace the secret that it has
+        #[arg(long, group = "authentication")]
+        new_secret: bool,
+        /// It needs no secret any more
+        #[arg(long, group = "authentication")]
+        no_secret: bool,
     },
     /// Take a host off the list of an export, and disconnect it
     #[command(after_help = "Example:\n  spline nvme deny disk0 nqn.2026-01.com.example:web1")]
@@ -98,8 +108,17 @@ pub(crate) async fn run(
             warn_of_gaps(&export, output);
             output.print(&export, connect_commands)
         }
-        NvmeCommand::Allow { volume, host, from } => {
-            let export = client.allow_nvme_host(&volume, host, texts(&from)).await?;
+        NvmeCommand::Allow { volume, host, from, secret, new_secret, no_secret } => {
+            let asked = [
+                (secret, SecretChange::Ensure),
+                (new_secret, SecretChange::New),
+                (no_secret, SecretChange::None),
+            ];
+            let change =
+                asked.into_iter().find_map(|(is_asked, change)| is_asked.then_some(change));
+            let export =
+                client.allow_nvme_host(&volume, host.clone(), texts(&from), change).await?;
+            warn_of_secret(&export, &host, output);
             output.print(&export, connect_commands)
         }
         NvmeCommand::Deny { volume, host } => {
@@ -142,6 +161,18 @@ fn warn_of_unlisted_host(export: &NvmeExport, output: Output) {
     output.warn(&format!("no host {host} was listed; the hosts that stay allowed: {listed}"));
 }
 
+fn warn_of_secret(export: &NvmeExport, nqn: &str, output: Output) {
+    let Some(host) = export.hosts.iter().find(|it| it.nqn == nqn) else { return };
+    if host.has_secret && export.secret.is_none() {
+        output.warn("the host has a secret; add --secret to get the commands with it");
+    } else if host.has_secret && host.connected {
+        output.warn(
+            "the host stays connected; unless it has connected with this secret, it loses the disk \
+             when it next reconnects",
+        );
+    }
+}
+
 fn warn_of_gaps(export: &NvmeExport, output: Output) {
     for portal in export.portals.iter().filter(|it| is_down(it) || it.state == "waiting") {
         output.warn(&format!("portal {} is {}", portal.address, state(portal)));
@@ -168,9 +199,11 @@ fn warn_of_gaps(export: &NvmeExport, output: Output) {
 
 /// With these options the kernel never gives up, so a fault is latency.
 fn connect_commands(export: &NvmeExport) -> String {
+    let secret =
+        export.secret.as_ref().map(|it| format!(" --dhchap-secret {it}")).unwrap_or_default();
     let line = |address: SocketAddr| {
         format!(
-            "nvme connect -t tcp -a {} -s {} -n {} --ctrl-loss-tmo -1 --reconnect-delay 1\n",
+            "nvme connect -t tcp -a {} -s {} -n {} --ctrl-loss-tmo -1 --reconnect-delay 1{secret}\n",
             address.ip(),
             address.port(),
             export.nqn
@@ -187,7 +220,8 @@ fn details(export: &NvmeExport) -> String {
     let portal = |it: &NvmePortal| ("portal", format!("{} {}", it.address, state(it)));
     let host = |it: &NvmeHost| {
         let state = if it.connected { "connected" } else { "not connected" };
-        ("host", format!("{} from {}, {state}", it.nqn, it.networks.join(" ")))
+        let secret = if it.has_secret { "with a secret" } else { "without a secret" };
+        ("host", format!("{} from {}, {secret}, {state}", it.nqn, it.networks.join(" ")))
     };
 
     let mut rows = vec![

@@ -7,6 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use serde::Serialize;
 use spline_admin::tokens::Token;
 use spline_trust::TokenRole;
+use spline_types::TenantName;
 
 /// Commands on tokens.
 #[derive(clap::Subcommand, Debug)]
@@ -15,6 +16,7 @@ pub(crate) enum TokenCommand {
     #[command(after_help = "Examples:\n  \
                             spline token add grafana --role viewer\n  \
                             spline token add team-a --role operator --prefix team-a/ > token\n  \
+                            spline token add acme-csi --role operator --tenant acme\n  \
                             spline token add nodes --role signer --prefix k8s-\n\n\
                             Roles:\n  \
                             viewer     look\n  \
@@ -31,6 +33,9 @@ pub(crate) enum TokenCommand {
         /// needs it, for the names of its hosts
         #[arg(long, value_parser = NonEmptyStringValueParser::new())]
         prefix: Option<String>,
+        /// Keep it to the volumes of this tenant, or as a signer to the tenant's hosts
+        #[arg(long)]
+        tenant: Option<TenantName>,
         /// Let it expire after this time, such as 90d
         #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
         valid: Option<u32>,
@@ -64,8 +69,9 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let client = mds_connection::connect(mds, output).await?;
     match command {
-        TokenCommand::Add { name, role, prefix, valid } => {
-            let made = client.add_token(name, role, prefix.unwrap_or_default(), valid).await?;
+        TokenCommand::Add { name, role, prefix, tenant, valid } => {
+            let made =
+                client.add_token(name, role, prefix.unwrap_or_default(), tenant, valid).await?;
             let added = Added { stored: made.token, token: made.secret.reveal() };
             output.print(&added, |added| added.token.clone())
         }
@@ -91,7 +97,8 @@ fn list(tokens: &[Token]) -> String {
             if token.prefix.is_empty() { "-".into() } else { token.prefix.clone() },
             utc(token.created_unix_ms),
             token.expires_unix_ms.map_or("never".into(), utc),
+            if token.tenant.is_empty() { "-".into() } else { token.tenant.clone() },
         ]
     };
-    table(&["name", "role", "prefix", "created", "expires"], &[], tokens.iter().map(row))
+    table(&["name", "role", "prefix", "created", "expires", "tenant"], &[], tokens.iter().map(row))
 }

@@ -7,6 +7,7 @@ use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, WrongUsage, ago, table, unix_ms, utc};
 use anyhow::{bail, ensure};
 use spline_admin::MdsClient;
+use spline_admin::tenants::shown_id;
 use spline_admin::trash::TrashEntry;
 use spline_types::{ByteSize, VolumeName};
 
@@ -68,7 +69,7 @@ impl Which {
     /// That volume; all if none is named.
     async fn find(&self, client: &MdsClient) -> anyhow::Result<Vec<TrashEntry>> {
         let mut found = client.trash(self.name.as_ref()).await?;
-        found.retain(|entry| self.id.is_none_or(|id| id == entry.volume.id));
+        found.retain(|entry| self.id.is_none_or(|id| id == shown_id(entry.volume.id)));
 
         let given = match (&self.name, self.id) {
             (Some(name), _) => format!("name={name}"),
@@ -158,7 +159,7 @@ fn list(entries: &[TrashEntry], is_off: bool, now_ms: u64) -> String {
 
     let row = |TrashEntry { volume, deleted_unix_ms, expires_unix_ms }: &TrashEntry| {
         vec![
-            volume.id.to_string(),
+            shown_id(volume.id).to_string(),
             volume.name.clone(),
             volume.pool.clone(),
             ByteSize(volume.size_bytes).to_string(),

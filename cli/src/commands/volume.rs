@@ -17,6 +17,7 @@ use crate::ui::output::{Output, WrongUsage, ago, counted, labels, pairs, unix_ms
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
+use spline_admin::tenants::shown_id;
 use spline_admin::volumes::Rollback;
 use spline_admin::volumes::VolumeSpec;
 use spline_admin::volumes::{Filter, Volume};
@@ -192,7 +193,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
     let segments = counted(volume.segments_allocated.into(), "segment");
     let mut rows = vec![
         ("name", volume.name.clone()),
-        ("id", volume.id.to_string()),
+        ("id", shown_id(volume.id).to_string()),
         ("kind", volume.kind.clone()),
         ("size", format!("{} ({} bytes)", ByteSize(volume.size_bytes), volume.size_bytes)),
         ("stored", format!("{} in {segments}", ByteSize(volume.bytes_stored))),

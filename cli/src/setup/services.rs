@@ -174,7 +174,8 @@ pub(crate) async fn mark_running_clients(steps: &mut Steps) -> anyhow::Result<()
 /// Starts the clients as far as the host has their roles; all without a `host`.
 pub(crate) async fn start_clients(host: Option<&Host>, steps: &mut Steps) -> anyhow::Result<()> {
     for (role, unit, again) in CLIENTS {
-        if host.is_some_and(|host| !host.has(role)) {
+        let runs = |host: &Host| if unit == GATEWAY { host.runs_gateway() } else { host.has(role) };
+        if !host.is_none_or(runs) {
             continue;
         }
         // A dry run has made no mark.

@@ -105,7 +105,9 @@ impl MdsClient {
         let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
             to.list(request).await
         });
-        asked.await.map(|reply| (plain_list(reply.backups), reply.failures))
+        let pb::BackupList { mut backups, failures } = asked.await?;
+        backups.iter_mut().for_each(|it| it.volume_id = crate::tenants::shown_id(it.volume_id));
+        Ok((plain_list(backups), failures))
     }
 
     /// Deletes a backup, or only a pin of it. Returns whether that existed.

@@ -8,6 +8,8 @@ use crate::connection::Service;
 use crate::error::{Error, Result};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::members_client::MembersClient;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_trust::ApiToken;
 use std::fmt;
@@ -120,6 +122,21 @@ impl MdsClient {
     /// The given addresses, from the first that answers.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
+    }
+
+    /// The id of the cluster. Every host may ask for it, also a confined one.
+    pub async fn cluster_id(&self) -> Result<ClusterId> {
+        let request = pb::ListMembersRequest { from_leader: false };
+        let asked = self
+            .leader
+            .ask(LOOK, request, |to, request| async { MembersClient::new(to).list(request).await });
+        let named = asked.await.map(|it| Answer {
+            message: it.cluster.clone(),
+            cluster: it.cluster,
+            address: it.address,
+        });
+        self.explain(named)?
+            .ok_or_else(|| Error::Unavailable("it does not name its cluster".into()))
     }
 
     /// Makes a call that changes nothing.

@@ -15,6 +15,8 @@ use utoipa::ToSchema;
 pub struct ClusterStatus {
     /// The cluster's id, created when the metadata server was first started.
     pub cluster_id: String,
+    /// NVMe exports that allow a host without a secret.
+    pub nvme_without_secret: u32,
     /// Version of the metadata server.
     pub version: String,
     /// Number of volumes.
@@ -163,6 +165,7 @@ impl MdsClient {
             .await?;
         Ok(ClusterStatus {
             cluster_id: reply.cluster_id,
+            nvme_without_secret: reply.nvme_without_secret,
             version: reply.version,
             volumes: reply.volumes,
             chunkservers: reply.chunkservers.into_iter().map(chunkserver).collect(),

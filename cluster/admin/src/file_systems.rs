@@ -26,6 +26,7 @@ pub struct FileSystem {
     /// The name of its volume.
     pub name: String,
     /// The id of its volume.
+    #[serde(serialize_with = "crate::tenants::write_id")]
     pub volume_id: u64,
     /// The size of its volume.
     pub size_bytes: u64,

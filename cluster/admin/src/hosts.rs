@@ -5,6 +5,7 @@ use crate::error::{Error, Result};
 use serde::Serialize;
 use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::{mds as pb, policy_follower};
+use spline_types::TenantName;
 use std::sync::Arc;
 use utoipa::ToSchema;
 
@@ -136,7 +137,21 @@ impl MdsClient {
         roles: Vec<String>,
         all: bool,
     ) -> Result<Vec<JoinToken>> {
-        let request = pb::AddHostsRequest { names, roles, all };
+        self.invite(pb::AddHostsRequest { names, roles, all, tenant: String::new() }).await
+    }
+
+    /// Likewise for hosts of a tenant. Their only role may be `mount`.
+    pub async fn add_hosts_of(
+        &self,
+        tenant: TenantName,
+        names: Vec<String>,
+        roles: Vec<String>,
+    ) -> Result<Vec<JoinToken>> {
+        let tenant = self.tenant_field(Some(tenant)).await?;
+        self.invite(pb::AddHostsRequest { names, roles, all: false, tenant }).await
+    }
+
+    async fn invite(&self, request: pb::AddHostsRequest) -> Result<Vec<JoinToken>> {
         let reply = self
             .ensure(request, |to, request| async { HostsClient::new(to).add(request).await })
             .await?;

@@ -23,6 +23,8 @@ pub struct Key {
     pub volumes: u64,
     /// The gateways that can not load it.
     pub missing_on: Vec<String>,
+    /// The tenant whose volumes it wraps; empty for all others.
+    pub tenant: String,
     /// Its public half.
     #[serde(skip)]
     pub public: PublicKey,
@@ -38,9 +40,17 @@ impl MdsClient {
         let asked = self.look(pb::ListKeysRequest {}, |to, request| async {
             KeysClient::new(to).list(request).await
         });
-        let key = |pb::WrappingKey { name, public_key, current, volumes, missing_on }| {
+        let key = |pb::WrappingKey { name, public_key, current, volumes, missing_on, tenant }| {
             let public: PublicKey = public_key.parse().map_err(unreadable)?;
-            Ok(Key { name, id: public.id().to_string(), current, volumes, missing_on, public })
+            Ok(Key {
+                name,
+                id: public.id().to_string(),
+                current,
+                volumes,
+                missing_on,
+                tenant,
+                public,
+            })
         };
         asked.await?.keys.into_iter().map(key).collect()
     }

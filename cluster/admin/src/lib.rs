@@ -28,6 +28,7 @@ pub mod salvage;
 pub mod scrub;
 pub mod snapshots;
 pub mod tasks;
+pub mod tenants;
 pub mod tiers;
 pub mod tokens;
 pub mod trash;

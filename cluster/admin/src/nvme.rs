@@ -27,10 +27,25 @@ pub struct NvmeExport {
     /// Only in the answer to denying a host: its NQN, if no such host was listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unlisted_host: Option<String>,
+    /// Only in the answer to allowing a host with a secret: that, for `--dhchap-secret`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
 }
 
 plain_message!(NvmePortal { address: String, state: String, obstacle: String });
-plain_message!(NvmeHost { nqn: String, networks: Vec<String>, connected: bool });
+plain_message!(NvmeHost { nqn: String, networks: Vec<String>, connected: bool, has_secret: bool });
+
+/// What becomes of the secret with which a host authenticates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SecretChange {
+    /// It gets one, unless it has one.
+    Ensure,
+    /// It gets a new one.
+    New,
+    /// It needs none any more.
+    None,
+}
 
 /// What an export is to have.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -57,6 +72,7 @@ impl From<pb::NvmeExport> for NvmeExport {
             hosts: plain_list(export.hosts),
             one_gateway: export.one_gateway,
             unlisted_host: export.unlisted_host,
+            secret: export.secret,
         }
     }
 }
@@ -103,8 +119,25 @@ impl MdsClient {
         volume: &VolumeName,
         host: String,
         networks: Vec<String>,
+        secret: Option<SecretChange>,
     ) -> Result<NvmeExport> {
-        let request = pb::AllowNvmeRequest { volume: volume.to_string(), host, networks };
+        let secret = match secret {
+            None => "",
+            Some(SecretChange::Ensure) => "ensure",
+            Some(SecretChange::New) => "new",
+            Some(SecretChange::None) => "none",
+        };
+        if !secret.is_empty() {
+            // An older server would allow the host without a secret.
+            self.ensure_knows_tenants().await?;
+        }
+
+        let request = pb::AllowNvmeRequest {
+            volume: volume.to_string(),
+            host,
+            networks,
+            secret: secret.into(),
+        };
         let asked =
             self.ensure(request, |to, request| async { NvmeClient::new(to).allow(request).await });
         asked.await.map(Into::into)

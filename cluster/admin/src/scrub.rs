@@ -82,7 +82,7 @@ fn scrub(pb: pb::ScrubReply) -> Scrub {
     };
     Scrub {
         number: asked.number,
-        volume_id: Some(asked.volume_id).filter(|id| *id > 0),
+        volume_id: Some(crate::tenants::shown_id(asked.volume_id)).filter(|id| *id > 0),
         bytes_per_second: asked.bytes_per_second,
         chunkservers: pb.chunkservers.into_iter().map(chunkserver).collect(),
     }

@@ -16,6 +16,7 @@ const CHILDREN_BYTES_MAX: usize = 32 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct Snapshot {
     /// The id of its volume.
+    #[serde(serialize_with = "crate::tenants::write_id")]
     pub volume_id: u64,
     /// It is the content at the end of this era. With `volume_id`, that is never reused.
     pub era: u64,

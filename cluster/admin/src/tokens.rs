@@ -7,10 +7,12 @@ use crate::message_macro::{plain_list, plain_message};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::tokens_client::TokensClient;
 use spline_trust::{ApiToken, TokenHash, TokenRole};
+use spline_types::TenantName;
 use tonic::Code;
 
 plain_message! { Token {
-    name: String, role: String, prefix: String, created_unix_ms: u64, expires_unix_ms: Option<u64>
+    name: String, role: String, prefix: String, tenant: String,
+    created_unix_ms: u64, expires_unix_ms: Option<u64>
 } }
 
 /// A token that was just made.
@@ -37,11 +39,13 @@ impl MdsClient {
         name: String,
         role: TokenRole,
         prefix: String,
+        tenant: Option<TenantName>,
         seconds: Option<u32>,
     ) -> Result<NewToken> {
         let (secret, role) = (ApiToken::generate()?, role.as_str().to_owned());
         let (hash, seconds) = (secret.hash().to_string(), seconds.map_or(0, |it| it.max(1)));
-        let request = pb::AddTokenRequest { name, role, prefix, hash, seconds };
+        let tenant = self.tenant_field(tenant).await?;
+        let request = pb::AddTokenRequest { name, role, prefix, hash, seconds, tenant };
         let asked =
             self.ensure(request, |to, request| async { TokensClient::new(to).add(request).await });
         Ok(NewToken { token: asked.await?.into(), secret })

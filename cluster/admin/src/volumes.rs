@@ -24,7 +24,10 @@ const PAGE_VOLUMES: u32 = 1000;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
 pub struct Volume {
     /// Never reused.
+    #[serde(serialize_with = "crate::tenants::write_id")]
     pub id: u64,
+    /// Its tenant; empty if it has none.
+    pub tenant: String,
     /// Its name.
     pub name: String,
     /// Size that guests see, bytes.
@@ -87,6 +90,7 @@ pub struct Volume {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
 pub struct RunningMove {
     /// The volume's id after the switch.
+    #[serde(serialize_with = "crate::tenants::write_id")]
     pub copy_id: u64,
     /// Its pool after the switch.
     pub pool: String,
@@ -406,6 +410,7 @@ pub(crate) fn pool_name(told: String) -> String {
 pub(crate) fn volume(pb: pb::Volume) -> Volume {
     Volume {
         id: pb.id,
+        tenant: pb.tenant,
         name: pb.name,
         size_bytes: pb.size_bytes,
         block_size: pb.block_size,

@@ -15,6 +15,9 @@ pub enum Denial {
          after a replica has moved"
     )]
     ForeignGroup,
+    /// The volume is not the sender's.
+    #[error("the host of a tenant may use only that tenant's volumes, and public snapshots")]
+    ForeignVolume,
 }
 
 impl Denial {
@@ -23,6 +26,7 @@ impl Denial {
         match self {
             Self::WrongRole => "wrong_role",
             Self::ForeignGroup => "foreign_group",
+            Self::ForeignVolume => "foreign_volume",
         }
     }
 }

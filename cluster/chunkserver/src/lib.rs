@@ -174,6 +174,8 @@ impl Chunkserver {
             identity,
             rejected_peers: Arc::clone(&rejected_peers),
             trust,
+            budgets: Default::default(),
+            tenant_relays: Default::default(),
             denial_lines: RateLimit::per_second(service::DENIAL_LINES).into(),
             stop: stop.clone(),
             tasks: tasks.clone(),

@@ -72,6 +72,8 @@ pub struct Metrics {
     pub grants: Counter,
     /// Commands that waited until the grants of an older session had run out.
     pub grant_waits: Counter,
+    /// Requests that would have taken a tenant beyond its stored bytes or its ids.
+    pub tenant_refusals: Counter,
     /// Reads answered without a lease.
     pub follower_reads: Counter,
     /// Replicas on this server.
@@ -120,6 +122,7 @@ impl Metrics {
             rollbacks: Counter::default(),
             grants: Counter::default(),
             grant_waits: Counter::default(),
+            tenant_refusals: Counter::default(),
             follower_reads: Counter::default(),
             copysets: Gauge::default(),
             leaders: Gauge::default(),
@@ -190,6 +193,11 @@ impl Metrics {
         registry.register("rollbacks", "rollbacks carried out by replicas", m.rollbacks.clone());
         registry.register("grants", "grants to read from a follower", m.grants.clone());
         registry.register(
+            "tenant_refusals",
+            "requests beyond the stored bytes or the ids of a tenant",
+            m.tenant_refusals.clone(),
+        );
+        registry.register(
             "grant_waits",
             "commands that waited for the grants of an older session",
             m.grant_waits.clone(),
@@ -239,7 +247,8 @@ impl Metrics {
         // Each series starts at 0, so that its first event shows as an increase.
         let _ = (
             [true, false].map(|is_tls| m.frames(is_tls)),
-            [Denial::WrongRole, Denial::ForeignGroup].map(|why| m.denied(why)),
+            [Denial::WrongRole, Denial::ForeignGroup, Denial::ForeignVolume]
+                .map(|why| m.denied(why)),
         );
         registry.register(
             "stalled_seconds",

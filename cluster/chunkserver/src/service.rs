@@ -5,21 +5,22 @@
 //! (a request that can not be decoded is refused, or the connection is closed).
 
 pub(crate) mod rejected_peers;
-mod relay;
+pub(crate) mod relay;
 mod rights;
 
 use crate::denial::Denial;
 use crate::metrics::Metrics;
-use crate::replica::copyset::{Outcome, Served};
+use crate::replica::copyset::{Copyset, Outcome, Served};
 use crate::replica::registry::Copysets;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rejected_peers::RejectedPeers;
 use rights::{ROLES, Rights};
 use spline_process::resource_shortage::Shortage;
-use spline_trust::{Peer, RateLimit, Stream, Trust};
-use spline_types::{ChunkOp, CopysetId, Fault, Invalid, Unavailable};
+use spline_trust::{Peer, RateLimit, Stream, TenantTerms, Trust};
+use spline_types::{ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable};
 use spline_wire::chunk_messages::{Reply, decode_request_with, encode_extents};
+use spline_wire::tenant_budget::{Charge, TenantBudgets};
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -58,6 +59,10 @@ pub(crate) struct Service {
     pub trust: Trust,
     /// Limits the log of refused requests.
     pub denial_lines: Mutex<RateLimit>,
+    /// The memory of each tenant's requests.
+    pub budgets: TenantBudgets,
+    /// The connections that are relayed for each tenant.
+    pub tenant_relays: relay::TenantRelays,
     /// Ends the service.
     pub stop: CancellationToken,
     /// Tasks of connections. Each executes its own requests, which saves a task for each.
@@ -67,7 +72,7 @@ pub(crate) struct Service {
 impl Service {
     /// Accepts connections until `stop`.
     pub(crate) async fn run(self: Arc<Self>, listener: TcpListener) {
-        let mut acceptor = RoleAcceptor::new(listener, self.trust.clone(), ROLES);
+        let mut acceptor = RoleAcceptor::new(listener, self.trust.clone(), ROLES, CONNECTIONS);
         let room = Arc::new(Semaphore::new(CONNECTIONS));
         loop {
             let accept = async {
@@ -130,7 +135,7 @@ impl Service {
         let judge = |from: &Identity| {
             Rights::of(&self.trust, &peer, from).inspect_err(|_| is_denied = true)
         };
-        let (sender, mut receiver, rights) =
+        let (sender, receiver, rights) =
             match spline_wire::accept_if(stream, &self.identity, level, GREETING, judge).await {
                 // The trust has counted and logged it. A new chunkserver is refused for a moment,
                 // which is no matter for the status.
@@ -138,6 +143,7 @@ impl Service {
                 accepted => accepted?,
             };
 
+        let mut receiver = self.budgets.meter(peer.tenant(), &sender, receiver);
         let mut running = FuturesUnordered::new();
         let mut stopped = std::pin::pin!(self.stop.cancelled());
         let mut withdrawn = std::pin::pin!(self.copysets.host().withdrawn());
@@ -156,11 +162,11 @@ impl Service {
                     withdrawn.set(self.copysets.host().withdrawn());
                     continue;
                 }
-                frame = receiver.next(), if running.len() < REQUESTS => frame,
+                frame = receiver.next(&sender), if running.len() < REQUESTS => frame,
                 () = sender.keep_alive(), if running.len() >= REQUESTS => continue,
             };
 
-            let Ok(Some(frame)) = frame else { break frame.map(drop) };
+            let Ok(Some((frame, charge))) = frame else { break frame.map(drop) };
             if let Err(reason) = rights.hold(&self.trust, &peer) {
                 break Err(WireError::NotForUs { reason });
             }
@@ -168,20 +174,22 @@ impl Service {
             frames.inc();
             match frame.kind {
                 Kind::ChunkRequest => {
-                    running.push(self.chunk_request(frame, &sender, &peer, rights))
+                    running.push(self.chunk_request(frame, charge, &sender, &peer, rights))
                 }
                 Kind::RaftRequest => self.copysets.host().handle_if(frame, &sender, |group| {
                     let copyset = CopysetId::new(group.0);
                     self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
                 }),
                 Kind::Relay if running.is_empty() => {
+                    drop(charge);
                     let caller = (peer.address.ip(), rights);
                     let relaying = relay::serve(
                         &frame,
-                        (&sender, receiver),
+                        (&sender, receiver.into_inner()),
                         caller,
                         &self.copysets,
                         &self.metrics,
+                        &self.tenant_relays,
                     );
                     return self
                         .stop
@@ -208,14 +216,38 @@ impl Service {
         ended
     }
 
-    async fn chunk_request(&self, frame: Frame, sender: &FrameSender, peer: &Peer, rights: Rights) {
+    async fn chunk_request(
+        &self,
+        frame: Frame,
+        charge: Charge,
+        sender: &FrameSender,
+        peer: &Peer,
+        rights: Rights,
+    ) {
         let request = frame.request;
         let (reply, payload) = self.answer(frame, peer, rights).await;
         self.metrics.request_bytes.inc_by(payload.iter().map(Bytes::len).sum::<usize>() as u64);
         let frame =
             Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload };
-        // A peer that has disconnected needs no answer.
-        let _ = sender.send(frame).await;
+        charge.reply(sender, frame).await;
+    }
+
+    /// Checks what only the copyset knows about the request of a tenant's host.
+    fn admit_tenant(
+        &self,
+        rights: Rights,
+        copyset: &Copyset,
+        command: &ChunkCommand,
+    ) -> Result<(), Fault> {
+        let Rights::Tenant(tenant) = rights else { return Ok(()) };
+        if command.chunk.volume.tenant() != tenant {
+            return copyset.ensure_published(command);
+        }
+        copyset.ensure_room_for_id(command, || {
+            let policy = self.trust.policy();
+            let terms = policy.as_ref().and_then(|policy| policy.terms_of(tenant));
+            terms.map_or(TenantTerms::IDS_MAX_DEFAULT, |terms| terms.ids_max) as usize
+        })
     }
 
     async fn answer(&self, frame: Frame, peer: &Peer, rights: Rights) -> (Reply, Vec<Bytes>) {
@@ -238,7 +270,10 @@ impl Service {
             Some(copyset) => {
                 let payload = frame.into_payload();
                 self.metrics.request_bytes.inc_by(payload.len() as u64);
-                copyset.serve(command, terms, payload).await
+                match self.admit_tenant(rights, copyset, &command) {
+                    Ok(()) => copyset.serve(command, terms, payload).await,
+                    Err(fault) => Err(fault),
+                }
             }
             None => Err(Fault::Unavailable(Unavailable::NotLeader)),
         };

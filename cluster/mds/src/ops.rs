@@ -20,6 +20,7 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod soft_state;
 pub(crate) mod tasks;
+pub(crate) mod tenants;
 pub(crate) mod tokens;
 pub(crate) mod trash;
 pub(crate) mod trust_plan;

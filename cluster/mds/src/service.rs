@@ -25,9 +25,11 @@ mod pools;
 mod recovery;
 pub(crate) mod restore_server;
 mod salvage;
+mod scope;
 mod sessions;
 mod snapshots;
 mod tasks;
+mod tenants;
 mod tokens;
 mod trash;
 mod volumes;
@@ -129,6 +131,7 @@ impl Service {
         let quotas = pb::quotas_server::QuotasServer::new(self.clone());
         let keys = pb::keys_server::KeysServer::new(self.clone());
         let tokens = pb::tokens_server::TokensServer::new(self.clone());
+        let tenants = pb::tenants_server::TenantsServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let salvage = pb::salvage_server::SalvageServer::new(self.clone())
             .max_decoding_message_size(salvage::REPORT_BYTES_MAX);
@@ -158,6 +161,7 @@ impl Service {
             .add_service(layers.around(quotas))
             .add_service(layers.around(keys))
             .add_service(layers.around(tokens))
+            .add_service(layers.around(tenants))
             .add_service(layers.around(hosts))
             .add_service(layers.around(recovery))
             .add_service(layers.around(disks))

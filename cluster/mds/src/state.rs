@@ -34,6 +34,7 @@ pub(crate) mod segment;
 pub(crate) mod shadow;
 pub(crate) mod snapshots;
 pub(crate) mod task_table;
+mod tenants;
 mod tiers;
 mod tokens;
 pub(crate) mod trash;
@@ -111,6 +112,7 @@ impl MetaState {
             Command::Attributes(command) => self.change_attributes(command),
             Command::Tier(volume, command) => self.change_tier(*volume, command),
             Command::Tokens(command) => self.change_tokens(command),
+            Command::Tenants(command) => self.change_tenants(command),
             Command::Keys(command) => self.change_keys(command),
             Command::Nvme(volume, command) => self.change_nvme(*volume, command),
             Command::Salvage(command) => self.salvage(command),

@@ -8,8 +8,9 @@ use crate::Shared;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_trust::{Role, Stream};
-use spline_types::{Fault, Invalid, Level};
+use spline_types::{Access, ChunkOp, Fault, Invalid, Level, TenantId, Unavailable};
 use spline_wire::chunk_messages::{Reply, decode_request};
+use spline_wire::tenant_budget::{Charge, TenantBudgets};
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +30,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let mut acceptor =
-        RoleAcceptor::new(listener, spline_trust::current(), &[Role::Gateway, Role::Worker]);
+    let mut acceptor = RoleAcceptor::new(
+        listener,
+        spline_trust::current(),
+        &[Role::Gateway, Role::Worker],
+        CONNECTIONS,
+    );
+    let budgets = Arc::new(TenantBudgets::default());
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -40,9 +46,9 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
         match accepted {
             Ok(stream) => {
                 let peer = stream.peer().address;
-                let shared = Arc::clone(&shared);
+                let (shared, budgets) = (Arc::clone(&shared), Arc::clone(&budgets));
                 connections.spawn(async move {
-                    match serve(&shared, stream).await {
+                    match serve(&shared, &budgets, stream).await {
                         Ok(()) => {}
                         Err(WireError::NotForUs { reason }) => {
                             tracing::warn!(%peer, reason, "connection refused")
@@ -59,24 +65,27 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-async fn serve(shared: &Shared, stream: Stream) -> Result<(), WireError> {
+async fn serve(shared: &Shared, budgets: &TenantBudgets, stream: Stream) -> Result<(), WireError> {
     // The ids of layers mean something else in each cluster, so nobody is let in before this one is
     // known. Within it any worker will do.
     let Some(cluster) = shared.mds.cluster() else { return Ok(()) };
     let identity = Identity { cluster: cluster.to_string(), ..Identity::default() };
-    let (sender, mut receiver) =
+    let tenant = stream.peer().tenant();
+    let (sender, receiver) =
         spline_wire::accept(stream, &identity, Level::SNAPSHOTS, GREETING).await?;
+    let mut receiver = budgets.meter(tenant, &sender, receiver);
+
     let mut running = FuturesUnordered::new();
     let ended = loop {
         let frame = tokio::select! {
             biased;
             Some(()) = running.next() => continue,
-            frame = receiver.next(), if running.len() < REQUESTS => frame,
+            frame = receiver.next(&sender), if running.len() < REQUESTS => frame,
             () = sender.keep_alive(), if running.len() >= REQUESTS => continue,
         };
-        let Ok(Some(frame)) = frame else { break frame.map(drop) };
+        let Ok(Some((frame, charge))) = frame else { break frame.map(drop) };
         if frame.kind == Kind::ChunkRequest {
-            running.push(reply(shared, frame.request, frame.meta, &sender));
+            running.push(reply(shared, frame, tenant, charge, &sender));
         }
     };
     // A store may be slower than the caller's patience. Fetches go on without the caller, whose
@@ -86,29 +95,36 @@ async fn serve(shared: &Shared, stream: Stream) -> Result<(), WireError> {
     ended
 }
 
-async fn reply(shared: &Shared, request: u64, meta: Bytes, sender: &FrameSender) {
-    let (reply, payload) = match answer(shared, &meta).await {
+async fn reply(
+    shared: &Shared,
+    frame: Frame,
+    tenant: Option<TenantId>,
+    charge: Charge,
+    sender: &FrameSender,
+) {
+    let (reply, payload) = match answer(shared, &frame, tenant).await {
         Ok(payload) => (Reply::DONE, vec![payload]),
         Err(fault) => (Reply::failed(fault), Vec::new()),
     };
-    // A peer that has disconnected needs no answer.
-    let _ = sender
-        .send(Frame {
-            kind: Kind::ChunkReply,
-            request,
-            meta: reply.encode(sender.level()),
-            payload,
-        })
-        .await;
+    let (request, meta) = (frame.request, reply.encode(sender.level()));
+    charge.reply(sender, Frame { kind: Kind::ChunkReply, request, meta, payload }).await;
 }
 
-async fn answer(shared: &Shared, meta: &[u8]) -> Result<Bytes, Fault> {
+async fn answer(shared: &Shared, frame: &Frame, tenant: Option<TenantId>) -> Result<Bytes, Fault> {
     let begun = Instant::now();
-    let command = decode_request(meta).map_err(|error| {
+    let command = decode_request(&frame.meta).map_err(|error| {
         tracing::warn!(%error, "chunk request could not be decoded");
         Fault::Invalid(Invalid::Flags)
     })?;
-    let result = shared.layers.answer(shared, command).await;
+    let result = match tenant.map(|tenant| tenant.access_for(&command)) {
+        // As at a chunkserver, and before anything could tell whether the layer exists.
+        Some(Access::None) => Err(Fault::Unavailable(Unavailable::NotLeader)),
+        // Its charge has not counted the reply.
+        Some(_) if command.op == ChunkOp::Read && frame.payload_bytes() > 0 => {
+            Err(Fault::Invalid(Invalid::Flags))
+        }
+        _ => shared.layers.answer(shared, command).await,
+    };
     shared
         .metrics
         .requests

@@ -58,7 +58,7 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
 
     let mut config = ClientConfig { mds, ..ClientConfig::default() };
     config.key_dir = mount.key_dir.clone().unwrap_or(config.key_dir);
-    let is_confined = spline_trust::current().host().is_some_and(|it| it.mount_prefix().is_some());
+    let is_confined = spline_trust::current().host().is_some_and(|it| it.prefix().is_some());
     let has_direct_path = !mount.no_direct_path && !is_confined;
     let chunkservers = has_direct_path.then(|| direct_path::open(config, &target)).flatten();
 

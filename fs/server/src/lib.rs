@@ -15,6 +15,7 @@ mod cluster_volume;
 mod config;
 mod file_system;
 mod listener;
+mod memory_shares;
 mod metrics;
 mod mounts;
 mod rights;

@@ -4,11 +4,12 @@
 //! room from those with it), `guest_cannot_crash_us`.
 
 use crate::file_system::FileSystem;
+use crate::memory_shares::{MemoryShare, MemoryShares};
 use crate::rights::{Admission, Rights};
 use crate::service::{Service, SnapshotId};
 use spline_files::{Preamble, VERSIONS};
-use spline_trust::{Acceptor, PeerKind, Refusal, Role, Stream};
-use spline_types::{Era, Level, VolumeId};
+use spline_trust::{Acceptor, ConnectionLimits, PeerKind, Refusal, Role, Stream};
+use spline_types::{Era, Level, TenantId, VolumeId};
 use spline_wire::Identity;
 use spline_wire::access::REJECTIONS_MAX;
 use std::sync::Arc;
@@ -26,7 +27,9 @@ const GREETING_LIMIT: Duration = Duration::from_secs(5);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(service: Arc<Service>, listener: TcpListener) {
-    let mut acceptor = Acceptor::new(listener, spline_trust::current());
+    let mut acceptor =
+        Acceptor::new(listener, spline_trust::current()).with_limits(ConnectionLimits::OF_MOUNTS);
+    let mut shares = MemoryShares::default();
     let (mut arrivals, mut rejections) = (JoinSet::new(), JoinSet::new());
     loop {
         let (stream, peer) = tokio::select! {
@@ -35,7 +38,8 @@ pub(crate) async fn run(service: Arc<Service>, listener: TcpListener) {
             accepted = acceptor.accept(), if arrivals.len() < ARRIVALS_MAX => accepted,
         };
         if let Some(rights) = Rights::of(&peer) {
-            arrivals.spawn(pass_on(Arc::clone(&service), stream, rights));
+            let share = peer.host().and_then(|host| host.prefix()).map(|it| shares.join(it));
+            arrivals.spawn(pass_on(Arc::clone(&service), stream, rights, share));
             continue;
         }
 
@@ -46,10 +50,15 @@ pub(crate) async fn run(service: Arc<Service>, listener: TcpListener) {
     }
 }
 
-async fn pass_on(service: Arc<Service>, mut stream: Stream, rights: Rights) {
+async fn pass_on(
+    service: Arc<Service>,
+    mut stream: Stream,
+    rights: Rights,
+    share: Option<MemoryShare>,
+) {
     let Some(preamble) = read_preamble(&mut stream).await else { return };
-    match find(&service, preamble, rights).await {
-        Ok((file_system, admission)) => file_system.admit(stream, admission),
+    match find(&service, preamble, rights, stream.peer().tenant()).await {
+        Ok((file_system, admission)) => file_system.admit(stream, Admission { share, ..admission }),
         Err(reason) => refuse(stream, reason).await,
     }
 }
@@ -58,6 +67,7 @@ async fn find(
     service: &Service,
     Preamble { version, volume, snapshot }: Preamble,
     rights: Rights,
+    tenant: Option<TenantId>,
 ) -> Result<(FileSystem, Admission), String> {
     if !VERSIONS.contains(&version) {
         return Err(format!(
@@ -67,6 +77,10 @@ async fn find(
     }
 
     let volume = VolumeId::new(volume);
+    if tenant.is_some_and(|tenant| tenant != volume.tenant()) {
+        return Err("the host of a tenant may mount only that tenant's file systems".to_owned());
+    }
+
     match snapshot.map(Era::new) {
         Some(era) => service.snapshots.admit(SnapshotId { volume, era }, rights).await,
         None => service.assignments.admit(volume, rights).await,

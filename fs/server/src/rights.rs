@@ -1,5 +1,6 @@
 //! What the peer of a connection may ask of a file system.
 
+use crate::memory_shares::MemoryShare;
 use futures_util::future::BoxFuture;
 use spline_trust::{Peer, Role, VolumePrefix};
 
@@ -10,14 +11,14 @@ pub enum Rights {
     Gateway,
     /// The requests of operators.
     Mds,
-    /// It mounts the file systems of a prefix, and all its data passes the server.
+    /// It mounts the file systems of a prefix or of its tenant, and all its data passes the server.
     Mount(VolumePrefix),
 }
 
 impl Rights {
     /// `None` if the peer may not connect.
     pub(crate) fn of(peer: &Peer) -> Option<Self> {
-        match peer.host().and_then(|host| host.mount_prefix()) {
+        match peer.host().and_then(|host| host.prefix()) {
             Some(prefix) => Some(Self::Mount(prefix)),
             None if peer.may_act_as(Role::Gateway) => Some(Self::Gateway),
             None => peer.may_act_as(Role::Mds).then_some(Self::Mds),
@@ -40,10 +41,12 @@ pub struct Admission {
     pub rights: Rights,
     /// Ends when those rights cover the file system no more, as after a rename.
     pub revoked: BoxFuture<'static, ()>,
+    /// Set for a confined host.
+    pub share: Option<MemoryShare>,
 }
 
 impl From<Rights> for Admission {
     fn from(rights: Rights) -> Self {
-        Self { rights, revoked: Box::pin(std::future::pending()) }
+        Self { rights, revoked: Box::pin(std::future::pending()), share: None }
     }
 }

@@ -9,7 +9,7 @@ pub mod unix;
 pub use origin::Origin;
 
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
-use spline_trust::{Host, Peer, PeerKind, VolumePrefix};
+use spline_trust::{Host, Peer, PeerKind};
 use std::ffi::CString;
 use std::net::IpAddr;
 use std::sync::OnceLock;
@@ -61,9 +61,12 @@ impl Caller {
         *uid != 0 && *uid != nix::unistd::geteuid().as_raw()
     }
 
-    /// The prefix to which the role `mount` confines it.
-    pub(crate) fn mount_prefix(&self) -> Option<VolumePrefix> {
-        if let Self::Certified(host, _) = self { host.mount_prefix() } else { None }
+    /// The host, if the role `mount` or `tenant` confines it.
+    pub(crate) fn confined_host(&self) -> Option<&Host> {
+        match self {
+            Self::Certified(host, _) if host.prefix().is_some() => Some(host),
+            _ => None,
+        }
     }
 
     /// Its label in metrics.

@@ -7,13 +7,16 @@
 //! and logged.
 
 mod authorization;
+mod call_budget;
 mod log_limit;
 
 use crate::caller::{Caller, Origin, user_in};
 use crate::metadata_relay::Relay;
 use crate::raw_message;
 use crate::required_roles::{self, Right, Role};
-use crate::token::{self, Grant, Lookup};
+use crate::token::{self, Grant, Lookup, Scope};
+use call_budget::{CALL_BYTES_MAX, CallBudgets, LARGE_CALL_BYTES_MAX, Payer};
+use http_body_util::BodyExt;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -22,6 +25,7 @@ use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -41,6 +45,7 @@ pub struct Guard {
     log_limit: Arc<Mutex<log_limit::LogLimit>>,
     relay: Option<Arc<Relay>>,
     tokens: Option<Lookup>,
+    budgets: Arc<CallBudgets>,
 }
 
 impl Guard {
@@ -53,7 +58,8 @@ impl Guard {
             refused.clone(),
         );
         let trust = spline_trust::current();
-        Self { trust, refused, log_limit: Arc::default(), relay: None, tokens: None }
+        let (log_limit, budgets) = Default::default();
+        Self { trust, refused, log_limit, relay: None, tokens: None, budgets }
     }
 
     /// The same guard, but it hands the calls of this host's users that it allows to `relay`, if
@@ -69,11 +75,17 @@ impl Guard {
         Self { tokens: Some(lookup), ..self }
     }
 
-    async fn admit_token(&self, token: &ApiToken, right: Right) -> Result<Grant, Status> {
+    async fn admit_token(
+        &self,
+        token: &ApiToken,
+        right: Right,
+        caller: &Caller,
+    ) -> Result<Grant, Status> {
         let none = || Status::permission_denied("only metadata servers accept tokens");
         let grant = self.tokens.as_ref().ok_or_else(none)?(token.hash()).await?;
         let from = Ipv4Addr::LOCALHOST.into();
-        grant.authorize(&right).inspect_err(|why| self.note_refusal(right, "token", from, why))?;
+        authorization::authorize_token(&grant, &right, caller)
+            .inspect_err(|why| self.note_refusal(right, "token", from, why))?;
         Ok(grant)
     }
 
@@ -83,6 +95,53 @@ impl Guard {
         if log_limit.admit(from, Instant::now()) {
             tracing::warn!(call = right.call, %from, why = why.message(), "call refused");
         }
+    }
+
+    /// The error is the answer to the call: a refusal, or that of the server to which it was
+    /// passed on.
+    async fn admit_call(
+        &self,
+        request: &mut Request<Body>,
+        right: &'static Right,
+    ) -> Result<Admitted, Box<Response<Body>>> {
+        let refuse = |status: Status| Box::new(status.into_http());
+        let caller = request.extensions_mut().remove().unwrap_or(Caller::Unknown);
+        let (named, token) =
+            (user_in(request.headers()), token::of(request.headers()).map_err(refuse)?);
+
+        // Whoever may look at everything may also pass a token on, and so may a tenant's host.
+        let needed = match token {
+            Some(_) => {
+                Right { role: Role::Reader, is_for_mounts: false, is_for_tenants: true, ..*right }
+            }
+            None => *right,
+        };
+        let mut who = self.admit(&caller, needed, named).await.map_err(refuse)?;
+        if let (Some(relay), Some(user)) = (&self.relay, &who.user)
+            && relay.takes(&caller, right)
+        {
+            let request = std::mem::take(request);
+            return Err(Box::new(relay.pass(right, user, token.as_ref(), request).await));
+        }
+
+        let host = caller.confined_host();
+        let pay = |payer| self.budgets.take(payer, confined_bytes_max(right)).map_err(refuse);
+        let mut charge = host.map(|host| pay(Payer::Host(host.name.clone()))).transpose()?;
+        let mut scope = host.map(Scope::of_host);
+        if let Some(token) = &token {
+            let grant = self.admit_token(token, *right, &caller).await.map_err(refuse)?;
+            if let (None, Some(tenant)) = (&charge, grant.scope.tenant) {
+                charge = Some(pay(Payer::TokensOf(tenant))?);
+            }
+            (who.user, scope) = (Some(grant.user), Some(grant.scope));
+        }
+
+        if let Some(bytes_max) = bytes_max(&caller, right, charge.is_some()) {
+            let message = raw_message::read(std::mem::take(request.body_mut()), bytes_max).await;
+            *request.body_mut() = raw_message::body(message.map_err(refuse)?);
+        }
+        request.extensions_mut().insert(who);
+        Ok(Admitted { scope, charge })
     }
 
     /// `named` is the user in whose name the call claims to be made.
@@ -155,60 +214,45 @@ where
         let next = self.clone();
         let Self { mut inner, guard } = std::mem::replace(self, next);
         Box::pin(async move {
-            let caller = request.extensions_mut().remove().unwrap_or(Caller::Unknown);
-            let named = user_in(request.headers());
-            let token = match token::of(request.headers()) {
-                Ok(token) => token,
-                Err(refusal) => return Ok(refusal.into_http()),
+            let Admitted { scope, charge } = match guard.admit_call(&mut request, right).await {
+                Ok(admitted) => admitted,
+                Err(answer) => return Ok(*answer),
             };
-
-            // Whoever may look at everything may also pass a token on.
-            let needed = match token {
-                Some(_) => Right { role: Role::Reader, is_for_mounts: false, ..*right },
-                None => *right,
-            };
-            let mut who = match guard.admit(&caller, needed, named).await {
-                Ok(who) => who,
-                Err(refusal) => return Ok(refusal.into_http()),
-            };
-            if let (Some(relay), Some(user)) = (&guard.relay, &who.user)
-                && relay.takes(&caller, right)
-            {
-                return Ok(relay.pass(right, user, token.as_ref(), request).await);
-            }
-
-            let mut grant = None;
-            if let Some(token) = &token {
-                match guard.admit_token(token, *right).await {
-                    Ok(granted) => who.user = Some(grant.insert(granted).user.clone()),
-                    Err(refusal) => return Ok(refusal.into_http()),
-                }
-            }
-
-            if let Some(bytes_max) = bytes_max(&caller, right) {
-                match raw_message::read(std::mem::take(request.body_mut()), bytes_max).await {
-                    Ok(message) => *request.body_mut() = raw_message::body(message),
-                    Err(refusal) => return Ok(refusal.into_http()),
-                }
-            }
-            request.extensions_mut().insert(who);
-            let of_host = caller.mount_prefix().map(|prefix| prefix.as_str().to_owned());
-            match grant.map(|grant| grant.prefix).or(of_host) {
-                Some(prefix) => {
-                    token::within(prefix, async move { inner.call(request).await }).await
-                }
+            let response = match scope {
+                Some(scope) => token::within(scope, async move { inner.call(request).await }).await,
                 None => inner.call(request).await,
-            }
+            }?;
+
+            // An answer that its caller does not read still takes memory.
+            let Some(charge) = charge else { return Ok(response) };
+            Ok(response.map(|body| {
+                Body::new(body.map_frame(move |frame| {
+                    let _held = &charge;
+                    frame
+                }))
+            }))
         })
     }
 }
 
+/// The terms on which a call goes to its service.
+struct Admitted {
+    scope: Option<Scope>,
+    /// Its part of a confined caller's budget.
+    charge: Option<OwnedSemaphorePermit>,
+}
+
 /// The longest request, if it is less than the service takes.
-fn bytes_max(caller: &Caller, right: &Right) -> Option<usize> {
+fn bytes_max(caller: &Caller, right: &Right, is_confined: bool) -> Option<usize> {
     match right.role {
         Role::Joiner => Some(JOIN_BYTES_MAX),
-        _ if caller.mount_prefix().is_some() => Some(LOOK_BYTES_MAX),
+        _ if is_confined => Some(confined_bytes_max(right)),
         Role::Reader if caller.is_ordinary() => Some(LOOK_BYTES_MAX),
         _ => None,
     }
+}
+
+fn confined_bytes_max(right: &Right) -> usize {
+    let lists_segments = ["/Testify", "Salvage/Report"].iter().any(|it| right.call.ends_with(it));
+    if lists_segments { LARGE_CALL_BYTES_MAX } else { CALL_BYTES_MAX }
 }

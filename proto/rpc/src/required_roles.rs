@@ -60,11 +60,19 @@ pub struct Right {
     /// Hosts with the role `mount` may make the call, and no other. If it is about file systems,
     /// its service keeps to the host's [prefix](crate::token::covers).
     pub is_for_mounts: bool,
+    /// The hosts of tenants may make the call, and no other without a token. Its service checks
+    /// each name and each id against the [scope](crate::token::Scope).
+    pub is_for_tenants: bool,
 }
 
 impl Right {
+    /// A tenant's host mounts too.
     const fn and_mounts(self) -> Self {
-        Self { is_for_mounts: true, ..self }
+        Self { is_for_mounts: true, ..self.and_tenants() }
+    }
+
+    const fn and_tenants(self) -> Self {
+        Self { is_for_tenants: true, ..self }
     }
 
     /// The lowest role of a token that may make the call, in the documentation.
@@ -79,7 +87,15 @@ impl Right {
 }
 
 const fn right(call: &'static str, role: Role, does: &'static str) -> Right {
-    Right { call, role, does, is_scoped: false, is_for_signers: false, is_for_mounts: false }
+    Right {
+        call,
+        role,
+        does,
+        is_scoped: false,
+        is_for_signers: false,
+        is_for_mounts: false,
+        is_for_tenants: false,
+    }
 }
 
 const fn scoped(call: &'static str, role: Role, does: &'static str) -> Right {
@@ -92,8 +108,8 @@ const fn for_signers(call: &'static str, role: Role, does: &'static str) -> Righ
 
 /// All calls.
 pub const RIGHTS: &[Right] = &[
-    scoped("spline.mds.v1.Volumes/List", Role::Reader, "list volumes"),
-    scoped("spline.mds.v1.Volumes/Get", Role::Reader, "look at a volume"),
+    scoped("spline.mds.v1.Volumes/List", Role::Reader, "list volumes").and_tenants(),
+    scoped("spline.mds.v1.Volumes/Get", Role::Reader, "look at a volume").and_tenants(),
     scoped("spline.mds.v1.Volumes/Create", Role::Admin, "create a volume"),
     scoped("spline.mds.v1.Volumes/Resize", Role::Admin, "resize a volume"),
     scoped("spline.mds.v1.Volumes/Rename", Role::Admin, "rename a volume"),
@@ -101,39 +117,43 @@ pub const RIGHTS: &[Right] = &[
     scoped("spline.mds.v1.Volumes/Label", Role::Admin, "label a volume"),
     scoped("spline.mds.v1.Volumes/Protect", Role::Admin, "protect a volume"),
     scoped("spline.mds.v1.Volumes/Delete", Role::Admin, "delete a volume"),
-    scoped("spline.mds.v1.Trash/List", Role::Reader, "list the trash"),
+    scoped("spline.mds.v1.Trash/List", Role::Reader, "list the trash").and_tenants(),
     scoped("spline.mds.v1.Trash/Restore", Role::Admin, "restore a volume from the trash"),
     scoped("spline.mds.v1.Trash/Purge", Role::Admin, "purge the trash"),
-    scoped("spline.mds.v1.Pools/List", Role::Reader, "list pools"),
+    scoped("spline.mds.v1.Pools/List", Role::Reader, "list pools").and_tenants(),
     right("spline.mds.v1.Pools/Create", Role::Admin, "create a pool"),
     right("spline.mds.v1.Pools/Set", Role::Admin, "change a pool"),
     right("spline.mds.v1.Pools/Remove", Role::Admin, "remove a pool"),
-    scoped("spline.mds.v1.Quotas/List", Role::Reader, "list quotas"),
+    scoped("spline.mds.v1.Quotas/List", Role::Reader, "list quotas").and_tenants(),
     right("spline.mds.v1.Quotas/Set", Role::Admin, "change a quota"),
-    scoped("spline.mds.v1.Keys/List", Role::Reader, "list wrapping keys"),
+    scoped("spline.mds.v1.Keys/List", Role::Reader, "list wrapping keys").and_tenants(),
     right("spline.mds.v1.Keys/Add", Role::Admin, "add a wrapping key"),
     right("spline.mds.v1.Keys/Rotate", Role::Admin, "change the wrapping key"),
     right("spline.mds.v1.Keys/Remove", Role::Admin, "remove a wrapping key"),
     right("spline.mds.v1.Keys/Require", Role::Admin, "make a pool encrypt"),
     right("spline.mds.v1.Keys/DeclarePlain", Role::Admin, "declare a found volume plain"),
-    scoped("spline.mds.v1.Snapshots/List", Role::Reader, "list snapshots"),
-    scoped("spline.mds.v1.Snapshots/Children", Role::Reader, "list clones"),
-    scoped("spline.mds.v1.Snapshots/Diff", Role::Reader, "list where snapshots differ"),
+    scoped("spline.mds.v1.Snapshots/List", Role::Reader, "list snapshots").and_tenants(),
+    scoped("spline.mds.v1.Snapshots/Children", Role::Reader, "list clones").and_tenants(),
+    scoped("spline.mds.v1.Snapshots/Diff", Role::Reader, "list where snapshots differ")
+        .and_tenants(),
     scoped("spline.mds.v1.Snapshots/Create", Role::Admin, "create snapshots"),
     scoped("spline.mds.v1.Snapshots/Rename", Role::Admin, "rename a snapshot"),
     scoped("spline.mds.v1.Snapshots/Label", Role::Admin, "label a snapshot"),
     scoped("spline.mds.v1.Snapshots/Delete", Role::Admin, "delete a snapshot"),
     scoped("spline.mds.v1.Snapshots/Rollback", Role::Admin, "roll a volume back"),
     scoped("spline.mds.v1.Snapshots/CreateClone", Role::Admin, "create a clone"),
-    right("spline.mds.v1.Eras/Follow", Role::Gateway, "take part in snapshots as a gateway"),
-    right("spline.mds.v1.Eras/OpenSnapshot", Role::GatewayOrWorker, "open a snapshot for reading"),
+    right("spline.mds.v1.Eras/Follow", Role::Gateway, "take part in snapshots as a gateway")
+        .and_tenants(),
+    right("spline.mds.v1.Eras/OpenSnapshot", Role::GatewayOrWorker, "open a snapshot for reading")
+        .and_tenants(),
     right(
         "spline.mds.v1.Eras/KeepSnapshot",
         Role::GatewayOrWorker,
         "keep a snapshot open for reading",
-    ),
+    )
+    .and_tenants(),
     right("spline.mds.v1.Cluster/Status", Role::Reader, "look at the cluster"),
-    right("spline.mds.v1.Cluster/Routes", Role::Reader, "look up where data lies"),
+    right("spline.mds.v1.Cluster/Routes", Role::Reader, "look up where data lies").and_tenants(),
     right("spline.mds.v1.Cluster/Remove", Role::Admin, "give up a chunkserver"),
     right("spline.mds.v1.Cluster/Upgrade", Role::Admin, "raise the cluster's level"),
     right("spline.mds.v1.Cluster/Scrub", Role::Admin, "have all disks checked"),
@@ -147,9 +167,11 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Disks/BalanceLeaders", Role::Admin, "balance leaders"),
     right("spline.mds.v1.Disks/Announce", Role::Chunkserver, "start as a chunkserver"),
     right("spline.mds.v1.Salvage/Run", Role::Admin, "salvage copysets"),
-    scoped("spline.mds.v1.Salvage/Losses", Role::Reader, "look at the losses of a volume"),
+    scoped("spline.mds.v1.Salvage/Losses", Role::Reader, "look at the losses of a volume")
+        .and_tenants(),
     scoped("spline.mds.v1.Salvage/AcceptLoss", Role::Admin, "accept the losses of a volume"),
-    right("spline.mds.v1.Salvage/Report", Role::Gateway, "report losses as a gateway"),
+    right("spline.mds.v1.Salvage/Report", Role::Gateway, "report losses as a gateway")
+        .and_tenants(),
     right("spline.mds.v1.Cluster/Register", Role::Chunkserver, "join the cluster as a chunkserver"),
     right("spline.mds.v1.Cluster/Heartbeat", Role::Chunkserver, "report as a chunkserver"),
     right("spline.mds.v1.Members/List", Role::Reader, "look at the metadata servers").and_mounts(),
@@ -178,28 +200,36 @@ pub const RIGHTS: &[Right] = &[
         Role::Chunkserver,
         "help to restore metadata as a chunkserver",
     ),
-    right("spline.mds.v1.Recovery/Testify", Role::Gateway, "help to restore metadata as a gateway"),
-    right("spline.mds.v1.Sessions/Open", Role::Gateway, "open a volume as a gateway"),
-    right("spline.mds.v1.Sessions/Renew", Role::Gateway, "keep volumes open as a gateway"),
-    right("spline.mds.v1.Sessions/Close", Role::Gateway, "close a volume as a gateway"),
+    right("spline.mds.v1.Recovery/Testify", Role::Gateway, "help to restore metadata as a gateway")
+        .and_tenants(),
+    right("spline.mds.v1.Sessions/Open", Role::Gateway, "open a volume as a gateway").and_tenants(),
+    right("spline.mds.v1.Sessions/Renew", Role::Gateway, "keep volumes open as a gateway")
+        .and_tenants(),
+    right("spline.mds.v1.Sessions/Close", Role::Gateway, "close a volume as a gateway")
+        .and_tenants(),
     right(
         "spline.mds.v1.Sessions/AllocateSegment",
         Role::Gateway,
         "take space for a volume as a gateway",
-    ),
-    right("spline.mds.v1.Sessions/Wait", Role::Gateway, "wait for a volume as a gateway"),
+    )
+    .and_tenants(),
+    right("spline.mds.v1.Sessions/Wait", Role::Gateway, "wait for a volume as a gateway")
+        .and_tenants(),
     right(
         "spline.mds.v1.Sessions/StopWaiting",
         Role::Gateway,
         "stop waiting for a volume as a gateway",
-    ),
-    right("spline.mds.v1.Sessions/TakeOver", Role::Gateway, "take a volume over as a gateway"),
-    right("spline.mds.v1.Sessions/RecordMove", Role::Gateway, "move a volume as a gateway"),
+    )
+    .and_tenants(),
+    right("spline.mds.v1.Sessions/TakeOver", Role::Gateway, "take a volume over as a gateway")
+        .and_tenants(),
+    right("spline.mds.v1.Sessions/RecordMove", Role::Gateway, "move a volume as a gateway")
+        .and_tenants(),
     scoped("spline.mds.v1.Moves/Start", Role::Admin, "move a volume within the cluster"),
     scoped("spline.mds.v1.Moves/Cancel", Role::Admin, "cancel a move within the cluster"),
     right("spline.mds.v1.Moves/Complete", Role::Admin, "declare a move complete"),
-    right("spline.mds.v1.Moves/Switch", Role::Gateway, "switch a move as a gateway"),
-    right("spline.mds.v1.Gateways/Poll", Role::Gateway, "report as a gateway"),
+    right("spline.mds.v1.Moves/Switch", Role::Gateway, "switch a move as a gateway").and_tenants(),
+    right("spline.mds.v1.Gateways/Poll", Role::Gateway, "report as a gateway").and_tenants(),
     scoped("spline.mds.v1.Nvme/List", Role::Reader, "list NVMe exports"),
     scoped("spline.mds.v1.Nvme/Export", Role::Admin, "export a volume over NVMe"),
     scoped("spline.mds.v1.Nvme/Allow", Role::Admin, "allow an NVMe host"),
@@ -241,18 +271,26 @@ pub const RIGHTS: &[Right] = &[
     right("spline.mds.v1.Workers/Finish", Role::Worker, "end a task as a worker"),
     right("spline.mds.v1.Workers/Answer", Role::Worker, "speak for a backup store as a worker"),
     right("spline.mds.v1.Workers/FindLayer", Role::Worker, "serve a backup as a worker"),
-    scoped("spline.mds.v1.Activity/Top", Role::Reader, "look at the load of volumes and disks"),
-    right("spline.mds.v1.Activity/ReportVolumes", Role::Gateway, "report load as a gateway"),
-    right("spline.mds.v1.Activity/ReportWaits", Role::Gateway, "report waits as a gateway"),
+    scoped("spline.mds.v1.Activity/Top", Role::Reader, "look at the load of volumes and disks")
+        .and_tenants(),
+    right("spline.mds.v1.Activity/ReportVolumes", Role::Gateway, "report load as a gateway")
+        .and_tenants(),
+    right("spline.mds.v1.Activity/ReportWaits", Role::Gateway, "report waits as a gateway")
+        .and_tenants(),
     right("spline.mds.v1.Activity/ReportDisk", Role::Chunkserver, "report load as a chunkserver"),
     right("spline.mds.v1.Tokens/List", Role::Admin, "list tokens"),
     right("spline.mds.v1.Tokens/Add", Role::Admin, "add a token"),
     right("spline.mds.v1.Tokens/Remove", Role::Admin, "remove a token"),
-    for_signers("spline.mds.v1.Tokens/Check", Role::Reader, "check tokens"),
+    for_signers("spline.mds.v1.Tokens/Check", Role::Reader, "check tokens").and_tenants(),
     right("spline.mds.v1.Tokens/LinkAsAdmin", Role::Admin, "log in to the console as an admin"),
     right("spline.mds.v1.Tokens/LinkAsViewer", Role::Reader, "log in to the console as a viewer"),
     right("spline.mds.v1.Tokens/Redeem", Role::Reader, "use a link to the console"),
     right("spline.mds.v1.Tokens/LogOut", Role::Reader, "log out of the console"),
+    scoped("spline.mds.v1.Tenants/List", Role::Reader, "list tenants").and_tenants(),
+    right("spline.mds.v1.Tenants/Add", Role::Admin, "add a tenant"),
+    right("spline.mds.v1.Tenants/Set", Role::Admin, "change a tenant"),
+    right("spline.mds.v1.Tenants/Remove", Role::Admin, "remove a tenant"),
+    right("spline.mds.v1.Tenants/CollectGarbage", Role::Admin, "delete the garbage of a tenant"),
     right("spline.mds.v1.Audit/List", Role::Admin, "read the audit log"),
     right("spline.gateway.v1.Gateway/Status", Role::Reader, "look at the gateway"),
     right("spline.gateway.v1.Gateway/CloseVolume", Role::Admin, "close a volume of the gateway"),
@@ -305,11 +343,15 @@ mod tests {
         let told: Vec<&str> = page.lines().filter(|line| line.starts_with("| `spline.")).collect();
         let rows: Vec<String> = RIGHTS
             .iter()
-            .map(|right @ Right { call, role, does, is_scoped, is_for_signers, is_for_mounts }| {
+            .map(|right @ Right { call, role, does, is_scoped, is_for_signers, .. }| {
                 let prefix = if *is_scoped { ", also with a prefix" } else { "" };
                 let signer = if *is_for_signers { ", or signer" } else { "" };
                 let (who, token) = (role.name(), right.token_role());
-                let mounts = if *is_for_mounts { ", also with the role mount" } else { "" };
+                let mounts = match (right.is_for_mounts, right.is_for_tenants) {
+                    (true, _) => ", also with the role mount or tenant",
+                    (false, true) => ", also with the role tenant",
+                    (false, false) => "",
+                };
                 format!("| `{call}` | {does} | {who}{mounts} | {token}{prefix}{signer} |")
             })
             .collect();

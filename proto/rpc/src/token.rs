@@ -1,11 +1,13 @@
-//! Calls that are made with a token of the HTTP API, and have its rights instead of their caller's.
+//! Calls that are made with a token of the HTTP API, and have its rights instead of their caller's;
+//! and the [`Scope`] to which a token, the role `mount` or the role `tenant` confines a call.
 //!
 //! The [`guard`](crate::guard) checks the role. Only the service can tell which volumes a call is
 //! about, so it asks [`covers`]. Must never know where tokens are stored.
 
 use crate::required_roles::{Right, Role};
 use futures_util::future::BoxFuture;
-use spline_trust::{ApiToken, TokenHash, TokenRole};
+use spline_trust::{ApiToken, Host, TokenHash, TokenRole};
+use spline_types::TenantId;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
@@ -15,7 +17,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 const KEY: &str = "spline-token";
 
 tokio::task_local! {
-    static PREFIX: String;
+    static SCOPE: Scope;
 }
 
 /// Finds out what a token allows.
@@ -28,17 +30,36 @@ pub struct Grant {
     pub user: String,
     /// Its role.
     pub role: TokenRole,
+    /// What it may see.
+    pub scope: Scope,
+}
+
+/// What a call may see.
+#[derive(Clone, Debug, Default)]
+pub struct Scope {
     /// The beginning of the names of its volumes, or of a signer's hosts; empty for all.
     pub prefix: String,
+    /// The tenant for which it is made. The ids that it names must be that tenant's.
+    pub tenant: Option<TenantId>,
+}
+
+impl Scope {
+    /// That of a confined host.
+    pub(crate) fn of_host(host: &Host) -> Self {
+        let prefix = host.prefix().map(|it| it.as_str().to_owned()).unwrap_or_default();
+        Self { prefix, tenant: host.tenant().map(|tenant| tenant.id) }
+    }
 }
 
 impl Grant {
     pub(crate) fn authorize(&self, right: &Right) -> Result<(), Status> {
         let remedy = match (right.role, self.role) {
             (_, TokenRole::Signer) if right.is_for_signers => return Ok(()),
-            (_, TokenRole::Signer) => format!("it is only for the hosts in {}", self.prefix),
-            (Role::Reader | Role::Admin, _) if !self.prefix.is_empty() && !right.is_scoped => {
-                format!("it is only for the volumes in {}", self.prefix)
+            (_, TokenRole::Signer) => format!("it is only for the hosts in {}", self.scope.prefix),
+            (Role::Reader | Role::Admin, _)
+                if !self.scope.prefix.is_empty() && !right.is_scoped =>
+            {
+                format!("it is only for the volumes in {}", self.scope.prefix)
             }
             (Role::Reader, _) | (Role::Admin, TokenRole::Admin) => return Ok(()),
             (Role::Admin, TokenRole::Operator) if right.is_scoped => return Ok(()),
@@ -49,20 +70,25 @@ impl Grant {
     }
 }
 
-/// Does the work of a call that has a prefix: that of its token, or of its host's role `mount`.
+/// Does the work of a call that has a scope: that of its token, or of its host's role.
 /// Tasks that it spawns do not belong to the call.
-pub(crate) async fn within<T>(prefix: String, work: impl Future<Output = T>) -> T {
-    PREFIX.scope(prefix, work).await
+pub(crate) async fn within<T>(scope: Scope, work: impl Future<Output = T>) -> T {
+    SCOPE.scope(scope, work).await
 }
 
 /// The beginning of the names of the volumes that the call under way may see; empty for all.
 pub fn prefix() -> String {
-    PREFIX.try_with(String::clone).unwrap_or_default()
+    SCOPE.try_with(|scope| scope.prefix.clone()).unwrap_or_default()
 }
 
-/// Whether the call under way is made with a token, or by a host with the role `mount`.
+/// The tenant for which the call under way is made.
+pub fn tenant() -> Option<TenantId> {
+    SCOPE.try_with(|scope| scope.tenant).ok().flatten()
+}
+
+/// Whether the call under way is made with a token, or by a confined host.
 pub fn is_used() -> bool {
-    PREFIX.try_with(|_| ()).is_ok()
+    SCOPE.try_with(|_| ()).is_ok()
 }
 
 /// Whether the call under way may see only some volumes, or only some hosts.
@@ -72,7 +98,7 @@ pub fn is_scoped() -> bool {
 
 /// Whether the call under way may see the volume, snapshot or host of this name.
 pub fn covers(name: &str) -> bool {
-    PREFIX.try_with(|prefix| name.starts_with(prefix)).unwrap_or(true)
+    SCOPE.try_with(|scope| name.starts_with(&scope.prefix)).unwrap_or(true)
 }
 
 pub(crate) fn attach(metadata: &mut MetadataMap, token: &ApiToken) {
@@ -92,7 +118,8 @@ mod tests {
     use crate::required_roles::RIGHTS;
 
     fn calls(role: TokenRole) -> Vec<&'static str> {
-        let grant = Grant { user: "token:a".into(), role, prefix: "k8s-".into() };
+        let scope = Scope { prefix: "k8s-".into(), tenant: None };
+        let grant = Grant { user: "token:a".into(), role, scope };
         let allowed = RIGHTS.iter().filter(|right| grant.authorize(right).is_ok());
         allowed.map(|right| right.call.trim_start_matches("spline.mds.v1.")).collect()
     }

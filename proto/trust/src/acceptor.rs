@@ -4,10 +4,14 @@
 //! takes a permit from a [`pending_pool`], and a [`new_connection`] identifies it in a task of its
 //! own, so a slow caller delays nobody.
 
+mod confined_hosts;
 mod new_connection;
 mod pending_pool;
 
+pub use confined_hosts::ConnectionLimits;
+
 use crate::{Peer, RateLimit, Refusal, Stream, Trust, socket_owner};
+use confined_hosts::ConfinedHosts;
 use new_connection::NewConnection;
 use pending_pool::{PendingPool, Source};
 use std::io;
@@ -41,6 +45,7 @@ pub struct Acceptor {
     hosts: PendingPool,
     users: PendingPool,
     own: PendingPool,
+    confined: ConfinedHosts,
     handshakes: Arc<Mutex<RateLimit>>,
     /// Whether the kernel never names the users of connections.
     is_blind: bool,
@@ -69,10 +74,18 @@ impl Acceptor {
             hosts: PendingPool::new(pending_pool::HOSTS),
             users: PendingPool::new(pending_pool::USERS),
             own: PendingPool::new(pending_pool::OWN),
+            confined: ConfinedHosts::new(ConnectionLimits::OF_CALLS),
             handshakes: Arc::new(Mutex::new(RateLimit::per_second(HANDSHAKES_PER_SECOND))),
             is_blind,
             addresses: (Instant::now(), socket_owner::addresses()),
         }
+    }
+
+    /// The same acceptor, with other limits than [`ConnectionLimits::OF_CALLS`].
+    #[must_use]
+    pub fn with_limits(mut self, limits: ConnectionLimits) -> Self {
+        self.confined.limits = limits;
+        self
     }
 
     /// The address on which it listens.
@@ -109,7 +122,7 @@ impl Acceptor {
                 // Finished arrivals hold no permit, so they must not pile up.
                 biased;
                 Some(arrived) = self.arrivals.join_next() => {
-                    if let Ok(Some(stream)) = arrived {
+                    if let Some(stream) = arrived.ok().flatten().and_then(|it| self.count(it)) {
                         let peer = stream.peer().clone();
                         return Ok((stream, peer));
                     }
@@ -120,6 +133,19 @@ impl Acceptor {
                 }
             }
         }
+    }
+
+    /// Closes the connection of a confined host that has too many.
+    fn count(&self, mut stream: Stream) -> Option<Stream> {
+        let confined = stream.peer().host().and_then(|host| Some((host, host.prefix()?)));
+        let Some((host, prefix)) = confined else { return Some(stream) };
+        let Some(counted) = self.confined.count(host, prefix) else {
+            let why = format_args!("host {}: {}", host.name, Refusal::TenantLimit);
+            self.trust.refuse_saying(Refusal::TenantLimit, stream.peer().address, &why);
+            return None;
+        };
+        stream.presence = Some(Box::new(counted));
+        Some(stream)
     }
 
     /// Gives a new connection its permit, or closes it.

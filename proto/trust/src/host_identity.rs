@@ -2,7 +2,7 @@
 //! names. Pure.
 
 use crate::encoding::serde_as_text;
-use crate::{Policy, TrustError, VolumePrefix};
+use crate::{Policy, Tenant, TrustError, VolumePrefix};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,6 +14,7 @@ const NAME_BYTES_MAX: usize = 200;
 const LABEL_BYTES_MAX: usize = 63;
 const HOST_SUFFIX: &str = ".host.spline";
 const MOUNT_SUFFIX: &str = "mount.spline";
+const TENANT_SUFFIX: &str = ".tenant.spline";
 
 /// What the processes of a host may act as.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -31,10 +32,13 @@ pub enum Role {
     /// Mounts the file systems of a prefix, through their servers. Written `mount:PREFIX`. A host
     /// with this role has no other.
     Mount(VolumePrefix),
+    /// Opens the volumes of one tenant, and mounts its file systems. A host with this role has no
+    /// other.
+    Tenant(Tenant),
 }
 
 impl Role {
-    /// All roles but `mount`, which gives nothing beside them.
+    /// All roles but `mount` and `tenant`, which give nothing beside them.
     pub const ALL: [Self; 5] =
         [Self::Gateway, Self::Chunkserver, Self::Mds, Self::Admin, Self::Worker];
 
@@ -47,17 +51,39 @@ impl Role {
             Self::Admin => "admin",
             Self::Worker => "worker",
             Self::Mount(_) => "mount",
+            Self::Tenant(_) => "tenant",
+        }
+    }
+
+    /// The prefix of names to which the role confines a host, if it is such a role.
+    pub fn prefix(self) -> Option<VolumePrefix> {
+        match self {
+            Self::Mount(prefix) => Some(prefix),
+            Self::Tenant(tenant) => Some(tenant.name.into()),
+            Self::Gateway | Self::Chunkserver | Self::Mds | Self::Admin | Self::Worker => None,
+        }
+    }
+
+    /// The role for people to read, who do not know the numbers of tenants.
+    pub fn title(self) -> String {
+        match self {
+            Self::Tenant(tenant) => format!("tenant:{}", tenant.name),
+            _ => self.to_string(),
         }
     }
 
     pub(crate) fn dns_name(self) -> String {
         match self {
             Self::Mount(prefix) => prefix.dns_labels() + MOUNT_SUFFIX,
+            Self::Tenant(tenant) => format!("{tenant}{TENANT_SUFFIX}"),
             _ => format!("{self}.spline"),
         }
     }
 
     fn from_dns_name(name: &str) -> Option<Self> {
+        if let Some(tenant) = name.strip_suffix(TENANT_SUFFIX) {
+            return tenant.parse().ok().map(Self::Tenant);
+        }
         match name.strip_suffix(MOUNT_SUFFIX) {
             Some(labels) => VolumePrefix::from_dns_labels(labels).map(Self::Mount),
             None => Self::ALL.into_iter().find(|role| role.dns_name() == name),
@@ -71,6 +97,7 @@ impl fmt::Display for Role {
             Self::Mount(prefix) if !prefix.as_str().is_empty() => {
                 f.pad(&format!("mount:{}", prefix.as_str()))
             }
+            Self::Tenant(tenant) => f.pad(&format!("tenant:{tenant}")),
             _ => f.pad(self.as_str()),
         }
     }
@@ -83,6 +110,10 @@ impl FromStr for Role {
         let prefix = text.strip_prefix("mount:").filter(|prefix| !prefix.is_empty());
         if let Some(prefix) = prefix.or((text == "mount").then_some("")) {
             return prefix.parse().map(Self::Mount);
+        }
+
+        if let Some(tenant) = text.strip_prefix("tenant:").or((text == "tenant").then_some("")) {
+            return tenant.parse().map(Self::Tenant);
         }
 
         let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
@@ -188,9 +219,21 @@ impl Host {
         self.roles.contains(&role)
     }
 
-    /// The prefix to which the role `mount` confines it.
-    pub fn mount_prefix(&self) -> Option<VolumePrefix> {
-        self.roles.iter().find_map(|role| if let Role::Mount(it) = role { Some(*it) } else { None })
+    /// The prefix to which the role `mount` or `tenant` confines it.
+    pub fn prefix(&self) -> Option<VolumePrefix> {
+        self.roles.iter().find_map(|role| role.prefix())
+    }
+
+    /// Whether it may open volumes: all, or those of its tenant.
+    pub fn runs_gateway(&self) -> bool {
+        self.has(Role::Gateway) || self.tenant().is_some()
+    }
+
+    /// The tenant to which it belongs.
+    pub fn tenant(&self) -> Option<Tenant> {
+        self.roles
+            .iter()
+            .find_map(|role| if let Role::Tenant(it) = role { Some(*it) } else { None })
     }
 
     /// Whether it has the role, or is a gateway's host that the policy lets run workers.

@@ -35,13 +35,14 @@ mod refusal;
 pub mod socket_owner;
 mod stream;
 mod stream_canceller;
+mod tenant;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod trust;
 mod volume_prefix;
 
-pub use acceptor::Acceptor;
+pub use acceptor::{Acceptor, ConnectionLimits};
 pub use address_range::Network;
 pub use api_token::{ApiToken, TokenHash, TokenRole};
 pub use authority::Authority;
@@ -57,6 +58,7 @@ pub use policy::{POLICY_FILE, Plain, Policy};
 pub use rate_limit::RateLimit;
 pub use refusal::Refusal;
 pub use stream::{ReadHalf, Stream, WriteHalf};
+pub use tenant::{Tenant, TenantTerms};
 pub use trust::{OldKey, Settings, Trust, current, install};
 pub use volume_prefix::VolumePrefix;
 

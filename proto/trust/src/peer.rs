@@ -2,6 +2,7 @@
 
 use crate::socket_owner::is_privileged;
 use crate::{Host, Refusal, Role};
+use spline_types::TenantId;
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -32,6 +33,11 @@ impl Peer {
     /// The host in its certificate.
     pub fn host(&self) -> Option<&Host> {
         if let PeerKind::Certified(host) = &self.kind { Some(host) } else { None }
+    }
+
+    /// The tenant in its certificate.
+    pub fn tenant(&self) -> Option<TenantId> {
+        Some(self.host()?.tenant()?.id)
     }
 
     /// Whether it has the role. Root, this process's user and those who may speak plain text have

@@ -2,10 +2,13 @@
 //!
 //! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`.
 //! Unknown fields are skipped. From level 4 on the policy also has `"workers"`, and from
-//! level 5 on it may have `"lowest_unlisted"`.
+//! level 5 on it may have `"lowest_unlisted"`, and from level 6 on `"tenants"`.
 
-use crate::{Certificate, Fingerprint, Generation, Host, HostName, Network, TrustError};
+use crate::{
+    Certificate, Fingerprint, Generation, Host, HostName, Network, Tenant, TenantTerms, TrustError,
+};
 use serde::{Deserialize, Serialize};
+use spline_types::TenantId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -51,6 +54,9 @@ pub struct Policy {
     /// forgotten, so always before level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lowest_unlisted: Option<Generation>,
+    /// The tenants, by number. None before level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<TenantTerms>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -76,10 +82,22 @@ impl Policy {
         Self::decode_with(bytes).map(|(policy, _)| policy)
     }
 
-    /// Whether the host's key was revoked or replaced.
+    /// Whether the host's key was revoked or replaced, or another tenant has its tenant's number or
+    /// name.
     pub fn has_revoked(&self, host: &Host) -> bool {
         let lowest = self.lowest.get(&host.name).or(self.lowest_unlisted.as_ref());
+        let is_taken = |own: Tenant| match self.terms_of(own.id) {
+            Some(terms) => terms.tenant != own,
+            None => self.tenants.iter().any(|it| it.tenant.name == own.name),
+        };
         lowest.is_some_and(|lowest| host.generation < *lowest)
+            || host.tenant().is_some_and(is_taken)
+    }
+
+    /// What it says of a tenant.
+    pub fn terms_of(&self, tenant: TenantId) -> Option<&TenantTerms> {
+        let at = self.tenants.binary_search_by_key(&tenant, |it| it.tenant.id).ok()?;
+        self.tenants.get(at)
     }
 
     /// The networks that may speak plain text at this time.

@@ -66,11 +66,14 @@ pub enum Refusal {
     /// Too many handshakes a second.
     #[error("too many handshakes a second from unknown addresses")]
     Rate,
+    /// A confined host or its tenant has all the connections that it may have.
+    #[error("host or its tenant has too many connections to this server")]
+    TenantLimit,
 }
 
 impl Refusal {
     /// All reasons.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Plain,
         Self::Foreign,
         Self::Expired,
@@ -85,6 +88,7 @@ impl Refusal {
         Self::Slow,
         Self::Crowded,
         Self::Rate,
+        Self::TenantLimit,
     ];
 
     /// The label `reason` of the counter.
@@ -104,6 +108,7 @@ impl Refusal {
             Self::Slow => "slow",
             Self::Crowded => "crowded",
             Self::Rate => "rate",
+            Self::TenantLimit => "tenant_limit",
         }
     }
 

@@ -50,7 +50,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::oneshot;
 use tokio_rustls::TlsStream;
 
 enum Transport {
@@ -65,8 +64,8 @@ pub struct Stream {
     here: SocketAddr,
     peer: Peer,
     pub(crate) switch: Arc<KillSwitch>,
-    /// Tells the acceptor by its drop that the permit of a caller without rights is free.
-    pub(crate) presence: Option<oneshot::Sender<()>>,
+    /// Tells the acceptor by its drop that a connection which it counts has ended.
+    pub(crate) presence: Option<Box<dyn Send + Sync>>,
 }
 
 impl Stream {
@@ -155,7 +154,7 @@ impl Stream {
                 (Box::new(read), Box::new(write))
             }
         };
-        let presence = self.presence.map(Arc::new);
+        let presence = self.presence.map(Arc::from);
         (
             ReadHalf { read, switch: Arc::clone(&self.switch), _presence: presence.clone() },
             WriteHalf { write, switch: self.switch, _presence: presence },
@@ -202,7 +201,7 @@ type Writer = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 pub struct ReadHalf {
     read: Reader,
     switch: Arc<KillSwitch>,
-    _presence: Option<Arc<oneshot::Sender<()>>>,
+    _presence: Option<Arc<dyn Send + Sync>>,
 }
 
 impl AsyncRead for ReadHalf {
@@ -220,7 +219,7 @@ impl AsyncRead for ReadHalf {
 pub struct WriteHalf {
     write: Writer,
     switch: Arc<KillSwitch>,
-    _presence: Option<Arc<oneshot::Sender<()>>>,
+    _presence: Option<Arc<dyn Send + Sync>>,
 }
 
 pass_writes!(WriteHalf, |this, cx, write| this

@@ -1,7 +1,7 @@
-//! The beginning of the names that a host with the role `mount` may use, and its form in a
-//! certificate. Pure.
+//! The beginning of the names that a confined host may use, and its form in a certificate. Pure.
 
 use crate::TrustError;
+use spline_types::TenantName;
 use std::fmt;
 use std::str::FromStr;
 
@@ -58,6 +58,12 @@ impl FromStr for VolumePrefix {
     }
 }
 
+impl From<TenantName> for VolumePrefix {
+    fn from(name: TenantName) -> Self {
+        name.volume_prefix().parse().expect("a tenant's name is short, and ASCII")
+    }
+}
+
 impl fmt::Debug for VolumePrefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.as_str().fmt(f)
@@ -73,6 +79,7 @@ mod tests {
         let longest = format!("mount:{}", "Ab/".repeat(20));
         for (role, dns_name) in [
             ("mount", "mount.spline"),
+            ("tenant:2.acme", "2.acme.tenant.spline"),
             ("mount:team-a/", "7465616d2d612f.mount.spline"),
             (&longest, &format!("{0}.{0}.mount.spline", "41622f".repeat(10))),
         ] {
@@ -84,7 +91,14 @@ mod tests {
             assert_eq!(Vec::from_iter(host.roles.iter().map(Role::to_string)), [role]);
         }
 
-        for wrong in ["xmount.spline", "7.mount.spline", "74.65.mount.spline", ".mount.spline"] {
+        for wrong in [
+            "xmount.spline",
+            "7.mount.spline",
+            "74.65.mount.spline",
+            ".mount.spline",
+            "0.acme.tenant.spline",
+            "65535.acme.tenant.spline",
+        ] {
             let host = Host::from_dns_names(&["1.a.host.spline", wrong]).expect("a host");
             assert!(host.roles.is_empty(), "{wrong}");
         }

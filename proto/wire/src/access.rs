@@ -7,7 +7,9 @@
 
 use crate::connection::accept_if;
 use crate::greeting::Identity;
-use spline_trust::{Acceptor, Peer, PeerKind, Policy, Refusal, Role, Stream, Trust};
+use spline_trust::{
+    Acceptor, ConnectionLimits, Peer, PeerKind, Policy, Refusal, Role, Stream, Trust,
+};
 use spline_types::Level;
 use std::io;
 use std::net::IpAddr;
@@ -30,10 +32,17 @@ pub struct RoleAcceptor {
 }
 
 impl RoleAcceptor {
-    /// Admits those who have one of `roles`.
-    pub fn new(listener: TcpListener, trust: Trust, roles: &'static [Role]) -> Self {
+    /// Admits those who have one of `roles`, and the hosts of tenants up to their share of
+    /// `connections`.
+    pub fn new(
+        listener: TcpListener,
+        trust: Trust,
+        roles: &'static [Role],
+        connections: usize,
+    ) -> Self {
+        let limits = ConnectionLimits::of_gateways(connections);
         Self {
-            acceptor: Acceptor::new(listener, trust.clone()),
+            acceptor: Acceptor::new(listener, trust.clone()).with_limits(limits),
             trust,
             roles,
             rejections: JoinSet::new(),
@@ -47,7 +56,7 @@ impl RoleAcceptor {
     pub async fn accept(&mut self) -> io::Result<Stream> {
         loop {
             let (stream, peer) = self.acceptor.try_accept().await?;
-            if self.roles.iter().any(|role| peer.may_act_as(*role)) {
+            if peer.tenant().is_some() || self.roles.iter().any(|role| peer.may_act_as(*role)) {
                 return Ok(stream);
             }
             self.reject(stream, peer);

@@ -247,6 +247,7 @@ pub async fn split(
             peer: None,
             socket: None,
             received: 0,
+            payload_bytes_max: usize::MAX,
         },
     ))
 }
@@ -295,6 +296,16 @@ impl FrameSender {
         let _ = self.try_send(Frame::of(Kind::Pong, Bytes::new()));
     }
 
+    /// The bytes that are not written yet.
+    pub fn queued_bytes(&self) -> usize {
+        self.outbox.queued_bytes()
+    }
+
+    /// Lets few bytes wait for a peer that is not trusted to read them.
+    pub fn narrow(&self) {
+        self.outbox.narrow();
+    }
+
     /// Ends the connection after the frames that are queued, although clones are left.
     pub fn close(&self) {
         self.outbox.close();
@@ -338,6 +349,7 @@ pub struct FrameReceiver {
     /// Of a connection that this side has made. `read` keeps it open.
     socket: Option<RawFd>,
     received: u64,
+    payload_bytes_max: usize,
 }
 
 impl std::fmt::Debug for FrameReceiver {
@@ -382,6 +394,12 @@ impl FrameReceiver {
                 payload,
             });
         }
+    }
+
+    /// Makes [`Self::next`] fail with `TooLong` instead of taking memory for a longer payload. It
+    /// may be called again with a higher limit.
+    pub fn limit_payloads(&mut self, bytes_max: usize) {
+        self.payload_bytes_max = bytes_max;
     }
 
     /// What the kernel has counted of the segments that this side has sent. `None` unless this side
@@ -476,6 +494,9 @@ impl FrameReceiver {
             return Ok(Buffered::Needs(whole));
         }
         Head::verify(header, meta)?;
+        if head.payload_bytes > self.payload_bytes_max {
+            return Err(WireError::TooLong { bytes: head.payload_bytes });
+        }
 
         let mut front = self.buffer.split_to(payload_at.min(self.buffer.len()));
         let meta = front.split_off(HEADER_BYTES).freeze();

@@ -4,6 +4,12 @@
 /// be used.
 #[derive(thiserror::Error, Debug)]
 pub enum WireError {
+    /// A payload is longer than this connection takes.
+    #[error("payload is longer than the connection's limit: bytes={bytes}")]
+    TooLong {
+        /// Its length.
+        bytes: usize,
+    },
     /// The socket failed, or could not be connected.
     #[error("connection failed: {0}")]
     Io(#[from] std::io::Error),

@@ -28,6 +28,7 @@ pub mod version;
 
 mod error;
 mod tcp_info;
+pub mod tenant_budget;
 
 pub use access::RoleAcceptor;
 pub use batching::yield_to_ready;

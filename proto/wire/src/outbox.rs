@@ -20,6 +20,8 @@ use tokio::sync::Notify;
 
 /// Most queued bytes: room for one frame of the largest size, and as much again for small ones.
 pub(crate) const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// A narrow queue takes a further message only while it has fewer bytes.
+pub(crate) const NARROW_BYTES: usize = 256 << 10;
 /// How long a write may make no progress before the connection is closed. Healthy pauses are far
 /// shorter.
 pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(10);
@@ -69,6 +71,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Queue {
+    is_narrow: bool,
     batch: Batch,
     /// Bytes that are queued and not yet written.
     bytes: usize,
@@ -197,6 +200,15 @@ impl Outbox {
         }
     }
 
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.0.0.lock().bytes
+    }
+
+    /// Lowers the limit of the queue to [`NARROW_BYTES`].
+    pub(crate) fn narrow(&self) {
+        self.0.0.lock().is_narrow = true;
+    }
+
     /// A handle that does not keep the connection open.
     pub(crate) fn downgrade(&self) -> WeakOutbox {
         WeakOutbox(Arc::downgrade(&self.0))
@@ -229,7 +241,8 @@ impl Queue {
             return Err(TrySendError::Closed);
         }
         // An empty queue accepts a message of any length.
-        if self.bytes > 0 && self.bytes + bytes > QUEUE_BYTES_MAX {
+        let is_narrow_and_full = self.is_narrow && self.bytes >= NARROW_BYTES;
+        if is_narrow_and_full || (self.bytes > 0 && self.bytes + bytes > QUEUE_BYTES_MAX) {
             return Err(TrySendError::Full);
         }
         Ok(())

@@ -4,7 +4,7 @@
 
 use super::NotServing;
 use crate::mds_connection;
-use crate::ui::output::{Output, ago, or_dash, table};
+use crate::ui::output::{Output, ago, counted, or_dash, table};
 use anyhow::ensure;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
 use spline_types::ByteSize;
@@ -30,6 +30,14 @@ pub(super) async fn run(
     };
 
     let mut text = human(&status, copysets);
+    if status.nvme_without_secret > 0 {
+        let exports = counted(status.nvme_without_secret.into(), "export");
+        text = format!(
+            "{}\n\nNVMe: {exports} with hosts that have no secret, and so prove nothing; see spline nvme \
+             allow --secret\n",
+            text.trim_end()
+        );
+    }
     if !output.json
         && let Ok(client) = mds_connection::connect_to_any(mds).await
     {
@@ -292,6 +300,7 @@ mod tests {
             pool: Default::default(),
         };
         ClusterStatus {
+            nvme_without_secret: 0,
             cluster_id: "c".into(),
             version: "0.1.0".into(),
             volumes: 1,

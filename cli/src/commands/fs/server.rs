@@ -37,5 +37,5 @@ pub(super) async fn ensure_running(client: &MdsClient) -> anyhow::Result<()> {
 
 /// Whether this host has the role `mount`, and so is told of no file servers.
 pub(super) fn is_confined() -> bool {
-    spline_trust::current().host().is_some_and(|host| host.mount_prefix().is_some())
+    spline_trust::current().host().is_some_and(|host| host.prefix().is_some())
 }

@@ -75,7 +75,9 @@ fn by_role(names: &[String], known: &[Host], again: bool, now_ms: u64) -> [Vec<S
         if with_mds.contains(&name) || (has_joined && !again) {
             continue;
         }
-        let is_confined = |host: &Host| host.roles.iter().any(|role| role.starts_with("mount"));
+        let is_confined = |host: &Host| {
+            host.roles.iter().any(|role| role.starts_with("mount") || role.starts_with("tenant:"))
+        };
         let is_confined = known.iter().any(|host| host.name == name && is_confined(host));
         if with_mds.len() < missing && !has_joined && !is_confined {
             with_mds.push(name)

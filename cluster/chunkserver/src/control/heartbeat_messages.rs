@@ -9,8 +9,8 @@ use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
-use spline_types::LogPosition;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
+use spline_types::{LogPosition, TenantId};
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -129,6 +129,8 @@ pub(crate) struct Orders {
     pub reclaims: Vec<(CopysetId, VolumeId)>,
     /// Chunkservers that have no room for another chunk.
     pub full: HashSet<ChunkserverId>,
+    /// Tenants that store all that they may.
+    pub full_tenants: HashSet<TenantId>,
     /// The cluster's level.
     pub level: Level,
     /// The check of all blocks that an operator has asked for.

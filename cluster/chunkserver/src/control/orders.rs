@@ -171,6 +171,7 @@ impl OrderExecutor {
     /// Executes or starts the orders of one answer, which stems from the metadata at `seen`.
     pub(super) async fn execute(&mut self, orders: Orders, seen: Revision) {
         self.server.full.store(Arc::new(orders.full));
+        self.server.full_tenants.store(Arc::new(orders.full_tenants));
 
         let had = std::mem::replace(&mut self.status.digests, orders.digests);
         // An older metadata server sends everything.

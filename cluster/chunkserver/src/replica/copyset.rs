@@ -9,6 +9,7 @@ mod freeing;
 mod local_reads;
 pub mod reads;
 mod snapshots;
+mod tenants;
 
 use crate::replica::grants::Grants;
 use crate::replica::leader_transfer::TransferAttempts;
@@ -315,6 +316,7 @@ impl Copyset {
     ) -> Result<Outcome, Fault> {
         self.ensure_valid_view(&command)?;
         let only_bitmaps = command.op == ChunkOp::CopyUp && payload.is_empty();
+        self.ensure_tenant_has_space(&command, only_bitmaps)?;
         let _room = if only_bitmaps { None } else { self.reserve(&command)? };
         // What it has to read is read before it is logged, so that no other write waits for that.
         let misses = self.shared.misses(&command);
@@ -372,7 +374,8 @@ impl Copyset {
 
             let is_live = !command.view.snapshot && command.op != ChunkOp::Bitmap;
             let has_session = is_live && command.fence.epoch.get() > 0;
-            if is_live && !has_session {
+            // An id that no session has used has no grants to end, and must take no memory.
+            if is_live && !has_session && self.known_epoch(&command).get() > 0 {
                 self.grants().expect_takeover(command.chunk.volume, Moment::now());
             }
             if has_session && self.known_epoch(&command) < command.fence.epoch {

@@ -2,7 +2,7 @@
 
 use arc_swap::ArcSwap;
 use spline_raft::{Address, HostId, NodeId, RaftHost};
-use spline_types::{ChunkserverId, Fault, Unavailable};
+use spline_types::{ChunkserverId, Fault, TenantId, Unavailable};
 use spline_wire::{Caller, Greeting, Identity, Party};
 use std::collections::{HashMap, HashSet};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -15,6 +15,8 @@ pub struct ServerState {
     pub budget: Semaphore,
     /// Chunkservers that have no room for another chunk, as the metadata server last said.
     pub full: ArcSwap<HashSet<ChunkserverId>>,
+    /// Tenants that store all that they may, likewise.
+    pub full_tenants: ArcSwap<HashSet<TenantId>>,
     /// Addresses and identities of the peers, as the metadata server last said.
     pub book: ArcSwap<HashMap<HostId, Address>>,
     /// The identity of this server.
@@ -37,6 +39,7 @@ impl ServerState {
             host,
             budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
             full: ArcSwap::default(),
+            full_tenants: ArcSwap::default(),
             book: ArcSwap::default(),
             identity,
             restoring: tokio::sync::Mutex::default(),

@@ -6,7 +6,7 @@
 use crate::denial::Denial;
 use crate::replica::registry::Copysets;
 use spline_trust::{Peer, Refusal, Role, Trust};
-use spline_types::{ChunkCommand, ChunkOp, ChunkserverId, CopysetId};
+use spline_types::{Access, ChunkCommand, ChunkOp, ChunkserverId, CopysetId, TenantId};
 use spline_wire::Identity;
 use spline_wire::access::{check_id, role_of};
 
@@ -21,6 +21,8 @@ pub(crate) enum Rights {
     All,
     /// Chunk requests.
     Gateway,
+    /// Those about the volumes of this tenant, and reads of public snapshots.
+    Tenant(TenantId),
     /// Those of a backup and a flatten: it reads snapshots and copies blocks up into clones.
     Worker,
     /// Asks which blocks differ between snapshots, but gets no data.
@@ -36,6 +38,10 @@ impl Rights {
     /// # Errors
     /// What to tell a peer that is not what it claims.
     pub(crate) fn of(trust: &Trust, peer: &Peer, from: &Identity) -> Result<Self, String> {
+        if let (Some(tenant), Role::Gateway) = (peer.tenant(), role_of(from)) {
+            return Ok(Self::Tenant(tenant));
+        }
+
         let role = match role_of(from) {
             // Workers and metadata servers greet as a gateway does.
             Role::Gateway => [Role::Gateway, Role::Worker, Role::Mds]
@@ -73,6 +79,10 @@ impl Rights {
     pub(crate) fn may_ask(self, copysets: &Copysets, command: &ChunkCommand) -> Result<(), Denial> {
         match self {
             Self::All | Self::Gateway => Ok(()),
+            Self::Tenant(tenant) => match tenant.access_for(command) {
+                Access::Own | Access::PublicSnapshots => Ok(()),
+                Access::None => Err(Denial::ForeignVolume),
+            },
             Self::Chunkserver(_) if command.op == ChunkOp::Peek => {
                 self.may_take_part(copysets, command.copyset)
             }
@@ -93,7 +103,7 @@ impl Rights {
     ) -> Result<(), Denial> {
         match self {
             Self::All => Ok(()),
-            Self::Gateway | Self::Worker | Self::Mds => Err(Denial::WrongRole),
+            Self::Gateway | Self::Tenant(_) | Self::Worker | Self::Mds => Err(Denial::WrongRole),
             Self::Chunkserver(id)
                 if copysets.get(copyset).is_some_and(|here| here.is_shared_with(id)) =>
             {

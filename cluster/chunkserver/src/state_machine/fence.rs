@@ -14,6 +14,7 @@ use spline_types::{
     ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// What the fence remembers of a volume. Ordered by epoch first: a new epoch has its own floor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -209,6 +210,19 @@ impl FenceTable {
     /// Whether the volume was deleted.
     pub fn is_deleted(&self, volume: VolumeId) -> bool {
         self.deleted.contains(&volume)
+    }
+
+    /// Whether it has an entry for the volume.
+    pub fn knows(&self, volume: VolumeId) -> bool {
+        self.marks.contains_key(&volume)
+            || self.eras.contains_key(&volume)
+            || self.is_deleted(volume)
+    }
+
+    /// How many of these volumes have an entry, and are not deleted.
+    pub fn volumes_in(&self, ids: RangeInclusive<VolumeId>) -> usize {
+        let only_cut = self.eras.range(ids.clone()).filter(|(id, _)| !self.marks.contains_key(id));
+        self.marks.range(ids).count() + only_cut.count()
     }
 
     /// The remembered epochs and floors, by volume.

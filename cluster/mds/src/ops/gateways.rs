@@ -47,6 +47,7 @@ pub(crate) struct MoveOrder {
 pub(crate) async fn poll(context: &Context, heartbeat: Heartbeat) -> Result<Orders, Refusal> {
     let news = context.gateway_news.notified();
     let (gateway, seen) = (heartbeat.gateway.clone(), heartbeat.rounds.exports);
+    let tenant = heartbeat.tenant;
     context.gateways().hear(heartbeat, Instant::now())?;
     context.may_decide().await?;
 
@@ -68,11 +69,11 @@ pub(crate) async fn poll(context: &Context, heartbeat: Heartbeat) -> Result<Orde
             rate: replacement.rate,
         };
         let moves = moves_for(context, state, &gateway).into_iter().map(order).collect();
-        Ok(Orders {
-            rounds: context.gateways().rounds(),
-            keys: state.wrapping_keys().to_vec(),
-            moves,
-        })
+        let keys = state
+            .wrapping_keys()
+            .iter()
+            .filter(|key| tenant.is_operator() || state.is_key_for(key, tenant));
+        Ok(Orders { rounds: context.gateways().rounds(), keys: keys.cloned().collect(), moves })
     };
     context.meta_log.read(orders).await?
 }
@@ -138,18 +139,21 @@ pub(crate) async fn require_key(context: &Context, key: &KnownKey) -> Result<(),
 
     let is_new = |all: &GatewayRegistry, it: &Heartbeat| all.has_seen(it.rounds.keys, round);
     let (start, id) = (Instant::now(), key.public.id());
+    let known = context.meta_log.peek(|state| state.wrapping_keys().to_vec());
+    let needs_key = |it: &&Heartbeat| it.needs_key(key, &known);
     until(context, |all, now| {
         // Each gateway polls once a second, also a new leader.
         let has_all = !all.is_starting(now) || now >= start + HOLD;
-        has_all && all.live(now).all(|it| is_new(all, it))
+        has_all && all.live(now).filter(needs_key).all(|it| is_new(all, it))
     })
     .await;
 
     let gateways = context.gateways();
-    let lacking = Vec::from_iter(gateways.live(Instant::now()).filter_map(|it| {
-        let unanswered = (!is_new(&gateways, it)).then_some("it is still loading its keys");
-        Some((&it.gateway.id, unanswered.or(it.key_error(id))?))
-    }));
+    let lacking =
+        Vec::from_iter(gateways.live(Instant::now()).filter(needs_key).filter_map(|it| {
+            let unanswered = (!is_new(&gateways, it)).then_some("it is still loading its keys");
+            Some((&it.gateway.id, unanswered.or(it.key_error(id))?))
+        }));
     let Some((_, reason)) = lacking.first() else { return Ok(()) };
     let names = Vec::from_iter(lacking.iter().take(NAMED_MAX).map(|(name, _)| name.as_str()));
     Err(Refusal::precondition(format!(

@@ -26,6 +26,7 @@ mod security_warnings;
 mod server_warnings;
 mod stall_warnings;
 mod task_warnings;
+mod tenant_warnings;
 pub(crate) mod volume_health;
 pub(crate) mod volumes_at_risk;
 

@@ -10,9 +10,9 @@
 
 mod background;
 mod certificates;
+mod confined_roles;
 mod key_client;
 pub(crate) mod keyring;
-mod mount_role;
 mod operator_commands;
 pub(crate) mod own_certificate;
 pub(crate) mod policy;

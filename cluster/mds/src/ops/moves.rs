@@ -75,7 +75,7 @@ fn first_step(
     }
 
     check_count(state)?;
-    let (attributes, rate) = (wanted.of_empty(state)?, rate.unwrap_or(0));
+    let (attributes, rate) = (wanted.of_empty(state, &source.name)?, rate.unwrap_or(0));
     Ok(Some(MoveCommand::Begin { source: source.id, attributes, rate, now_ms: unix_ms() }))
 }
 

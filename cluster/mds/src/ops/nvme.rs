@@ -16,10 +16,10 @@ use crate::state::command::Command;
 use crate::state::command::nvme::NvmeCommand;
 use crate::state::nvme::{PORTAL_EXPORTS_MAX, PORTALS_MAX};
 use crate::state::record::Volume;
-use crate::state::record::nvme::{AllowedHosts, NvmeExport};
+use crate::state::record::nvme::{AllowedHosts, HostSecret, NvmeExport};
 use crate::state::refusal::Refusal;
 use portal_selection::Available;
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{Level, VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -125,6 +125,38 @@ pub(crate) async fn export(
     };
     change(context, id, NvmeCommand::Export { portals, replaces, hosts }, is_ready).await?;
     get(context, name).await
+}
+
+/// What becomes of the secret of a host that is allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SecretChange {
+    /// It gets one, unless it has one.
+    Ensure,
+    Replace,
+    Remove,
+}
+
+/// Allows one host, and changes its secret.
+///
+/// # Errors
+/// `Precondition` for the level. See [`change_hosts`].
+pub(crate) async fn allow_with_secret(
+    context: &Context,
+    name: &VolumeName,
+    hosts: AllowedHosts,
+    change: SecretChange,
+) -> Result<ExportInfo, Refusal> {
+    context.meta_log.read(|it| it.require_level(Level::TENANTS, "the secret of a host")).await??;
+    let old = find(context, name).await?.and_then(|(_, export)| export);
+    let old =
+        old.and_then(|export| hosts.keys().find_map(|host| export.secrets.get(host).cloned()));
+
+    let secret = match change {
+        SecretChange::Ensure if old.is_some() => old,
+        SecretChange::Ensure | SecretChange::Replace => Some(HostSecret(rand::random())),
+        SecretChange::Remove => None,
+    };
+    change_hosts(context, name, NvmeCommand::AllowWithSecret(hosts, secret)).await
 }
 
 /// Takes a host off the list. One that is not listed is no error, so that this may be repeated.

@@ -5,11 +5,13 @@
 use crate::clock::Reading;
 use crate::ops::context::Context;
 use crate::ops::quotas::check_prefix;
+use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::tokens::TokenCommand;
 use crate::state::record::tokens::{Purpose, Token};
 use crate::state::refusal::Refusal;
 use spline_trust::{HostName, TokenHash, TokenRole};
+use spline_types::{TenantId, TenantName};
 use std::time::Duration;
 
 const NAME_BYTES_MAX: usize = 64;
@@ -17,6 +19,13 @@ const NAME_BYTES_MAX: usize = 64;
 const LINK_TIME_MAX: Duration = Duration::from_hours(1);
 /// How long a login lasts: a working day.
 const LOGIN_TIME: Duration = Duration::from_hours(12);
+
+/// What a new token is to allow.
+pub(crate) struct AskedRights {
+    pub role: TokenRole,
+    pub prefix: String,
+    pub tenant: Option<TenantName>,
+}
 
 /// Adds a token under a name of its own.
 ///
@@ -26,7 +35,7 @@ pub(crate) async fn add(
     context: &Context,
     hash: TokenHash,
     name: String,
-    (role, prefix): (TokenRole, String),
+    AskedRights { role, prefix, tenant }: AskedRights,
     valid: Option<Duration>,
 ) -> Result<Token, Refusal> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
@@ -40,20 +49,54 @@ pub(crate) async fn add(
             format!("{name:.64}")
         )));
     }
+    let (tenant, prefix) = context.meta_log.peek(|state| scope(state, role, prefix, tenant))?;
     match role {
         TokenRole::Signer => ensure_host_prefix(&prefix)?,
         _ if prefix.is_empty() => {}
         TokenRole::Operator => check_prefix(&prefix)?,
+        TokenRole::Viewer if !tenant.is_operator() => check_prefix(&prefix)?,
         _ => {
-            let why = format!("only an operator or a signer has a prefix: role={}", role.as_str());
+            let why = format!(
+                "only an operator, a signer or the viewer of a tenant has a prefix: role={}",
+                role.as_str()
+            );
             return Err(Refusal::invalid(why));
         }
     }
 
     let Reading { earliest_ms: created_ms, steady_ms, .. } = context.clock.read();
     let expires_ms = valid.map(|time| after(steady_ms, time));
-    let token = Token { name, purpose: Purpose::Named, role, prefix, created_ms, expires_ms };
+    let token =
+        Token { name, purpose: Purpose::Named, role, prefix, tenant, created_ms, expires_ms };
     log(context, TokenCommand::Add(hash, token.clone())).await.map(|()| token)
+}
+
+/// The tenant and the prefix of a new token. A prefix within a tenant's names makes it that
+/// tenant's.
+fn scope(
+    state: &MetaState,
+    role: TokenRole,
+    prefix: String,
+    tenant: Option<TenantName>,
+) -> Result<(TenantId, String), Refusal> {
+    let Some(name) = tenant else { return Ok((state.tenants().id_for(&prefix), prefix)) };
+    let id = state.tenant_named(name)?.tenant.id;
+    let own = match role {
+        TokenRole::Viewer | TokenRole::Operator => name.volume_prefix(),
+        TokenRole::Signer => name.host_prefix(),
+        TokenRole::Admin => {
+            return Err(Refusal::invalid(format!(
+                "the token of a tenant is a viewer, an operator or a signer, not an admin: tenant={name}"
+            )));
+        }
+    };
+    match prefix {
+        none if none.is_empty() => Ok((id, own)),
+        narrower if narrower.starts_with(&own) => Ok((id, narrower)),
+        other => Err(Refusal::invalid(format!(
+            "the prefix of this tenant's token begins with {own}: prefix={other:.64}"
+        ))),
+    }
 }
 
 fn ensure_host_prefix(prefix: &str) -> Result<(), Refusal> {
@@ -90,6 +133,7 @@ pub(crate) async fn add_link(
         purpose: Purpose::Link,
         role,
         prefix: String::new(),
+        tenant: TenantId::OPERATOR,
         created_ms,
         expires_ms: Some(after(created_ms, valid)),
     };

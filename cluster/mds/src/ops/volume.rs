@@ -16,6 +16,7 @@ use crate::state::access::{Operation, State};
 use crate::state::command::Command;
 use crate::state::command::pools::{AttributeCommand, TrashCommand};
 use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
+use crate::state::command::tenants::TenantCommand;
 use crate::state::record::Volume;
 use crate::state::record::file_systems::FileSystem;
 use crate::state::record::keys::{Encryption, KnownKey};
@@ -50,6 +51,22 @@ pub(crate) struct Volumes {
     recent_survey: Arc<Mutex<RecentSurvey>>,
 }
 
+/// Who changes a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Author {
+    /// The cluster's operator, or a token of the operator's.
+    Operator,
+    /// A token of the volume's tenant.
+    Tenant,
+}
+
+impl Author {
+    /// Whether the volume's tenant can not undo the change.
+    fn imposes_on(self, volume: VolumeId) -> bool {
+        self == Self::Operator && !volume.tenant().is_operator()
+    }
+}
+
 /// The pool, the labels and the encryption that a caller asks for a new volume.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AskedAttributes {
@@ -79,10 +96,16 @@ impl AskedAttributes {
     }
 
     /// As [`Self::resolve`], for an empty volume. It gets a new key if it is to be encrypted.
-    pub(crate) fn of_empty(&self, state: &MetaState) -> Result<Attributes, Refusal> {
-        let mut attributes = self.resolve(state, PoolId::DEFAULT)?;
-        if self.encrypt || state.pools().get(attributes.pool).encrypts {
-            let KnownKey { name, public } = state.current_key()?;
+    pub(crate) fn of_empty(
+        &self,
+        state: &MetaState,
+        volume: &VolumeName,
+    ) -> Result<Attributes, Refusal> {
+        let mut attributes = self.resolve(state, usual_pool(state, volume, PoolId::DEFAULT))?;
+        let tenant = state.tenants().owning(volume.as_str());
+        let own_key = tenant.and_then(|row| state.key_of(row.tenant.id));
+        if self.encrypt || own_key.is_some() || state.pools().get(attributes.pool).encrypts {
+            let KnownKey { name, public, .. } = own_key.map_or_else(|| state.current_key(), Ok)?;
             let key = VolumeKey::generate().and_then(|key| WrappedKey::wrap(&key, name, *public));
             let key = key.map_err(|error| Refusal::internal(format!("{error}: key={name}")))?;
             attributes.encryption = Encryption::Key(key);
@@ -325,6 +348,7 @@ impl Volumes {
         &self,
         name: &VolumeName,
         changes: LimitChanges,
+        author: Author,
     ) -> Result<VolumeInfo, Refusal> {
         if changes.is_empty() {
             return Err(Refusal::invalid(format!(
@@ -341,7 +365,11 @@ impl Volumes {
 
         let volume = row.id;
         tracing::info!(%name, %changes, "volume's limits change");
-        self.context.meta_log.propose(Command::SetLimits { volume, changes }).await?;
+        let command = match author.imposes_on(volume) {
+            true => Command::Tenants(TenantCommand::ImposeLimits(volume, changes)),
+            false => Command::SetLimits { volume, changes },
+        };
+        self.context.meta_log.propose(command).await?;
         self.get(name).await
     }
 
@@ -353,6 +381,7 @@ impl Volumes {
         &self,
         name: &VolumeName,
         what: &str,
+        author: Author,
         command: impl FnOnce(VolumeId) -> AttributeCommand,
     ) -> Result<VolumeInfo, Refusal> {
         self.context.may_use_pools(what).await?;
@@ -370,7 +399,13 @@ impl Volumes {
             self.context.meta_log.peek(|state| state.permit(&volume, Operation::Configure))?;
         }
 
-        self.context.meta_log.propose(Command::Attributes(command)).await?;
+        let command = match command {
+            AttributeCommand::Protect(id, is_protected) if author.imposes_on(id) => {
+                Command::Tenants(TenantCommand::ImposeProtection(id, is_protected))
+            }
+            other => Command::Attributes(other),
+        };
+        self.context.meta_log.propose(command).await?;
         self.get_by_id(volume.id).await
     }
 
@@ -537,11 +572,20 @@ impl Volumes {
         rows.into_iter().map(complete).collect()
     }
 
-    fn survey(&self, state: &MetaState) -> Arc<VolumeSurvey> {
+    pub(super) fn survey(&self, state: &MetaState) -> Arc<VolumeSurvey> {
         let mut recent = self.recent_survey.lock().unwrap_or_else(PoisonError::into_inner);
         let (topology, config) = (&*self.context.topology(), &self.context.config);
         recent.get(&Scene { state, topology, config, now: Instant::now(), now_ms: unix_ms() })
     }
+}
+
+/// The pool of a new volume for which none is asked: its tenant's, or else `otherwise`.
+pub(crate) fn usual_pool(state: &MetaState, name: &VolumeName, otherwise: PoolId) -> PoolId {
+    state
+        .tenants()
+        .owning(name.as_str())
+        .and_then(|row| row.settings.pool)
+        .map_or(otherwise, |it| it.0)
 }
 
 /// The refusal for a name that no volume has.

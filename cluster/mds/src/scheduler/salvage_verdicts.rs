@@ -65,8 +65,9 @@ fn unheard_pools(state: &MetaState, plan: &Plan) -> BTreeSet<PoolId> {
 
 /// Whether a volume may have been written after the backup, by a gateway that has not told where.
 fn may_lack_segments(state: &MetaState, volume: &Volume) -> bool {
-    let is_older = state.restored().is_some_and(|restored| volume.id.get() <= restored.last_volume)
-        || state.segment_count(volume.id) > 0;
+    let is_older =
+        state.restored().is_some_and(|restored| volume.id.number() <= restored.last_volume)
+            || state.segment_count(volume.id) > 0;
     is_older && state.predates_restore(volume) && volume.writer != Some(Writer::Heard)
 }
 

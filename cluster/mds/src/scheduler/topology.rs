@@ -22,8 +22,9 @@ pub(crate) use report::{
 
 use crate::activity::Reports;
 use crate::config::Config;
+use crate::state::record::tenants::TenantRow;
 use spline_raft::Symptom;
-use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Level, TenantId, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
@@ -509,6 +510,16 @@ impl Topology {
     /// Stored bytes of a volume, in one replica.
     pub(crate) fn bytes_of_volume(&self, volume: VolumeId) -> u64 {
         self.usage.of_volume(volume)
+    }
+
+    /// Stored bytes under all ids of a tenant, in one replica.
+    pub(crate) fn bytes_of_tenant(&self, tenant: TenantId) -> u64 {
+        self.usage.of_tenant(tenant)
+    }
+
+    /// Whether a tenant stores all that it may.
+    pub(crate) fn is_tenant_full(&self, row: &TenantRow) -> bool {
+        row.settings.stored_limit().is_some_and(|max| self.bytes_of_tenant(row.tenant.id) >= max)
     }
 
     /// Whether the leader of a copyset reports changes of a usage that is not known here.

@@ -1,8 +1,8 @@
 //! The service `Activity`: gateways and chunkservers report what they do, and `spline top` asks for
 //! the busiest.
 
-use super::Service;
 use super::legible;
+use super::{Service, scope};
 use crate::activity::{Reports, Watchers};
 use crate::scheduler::topology::{GatewayReport, RefusedVolume, Topology, VolumeWait};
 use crate::state::MetaState;
@@ -65,18 +65,19 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::VolumesActivity>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, report) = (Origin::of(&request), request.into_inner());
+        let (who, mut report) = (Origin::of(&request), request.into_inner());
+        report.volumes.retain(|volume| token::covers(&volume.name));
         let context = &self.leadership().await?.context;
         let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
         if !waits.is_empty() {
-            let (gateway, host) = (legible(report.gateway.clone()), host_of(&who));
+            let (gateway, host) = (legible(sender(&who, &report.gateway)), host_of(&who));
             let report =
                 GatewayReport { gateway, host, waits, is_older: true, ..Default::default() };
             context.topology().report_gateway(report, Instant::now());
         }
 
         self.post("activity.report_volumes", |posted, now| {
-            posted.gateways.put((report.gateway.clone(), who.address), report, now)
+            posted.gateways.put((sender(&who, &report.gateway), who.address), report, now)
         })
         .await
     }
@@ -85,14 +86,16 @@ impl pb::activity_server::Activity for Service {
         &self,
         request: Request<pb::GatewayWaits>,
     ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, told) = (Origin::of(&request), request.into_inner());
+        let (who, mut told) = (Origin::of(&request), request.into_inner());
+        told.waits.retain(|wait| scope::owns(VolumeId::new(wait.volume_id)));
+        told.refused.retain(|volume| token::covers(&volume.name));
         let leadership = self.leadership().await?;
         self.serve("activity.report_waits", async {
             let pair = |pair: &pb::Relayed| {
                 (ChunkserverId::new(pair.chunkserver_id), ChunkserverId::new(pair.relay_id))
             };
             let report = GatewayReport {
-                gateway: legible(told.gateway),
+                gateway: legible(sender(&who, &told.gateway)),
                 host: host_of(&who),
                 waits: told.waits.iter().map(volume_wait).collect(),
                 relayed: told.relayed.iter().map(pair).collect(),
@@ -148,6 +151,11 @@ impl pb::activity_server::Activity for Service {
         })
         .await
     }
+}
+
+/// The host of a tenant has one report, however many gateways it claims to have.
+fn sender(who: &Origin, gateway: &str) -> String {
+    host_of(who).filter(|_| who.is_confined()).unwrap_or_else(|| gateway.to_owned())
 }
 
 fn host_of(who: &Origin) -> Option<String> {

@@ -184,7 +184,11 @@ fn is_covered(leadership: &Leadership, backup: &StoredBackup) -> bool {
     let name = leadership.context.meta_log.peek(|state| {
         Some(state.owner(*volume).filter(|_| state.cluster() == cluster)?.name.to_string())
     });
-    token::covers(name.as_ref().unwrap_or(&backup.volume))
+    // Another cluster, or a tenant that was removed, may have had the same names.
+    let is_of = |tenant| {
+        volume.tenant() == tenant && leadership.context.meta_log.peek(|it| it.cluster() == cluster)
+    };
+    token::covers(name.as_ref().unwrap_or(&backup.volume)) && token::tenant().is_none_or(is_of)
 }
 
 /// For a token with a prefix, the backup must exist, and all its copies be covered.

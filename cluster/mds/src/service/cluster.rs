@@ -446,6 +446,7 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
             })
             .collect(),
         full_chunkservers: raw(&orders.full),
+        full_tenants: orders.full_tenants.iter().map(|it| it.get().into()).collect(),
         scrub: orders.scrub.map(check),
         demoted: orders.is_demoted,
         ..Default::default()

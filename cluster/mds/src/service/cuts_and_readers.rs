@@ -1,8 +1,9 @@
 //! The service `Eras`: gateways take part in cuts, and readers keep snapshots. Also the messages
 //! for layers, and for orders to copysets.
 
+use super::scope::{ensure_readable, own_id, source_name};
 use super::snapshots::{id, snapshot};
-use super::{Service, keys, millis, name};
+use super::{Service, keys, millis};
 use crate::ops::snapshot::{Hold, Orders, Reader, SessionEra, SnapshotInfo, if_found};
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Layer, Order, SnapshotId};
@@ -21,7 +22,7 @@ impl pb::eras_server::Eras for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("eras.follow", async {
-            let sessions: Vec<_> = asked.sessions.iter().map(told).collect();
+            let sessions = asked.sessions.iter().map(told).collect::<Result<Vec<_>, _>>()?;
             let Orders { first, releases } = leadership.snapshots.follow(&sessions).await?;
             let [orders, releases] =
                 [first, releases].map(|all| all.into_iter().map(session_order).collect());
@@ -40,8 +41,9 @@ impl pb::eras_server::Eras for Service {
             leadership.context.may_decide().await?;
             let id = match asked.known {
                 Some(known) => id(known),
-                None => leadership.snapshots.id_of(&name(&asked.name)?).await?,
+                None => leadership.snapshots.id_of(&source_name(&leadership, &asked.name)?).await?,
             };
+            ensure_readable(id.volume)?;
             leadership.snapshots.keep(id, Reader::Client(asked.reader)).await?;
             let lease_ms = millis(leadership.context.config.lease);
             leadership.context.meta_log.peek(|state| opened(state, id, lease_ms, asked.knows_keys))
@@ -60,6 +62,7 @@ impl pb::eras_server::Eras for Service {
                 .snapshot
                 .map(id)
                 .ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
+            ensure_readable(id.volume)?;
             let reader = Reader::Client(asked.reader);
             let kept = leadership.snapshots.keep(id, reader).await;
             if asked.done {
@@ -108,19 +111,19 @@ pub(super) fn layer(LayerLocation { id, size, segments }: &LayerLocation) -> pb:
     pb::Layer { volume_id: id.volume.get(), era: id.era.get(), size_bytes: *size, segments }
 }
 
-fn told(session: &pb::SessionEra) -> SessionEra {
+fn told(session: &pb::SessionEra) -> Result<SessionEra, Refusal> {
     let hold = match session.hold() {
         pb::Hold::None => Hold::None,
         pb::Hold::Holding => Hold::Holding,
         pb::Hold::Released => Hold::Released,
         pb::Hold::Broken => Hold::Broken,
     };
-    SessionEra {
-        volume: VolumeId::new(session.volume_id),
+    Ok(SessionEra {
+        volume: own_id(session.volume_id)?,
         epoch: Epoch::new(session.epoch),
         era: Era::new(session.era),
         hold,
-    }
+    })
 }
 
 fn session_order(SessionEra { volume, epoch, era, hold }: SessionEra) -> pb::SessionEra {

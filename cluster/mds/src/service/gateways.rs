@@ -1,16 +1,16 @@
 //! The service `Gateways`: their heartbeats.
 
-use super::legible;
 use super::{Service, parsed};
+use super::{legible, scope};
 use crate::ops::gateways::{self, MoveOrder, Orders};
 use crate::ops::session::check_gateway;
 use crate::ops::soft_state::gateway_location::GatewayLocation;
 use crate::ops::soft_state::gateway_registry::{Heartbeat, MoveProgress, MoveStage, Rounds};
-use crate::state::record::Gateway;
 use crate::state::refusal::Refusal;
 use spline_keys::KeyId;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::token;
 use spline_types::{Level, VolumeId};
 use tonic::{Request, Response, Status};
 
@@ -45,21 +45,29 @@ impl pb::gateways_server::Gateways for Service {
 }
 
 fn heartbeat(origin: &Origin, told: pb::GatewayPollRequest) -> Result<Heartbeat, Refusal> {
-    let gateway = Gateway { id: told.gateway, place: told.place, level: Level::FIRST };
+    // Only with a place does a tenant's gateway differ from others of its id.
+    let place = told.place.or(token::tenant().map(|_| String::new()));
+    let gateway = scope::gateway(told.gateway, place, Level::FIRST);
     check_gateway(&gateway)?;
 
     let key = |pb::KeyCheck { id, error }| {
         (KeyId(id), if error.is_empty() { Ok(()) } else { Err(legible(error)) })
     };
-    let aliases =
-        told.aliases.iter().take(ALIASES_MAX).map(|(it, to)| Ok((parsed(it)?, parsed(to)?)));
+    let aliases = told
+        .aliases
+        .iter()
+        .filter(|(it, _)| token::covers(it))
+        .take(ALIASES_MAX)
+        .map(|(it, to)| Ok((parsed(it)?, parsed(to)?)));
+    let moves = told.moves.into_iter().take(LISTED_MAX).map(progress);
     Ok(Heartbeat {
         gateway,
+        tenant: token::tenant().unwrap_or_default(),
         location: GatewayLocation::of(origin, &told.link_socket),
         rounds: Rounds { exports: told.round, keys: told.key_round },
         keys: told.keys.into_iter().take(LISTED_MAX).map(key).collect(),
         aliases: aliases.collect::<Result<_, Refusal>>()?,
-        moves: told.moves.into_iter().take(LISTED_MAX).map(progress).collect(),
+        moves: moves.filter(|(copy, _)| scope::owns(*copy)).collect(),
     })
 }
 

@@ -4,12 +4,14 @@
 mod messages;
 
 use super::{Service, authority_keys};
+use crate::state::MetaState;
 use crate::state::hosts::Roles;
 use crate::state::refusal::Refusal;
 use messages::{parse, parse_all, texts};
 use spline_rpc::caller::Origin;
 use spline_rpc::{mds as pb, token};
 use spline_trust::{Generation, HostName, Policy, Role};
+use spline_types::TenantName;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
@@ -27,6 +29,28 @@ fn require_known<T>(request: &Request<T>) -> Result<(), Refusal> {
 /// Whether the call is a signer's. The guard lets no other token with a prefix get here.
 fn is_by_signer() -> bool {
     token::is_scoped()
+}
+
+/// The only role of the hosts that the caller adds and removes, if it is a signer.
+fn signed_role(state: &MetaState) -> Result<Option<Role>, Refusal> {
+    let Some(id) = token::tenant() else { return Ok(is_by_signer().then_some(Role::Gateway)) };
+    let row = state.tenants().get(id).ok_or_else(|| Refusal::denied("the tenant was removed"))?;
+    Ok(Some(Role::Tenant(row.tenant)))
+}
+
+/// The roles of the hosts of a tenant, for which `asked` were named.
+fn roles_in_tenant(state: &MetaState, name: TenantName, asked: &Roles) -> Result<Roles, Refusal> {
+    let tenant = state.tenant_named(name)?.tenant;
+    match Vec::from_iter(asked).as_slice() {
+        [] | [Role::Gateway] => Ok([Role::Tenant(tenant)].into()),
+        [Role::Mount(prefix)] if prefix.as_str().is_empty() => {
+            Ok([Role::Mount(name.into())].into())
+        }
+        _ => Err(Refusal::invalid(format!(
+            "the host of a tenant runs no server; name no role, or mount alone without a prefix: \
+             tenant={name}"
+        ))),
+    }
 }
 
 /// Refuses a signer the hosts outside of its prefix, and requests that are not `is_allowed`. The
@@ -58,7 +82,25 @@ impl pb::hosts_server::Hosts for Service {
             let roles = Roles::from_iter(parse_all::<Role>(&asked.roles)?);
             let names = parse_all(&asked.names)?;
             let is_allowed = !asked.all && roles == [Role::Gateway].into();
-            ensure_signer_may(&names, is_allowed, "name the hosts, and the role gateway alone")?;
+            let signed = context.meta_log.peek(signed_role)?;
+            let own = signed
+                .and_then(|role| if let Role::Tenant(it) = role { Some(it.name) } else { None });
+            let tenant = super::optional(&asked.tenant)?.or(own);
+            ensure_signer_may(
+                &names,
+                is_allowed && tenant == own,
+                "name the hosts, and the role gateway alone",
+            )?;
+
+            if tenant.is_some() && asked.all {
+                return Err(Refusal::invalid("name the hosts of a tenant, instead of --all"));
+            }
+            let roles = match tenant {
+                Some(name) => {
+                    context.meta_log.peek(|state| roles_in_tenant(state, name, &roles))?
+                }
+                None => roles,
+            };
 
             let invited = self.hosts.add(context, names, roles, asked.all, is_by_signer()).await?;
             Ok(pb::AddHostsReply {
@@ -78,7 +120,18 @@ impl pb::hosts_server::Hosts for Service {
             self.hosts.prepare(context).await?;
             let mut list = context.view(messages::list);
             if is_by_signer() {
-                list.hosts.retain(|host| token::covers(&host.name));
+                let own = token::tenant();
+                context.meta_log.peek(|state| {
+                    list.hosts.retain(|host| {
+                        let row = host
+                            .name
+                            .parse()
+                            .ok()
+                            .and_then(|name| state.register().hosts.get(&name));
+                        token::covers(&host.name)
+                            && own.is_none_or(|own| row.is_some_and(|it| it.tenant == own))
+                    })
+                });
                 list = pb::ListHostsReply { hosts: list.hosts, ..Default::default() };
             }
             Ok(list)
@@ -103,8 +156,8 @@ impl pb::hosts_server::Hosts for Service {
                 )));
             }
 
-            let chunkservers =
-                self.hosts.remove(context, name, asked.force, is_by_signer()).await?;
+            let signed = context.meta_log.peek(signed_role)?;
+            let chunkservers = self.hosts.remove(context, name, asked.force, signed).await?;
             let mut unconfirmed = context.spread_policy().await;
             if is_by_signer() {
                 unconfirmed.clear();

@@ -9,7 +9,7 @@ use crate::state::record::keys::{Encryption, KnownKey};
 use crate::state::refusal::Refusal;
 use spline_keys::{KeyName, WrappedKey};
 use spline_rpc::{mds as pb, token};
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{TenantId, VolumeId, VolumeName};
 use std::collections::BTreeMap;
 use std::time::Instant;
 use tonic::{Request, Response, Status};
@@ -31,17 +31,30 @@ impl pb::keys_server::Keys for Service {
                 *volumes.entry(key.wrapping_id).or_default() += 1;
             }
             let gateways = leadership.context.gateways();
-            let missing_on = |id| {
+            let missing_on = |key: &KnownKey| {
                 let all = gateways.live(Instant::now()).filter(|_| counts);
-                all.filter(|it| it.key_error(id).is_some())
-                    .map(|it| it.gateway.id.clone())
-                    .collect()
+                all.filter(|it| {
+                    it.key_error(key.public.id()).is_some()
+                        && it.needs_key(key, state.wrapping_keys())
+                })
+                .map(|it| it.gateway.id.clone())
+                .collect()
             };
-            let keys = state.wrapping_keys().iter().enumerate().map(|(at, key)| pb::WrappingKey {
+            let is_shown = |key: &&KnownKey| match token::tenant() {
+                Some(tenant) => state.is_key_for(key, tenant),
+                None => counts || key.tenant.is_operator(),
+            };
+            let tenant = |key: &KnownKey| match state.tenants().get(key.tenant) {
+                Some(row) => row.tenant.name.to_string(),
+                None if key.tenant.is_operator() => String::new(),
+                None => "(removed)".to_owned(),
+            };
+            let keys = state.wrapping_keys().iter().filter(is_shown).map(|key| pb::WrappingKey {
+                tenant: tenant(key),
                 name: key.name.to_string(),
                 public_key: key.public.to_string(),
-                current: at == 0,
-                missing_on: missing_on(key.public.id()),
+                current: state.key_of(key.tenant) == Some(key),
+                missing_on: missing_on(key),
                 volumes: volumes.get(&key.public.id()).copied().unwrap_or(0),
             });
             pb::ListKeysReply { keys: keys.collect() }
@@ -56,8 +69,9 @@ impl pb::keys_server::Keys for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("keys.add", async {
-            let key = KnownKey { name: parsed(&asked.name)?, public: parsed(&asked.public_key)? };
-            let existed = leadership.context.meta_log.peek(|it| it.wrapping_keys().contains(&key));
+            let (name, public) = (parsed(&asked.name)?, parsed(&asked.public_key)?);
+            let existed = leadership.context.meta_log.peek(|it| it.key_named(&name).is_ok());
+            let key = KnownKey { name, public, tenant: TenantId::OPERATOR };
             keys::change(&leadership, KeyCommand::Add(key)).await?;
             gateways::wake(&leadership.context);
             Ok(pb::KeyReply { existed })
@@ -83,8 +97,9 @@ impl pb::keys_server::Keys for Service {
             keys::change(&leadership, command).await?;
 
             leadership.context.meta_log.peek(|state| {
-                let id = state.key_named(&name)?.public.id();
-                let left = state.encrypted().filter(|(_, key)| key.wrapping_id != id);
+                let new = state.key_named(&name)?;
+                let left =
+                    state.to_rewrap(new).filter(|(_, key)| key.wrapping_id != new.public.id());
                 let left = left.take(BATCH_KEYS).map(|(_, key)| key.to_string());
                 Ok(pb::RotateKeyReply { left: left.collect() })
             })

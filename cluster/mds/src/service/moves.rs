@@ -1,12 +1,13 @@
 //! The service `Moves`: moves within the cluster that keep the volume's name.
 
+use super::scope::own_id;
 use super::volumes::volume;
 use super::{Service, attributes, name};
 use crate::ops::moves::{self, SessionId};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_types::Epoch;
 use spline_types::limits::MOVE_RATE_MIN;
-use spline_types::{Epoch, VolumeId};
 use tonic::{Request, Response, Status};
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -48,14 +49,14 @@ impl pb::moves_server::Moves for Service {
     async fn switch(&self, request: Request<pb::SwitchMoveRequest>) -> Reply<pb::SwitchMoveReply> {
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("moves.switch", async {
-            moves::switch(&leadership, session(asked.source), session(asked.copy)).await?;
+            moves::switch(&leadership, session(asked.source)?, session(asked.copy)?).await?;
             Ok(pb::SwitchMoveReply {})
         })
         .await
     }
 }
 
-fn session(told: Option<pb::SessionRef>) -> SessionId {
+fn session(told: Option<pb::SessionRef>) -> Result<SessionId, Refusal> {
     let told = told.unwrap_or_default();
-    SessionId { volume: VolumeId::new(told.volume_id), epoch: Epoch::new(told.epoch) }
+    Ok(SessionId { volume: own_id(told.volume_id)?, epoch: Epoch::new(told.epoch) })
 }

@@ -1,7 +1,7 @@
 //! The service `Nvme`. For the command line, the HTTP API and portals.
 
 use super::{Service, name, optional_name};
-use crate::ops::nvme::{self, Denial, ExportInfo, portal_poll};
+use crate::ops::nvme::{self, Denial, ExportInfo, SecretChange, portal_poll};
 use crate::ops::soft_state::gateway_location::GatewayLocation;
 use crate::ops::soft_state::portal_registry::{Poll, Report};
 use crate::state::command::nvme::NvmeCommand;
@@ -57,8 +57,18 @@ impl pb::nvme_server::Nvme for Service {
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("nvme.allow", async {
             let name = name(&asked.volume)?;
-            let command = NvmeCommand::Allow(allowed_hosts(&[asked.host], &asked.networks)?);
-            nvme::change_hosts(&leadership.context, &name, command).await.map(message)
+            let (context, hosts) = (
+                &leadership.context,
+                allowed_hosts(std::slice::from_ref(&asked.host), &asked.networks)?,
+            );
+            let Some(change) = secret_change(&asked.secret)? else {
+                return nvme::change_hosts(context, &name, NvmeCommand::Allow(hosts))
+                    .await
+                    .map(message);
+            };
+            let export = nvme::allow_with_secret(context, &name, hosts, change).await?;
+            let secret = export.row.secrets.get(&asked.host).map(|it| it.reveal());
+            Ok(pb::NvmeExport { secret, ..message(export) })
         })
         .await
     }
@@ -107,6 +117,16 @@ impl pb::nvme_server::Nvme for Service {
             Ok(pb::PortalPollReply { version, orders, may_leave })
         })
         .await
+    }
+}
+
+fn secret_change(text: &str) -> Result<Option<SecretChange>, Refusal> {
+    match text {
+        "" => Ok(None),
+        "ensure" => Ok(Some(SecretChange::Ensure)),
+        "new" => Ok(Some(SecretChange::Replace)),
+        "none" => Ok(Some(SecretChange::Remove)),
+        _ => Err(Refusal::invalid(format!("secret must be ensure, new or none: value={text:.64}"))),
     }
 }
 
@@ -176,13 +196,14 @@ fn report(report: pb::PortalReport) -> (String, Report) {
     (nqn, Report { serves, holds, obstacle, connected: hosts.take(HOSTS_MAX).collect() })
 }
 
-fn hosts(allowed: AllowedHosts, connected: &BTreeSet<String>) -> Vec<pb::NvmeHost> {
-    let host = |(nqn, networks): (String, Vec<Network>)| pb::NvmeHost {
-        connected: connected.contains(&nqn),
+fn hosts(export: &NvmeExport, connected: &BTreeSet<String>) -> Vec<pb::NvmeHost> {
+    let host = |(nqn, networks): (&String, &Vec<Network>)| pb::NvmeHost {
+        connected: connected.contains(nqn),
+        has_secret: export.secrets.contains_key(nqn),
         networks: networks.iter().map(ToString::to_string).collect(),
-        nqn,
+        nqn: nqn.clone(),
     };
-    allowed.into_iter().map(host).collect()
+    export.hosts.iter().map(host).collect()
 }
 
 fn message(export: ExportInfo) -> pb::NvmeExport {
@@ -194,17 +215,26 @@ fn message(export: ExportInfo) -> pb::NvmeExport {
     });
     pb::NvmeExport {
         volume: name.to_string(),
+        hosts: hosts(&row, &connected),
         nqn: row.nqn,
         uuid: row.uuid,
         portals: portals.collect(),
-        hosts: hosts(row.hosts, &connected),
+        secret: None,
         one_gateway: has_one_gateway,
         unlisted_host: None,
     }
 }
 
 fn order(at: SocketAddr, (volume, export, serve): (Volume, NvmeExport, bool)) -> pb::PortalOrder {
+    let (proving, hosts): (Vec<_>, _) =
+        hosts(&export, &BTreeSet::new()).into_iter().partition(|it| it.has_secret);
+    let with_secret = |host: pb::NvmeHost| {
+        let secret = export.secrets.get(&host.nqn)?.0.to_vec();
+        Some(pb::HostWithSecret { host: Some(host), secret })
+    };
+
     pb::PortalOrder {
+        hosts_with_secrets: proving.into_iter().filter_map(with_secret).collect(),
         volume: volume.name.to_string(),
         volume_id: volume.identity().get(),
         uuid: export.uuid_bytes().into(),
@@ -213,7 +243,7 @@ fn order(at: SocketAddr, (volume, export, serve): (Volume, NvmeExport, bool)) ->
         portals: export.addresses().map(|address| address.to_string()).collect(),
         portal_number: export.number_of(at).unwrap_or_default().into(),
         nqn: export.nqn,
-        hosts: hosts(export.hosts, &BTreeSet::new()),
+        hosts,
         serve,
     }
 }

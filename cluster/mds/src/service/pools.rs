@@ -21,7 +21,12 @@ impl pb::pools_server::Pools for Service {
     ) -> Result<Response<pb::ListPoolsReply>, Status> {
         let leadership = self.leadership().await?;
         self.serve("pools.list", async {
-            let pools = leadership.cluster.pools().await?;
+            let mut pools = leadership.cluster.pools().await?;
+            let only = leadership
+                .context
+                .meta_log
+                .peek(|state| state.tenants().get(token::tenant()?)?.settings.pool);
+            pools.retain(|space| only.is_none_or(|it| it.0 == space.pool.id));
             Ok(pb::ListPoolsReply { pools: pools.into_iter().map(pool).collect() })
         })
         .await

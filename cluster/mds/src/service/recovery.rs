@@ -1,6 +1,7 @@
 //! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a
 //! restored server is told.
 
+use super::scope::{self, own_id};
 use super::{Service, name};
 use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
@@ -12,8 +13,8 @@ use crate::state::MetaState;
 use crate::state::command::recovery::{
     Claim, Group, Past, RecoveryReport, ReportedLayer, Rollback,
 };
+use crate::state::record::Segment;
 use crate::state::record::snapshots::SnapshotId;
-use crate::state::record::{Gateway, Segment};
 use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -21,7 +22,8 @@ use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId, VolumeKind,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, MoveRecord, ReplicaId, VolumeId,
+    VolumeKind,
 };
 use tonic::{Request, Response, Status};
 
@@ -218,8 +220,8 @@ fn covers(stored: &pb::StoredVolume) -> Option<BitmapSummary> {
 
 fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let volume = asked.volume.unwrap_or_default();
-    let gateway =
-        Gateway { id: asked.gateway, place: asked.place, level: Level::new(asked.newest_level) };
+    let id = own_id(volume.id)?;
+    let gateway = scope::gateway(asked.gateway, asked.place, Level::new(asked.newest_level));
     check_gateway(&gateway)?;
     let block_size = BlockSize::from_bytes(volume.block_size).ok_or_else(|| {
         Refusal::invalid(format!(
@@ -238,6 +240,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         Ok((index, segment.stripe().iter().map(|id| id.get()).collect()))
     };
     let layer = |told: pb::Layer| {
+        scope::ensure_readable(VolumeId::new(told.volume_id))?;
         check_size(told.size_bytes, BlockSize::B512)?;
         let segments = told.segments.into_iter().map(stripe).collect::<Result<_, Refusal>>()?;
         Ok(ReportedLayer {
@@ -251,8 +254,11 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let recovery_report = RecoveryReport {
         generation: (kind == VolumeKind::FileSystem).then_some(volume.generation),
         key: super::optional(&asked.wrapped_key)?,
-        identity: VolumeId::new(asked.identity),
-        move_record: super::parsed(&asked.move_record)?,
+        identity: if asked.identity == 0 { VolumeId::default() } else { own_id(asked.identity)? },
+        // The operator may have moved it into the tenant, but so may anybody say.
+        move_record: Some(super::parsed(&asked.move_record)?)
+            .filter(|it| scope::ensure_own_move(&MoveRecord::default(), it).is_ok())
+            .unwrap_or_default(),
         era: Era::new(asked.era),
         layers: asked
             .layers
@@ -269,7 +275,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         segments: asked.segments.into_iter().map(stripe).collect::<Result<_, Refusal>>()?,
     };
     Ok(Claim {
-        volume: VolumeId::new(volume.id),
+        volume: id,
         epoch: Epoch::new(asked.epoch),
         gateway,
         recovery_report: Some(recovery_report),

@@ -1,5 +1,6 @@
 //! The service `Salvage`: operators end the loss of a quorum, and gateways give the evidence.
 
+use super::scope::own_id;
 use super::volumes::volume;
 use super::{Service, name};
 use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume};
@@ -7,7 +8,7 @@ use crate::ops::leadership::Leadership;
 use crate::scheduler::salvage_verdicts::Evidence;
 use crate::state::record::salvage::{LostRange, Verdict};
 use spline_rpc::mds as pb;
-use spline_types::{ChunkserverId, CopysetId, Epoch, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Epoch};
 use tonic::{Request, Response, Status};
 
 /// The verdict on a volume without a loss.
@@ -89,7 +90,7 @@ impl pb::salvage_server::Salvage for Service {
                 with_older: copysets(&told.with_older),
             };
             let session = told.session.unwrap_or_default();
-            let session = (VolumeId::new(session.volume_id), Epoch::new(session.epoch));
+            let session = (own_id(session.volume_id)?, Epoch::new(session.epoch));
             leadership.cluster.answer(told.inquiry, session, evidence);
             Ok(pb::SalvageReportReply {})
         })

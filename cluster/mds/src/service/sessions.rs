@@ -1,6 +1,7 @@
 //! The service `Sessions`: gateways open, renew and close volumes, and allocate their segments.
 
 use super::salvage;
+use super::scope::{self, own_id};
 use super::volumes::volume;
 use super::{Service, keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
@@ -41,6 +42,9 @@ impl pb::sessions_server::Sessions for Service {
             let assignment = asked.assignment.map(AssignmentId::new);
             let opener = Opener::of(&leadership, asked)?;
             if let Some(assignment) = assignment {
+                if spline_rpc::token::tenant().is_some() {
+                    return Err(Refusal::denied("the host of a tenant may not serve file systems"));
+                }
                 let opener = Opener { caller: Caller::FileServer, ..opener };
                 let open =
                     leadership.sessions.open_assigned(&opener.name, &opener.gateway, assignment);
@@ -75,7 +79,7 @@ impl pb::sessions_server::Sessions for Service {
     ) -> Result<Response<pb::StopWaitingReply>, Status> {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.stop_waiting", async {
-            leadership.context.waiters().release(VolumeId::new(asked.volume_id), asked.waiter);
+            leadership.context.waiters().release(own_id(asked.volume_id)?, asked.waiter);
             Ok(pb::StopWaitingReply {})
         })
         .await
@@ -101,13 +105,14 @@ impl pb::sessions_server::Sessions for Service {
     ) -> Result<Response<pb::RenewSessionsReply>, Status> {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.renew", async {
-            leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
-            let sessions: Vec<_> = asked
-                .sessions
-                .iter()
-                .map(|session| (VolumeId::new(session.volume_id), Epoch::new(session.epoch)))
-                .collect();
-            let gateway = Gateway { id: asked.gateway, place: asked.place, level: Level::FIRST };
+            scope::note_revision(
+                &leadership,
+                Revision { history: asked.history, index: asked.revision },
+            )?;
+            let session = |it: &pb::SessionRef| Ok((own_id(it.volume_id)?, Epoch::new(it.epoch)));
+            let sessions =
+                asked.sessions.iter().map(session).collect::<Result<Vec<_>, Refusal>>()?;
+            let gateway = scope::gateway(asked.gateway, asked.place, Level::FIRST);
             let judged = leadership.sessions.renew(&gateway, &sessions).await?;
             let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
                 let of = pb::RenewedSession {
@@ -144,10 +149,7 @@ impl pb::sessions_server::Sessions for Service {
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.close", async {
-            leadership
-                .sessions
-                .close(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch))
-                .await?;
+            leadership.sessions.close(own_id(asked.volume_id)?, Epoch::new(asked.epoch)).await?;
             Ok(pb::CloseSessionReply {})
         })
         .await
@@ -160,8 +162,9 @@ impl pb::sessions_server::Sessions for Service {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.record_move", async {
             let session = asked.session.unwrap_or_default();
-            let (volume, epoch) = (VolumeId::new(session.volume_id), Epoch::new(session.epoch));
+            let (volume, epoch) = (own_id(session.volume_id)?, Epoch::new(session.epoch));
             let (previous, record) = (parsed(&asked.previous)?, parsed(&asked.record)?);
+            scope::ensure_own_move(&previous, &record)?;
             leadership.sessions.record_move(volume, epoch, previous, record).await?;
             Ok(pb::RecordMoveReply {})
         })
@@ -177,7 +180,7 @@ impl pb::sessions_server::Sessions for Service {
             let index = SegmentIndex::new(asked.index);
             let copysets = leadership
                 .sessions
-                .allocate(VolumeId::new(asked.volume_id), Epoch::new(asked.epoch), index)
+                .allocate(own_id(asked.volume_id)?, Epoch::new(asked.epoch), index)
                 .await?;
             Ok(pb::Segment { banned: salvage::banned(&leadership), ..segment(index, &copysets) })
         })
@@ -199,7 +202,10 @@ struct Opener {
 
 impl Opener {
     fn of(leadership: &Leadership, asked: pb::OpenSessionRequest) -> Result<Self, Refusal> {
-        leadership.context.seen(Revision { history: asked.history, index: asked.revision })?;
+        scope::note_revision(
+            leadership,
+            Revision { history: asked.history, index: asked.revision },
+        )?;
         let known = asked.known_id.map(VolumeId::new);
         let caller = match (asked.resumed_epoch, asked.moved_by) {
             _ if asked.ignores_redirect => Caller::Forgets,
@@ -212,11 +218,7 @@ impl Opener {
         Ok(Self {
             caller,
             name: name(&asked.volume)?,
-            gateway: Gateway {
-                id: asked.gateway,
-                place: asked.place,
-                level: Level::new(asked.newest_level),
-            },
+            gateway: scope::gateway(asked.gateway, asked.place, Level::new(asked.newest_level)),
             resumes: asked.resumed_epoch.map(Epoch::new),
             known,
             unlocked: asked.unlocked.map(KeyId),
@@ -250,7 +252,9 @@ impl Opener {
 
     /// The answer to a caller that may not use this volume as it has asked.
     fn instead_of(&self, volume: &Volume) -> Result<Option<pb::OpenSessionReply>, Refusal> {
-        if volume.is_file_system() && !matches!(self.caller, Caller::FileServer) {
+        // Restored metadata may take a tenant's file system for a block volume.
+        let is_file_system = volume.is_file_system() || volume.id.is_tenant_file_system();
+        if is_file_system && !matches!(self.caller, Caller::FileServer) {
             return Err(only_for_mounts(volume, Operation::Open));
         }
 

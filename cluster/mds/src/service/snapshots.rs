@@ -1,8 +1,9 @@
 //! The service `Snapshots`: snapshots, rollbacks and clones. For the command line and
 //! orchestrators.
 
+use super::scope::{source_name, visible_name};
 use super::volumes::volume;
-use super::{Service, attributes, label_list, name, optional, optional_name, parsed};
+use super::{Service, attributes, label_list, name, optional, parsed};
 use crate::ops::snapshot::{DiffPage, DiffQuery, Origin, SnapshotInfo};
 use crate::state::record::snapshots::{SnapshotId, Stage};
 use crate::state::refusal::Refusal;
@@ -44,13 +45,17 @@ impl pb::snapshots_server::Snapshots for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("snapshots.list", async {
-            let of = optional_name(&asked.volume)?;
+            let of = (!asked.volume.is_empty())
+                .then(|| visible_name(&leadership, &asked.volume))
+                .transpose()?;
             let (selectors, after) = (label_list(&asked.selectors)?, asked.after.map(id));
-            let (page, next) =
-                leadership.snapshots.list(of.as_ref(), asked.hidden, &selectors, after).await?;
+            let (page, next) = leadership
+                .snapshots
+                .list(of.as_ref(), asked.hidden, &selectors, after, token::tenant())
+                .await?;
             let next =
                 next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
-            let covered = page.into_iter().filter(|it| token::covers(&it.volume));
+            let covered = page.into_iter().filter(|it| of.is_some() || token::covers(&it.volume));
             Ok(pb::ListSnapshotsReply { snapshots: covered.map(snapshot).collect(), next })
         })
         .await
@@ -121,9 +126,10 @@ impl pb::snapshots_server::Snapshots for Service {
         self.serve("snapshots.create_clone", async {
             let size = Some(asked.size_bytes).filter(|size| *size > 0);
             let attributes = attributes(&asked.pool, &asked.labels, asked.encrypt)?;
+            let source = source_name(&leadership, &asked.source)?;
             let (clone, existed) = leadership
                 .snapshots
-                .create_clone(&name(&asked.source)?, &name(&asked.name)?, size, &attributes)
+                .create_clone(&source, &name(&asked.name)?, size, &attributes)
                 .await?;
             Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
         })

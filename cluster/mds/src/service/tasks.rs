@@ -133,6 +133,7 @@ fn is_covered(leadership: &Leadership, task: &Task) -> bool {
     };
     let name = leadership.context.meta_log.peek(|it| Some(it.owner(volume)?.name.to_string()));
     token::covers(name.as_ref().unwrap_or(&task.target))
+        && token::tenant().is_none_or(|own| own == volume.tenant())
 }
 
 pub(super) async fn shown_if_any(

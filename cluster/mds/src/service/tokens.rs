@@ -1,20 +1,22 @@
 //! The service `Tokens`, and the lookup of tokens for the guard. For the command line and the HTTP
 //! API.
 
-use super::{Service, parsed};
+use super::{Service, optional, parsed};
 use crate::ops::tokens;
+use crate::ops::tokens::AskedRights;
 use crate::state::MetaState;
+use crate::state::record::tenants::TenantRow;
 use crate::state::record::tokens::{Purpose, Token};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
-use spline_rpc::token::Grant;
+use spline_rpc::token::{Grant, Scope};
 use spline_trust::{ApiToken, TokenHash, TokenRole};
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
-/// Most tokens that one call checks: all that a cluster can have.
+/// Most tokens that one call checks.
 const CHECKED_MAX: usize = 2000;
 /// Links a second for viewers. Any user can ask for one, and each is an entry of the log.
 pub(super) const VIEWER_LINKS_PER_SECOND: u32 = 10;
@@ -22,17 +24,20 @@ pub(super) const VIEWER_LINKS_PER_SECOND: u32 = 10;
 impl Service {
     /// What a token allows. Only the leader knows of the last removal.
     pub(super) async fn grant(self, hash: TokenHash) -> Result<Grant, Status> {
-        let find = |state: &MetaState| state.tokens().get(&hash).cloned();
+        let find = |state: &MetaState| {
+            state.tokens().get(&hash).filter(|it| has_its_tenant(state, it)).cloned()
+        };
         let context = &self.leadership().await?.context;
         let found = context.meta_log.read(find).await?;
-        let Some(Token { name, purpose, role, prefix, .. }) =
+        let Some(Token { name, purpose, role, prefix, tenant, .. }) =
             found.filter(|token| token.is_valid(context.clock.read().earliest_ms))
         else {
             return Err(Status::unauthenticated("the token is unknown, removed or has expired"));
         };
 
         let user = if purpose == Purpose::Named { format!("token:{name}") } else { name };
-        Ok(Grant { user, role, prefix })
+        let tenant = Some(tenant).filter(|it| !it.is_operator());
+        Ok(Grant { user, role, scope: Scope { prefix, tenant } })
     }
 
     async fn link(
@@ -72,7 +77,7 @@ impl pb::tokens_server::Tokens for Service {
         let now_ms = leadership.context.clock.read().earliest_ms;
         let all = |state: &MetaState| {
             let valid = state.tokens().values().filter(|token| token.is_valid(now_ms));
-            let mut tokens = Vec::from_iter(valid.map(message));
+            let mut tokens = Vec::from_iter(valid.map(|token| with_tenant(state, token)));
             tokens.sort_by_cached_key(|token| (token.name.clone(), token.created_unix_ms));
             pb::TokenList { tokens }
         };
@@ -86,9 +91,12 @@ impl pb::tokens_server::Tokens for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("tokens.add", async {
-            let (hash, rights) = (hash(&asked.hash)?, (parsed(&asked.role)?, asked.prefix));
+            let (role, tenant) = (parsed(&asked.role)?, optional(&asked.tenant)?);
+            let (hash, rights) =
+                (hash(&asked.hash)?, AskedRights { role, prefix: asked.prefix, tenant });
             let valid = Some(seconds(asked.seconds)).filter(|time| !time.is_zero());
-            Ok(message(&tokens::add(&leadership.context, hash, asked.name, rights, valid).await?))
+            let token = tokens::add(&leadership.context, hash, asked.name, rights, valid).await?;
+            Ok(leadership.context.meta_log.peek(|state| with_tenant(state, &token)))
         })
         .await
     }
@@ -121,8 +129,12 @@ impl pb::tokens_server::Tokens for Service {
             let hashes = texts.iter().map(|text| hash(text)).collect::<Result<Vec<_>, _>>()?;
             let valid = |state: &MetaState| {
                 let find = |hash: &TokenHash| {
-                    let token = state.tokens().get(hash).filter(|it| it.is_valid(now_ms))?;
-                    Some(pb::Token { hash: hash.to_string(), ..message(token) })
+                    let token = state.tokens().get(hash).filter(|it| {
+                        let is_visible =
+                            spline_rpc::token::tenant().is_none_or(|own| own == it.tenant);
+                        is_visible && it.is_valid(now_ms) && has_its_tenant(state, it)
+                    })?;
+                    Some(pb::Token { hash: hash.to_string(), ..with_tenant(state, token) })
                 };
                 pb::TokenList { tokens: hashes.iter().filter_map(find).collect() }
             };
@@ -180,6 +192,17 @@ fn seconds(count: u32) -> Duration {
     Duration::from_secs(count.into())
 }
 
+/// After a restore, another tenant may have the name of the token's.
+fn has_its_tenant(state: &MetaState, token: &Token) -> bool {
+    let has_name = |row: &TenantRow| token.prefix.starts_with(row.tenant.name.as_str());
+    token.tenant.is_operator() || state.tenants().get(token.tenant).is_some_and(has_name)
+}
+
+fn with_tenant(state: &MetaState, token: &Token) -> pb::Token {
+    let tenant = state.tenants().get(token.tenant).map(|row| row.tenant.name.to_string());
+    pb::Token { tenant: tenant.unwrap_or_default(), ..message(token) }
+}
+
 fn message(token: &Token) -> pb::Token {
     pb::Token {
         name: token.name.clone(),
@@ -188,5 +211,6 @@ fn message(token: &Token) -> pb::Token {
         created_unix_ms: token.created_ms,
         expires_unix_ms: token.expires_ms,
         hash: String::new(),
+        tenant: String::new(),
     }
 }

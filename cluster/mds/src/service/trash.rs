@@ -4,10 +4,12 @@ use super::volumes::volume;
 use super::{Service, millis, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::VolumeInfo;
+use crate::state::MetaState;
 use crate::state::trash::not_in_trash;
 use crate::storage::audited_call;
 use spline_rpc::{mds as pb, token};
 use spline_types::VolumeId;
+use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -40,10 +42,10 @@ impl pb::trash_server::Trash for Service {
         let asked = request.into_inner();
         let leadership = self.leadership().await?;
         self.serve("trash.restore", async {
-            let (id, name) = (VolumeId::new(asked.id), optional_name(&asked.name)?);
-            if !is_covered(&leadership, id) {
-                return Err(not_in_trash(id));
-            }
+            let name = optional_name(&asked.name)?;
+            let id = covered(&leadership, &[asked.id])
+                .pop()
+                .ok_or_else(|| not_in_trash(VolumeId::new(asked.id)))?;
 
             let restored = leadership.trash.restore(id, name).await?;
             if asked.name.is_empty() {
@@ -59,8 +61,7 @@ impl pb::trash_server::Trash for Service {
         request: Request<pb::PurgeTrashRequest>,
     ) -> Result<Response<pb::PurgeTrashReply>, Status> {
         let leadership = self.leadership().await?;
-        let ids = request.into_inner().ids.into_iter().map(VolumeId::new);
-        let ids = ids.filter(|id| is_covered(&leadership, *id)).collect();
+        let ids = covered(&leadership, &request.into_inner().ids);
         self.serve("trash.purge", async {
             leadership.trash.purge(ids).await.map(|()| pb::PurgeTrashReply {})
         })
@@ -68,10 +69,19 @@ impl pb::trash_server::Trash for Service {
     }
 }
 
-/// Whether the caller's token covers the name that a volume has, or had when it was deleted.
-fn is_covered(leadership: &Leadership, id: VolumeId) -> bool {
-    let name = leadership.context.meta_log.peek(|state| Some(state.owner(id)?.name.to_string()));
-    token::covers(&name.unwrap_or_default())
+/// The ids of these volumes, as far as the caller's token covers the name that each has, or had when
+/// it was deleted. People know a tenant's volume by the number of its id.
+fn covered(leadership: &Leadership, asked: &[u64]) -> Vec<VolumeId> {
+    let find = |state: &MetaState| {
+        let (known, numbers): (BTreeSet<_>, BTreeSet<_>) =
+            asked.iter().map(|it| VolumeId::new(*it)).partition(|id| state.owner(*id).is_some());
+        let by_number = (!numbers.is_empty()).then(|| state.owners()).into_iter().flatten();
+        let by_number = by_number.filter(|it| numbers.contains(&VolumeId::new(it.id.number())));
+
+        let all = known.iter().filter_map(|id| state.owner(*id)).chain(by_number);
+        all.filter(|it| token::covers(it.name.as_str())).map(|it| it.id).collect()
+    };
+    leadership.context.meta_log.peek(find)
 }
 
 fn entry(info: &VolumeInfo) -> Option<pb::TrashEntry> {

@@ -1,11 +1,12 @@
 //! The service `Volumes`: create, list, change and delete volumes. For the command line and
 //! orchestrators.
 
+use super::scope::author;
 use super::{Service, attributes, label_list, name, optional, optional_name, parsed};
 use crate::clock::unix_ms;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::MoveStage;
-use crate::ops::volume::VolumeInfo;
+use crate::ops::volume::{Author, VolumeInfo};
 use crate::ops::volume_query::{Order, VolumeQuery};
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::snapshots::{NewVolume, SnapshotDisposal};
@@ -13,7 +14,7 @@ use crate::state::record::file_systems::FileSystem;
 use crate::state::record::keys::Encryption;
 use crate::state::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
-use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
+use spline_types::{BlockSize, OnUnavailable, TenantId, TenantName, VolumeLimits};
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -43,7 +44,11 @@ impl pb::volumes_server::Volumes for Service {
             );
             let mut attributes = leadership.context.meta_log.peek(|state| {
                 final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
-                wanted.of_empty(state)
+                let mut attributes = wanted.of_empty(state, &name)?;
+                if author() == Author::Operator && state.tenants().owning(name.as_str()).is_some() {
+                    attributes.imposed_limits = limits;
+                }
+                Ok::<_, Refusal>(attributes)
             })?;
             attributes.file_system = FileSystem::EMPTY.for_kind(parsed(&asked.kind)?);
 
@@ -123,7 +128,9 @@ impl pb::volumes_server::Volumes for Service {
         let leadership = self.leadership().await?;
         self.serve("volumes.set_limits", async {
             let changes = asked.changes.parse().map_err(Refusal::invalid)?;
-            Ok(volume(&leadership.volumes.set_limits(&name(&asked.name)?, changes).await?))
+            Ok(volume(
+                &leadership.volumes.set_limits(&name(&asked.name)?, changes, author()).await?,
+            ))
         })
         .await
     }
@@ -137,7 +144,9 @@ impl pb::volumes_server::Volumes for Service {
         self.serve("volumes.label", async {
             let (name, changes) = (name(&asked.name)?, label_list(&asked.changes)?);
             let command = |id| AttributeCommand::LabelVolume(id, changes);
-            Ok(volume(&leadership.volumes.set_attributes(&name, "a label", command).await?))
+            Ok(volume(
+                &leadership.volumes.set_attributes(&name, "a label", author(), command).await?,
+            ))
         })
         .await
     }
@@ -151,7 +160,9 @@ impl pb::volumes_server::Volumes for Service {
         self.serve("volumes.protect", async {
             let (name, command) =
                 (name(&asked.name)?, |id| AttributeCommand::Protect(id, asked.protected));
-            Ok(volume(&leadership.volumes.set_attributes(&name, "protection", command).await?))
+            Ok(volume(
+                &leadership.volumes.set_attributes(&name, "protection", author(), command).await?,
+            ))
         })
         .await
     }
@@ -185,6 +196,8 @@ impl pb::volumes_server::Volumes for Service {
 pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
     let volume = &info.volume;
     let record = &volume.attributes.move_record;
+    let layer = volume.lineage.layer.as_ref();
+    let has_public_layer = layer.is_some_and(|it| it.id.volume.tenant() == TenantId::PUBLIC);
     let visible = |name: Option<&spline_types::VolumeName>| match name {
         Some(name) if !token::covers(name.as_str()) => "(other)".to_owned(),
         name => name.map(ToString::to_string).unwrap_or_default(),
@@ -193,6 +206,10 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
     pb::Volume {
         id: volume.id.get(),
         name: volume.name.to_string(),
+        tenant: TenantName::of_volume(volume.name.as_str())
+            .filter(|_| !volume.id.tenant().is_operator())
+            .map(|it| it.to_string())
+            .unwrap_or_default(),
         kind: volume.kind().to_string(),
         generation: volume.file_system().generation,
         may_format: volume.file_system().may_format,
@@ -212,6 +229,7 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         }),
         snapshots: info.snapshots,
         parent: match info.parent.clone() {
+            Some(name) if token::tenant().is_some() && has_public_layer => name,
             // Only the names of volumes have neither a space nor a bracket.
             Some(name) if !token::covers(&name) && !name.contains([' ', '(']) => "(other)".into(),
             parent => parent.unwrap_or_default(),

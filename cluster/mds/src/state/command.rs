@@ -13,6 +13,7 @@ pub(crate) mod replicas;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub mod tenants;
 pub(crate) mod tiers;
 pub(crate) mod tokens;
 
@@ -30,7 +31,7 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
-    // Salvage, the progress of chunkservers, and moves that keep the name.
+    // Salvage, the progress of chunkservers, moves that keep the name, and tenants.
     (9, Level::SALVAGE),
     // Pools, quotas, labels, protection, the trash, tokens and encryption.
     (8, Level::POOLS),
@@ -99,6 +100,8 @@ pub enum Command {
     Salvage(salvage::SalvageCommand),
     /// A step of a move that keeps the name. Not before version 9.
     Moves(moves::MoveCommand),
+    /// Changes tenants. Not before version 9.
+    Tenants(tenants::TenantCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -421,6 +424,7 @@ impl Command {
             Self::Nvme(..) => "nvme",
             Self::Salvage(_) => "salvage",
             Self::Moves(_) => "moves",
+            Self::Tenants(_) => "tenants",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

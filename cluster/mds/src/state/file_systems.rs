@@ -35,6 +35,13 @@ impl MetaState {
     pub(super) fn adopt_file_system(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
         let volume = self.at_epoch(id, epoch)?;
         self.permit(volume, Operation::Adopt)?;
+        if !id.may_be_file_system() {
+            return Err(Refusal::invalid(format!(
+                "the block volume of a tenant can not become a file system, because the tenant's \
+                 hosts could write it behind its server; create one, and copy the files: name={}",
+                volume.name
+            )));
+        }
         ensure_servable(&volume.name, volume.size, volume.on_unavailable, volume.limits)?;
 
         // Anything may have happened to it as a block volume, so no earlier mount goes on.

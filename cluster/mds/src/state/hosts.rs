@@ -12,11 +12,15 @@ pub(crate) use after_restore::{Later, Restored};
 pub(crate) use command::HostCommand;
 
 use super::MetaState;
+use super::json_encoding::id;
+use super::record::is_zero;
+use super::record::tenants::TenantTable;
 use crate::state::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use spline_trust::{
     Certificate, Fingerprint, Generation, HostName, Network, PublicKey, Role, SecretHash,
 };
+use spline_types::TenantId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -64,6 +68,9 @@ pub struct Register {
     /// before version 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lowest_unlisted: Option<Generation>,
+    /// The tenants. Not before version 9.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub tenants: TenantTable,
 }
 
 /// An authority, without its key.
@@ -105,6 +112,10 @@ pub struct HostRow {
     pub invitation: Option<Invitation>,
     /// Where it was seen with a certificate, newest first.
     pub addresses: Vec<IpAddr>,
+    /// The tenant to which its role confines it, or did before it was removed. Not before
+    /// version 9.
+    #[serde(default, with = "id", skip_serializing_if = "is_zero")]
+    pub tenant: TenantId,
 }
 
 /// A certificate that was issued.
@@ -247,6 +258,14 @@ impl Register {
     /// The hosts that have a certificate.
     pub fn joined(&self) -> impl Iterator<Item = (&HostName, &HostRow)> {
         self.hosts.iter().filter(|(_, row)| row.current.is_some())
+    }
+
+    /// The hosts of a tenant that have a certificate or a token.
+    pub fn hosts_of(&self, tenant: TenantId) -> impl Iterator<Item = &HostName> {
+        self.hosts
+            .iter()
+            .filter(move |(_, row)| row.tenant == tenant && !row.is_removed())
+            .map(|(name, _)| name)
     }
 
     /// The addresses of these hosts.

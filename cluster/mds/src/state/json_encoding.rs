@@ -30,7 +30,7 @@ macro_rules! ids {
 }
 
 ids!(VolumeId: u64, CopysetId: u32, ChunkserverId: u32, SegmentIndex: u32);
-ids!(Epoch: u64, Era: u64, Level: u32, PoolId: u32);
+ids!(Epoch: u64, Era: u64, Level: u32, PoolId: u32, TenantId: u16);
 
 impl Id for spline_types::ReplicaId {
     type Raw = u64;

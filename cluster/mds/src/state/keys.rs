@@ -6,14 +6,18 @@ use super::command::{Answer, Outcome};
 use super::record::Volume;
 use super::record::keys::{Encryption, KnownKey};
 use super::record::pools::Attributes;
+use super::record::tenants::Provenance;
 use super::refusal::Refusal;
 use super::row_key::Key;
 use spline_keys::{KeyId, KeyName, WrappedKey};
-use spline_types::{Level, VolumeId};
+use spline_trust::Tenant;
+use spline_types::{Level, TenantId, VolumeId};
 use std::collections::BTreeMap;
 
 /// Most wrapping keys. Old ones stay as long as their backups.
 const KEYS_MAX: usize = 64;
+/// The same from level 6 on, where tenants have keys too. A gateway reports no more.
+const KEYS_WITH_TENANTS_MAX: usize = 256;
 
 impl MetaState {
     /// The wrapping keys, the current one first.
@@ -26,9 +30,61 @@ impl MetaState {
     /// # Errors
     /// `Precondition` if there is none.
     pub fn current_key(&self) -> Result<&KnownKey, Refusal> {
-        self.counters.keys.first().ok_or_else(|| {
+        self.key_of(TenantId::OPERATOR).ok_or_else(|| {
             Refusal::precondition("the cluster has no wrapping key yet, see spline key add --help")
         })
+    }
+
+    /// The key that wraps those of a tenant's new volumes, if it has its own.
+    pub fn key_of(&self, tenant: TenantId) -> Option<&KnownKey> {
+        self.counters.keys.iter().find(|key| key.tenant == tenant)
+    }
+
+    /// Whether a rotation to this key is meant for the volumes of a tenant.
+    pub fn is_key_for(&self, key: &KnownKey, tenant: TenantId) -> bool {
+        // A tenant that a restore has found may have had a key.
+        let is_keyless = || {
+            self.key_of(tenant).is_none()
+                && self.tenants().get(tenant).is_some_and(|it| it.provenance == Provenance::Added)
+        };
+        key.tenant == tenant || (key.tenant.is_operator() && is_keyless())
+    }
+
+    /// Makes a key that of a tenant's new volumes. The tenant's hosts get its secret, so it must
+    /// never wrap anybody else's.
+    pub(super) fn give_key(&mut self, name: &KeyName, tenant: Tenant) -> Result<(), Refusal> {
+        let key = self.key_named(name)?;
+        let wraps_others = self.encrypted().any(|(volume, it)| {
+            it.wrapping_id == key.public.id() && volume.id.tenant() != tenant.id
+        });
+        let is_taken = if key.tenant.is_operator() {
+            self.is_key_needed(key)
+        } else {
+            key.tenant != tenant.id
+        };
+        if wraps_others || is_taken || tenant.id == TenantId::PUBLIC {
+            return Err(Refusal::in_use(format!(
+                "the key is or was that of others, or the tenant is public; make a new one with \
+                 spline key add: key={name} tenant={}",
+                tenant.name
+            )));
+        }
+
+        self.counters.keys.sort_by_key(|key| key.name != *name);
+        self.counters.keys[0].tenant = tenant.id;
+        self.changed.insert(Key::Counters);
+        Ok(())
+    }
+
+    /// Whether new volumes get this key, and would get an older one or none without it.
+    fn is_key_needed(&self, key: &KnownKey) -> bool {
+        let is_wanted = if key.tenant.is_operator() {
+            let keys = self.counters.keys.iter().filter(|it| it.tenant.is_operator());
+            keys.count() > 1 || self.pools.iter().any(|pool| pool.encrypts)
+        } else {
+            self.tenants().get(key.tenant).is_some()
+        };
+        is_wanted && self.key_of(key.tenant) == Some(key)
     }
 
     /// A key by its name.
@@ -70,6 +126,20 @@ impl MetaState {
         self.owners().filter_map(|volume| Some((volume, volume.attributes.encryption.key()?)))
     }
 
+    /// The encrypted volumes that a rotation to this key is meant for.
+    pub fn to_rewrap<'a>(
+        &'a self,
+        key: &'a KnownKey,
+    ) -> impl Iterator<Item = (&'a Volume, &'a WrappedKey)> {
+        // Ids are sorted by tenant.
+        let mut last = None;
+        self.encrypted().filter(move |(volume, _)| {
+            let tenant = volume.id.tenant();
+            last.take_if(|(judged, _)| *judged != tenant);
+            last.get_or_insert_with(|| (tenant, self.is_key_for(key, tenant))).1
+        })
+    }
+
     /// Refuses while a volume or a pool needs a key.
     ///
     /// # Errors
@@ -84,10 +154,10 @@ impl MetaState {
             )));
         }
 
-        let is_needed = self.counters.keys.len() > 1 || self.pools.iter().any(|pool| pool.encrypts);
-        if is_needed && self.current_key()? == key {
+        if self.is_key_needed(key) {
+            let command = if key.tenant.is_operator() { "key rotate" } else { "tenant set --key" };
             return Err(Refusal::in_use(format!(
-                "new volumes get this key, run spline key rotate with another one first: key={name}"
+                "new volumes get this key, run spline {command} with another one first: key={name}"
             )));
         }
         Ok(())
@@ -151,9 +221,10 @@ impl MetaState {
     }
 
     fn add_key(&mut self, new: &KnownKey) -> Result<(), Refusal> {
+        let limit = if self.level() >= Level::TENANTS { KEYS_WITH_TENANTS_MAX } else { KEYS_MAX };
         let keys = &mut self.counters.keys;
         match keys.iter().find(|key| key.name == new.name || key.public == new.public) {
-            Some(key) if key == new => Ok(()),
+            Some(key) if key.name == new.name && key.public == new.public => Ok(()),
             Some(key) => Err(Refusal::exists(format!(
                 "the cluster has another key of this name, or this key under another name: \
                  key={} id={} new_id={}",
@@ -161,8 +232,8 @@ impl MetaState {
                 key.public.id(),
                 new.public.id()
             ))),
-            None if keys.len() >= KEYS_MAX => Err(Refusal::no_space(format!(
-                "the cluster has too many keys, see spline key rm: limit={KEYS_MAX}"
+            None if keys.len() >= limit => Err(Refusal::no_space(format!(
+                "the cluster has too many keys, see spline key rm: limit={limit}"
             ))),
             None => {
                 keys.push(new.clone());
@@ -172,13 +243,15 @@ impl MetaState {
     }
 
     fn rotate(&mut self, name: &KeyName, rewrapped: &[WrappedKey]) -> Result<(), Refusal> {
-        let id = self.key_named(name)?.public.id();
+        let new = self.key_named(name)?;
+        let id = new.public.id();
         if rewrapped.iter().any(|key| (&key.name, key.wrapping_id) != (name, id)) {
             return Err(Refusal::invalid(format!("wrapped for another key: key={name} id={id}")));
         }
 
         let by_id: BTreeMap<KeyId, _> = rewrapped.iter().map(|key| (key.id, key)).collect();
-        let changes = self.encrypted().filter_map(|(it, old)| Some((it.id, *by_id.get(&old.id)?)));
+        let changes =
+            self.to_rewrap(new).filter_map(|(it, old)| Some((it.id, *by_id.get(&old.id)?)));
         for (volume, key) in Vec::from_iter(changes) {
             self.change_volume(volume, |it| {
                 it.attributes.encryption = Encryption::Key(key.clone())

@@ -29,6 +29,8 @@ const MOVES_MAX: usize = 256;
 /// The epochs of a new copy begin so far above those of its source. No volume has so many sessions
 /// in a row that reach no copyset, so restored metadata can tell a guest of a copy that it lacks.
 pub(crate) const COPY_EPOCH_GAP: u64 = 64;
+/// Most moves of one tenant at a time.
+const TENANT_MOVES_MAX: usize = MOVES_MAX / 4;
 
 /// The living volumes that take part in moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -243,6 +245,14 @@ impl MetaState {
             )));
         }
 
+        let tenant = source.id.tenant();
+        let of_tenant = self.named_moves().filter(|it| it.source.id.tenant() == tenant).count();
+        if !tenant.is_operator() && of_tenant >= TENANT_MOVES_MAX {
+            return Err(Refusal::no_space(format!(
+                "the tenant moves too many volumes, wait for some: limit={TENANT_MOVES_MAX}"
+            )));
+        }
+
         // Each attempt gives the move an id of its own.
         let origin = Origin { from: source.name.clone(), id: MoveId(0), is_complete: false };
         let (closed_at, error) = (source.closed_at(), String::new());
@@ -317,7 +327,7 @@ impl MetaState {
 
     /// Gives the volume `new` the name, the identity and the settings of `old`.
     fn replace(&mut self, old: VolumeId, new: VolumeId, name: VolumeName) -> Result<(), Refusal> {
-        let old_name = self.free_name(&name, "old", old.get())?;
+        let old_name = self.free_name(&name, "old", old.number())?;
         let (source, copy_identity) = (self.existing(old)?.clone(), self.existing(new)?.identity());
 
         self.change_volume(old, |row| {

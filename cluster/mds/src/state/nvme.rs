@@ -19,6 +19,8 @@ pub(crate) const PORTALS_MAX: usize = 3;
 pub(crate) const PORTAL_EXPORTS_MAX: usize = 1000;
 /// Most hosts of an export. They fit into one message to its nebd.
 pub(crate) const HOSTS_MAX: usize = 64;
+/// Most secrets of an export, with those of denied hosts.
+const SECRETS_MAX: usize = 4 * HOSTS_MAX;
 
 /// All exports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,8 +86,17 @@ impl MetaState {
         {
             export.portals = self.number_portals(&export, portals)?;
         }
-        if let NvmeCommand::Export { hosts, .. } | NvmeCommand::Allow(hosts) = command {
+        if let NvmeCommand::Export { hosts, .. }
+        | NvmeCommand::Allow(hosts)
+        | NvmeCommand::AllowWithSecret(hosts, _) = command
+        {
             export.hosts.extend(hosts.clone());
+        }
+        if let NvmeCommand::AllowWithSecret(hosts, secret) = command {
+            export.secrets.retain(|host, _| !hosts.contains_key(host));
+            export
+                .secrets
+                .extend(hosts.keys().filter_map(|host| Some((host.clone(), secret.clone()?))));
         }
         if let NvmeCommand::Deny(host) = command {
             export.hosts.remove(host);
@@ -98,6 +109,13 @@ impl MetaState {
             )));
         }
 
+        if export.secrets.len() > SECRETS_MAX {
+            return Err(Refusal::no_space(format!(
+                "the export keeps too many secrets of denied hosts; allow some with --no-secret, \
+                 and deny them again: name={} limit={SECRETS_MAX}",
+                volume.name
+            )));
+        }
         self.put_export(id, export);
         Ok(Answer::Done)
     }
@@ -108,7 +126,13 @@ impl MetaState {
 
         let uuid = uuid_of(self.cluster(), volume.identity());
         let nqn = format!("nqn.2014-08.org.nvmexpress:uuid:{uuid}");
-        Ok(NvmeExport { uuid, nqn, portals: Vec::new(), hosts: BTreeMap::new() })
+        Ok(NvmeExport {
+            uuid,
+            nqn,
+            portals: Vec::new(),
+            hosts: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+        })
     }
 
     /// A portal that stays keeps its number. A new one does not get that of one that goes, whose

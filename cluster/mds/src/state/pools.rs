@@ -6,6 +6,7 @@
 
 use super::MetaState;
 use super::record::pools::Pool;
+use super::record::tenants::OnlyPool;
 use super::record::{Chunkserver, Volume};
 use super::row_key::Key;
 use crate::state::command::pools::PoolCommand;
@@ -192,6 +193,12 @@ impl MetaState {
 
     fn remove_pool(&mut self, id: PoolId, default_replicas: u32) -> Result<(), Refusal> {
         let name = self.pools.get_mut(id)?.name.clone();
+        if let Some(row) = self.tenants().iter().find(|it| it.settings.pool == Some(OnlyPool(id))) {
+            return Err(Refusal::in_use(format!(
+                "it is the pool of a tenant, run spline tenant set {} --pool first: pool={name}",
+                row.tenant.name
+            )));
+        }
         if let Some(volume) = self.owners().find(|volume| volume.attributes.pool == id) {
             let remedy = match volume {
                 Volume { trashed: Some(_), .. } => "a volume in the trash, purge it",
@@ -247,7 +254,7 @@ impl MetaState {
             }
         }
 
-        let newer = self.owners().filter(|volume| volume.id.get() > last_volume);
+        let newer = self.owners().filter(|volume| volume.id.number() > last_volume);
         let homes = newer.filter_map(|volume| {
             let (_, segment) = self.segments(volume.id).next()?;
             Some((volume.id, self.copyset(*segment.stripe().first()?)?.pool))

@@ -11,7 +11,7 @@ use crate::state::refusal::Refusal;
 use spline_types::{ByteSize, VolumeName};
 use std::collections::BTreeMap;
 
-/// Most quotas. One row has all of them.
+/// Most quotas beside those of tenants. One row has all of them.
 const QUOTAS_MAX: usize = 2000;
 
 /// The quotas by their prefixes.
@@ -43,12 +43,17 @@ impl MetaState {
             let counted = old.filter(|old| old.name.as_str().starts_with(prefix));
             let more = size.saturating_sub(counted.map_or(0, |old| old.size));
             let Promised { bytes, volumes } = quota.promised;
+            let is_of_tenant = self
+                .tenants()
+                .owning(prefix)
+                .is_some_and(|it| it.tenant.name.volume_prefix() == *prefix);
+            let command = if is_of_tenant { "spline tenant set" } else { "spline quota set" };
 
             if let Some(max) = quota.max_volumes.filter(|max| counted.is_none() && volumes >= *max)
             {
                 return Err(Refusal::no_space(format!(
                     "the quota of {prefix} allows no more volumes; delete one, or raise it with \
-                     spline quota set: name={name} volumes={volumes} limit={max}"
+                     {command}: name={name} volumes={volumes} limit={max}"
                 )));
             }
             if let Some(max) =
@@ -56,7 +61,7 @@ impl MetaState {
             {
                 return Err(Refusal::no_space(format!(
                     "the quota of {prefix} has {} of {} left, and {} are needed; delete volumes, or \
-                     raise it with spline quota set: name={name}",
+                     raise it with {command}: name={name}",
                     ByteSize(max.saturating_sub(bytes)),
                     ByteSize(max),
                     ByteSize(more)
@@ -66,23 +71,41 @@ impl MetaState {
         Ok(())
     }
 
-    pub(super) fn set_quota(&mut self, prefix: &str, mut quota: Quota) -> Result<(), Refusal> {
-        if quota.max_bytes.is_none() && quota.max_volumes.is_none() {
-            self.quotas.remove(prefix);
-        } else if self.quotas.len() >= QUOTAS_MAX && !self.quotas.contains_key(prefix) {
+    pub(super) fn set_quota(&mut self, prefix: &str, quota: Quota) -> Result<(), Refusal> {
+        let tenant_of = |prefix: &str| {
+            let name = self.tenants().owning(prefix)?.tenant.name;
+            (name.volume_prefix() == prefix).then_some(name)
+        };
+        if let Some(tenant) = tenant_of(prefix) {
+            return Err(Refusal::invalid(format!(
+                "this is the quota of a tenant, change it with spline tenant set {tenant}: \
+                 prefix={prefix}"
+            )));
+        }
+
+        let is_new = quota.has_limit() && !self.quotas.contains_key(prefix);
+        if is_new && self.quotas.keys().filter(|it| tenant_of(it).is_none()).count() >= QUOTAS_MAX {
             return Err(Refusal::no_space(format!(
                 "the cluster has too many quotas, remove some: limit={QUOTAS_MAX}"
             )));
-        } else {
-            quota.promised = Promised::default();
-            for volume in self.volumes.values().filter(|it| it.name.as_str().starts_with(prefix)) {
-                quota.promised.count(volume.size, true);
-            }
-            self.quotas.insert(prefix.to_owned(), quota);
+        }
+        self.put_quota(prefix, quota);
+        Ok(())
+    }
+
+    /// A quota without limits is removed.
+    pub(super) fn put_quota(&mut self, prefix: &str, mut quota: Quota) {
+        self.changed.insert(Key::Quotas);
+        if !quota.has_limit() {
+            self.quotas.remove(prefix);
+            return;
         }
 
-        self.changed.insert(Key::Quotas);
-        Ok(())
+        quota.promised = Promised::default();
+        for volume in self.volumes.values().filter(|it| it.name.as_str().starts_with(prefix)) {
+            quota.promised.count(volume.size, true);
+        }
+        self.quotas.insert(prefix.to_owned(), quota);
     }
 
     /// Adds a volume to the sums of its pool and its quotas, or takes it out.

@@ -13,6 +13,7 @@ pub mod pools;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub mod tenants;
 pub(crate) mod tiers;
 pub(crate) mod tokens;
 
@@ -30,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Counters {
     /// The cluster's id; empty before the first command.
     pub cluster: String,
-    /// The last assigned volume id. Ids are never reused.
+    /// The number of the last assigned volume id. Numbers are never reused.
     pub last_volume: u64,
     /// The last assigned chunkserver id. Ids are never reused.
     pub last_chunkserver: u32,
@@ -353,6 +354,9 @@ pub struct Restored {
     /// Copysets for which no inventory waits any more.
     #[serde(with = "ids")]
     pub given_up: BTreeSet<CopysetId>,
+    /// Volumes of tenants that had an epoch or era which can not be true. Not before format 9.
+    #[serde(default, with = "ids", skip_serializing_if = "BTreeSet::is_empty")]
+    pub distrusted: BTreeSet<VolumeId>,
 }
 
 /// What is known about the last writer of a volume. Has no meaning once the volume is opened after

@@ -20,10 +20,11 @@ use crate::state::command::{Answer, Command, Outcome};
 use crate::state::record::{Restored, Writer};
 use crate::state::refusal::Refusal;
 use crate::state::segment::SEGMENT_COPYSETS;
+use spline_trust::Tenant;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, VolumeId,
-    VolumeLimits, VolumeName,
+    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, TenantName,
+    VolumeId, VolumeLimits, VolumeName,
 };
 
 impl MetaState {
@@ -206,6 +207,15 @@ impl MetaState {
 
     fn claim(&mut self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
         let Claim { volume: id, epoch, gateway, recovery_report } = claim;
+        if !self.believes(*id, claim.highest_number()) {
+            return Ok(());
+        }
+        let named =
+            recovery_report.as_ref().and_then(|told| TenantName::of_volume(told.name.as_str()));
+        if let Some(name) = named.filter(|_| self.is_recovering() && !id.tenant().is_operator()) {
+            self.find_tenant(Tenant { id: id.tenant(), name });
+        }
+
         let mut volume = match (self.volume(*id), recovery_report) {
             (Some(volume), None) if self.may_claim(volume, *epoch) => volume.clone(),
             (Some(volume), Some(_))
@@ -214,7 +224,9 @@ impl MetaState {
             {
                 volume.clone()
             }
-            (None, Some(_)) if self.is_unknown(*id) => self.nameless(*id, now_ms)?,
+            (None, Some(_)) if self.is_unknown(*id) && self.has_room_for(*id) => {
+                self.nameless(*id, now_ms)?
+            }
             _ => return Ok(()),
         };
 
@@ -242,9 +254,16 @@ impl MetaState {
     /// Whether a volume is newer than the backup, and nothing is known of it yet.
     fn is_unknown(&self, id: VolumeId) -> bool {
         self.restored()
-            .is_some_and(|restored| restored.recovering && id.get() > restored.last_volume)
+            .is_some_and(|restored| restored.recovering && id.number() > restored.last_volume)
             && self.owner(id).is_none()
             && !self.deletions.contains_key(&id)
+    }
+
+    /// Whether the reports of a tenant's hosts have not invented too many volumes yet.
+    fn has_room_for(&self, id: VolumeId) -> bool {
+        self.tenants()
+            .get(id.tenant())
+            .is_none_or(|it| self.ids_of(id.tenant()).count() < it.ids_max as usize)
     }
 
     fn believe(&mut self, volume: &mut Volume, told: &RecoveryReport) -> Result<(), Refusal> {
@@ -264,7 +283,7 @@ impl MetaState {
             volume.attributes.encryption = told.key.clone().into();
         }
 
-        if let Some(generation) = told.generation {
+        if let Some(generation) = told.generation.filter(|_| volume.id.may_be_file_system()) {
             volume.attributes.file_system = Some(FileSystem { generation, may_format: false });
         }
 
@@ -277,7 +296,12 @@ impl MetaState {
         if !self.is_recovering() && !is_nameless {
             return Ok(());
         }
-        volume.limits = told.limits;
+        if volume.ensure_keeps_imposed(told.limits).is_ok() {
+            volume.limits = told.limits;
+        }
+        if self.ensure_same_tenant(volume.id, &told.name).is_err() {
+            return Ok(());
+        }
         if let Some(other) = self.volume_named(&told.name).filter(|other| other.id != volume.id) {
             if !self.is_recovering() || other.writer == Some(Writer::Heard) {
                 return Ok(());
@@ -300,7 +324,7 @@ impl MetaState {
         self.counters.founded_at = self.counters.founded_at.max(Level::POOLS);
 
         let known = self.restored().map_or(u64::MAX, |restored| restored.last_volume);
-        let is_found = |it: &&Volume| it.id.get() > known && it.writer != Some(Writer::Heard);
+        let is_found = |it: &&Volume| it.id.number() > known && it.writer != Some(Writer::Heard);
         let found = self.owners().filter(is_found).filter(|it| self.predates_restore(it));
         for id in Vec::from_iter(found.map(|volume| volume.id)) {
             self.change_volume(id, |volume| volume.attributes.encryption = Encryption::Unknown);
@@ -309,8 +333,13 @@ impl MetaState {
 
     fn recover_data(&mut self, found: &VolumeData, now_ms: u64) -> Result<(), Refusal> {
         let id = found.volume;
+        if !self.is_plausible(id, 0) {
+            return Ok(());
+        }
+        let epoch = Some(found.epoch).filter(|it| self.believes(id, it.get())).unwrap_or_default();
+
         let mut volume = match self.owner(id) {
-            Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= found.epoch => {
+            Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= epoch => {
                 return Ok(());
             }
             Some(volume) if self.predates_restore(volume) => volume.clone(),
@@ -320,14 +349,9 @@ impl MetaState {
             _ => return Ok(()),
         };
 
-        if volume.epoch < found.epoch {
-            volume = Volume {
-                epoch: found.epoch,
-                session: None,
-                run: None,
-                writer: Some(Writer::Unheard),
-                ..volume
-            };
+        if volume.epoch < epoch {
+            volume =
+                Volume { epoch, session: None, run: None, writer: Some(Writer::Unheard), ..volume };
         }
 
         for (index, holders) in &found.segments {
@@ -372,12 +396,16 @@ impl MetaState {
         })
     }
 
-    /// `found-ID`, with a further number if another volume has that name.
+    /// `found-NUMBER` below its tenant's prefix, with a further number if another volume has that
+    /// name.
     pub(super) fn found_name(&self, id: VolumeId) -> Result<VolumeName, Refusal> {
-        let further = (2..=self.volumes.len() + 1).map(|number| format!("found-{id}-{number}"));
-        let mut names = std::iter::once(format!("found-{id}"))
-            .chain(further)
-            .filter_map(|name| name.parse().ok());
+        let tenant = Some(id.tenant()).filter(|it| !it.is_operator());
+        let prefix = tenant.map(|it| self.name_of_tenant(it).volume_prefix()).unwrap_or_default();
+        let first = format!("{prefix}found-{}", id.number());
+
+        let further = (2..=self.volumes.len() + 1).map(|number| format!("{first}-{number}"));
+        let mut names =
+            std::iter::once(first.clone()).chain(further).filter_map(|name| name.parse().ok());
         let free = names.find(|name| self.volume_named(name).is_none_or(|owner| owner.id == id));
         free.ok_or_else(|| {
             Refusal::internal(format!("no name is free for a volume that was found: id={id}"))
@@ -386,7 +414,8 @@ impl MetaState {
 
     fn put_recovered(&mut self, volume: Volume) {
         let id = volume.id;
-        self.counters.last_volume = self.counters.last_volume.max(id.get());
+        self.find_tenant_of(id);
+        self.counters.last_volume = self.counters.last_volume.max(id.number());
         self.counters.last_epoch = self.counters.last_epoch.max(volume.epoch.get());
         self.put_volume(volume);
         if !self.is_recovering() {

@@ -89,7 +89,7 @@ impl MetaState {
     pub fn is_purged(&self, id: VolumeId) -> bool {
         // A restore has no rows of the volumes that were made after its backup, and continues the
         // ids at a new multiple of the gap.
-        let (number, last) = (id.get(), self.counters.last_volume);
+        let (number, last) = (id.number(), self.counters.last_volume);
         let is_forgotten = self.restored().is_some_and(|restored| {
             number > restored.last_volume && number / RESTORE_GAP < last / RESTORE_GAP
         });

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 
 /// Most tokens, and most logins.
 const TOKENS_MAX: usize = 1000;
+/// Most tokens of one tenant. They do not count among the others.
+const TENANT_TOKENS_MAX: usize = 32;
 /// Most logins and links of one user. A further one ends the oldest.
 const LOGINS_MAX: usize = 100;
 
@@ -73,10 +75,17 @@ impl MetaState {
 
         let oldest = namesakes().min_by_key(|(_, token)| token.created_ms).map(|(hash, _)| *hash);
         let replaced = oldest.filter(|_| namesakes().count() >= LOGINS_MAX);
-        let alike = living().filter(|(_, token)| (token.purpose == Purpose::Named) == is_named);
-        if replaced.is_none() && alike.count() >= TOKENS_MAX {
+        let alike = living().filter(|(_, token)| {
+            (token.purpose == Purpose::Named) == is_named && token.tenant == new.tenant
+        });
+        let (whose, limit) = match new.tenant.is_operator() {
+            true => ("cluster", TOKENS_MAX),
+            false if self.tenants().get(new.tenant).is_some() => ("tenant", TENANT_TOKENS_MAX),
+            false => return Err(Refusal::conflict("the tenant was removed meanwhile")),
+        };
+        if replaced.is_none() && alike.count() >= limit {
             return Err(Refusal::no_space(format!(
-                "the cluster has too many tokens, see spline token ls and rm: limit={TOKENS_MAX}"
+                "the {whose} has too many tokens, see spline token ls and rm: limit={limit}"
             )));
         }
 

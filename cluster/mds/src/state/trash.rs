@@ -93,7 +93,7 @@ impl MetaState {
 
         self.take_out(id, name.clone(), now_ms);
         for old in old_copies {
-            let old_name = self.free_name(name, "old", old.get())?;
+            let old_name = self.free_name(name, "old", old.number())?;
             self.take_out(old, old_name, now_ms);
             self.change_volume(old, |row| row.attributes.former_name = Some(name.clone()));
         }
@@ -145,5 +145,8 @@ impl MetaState {
 
 /// The refusal for an id that the trash does not have.
 pub(crate) fn not_in_trash(id: VolumeId) -> Refusal {
-    Refusal::not_found(format!("the trash has no such volume, see spline trash ls: id={id}"))
+    Refusal::not_found(format!(
+        "the trash has no such volume, see spline trash ls: id={}",
+        id.number()
+    ))
 }

@@ -15,7 +15,7 @@ use crate::state::refusal::Refusal;
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
     CopysetId, Epoch, Geometry, LabelChange, LimitChanges, MoveRecord, SegmentIndex, VolumeId,
-    VolumeName,
+    VolumeLimits, VolumeName,
 };
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -46,9 +46,10 @@ impl MetaState {
         self.may_store(attributes)?;
         self.ensure_kind_fits(new)?;
         self.may_promise(name, size, None)?;
+        self.ensure_tenant_takes(new)?;
 
-        let id = VolumeId::new(self.counters.last_volume + 1);
-        self.counters.last_volume = id.get();
+        let id = self.next_volume_id(name, attributes.file_system.is_some(), 0);
+        self.counters.last_volume = id.number();
         let epoch = before_first(self.counters.last_epoch);
         self.counters.last_epoch = epoch;
         self.put_volume(Volume {
@@ -111,14 +112,23 @@ impl MetaState {
     }
 
     pub(super) fn set_limits(&mut self, id: VolumeId, changes: &LimitChanges) -> Outcome {
+        let limits = self.changed_limits(id, changes)?;
+        self.existing(id)?.ensure_keeps_imposed(limits)?;
+        self.volume_mut(id)?.limits = limits;
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn changed_limits(
+        &self,
+        id: VolumeId,
+        changes: &LimitChanges,
+    ) -> Result<VolumeLimits, Refusal> {
         let volume = self.existing(id)?;
         let limits = volume.limits.with(changes).map_err(Refusal::invalid)?;
         if volume.is_file_system() {
             ensure_servable(&volume.name, volume.size, volume.on_unavailable, limits)?;
         }
-
-        self.volume_mut(id)?.limits = limits;
-        Ok(Answer::Done)
+        Ok(limits)
     }
 
     pub(super) fn change_attributes(&mut self, command: &AttributeCommand) -> Outcome {
@@ -130,7 +140,13 @@ impl MetaState {
             }
             AttributeCommand::LabelSnapshot(id, changes) => self.snapshots.label(*id, changes)?,
             AttributeCommand::Protect(id, protected) => {
-                self.volume_mut(*id)?.attributes.protected = *protected
+                let Volume { name, attributes, .. } = self.volume_mut(*id)?;
+                if attributes.imposed_protection && !protected {
+                    return Err(Refusal::denied(format!(
+                        "an admin has protected the volume, and only an admin can end that: name={name}"
+                    )));
+                }
+                attributes.protected = *protected
             }
             AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
             AttributeCommand::AdoptFileSystem(id, epoch) => self.adopt_file_system(*id, *epoch)?,

@@ -24,7 +24,7 @@ use std::path::Path;
 /// rows are written in the format of the cluster's level.
 const FORMATS: Versions = Versions::new(&[
     // Chunkservers may be banned, and have the progress of their logs. Copysets may be salvaged.
-    // Volumes have their losses, and when they last changed.
+    // Volumes have their losses, and when they last changed. The row of hosts has the tenants.
     (9, Level::SALVAGE),
     // There are rows for pools and quotas. Chunkservers have classes, copysets and volumes have
     // pools, volumes and snapshots have labels. A volume may be protected, encrypted, or in the

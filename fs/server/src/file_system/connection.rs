@@ -6,6 +6,7 @@
 use super::engine::Engine;
 use super::shared::Shared;
 use super::{lending, operators, requests};
+use crate::memory_shares::MemoryShare;
 use crate::mounts::{Connection, Mount, Operation, Queued};
 use crate::rights::{Admission, Rights};
 use crate::storage::StorageError;
@@ -16,7 +17,7 @@ use spline_process::clock::Moment;
 use spline_tree::Grantee;
 use spline_trust::Stream;
 use spline_types::Level;
-use spline_wire::{FrameReceiver, Identity, Kind, WireError};
+use spline_wire::{Frame, FrameReceiver, Identity, Kind, WireError};
 use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,6 +28,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
+/// How often a confined connection that is silent gives back the memory that it holds no more.
+const RECOUNT_EVERY: Duration = Duration::from_millis(250);
 /// A connection without a mount ends if it asks nothing for so long. An operator may be thinking.
 const OPERATOR_SILENCE_LIMIT: Duration = Duration::from_secs(600);
 /// Longest wait for a mount to be registered. It has given the connection up by then.
@@ -65,6 +68,7 @@ struct Conversation<'a> {
     granting: Option<JoinHandle<()>>,
     receiver: FrameReceiver,
     window: Arc<Semaphore>,
+    share: Option<MemoryShare>,
     /// That of the last message.
     length: usize,
 }
@@ -73,13 +77,14 @@ impl<'a> Conversation<'a> {
     async fn run(
         shared: &'a Rc<Shared>,
         stream: Stream,
-        Admission { rights, revoked }: Admission,
+        Admission { rights, revoked, share }: Admission,
         cluster: String,
     ) -> Result<(), ConnectionError> {
         let stream = stream.into_current_runtime().map_err(WireError::from)?;
         let identity = Identity { cluster, ..Identity::default() };
-        let (sender, receiver) =
+        let (sender, mut receiver) =
             spline_wire::accept(stream, &identity, Level::FILE_SYSTEMS, GREETING_LIMIT).await?;
+        receiver.limit_payloads(MESSAGE_BYTES_MAX);
 
         let end = CancellationToken::new();
         let connection = Connection {
@@ -91,7 +96,7 @@ impl<'a> Conversation<'a> {
         };
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
         let mut conversation =
-            Self { shared, connection, rights, granting: None, receiver, window, length: 0 };
+            Self { shared, connection, rights, granting: None, receiver, window, share, length: 0 };
 
         // The end comes first: nothing of a replaced connection may be executed.
         let ended = tokio::select! {
@@ -105,12 +110,25 @@ impl<'a> Conversation<'a> {
     }
 
     async fn next(&mut self) -> Result<ToServer, ConnectionError> {
-        let frame = self.receiver.next().await?.ok_or(ConnectionError::Gone)?;
+        let frame = self.next_frame().await?.ok_or(ConnectionError::Gone)?;
         self.length = frame.payload_bytes();
-        if frame.kind != Kind::File || self.length > MESSAGE_BYTES_MAX {
+        if frame.kind != Kind::File {
             return Err(Malformed("frame").into());
         }
         Ok(ToServer::from_bytes(frame.into_payload())?)
+    }
+
+    /// Reads nothing while the tenant of a confined host holds all its memory.
+    async fn next_frame(&mut self) -> Result<Option<Frame>, WireError> {
+        let Some(share) = &mut self.share else { return self.receiver.next().await };
+        let sender = &self.connection.sender;
+        loop {
+            if !share.hold(WINDOW_BYTES - self.window.available_permits() + sender.queued_bytes()) {
+                sender.keep_alive().await;
+            } else if let Ok(frame) = timeout(RECOUNT_EVERY, self.receiver.next()).await {
+                return frame;
+            }
+        }
     }
 
     async fn serve(&mut self) -> Result<(), ConnectionError> {

@@ -123,7 +123,7 @@ impl Assignments {
         match self.0.borrow().get(&volume).filter(is_covered) {
             Some(Entry { order, phase: Phase::Open { file_system, .. } }) => {
                 let revoked = Box::pin(until_renamed(order.subscribe(), rights));
-                Ok((file_system.clone(), Admission { rights, revoked }))
+                Ok((file_system.clone(), Admission { share: None, rights, revoked }))
             }
             Some(Entry {
                 phase:

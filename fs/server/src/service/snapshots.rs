@@ -77,7 +77,7 @@ impl Snapshots {
         let Ok(Ok(Ok(opened))) = opened else { return Err(not_served(id)) };
         let file_system = opened?;
         let revoked = Box::pin(self.clone().until_renamed(id, rights));
-        Ok((file_system, Admission { rights, revoked }))
+        Ok((file_system, Admission { share: None, rights, revoked }))
     }
 
     /// Ends all of them.

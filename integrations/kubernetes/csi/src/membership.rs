@@ -13,7 +13,7 @@ use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use spline_admin::join::Certified;
-use spline_trust::{Certificate, Credentials, HostDir, Role};
+use spline_trust::{Certificate, Credentials, Host, HostDir, Role};
 use std::time::{Duration, Instant};
 
 /// The name of the signer in requests.
@@ -72,7 +72,11 @@ impl Membership {
     }
 
     pub(crate) fn has_joined(&self) -> bool {
-        self.dir.load().is_ok_and(|own| own.is_some_and(|own| own.host().has(self.role)))
+        let has_role = |host: &Host| match self.role {
+            Role::Gateway => host.runs_gateway(),
+            role => host.has(role),
+        };
+        self.dir.load().is_ok_and(|own| own.is_some_and(|own| has_role(own.host())))
     }
 
     async fn node_uid(&self) -> anyhow::Result<String> {

@@ -89,8 +89,11 @@ impl JoinRules {
     /// Whether a host looks like that of a deleted node. One that still reports may belong to
     /// another Kubernetes cluster with the same prefix.
     fn is_orphan(&self, host: &Host, of_nodes: &BTreeSet<String>) -> bool {
+        // The signer of a tenant sees only that tenant's hosts.
+        let is_of_nodes =
+            |role: &str| role == Role::Gateway.as_str() || role.starts_with("tenant:");
         host.name.starts_with(&self.host_prefix)
-            && host.roles == [Role::Gateway.as_str()]
+            && matches!(host.roles.as_slice(), [role] if is_of_nodes(role))
             && host.state != "removed"
             && !of_nodes.contains(&host.name)
             && host.heard_ms.is_none_or(|ms| Duration::from_millis(ms) > SWEEP_EVERY)

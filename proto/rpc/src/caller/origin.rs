@@ -19,9 +19,9 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Whether it is another host, with the role `mount`.
+    /// Whether it is another host, with the role `mount` or `tenant`.
     pub fn is_confined(&self) -> bool {
-        self.address.is_some() && self.host.as_ref().is_some_and(|it| it.mount_prefix().is_some())
+        self.address.is_some() && self.host.as_ref().is_some_and(|it| it.prefix().is_some())
     }
 
     /// The origin of a request.

@@ -1,13 +1,14 @@
 //! Decides whether a caller may make a call, and words the refusal.
 //!
-//! Called by the guard. Only calls for admins, and hosts with the role `mount`, are refused with
+//! Called by the guard. Only calls for admins, and confined hosts, are refused with
 //! PERMISSION_DENIED. Servers make the other calls too, and must hear UNAVAILABLE and try again:
 //! PERMISSION_DENIED would reach guests as an error ([`fault`](crate::fault)).
 
 use crate::caller::{ADMINS, Caller, name_of};
 use crate::required_roles::{Right, Role};
+use crate::token::Grant;
 use nix::unistd::Group;
-use spline_trust::{Policy, Role as HostRole};
+use spline_trust::{Host, Policy, Role as HostRole, Tenant};
 use tonic::{Code, Status};
 
 /// May block if the caller [is an ordinary user](Caller::is_ordinary).
@@ -32,7 +33,10 @@ pub(super) fn authorize(
              spline host add"
                 .into(),
         ),
-        (Caller::Certified(host, _), _) if host.mount_prefix().is_some() => {
+        (Caller::Certified(host, _), _) if let Some(tenant) = host.tenant() => {
+            authorize_tenant(host, tenant, right, policy)
+        }
+        (Caller::Certified(host, _), _) if host.prefix().is_some() => {
             right.is_for_mounts.then_some(()).ok_or_else(|| {
                 Status::permission_denied(format!(
                     "host {} may not {}: its role mount is only for mounting; use another host",
@@ -59,6 +63,49 @@ pub(super) fn authorize(
             user(*uid),
             format!("start it as {} or as root", user(nix::unistd::geteuid().as_raw())),
         ),
+    }
+}
+
+fn authorize_tenant(
+    host: &Host,
+    tenant: Tenant,
+    right: &Right,
+    policy: Option<&Policy>,
+) -> Result<(), Status> {
+    if !right.is_for_tenants {
+        let remedy = match right.is_scoped {
+            true => "use a token of the tenant, or ask the cluster's operator",
+            false => "ask the cluster's operator",
+        };
+        return Err(Status::permission_denied(format!(
+            "host {} may not {}: it belongs to the tenant {}; {remedy}",
+            host.name, right.does, tenant.name
+        )));
+    }
+
+    // Restored metadata may have other volumes under these names, until the host has followed the
+    // policy once.
+    let is_known =
+        policy.and_then(|it| it.terms_of(tenant.id)).is_some_and(|it| it.tenant == tenant);
+    if is_known || right.role == Role::Server {
+        return Ok(());
+    }
+    Err(Status::unavailable(format!(
+        "the metadata server does not know the tenant yet, try again: tenant={}",
+        tenant.name
+    )))
+}
+
+/// On a tenant's host, a token never gives more than that tenant's rights.
+pub(super) fn authorize_token(grant: &Grant, right: &Right, caller: &Caller) -> Result<(), Status> {
+    match caller.confined_host().and_then(Host::tenant) {
+        Some(tenant) if grant.scope.tenant != Some(tenant.id) => {
+            Err(Status::permission_denied(format!(
+                "{} may not {}: this host takes only tokens of the tenant {}",
+                grant.user, right.does, tenant.name
+            )))
+        }
+        _ => grant.authorize(right),
     }
 }
 

@@ -179,8 +179,8 @@ fn tolerate(mut stream: Stream, mut permit: Permit) -> Stream {
     if stream.is_tls() {
         permit.time = JOIN_TIME;
     }
-    let (presence, gone) = oneshot::channel();
-    stream.presence = Some(presence);
+    let (presence, gone) = oneshot::channel::<()>();
+    stream.presence = Some(Box::new(presence));
     let switch = Arc::clone(&stream.switch);
     tokio::spawn(async move {
         tokio::select! {

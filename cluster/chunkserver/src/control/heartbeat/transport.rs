@@ -19,7 +19,7 @@ use spline_rpc::mds::disks_client::DisksClient;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
 use spline_rpc::metadata_leader::is_passing;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
-use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, TenantId, VolumeId};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -417,6 +417,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
             .collect(),
         eras: reply.era_orders.into_iter().filter_map(era_order_of).collect(),
         full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
+        full_tenants: reply.full_tenants.into_iter().map(|it| TenantId::new(it as u16)).collect(),
         level: Level::new(reply.level),
         is_demoted: reply.demoted,
         reported_sequence: reply.reported_sequence,

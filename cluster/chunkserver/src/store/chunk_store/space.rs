@@ -9,8 +9,9 @@ use crate::store::chunk::partial_blocks;
 use crate::store::chunk_map::{Location, Map, PARTS, Parts, Slot, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
-use spline_types::{ChunkCommand, ChunkId, ChunkOp, CloneBitmap, Era, VolumeId};
+use spline_types::{ChunkCommand, ChunkId, ChunkIndex, ChunkOp, CloneBitmap, Era, VolumeId};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 
 /// The slots that a change needs beyond those that its chunk has.
@@ -47,6 +48,13 @@ impl ChunkStore {
         self.stored_bytes().volumes
     }
 
+    /// The lowest of these volumes that has a map.
+    pub fn first_volume_in(&self, ids: RangeInclusive<VolumeId>) -> Option<VolumeId> {
+        let chunk = ChunkId { volume: *ids.start(), index: ChunkIndex::default() };
+        let first = self.shared().range(MapId::all_of(chunk).start()..).next()?.0.chunk.volume;
+        ids.contains(&first).then_some(first)
+    }
+
     /// Counts the bytes on disk.
     pub fn stored_bytes(&self) -> StoredBytes {
         let all: Vec<_> = self.shared().iter().map(|(id, chunk)| (*id, chunk.clone())).collect();
@@ -67,7 +75,9 @@ impl ChunkStore {
                 let known = before.remove(&id).filter(is_same).unwrap_or_else(|| count(&maps));
                 counted.entry(id).or_insert(known).slots
             };
-            *usage.entry(id.volume).or_default() += slots * SLOT_BYTES;
+            // Maps without data take memory, so they count against a tenant's limit too.
+            let least = if id.volume.tenant().is_operator() { 0 } else { chunks.len() as u64 };
+            *usage.entry(id.volume).or_default() += slots.max(least) * SLOT_BYTES;
 
             let living = chunks.last().filter(|(map, _)| !map.is_kept());
             let living = living.map_or(0, |(_, chunk)| chunk.parts().into());

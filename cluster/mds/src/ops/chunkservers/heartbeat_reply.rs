@@ -9,7 +9,7 @@ use crate::ops::address_book::{PeerAddress, book};
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
 use crate::state::record::salvage::SalvageOrder;
-use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, ReplicaId, TenantId, VolumeId};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
@@ -86,6 +86,8 @@ pub(crate) struct Orders {
     pub reclaims: Vec<(CopysetId, VolumeId)>,
     /// Chunkservers without room for another chunk.
     pub full: Vec<ChunkserverId>,
+    /// Tenants that store all that they may.
+    pub full_tenants: Vec<TenantId>,
     /// It should lead nothing that another one can.
     pub is_demoted: bool,
     /// The check of its disk that it should make.
@@ -113,6 +115,10 @@ pub(crate) fn orders(
         interval: config.heartbeat,
         book: book(state),
         is_demoted: topology.demotion(id, now).is_some(),
+        full_tenants: (state.tenants().iter())
+            .filter(|row| topology.is_tenant_full(row))
+            .map(|row| row.tenant.id)
+            .collect(),
         full: state
             .chunkservers()
             .map(|server| server.id)

@@ -57,6 +57,8 @@ pub(crate) struct Status {
     pub copysets: Vec<Health>,
     /// Their pools.
     pub pools: PoolTable,
+    /// NVMe exports that allow a host without a secret.
+    pub nvme_without_secret: usize,
     /// Set while replicas are due to be rebuilt.
     pub rebuild: Option<RemainingCopy>,
 }
@@ -221,6 +223,11 @@ impl Cluster {
             servers,
             copysets: survey.copysets,
             pools: state.pools().clone(),
+            nvme_without_secret: state
+                .nvme()
+                .iter()
+                .filter(|(_, it)| it.has_host_without_secret())
+                .count(),
             rebuild,
         }
     }
@@ -252,6 +259,7 @@ impl Cluster {
         condition.warn_of_exports(scene.state, &self.context.portals(), scene.now);
         condition.warn_of_keys(&self.context, scene.state, scene.now);
         condition.warn_of_moves(&self.context, scene.state, scene.now);
+        condition.warn_of_tenants(scene.state, scene.topology);
         condition.warn_of_file_systems(scene.state, &self.context.file_placements());
         self.context.recovery.amend(scene.state, condition)
     }

@@ -53,11 +53,13 @@ impl Condition {
         });
         let Some((id, export, MissingPath { host, portal })) = all.next() else { return };
         let Some(volume) = state.volume(id) else { return };
+        let secret =
+            if export.secrets.contains_key(&host[..]) { " --dhchap-secret SECRET" } else { "" };
 
         let text = format!(
             "these hosts reach an NVMe export through only one gateway, so they can not fail over: \
              {}; on the first, run: nvme connect -t tcp -a {} -s {} -n {} --ctrl-loss-tmo -1 \
-             --reconnect-delay 1",
+             --reconnect-delay 1{secret}",
             and_more(&format!("{host} at {}", volume.name), all.count()),
             portal.ip(),
             portal.port(),

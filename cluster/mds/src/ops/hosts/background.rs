@@ -225,7 +225,7 @@ impl Hosts {
     }
 
     /// Gives this process the policy of its own state.
-    pub(super) fn apply_policy(&self) {
+    pub(crate) fn apply_policy(&self) {
         let applied = self.trust.policy().map_or(0, |policy| policy.revision);
         // A server that replays the log passes authorities older than its certificate. With those
         // it would refuse its leader.

@@ -132,11 +132,9 @@ impl Hosts {
             let row = state.register().hosts.get(&name)?;
             let issued =
                 row.offered.iter().chain(&row.current).find(|issued| issued.is_for(key))?;
-            Some((
-                Host { name, generation: issued.generation, roles: row.roles.clone() },
-                issued.signing.issuer,
-                policy::of(state),
-            ))
+            let host = Host { name, generation: issued.generation, roles: row.roles.clone() };
+            let policy = policy::for_host(state, Some(&host));
+            Some((host, issued.signing.issuer, policy))
         });
         let (host, issuer, policy) =
             found.ok_or_else(|| Refusal::conflict("the host has changed meanwhile, try again"))?;

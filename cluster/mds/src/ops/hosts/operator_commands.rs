@@ -1,7 +1,7 @@
 //! What operators do: they add and remove hosts, open and close the cluster, and replace the
 //! authority.
 
-use super::{Hosts, log, mount_role, worker_role};
+use super::{Hosts, confined_roles, log, worker_role};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::trust_plan::{Outsider, View, internal, name_all, named};
@@ -73,7 +73,7 @@ pub(super) fn roles_for(
 ) -> Roles {
     let row = view.state.register().hosts.get(name);
     let joined = row.filter(|row| row.current.is_some()).map(|row| &row.roles);
-    let had = joined.or(row.and_then(mount_role::of)).cloned().unwrap_or_default();
+    let had = joined.or(row.and_then(confined_roles::of)).cloned().unwrap_or_default();
     let usual = Roles::from_iter([Role::Gateway, Role::Chunkserver]);
     let is_restricted = !asked.is_empty() && (*asked == usual || !asked.is_superset(&usual));
     let mut roles =
@@ -148,7 +148,7 @@ impl Hosts {
             let invite = |(host, Outsider { addresses, .. }): (HostName, Outsider)| {
                 let token = Token::generate(issuer).map_err(internal)?;
                 let roles = roles_for(view, &host, &roles, outsiders.get(&host));
-                mount_role::check_roles(view.state, &host, &roles)?;
+                confined_roles::check_roles(view.state, &host, &roles)?;
                 let invitation = Invitation {
                     hash: token.secret.hash(),
                     roles,
@@ -172,7 +172,7 @@ impl Hosts {
     }
 
     /// Revokes a host, and returns its chunkservers. With `force` also one that a restore has
-    /// forgotten.
+    /// forgotten. `signed_role` is the role of the hosts that the caller adds, if it is a signer.
     ///
     /// # Errors
     /// `NotFound`; `Precondition` for the leader's host, and without `force` for that of another
@@ -182,7 +182,7 @@ impl Hosts {
         context: &Context,
         name: HostName,
         force: bool,
-        is_by_signer: bool,
+        signed_role: Option<Role>,
     ) -> Result<Vec<u32>, Refusal> {
         self.prepare(context).await?;
 
@@ -209,8 +209,12 @@ impl Hosts {
             Ok(view.state.chunkservers_by_host().remove(&name).unwrap_or_default())
         })?;
 
-        let command = if is_by_signer { HostCommand::RemoveGateway } else { HostCommand::Remove };
-        log(context, command(name.clone())).await?;
+        let command = match signed_role {
+            Some(Role::Tenant(tenant)) => HostCommand::RemoveOfTenant(name.clone(), tenant),
+            Some(_) => HostCommand::RemoveGateway(name.clone()),
+            None => HostCommand::Remove(name.clone()),
+        };
+        log(context, command).await?;
         tracing::info!(host = %name, "host is removed, as an operator has asked");
         self.apply_policy();
         Ok(chunkservers)
@@ -295,7 +299,7 @@ impl Hosts {
         }
         self.prepare(context).await?;
         let networks = if networks.is_empty() { Plain::everybody().networks } else { networks };
-        context.meta_log.peek(|state| mount_role::check_opening(state, &networks))?;
+        context.meta_log.peek(|state| confined_roles::check_opening(state, &networks))?;
         let until_ms =
             time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
         self.set_plain(context, Plain { networks, until_ms }).await

@@ -2,9 +2,10 @@
 //! outlives `data_dir`, for a restore.
 
 use crate::state::MetaState;
-use crate::state::hosts::Later;
+use crate::state::hosts::{HostRow, Later};
+use crate::state::record::tenants::TenantRow;
 use spline_atomic_file::{Options, replace_durably};
-use spline_trust::{HostDir, Plain, Policy, Role};
+use spline_trust::{Host, HostDir, Plain, Policy, Role};
 
 use std::fs;
 use std::io;
@@ -21,6 +22,8 @@ const OWNERS_MAX: usize = 50_000;
 pub(crate) fn of(state: &MetaState) -> Policy {
     let register = state.register();
     let until = register.plain.until_ms.map(|until| until.div_ceil(1000));
+    let mut tenants = Vec::from_iter(register.tenants.iter().filter_map(TenantRow::terms));
+    tenants.sort_by_key(|it| it.tenant.id);
     let workers = register.joined().filter(|(_, row)| row.roles.contains(&Role::Worker));
     Policy {
         cluster: state.cluster().to_owned(),
@@ -38,7 +41,22 @@ pub(crate) fn of(state: &MetaState) -> Policy {
         chunkservers: register.owners.clone(),
         workers: register.has_worker_role.then(|| workers.map(|(name, _)| name.clone()).collect()),
         lowest_unlisted: register.lowest_unlisted,
+        tenants,
     }
+}
+
+/// The policy as a host gets it. A confined one learns nothing of other tenants and their hosts.
+pub(crate) fn for_host(state: &MetaState, host: Option<&Host>) -> Policy {
+    let mut policy = of(state);
+    let Some(prefix) = host.and_then(Host::prefix) else { return policy };
+
+    let (register, own) = (state.register(), state.tenants().id_for(prefix.as_str()));
+    let is_shown = |row: &HostRow| row.tenant.is_operator() || row.tenant == own;
+    policy.lowest.retain(|name, _| register.hosts.get(name).is_some_and(is_shown));
+    let shown = register.joined().filter(|(_, row)| is_shown(row));
+    policy.known = shown.flat_map(|(_, row)| &row.addresses).copied().collect();
+    policy.tenants.retain(|it| it.tenant.id == own);
+    policy
 }
 
 /// What restored metadata takes from the policy of a chunkserver. `None` if that is of another

@@ -127,7 +127,8 @@ impl Hosts {
             let is_early = state.is_recovering()
                 && !may_report_policy
                 && state.register().wants_policy(revision);
-            (state.register().revision > revision && !is_early).then(|| policy::of(state))
+            (state.register().revision > revision && !is_early)
+                .then(|| policy::for_host(state, certified))
         });
         Ok(Orders { policy, renew, send_policy: false })
     }

@@ -4,7 +4,7 @@ use super::Snapshots;
 use crate::clock::unix_ms;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{
-    AskedAttributes, VolumeInfo, check_count, check_name, check_size, no_such_volume,
+    AskedAttributes, VolumeInfo, check_count, check_name, check_size, no_such_volume, usual_pool,
 };
 use crate::state::MetaState;
 use crate::state::command::snapshots::{NewClone, SnapshotCommand, Stripe};
@@ -66,7 +66,9 @@ impl Snapshots {
         let attributes = self.context.meta_log.peek(|state| {
             check_count(state)?;
             let parent = &asked.parent;
-            asked.attributes.of_copy(state, parent.attributes.pool, parent.kind(), parent.key()?)
+            state.ensure_tenant_may_clone(parent.id, asked.name)?;
+            let pool = usual_pool(state, asked.name, parent.attributes.pool);
+            asked.attributes.of_copy(state, pool, parent.kind(), parent.key()?)
         })?;
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked, attributes).await;

@@ -5,7 +5,7 @@ use crate::ops::volume::no_such_volume;
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
-use spline_types::{LabelSelector, VolumeId, VolumeName};
+use spline_types::{LabelSelector, TenantId, VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -54,8 +54,8 @@ impl Snapshots {
             .await?
     }
 
-    /// A page of the snapshots of all volumes, or of those that have or had a name; and `after` for
-    /// the next page.
+    /// A page of the snapshots of all volumes, of a tenant's, or of those that have or had a name;
+    /// and `after` for the next page.
     ///
     /// # Errors
     /// `NotFound`.
@@ -65,14 +65,20 @@ impl Snapshots {
         hidden: bool,
         selectors: &[LabelSelector],
         after: Option<SnapshotId>,
+        tenant: Option<TenantId>,
     ) -> Result<(Vec<SnapshotInfo>, Option<SnapshotId>), Refusal> {
         let page = |state: &MetaState| {
             let rows: Vec<_> = match volume {
-                None => state
-                    .snapshots()
-                    .range((after.map_or(Unbounded, Excluded), Unbounded))
-                    .take(PAGE_ROWS)
-                    .collect(),
+                None => {
+                    // No snapshot has era 0.
+                    let first = tenant.map(|it| SnapshotId::new(it.volume_ids().start().get(), 0));
+                    let later = state
+                        .snapshots()
+                        .range((after.max(first).map_or(Unbounded, Excluded), Unbounded));
+                    let own = later
+                        .take_while(|(id, _)| tenant.is_none_or(|it| it == id.volume.tenant()));
+                    own.take(PAGE_ROWS).collect()
+                }
                 Some(name) => {
                     let all = owners(state, name)?
                         .into_iter()

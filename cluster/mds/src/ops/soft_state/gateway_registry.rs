@@ -5,10 +5,11 @@
 
 use super::gateway_location::GatewayLocation;
 use crate::state::moves::NamedMove;
+use crate::state::record::keys::KnownKey;
 use crate::state::record::{Gateway, Volume};
 use crate::state::refusal::Refusal;
 use spline_keys::KeyId;
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{TenantId, VolumeId, VolumeName};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -20,10 +21,14 @@ const RETURN_LIMIT: Duration = Duration::from_mins(10);
 const YIELD_FOR: Duration = Duration::from_secs(5);
 /// Most gateways: more than a cluster has hosts.
 const GATEWAYS_MAX: usize = 4096;
+/// Most gateways of a tenant's host. A further one replaces the one that was heard first.
+const TENANT_HOST_GATEWAYS_MAX: usize = 4;
 
 /// What a gateway says.
 pub(crate) struct Heartbeat {
     pub gateway: Gateway,
+    /// That of its host.
+    pub tenant: TenantId,
     pub location: GatewayLocation,
     /// The rounds that it had seen when it looked at its exports, and at its keys.
     pub rounds: Rounds,
@@ -105,6 +110,7 @@ impl GatewayRegistry {
         let key = (heartbeat.gateway.id.clone(), heartbeat.gateway.place.clone());
         if !self.members.contains_key(&key) {
             self.members.retain(|_, member| now < member.heard + RETURN_LIMIT);
+            self.make_room_on_host(&heartbeat);
             if self.members.len() >= GATEWAYS_MAX {
                 return Err(Refusal::no_space(format!(
                     "too many gateways, stop some: limit={GATEWAYS_MAX}"
@@ -117,6 +123,18 @@ impl GatewayRegistry {
         }
         self.members.insert(key, Member { heartbeat, heard: now });
         Ok(())
+    }
+
+    fn make_room_on_host(&mut self, new: &Heartbeat) {
+        let is_beside =
+            |it: &Heartbeat| it.tenant == new.tenant && it.location.host == new.location.host;
+        let beside = self.members.iter().filter(|(_, it)| is_beside(&it.heartbeat));
+        if !new.tenant.is_operator()
+            && beside.clone().count() >= TENANT_HOST_GATEWAYS_MAX
+            && let Some(key) = beside.min_by_key(|(_, it)| it.heard).map(|(key, _)| key.clone())
+        {
+            self.members.remove(&key);
+        }
     }
 
     pub(crate) const fn rounds(&self) -> Rounds {
@@ -209,7 +227,8 @@ impl GatewayRegistry {
             }
         }
 
-        let able = Vec::from_iter(self.live(now).filter(has_keys));
+        let reaches = |it: &&Heartbeat| it.tenant.is_operator() || it.tenant == source.id.tenant();
+        let able = Vec::from_iter(self.live(now).filter(reaches).filter(has_keys));
         let turn = copy.id.get().checked_rem(able.len() as u64);
         let none = || "no gateway reports that has the keys of both copies".to_owned();
         turn.map(|turn| able[turn as usize]).ok_or_else(none)
@@ -231,6 +250,13 @@ impl Heartbeat {
     /// Why the gateway can not load a wrapping key. `None` also if it has not tried yet.
     pub(crate) fn key_error(&self, key: KeyId) -> Option<&str> {
         self.keys.get(&key)?.as_ref().err().map(String::as_str)
+    }
+
+    /// Whether the gateway may have to open volumes under this key: it belongs to the key's tenant,
+    /// or has another of that tenant's keys.
+    pub(crate) fn needs_key(&self, key: &KnownKey, all: &[KnownKey]) -> bool {
+        let has = |it: &KnownKey| self.keys.get(&it.public.id()) == Some(&Ok(()));
+        self.tenant == key.tenant || all.iter().any(|it| it.tenant == key.tenant && has(it))
     }
 
     fn can_unlock(&self, volume: &Volume) -> bool {

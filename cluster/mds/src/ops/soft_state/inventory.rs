@@ -322,8 +322,13 @@ impl Inventory {
         let is_known = |id: &ChunkserverId| {
             self.named.contains(id) || self.heard.contains_key(id) || members.contains(id)
         };
+        let ids = self.volumes.keys().chain(&self.deleted);
         Step::End {
-            last_volume: self.volumes.keys().chain(&self.deleted).max().map_or(0, |id| id.get()),
+            last_volume: ids
+                .filter(|id| state.is_plausible(**id, 0))
+                .map(|id| id.number())
+                .max()
+                .unwrap_or(0),
             last_copyset: self.held.keys().max().map_or(0, |id| id.get()),
             last_number: self.last_number,
             replicas,
@@ -393,7 +398,7 @@ impl Stored {
             |segments: &[_]| VolumeData { volume, epoch: self.epoch, segments: segments.to_vec() };
         if self.segments.is_empty() {
             let is_newer =
-                state.restored().is_some_and(|restored| volume.get() > restored.last_volume);
+                state.restored().is_some_and(|restored| volume.number() > restored.last_volume);
             return (is_newer || state.owner(volume).is_some())
                 .then(|| piece(&[]))
                 .into_iter()

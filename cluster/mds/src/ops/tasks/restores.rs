@@ -7,7 +7,7 @@ use crate::clock::unix_ms;
 use crate::ops::file_systems::tiers;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
-use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size};
+use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size, usual_pool};
 use crate::state::MetaState;
 use crate::state::command::snapshots::NewClone;
 use crate::state::command::tasks::TaskCommand;
@@ -56,8 +56,8 @@ impl Tasks {
             let attributes = self.context.meta_log.peek(|state| {
                 check_count(state)?;
                 let tier = tiers::of_restore(state, &backup, lazy)?;
-                let attributes =
-                    asked.of_copy(state, PoolId::DEFAULT, backup.kind, backup.key.as_ref());
+                let pool = usual_pool(state, name, PoolId::DEFAULT);
+                let attributes = asked.of_copy(state, pool, backup.kind, backup.key.as_ref());
                 attributes.map(|attributes| Attributes { tier, ..attributes })
             })?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {

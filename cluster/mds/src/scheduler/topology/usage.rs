@@ -4,14 +4,21 @@
 //! Otherwise the old figures stay, and the whole is wanted.
 
 use super::ReplicaReport;
-use spline_types::{CopysetId, VolumeId};
+use spline_types::{CopysetId, TenantId, VolumeId};
 use std::collections::HashMap;
+use std::hash::Hash;
 
 /// The usage of all copysets, in one replica.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     copysets: HashMap<CopysetId, Stored>,
+    sums: Sums,
+}
+
+#[derive(Debug, Default)]
+struct Sums {
     volumes: HashMap<VolumeId, u64>,
+    tenants: HashMap<TenantId, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -44,11 +51,11 @@ impl Usage {
             for (volume, bytes) in
                 std::mem::replace(&mut stored.pairs, Vec::with_capacity(pairs.len()))
             {
-                count(&mut self.volumes, volume, bytes, 0);
+                self.sums.count(volume, bytes, 0);
             }
         }
         for (volume, bytes) in pairs {
-            count(&mut self.volumes, volume, stored.set(volume, bytes), bytes);
+            self.sums.count(volume, stored.set(volume, bytes), bytes);
         }
     }
 
@@ -73,7 +80,11 @@ impl Usage {
     }
 
     pub(super) fn of_volume(&self, volume: VolumeId) -> u64 {
-        self.volumes.get(&volume).copied().unwrap_or(0)
+        self.sums.volumes.get(&volume).copied().unwrap_or(0)
+    }
+
+    pub(super) fn of_tenant(&self, tenant: TenantId) -> u64 {
+        self.sums.tenants.get(&tenant).copied().unwrap_or(0)
     }
 }
 
@@ -92,11 +103,18 @@ impl Stored {
     }
 }
 
-fn count(sums: &mut HashMap<VolumeId, u64>, volume: VolumeId, old: u64, new: u64) {
-    let sum = sums.entry(volume).or_default();
+impl Sums {
+    fn count(&mut self, volume: VolumeId, old: u64, new: u64) {
+        count(&mut self.volumes, volume, old, new);
+        count(&mut self.tenants, volume.tenant(), old, new);
+    }
+}
+
+fn count<K: Copy + Eq + Hash>(sums: &mut HashMap<K, u64>, key: K, old: u64, new: u64) {
+    let sum = sums.entry(key).or_default();
     *sum = sum.wrapping_sub(old).wrapping_add(new);
     if *sum == 0 {
-        sums.remove(&volume);
+        sums.remove(&key);
     }
 }
 
@@ -129,6 +147,6 @@ mod tests {
         assert_eq!(take(1, 1, (0, 12), &[(2, 5)]), ([100, 5], false));
         assert_eq!(take(1, 2, (12, 12), &[]), ([100, 5], true), "another leader counts for itself");
         assert_eq!(take(2, 1, (0, 0), &[]), ([0, 5], false));
-        assert_eq!(all.volumes.len(), 1);
+        assert_eq!(all.sums.volumes.len(), 1);
     }
 }

@@ -59,7 +59,7 @@ const ACTIONS: &[Action] = actions! {
     "Keys/Require" => "pool.encrypt", RequireEncryptionRequest { pool, encrypt };
     "Keys/DeclarePlain" => "volume.declare_plain", DeclarePlainRequest { volume };
     "Nvme/Export" => "nvme.export", ExportNvmeRequest { volume, portals, hosts, networks, force };
-    "Nvme/Allow" => "nvme.allow", AllowNvmeRequest { volume, host, networks };
+    "Nvme/Allow" => "nvme.allow", AllowNvmeRequest { volume, host, secret, networks };
     "Nvme/Deny" => "nvme.deny", DenyNvmeRequest { volume, host };
     "Nvme/Remove" => "nvme.remove", RemoveNvmeRequest { volume, force };
     "FileSystems/Adopt" => "fs.adopt", AdoptFileSystemRequest { name };
@@ -101,10 +101,16 @@ const ACTIONS: &[Action] = actions! {
     "Backups/Restore" => "backup.restore", RestoreBackupRequest { id, store, volume, lazy, pool };
     "Backups/Verify" => "backup.verify", VerifyBackupsRequest { id, store, percent };
     "Schedules/Set" => "schedule.set", SetScheduleRequest { volume, backups, store, rule };
-    "Tokens/Add" => "token.add", AddTokenRequest { name, role, prefix, seconds };
+    "Tenants/Add" => "tenant.add", TenantRequest
+        { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
+    "Tenants/Set" => "tenant.set", TenantRequest
+        { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
+    "Tenants/Remove" => "tenant.remove", NamedTenant { name };
+    "Tenants/CollectGarbage" => "tenant.gc", NamedTenant { name };
+    "Tokens/Add" => "token.add", AddTokenRequest { name, role, prefix, seconds, tenant };
     "Tokens/Remove" => "token.remove", RemoveTokenRequest { name };
     "Tokens/LinkAsAdmin" => "token.link", LinkRequest { seconds };
-    "Hosts/Add" => "host.add", AddHostsRequest { all, roles, names };
+    "Hosts/Add" => "host.add", AddHostsRequest { all, tenant, roles, names };
     "Hosts/Join" => "host.join", JoinHostRequest {};
     "Hosts/Remove" => "host.remove", RemoveHostRequest { name, force };
     "Hosts/OrderRenewal" => "host.renew", OrderRenewalRequest { names };
@@ -151,9 +157,9 @@ impl<T: Single> Field for Vec<T> {
     }
 }
 
-impl Field for Option<u64> {
+impl<T: Single> Field for Option<T> {
     fn add_to(&self, details: &mut Details, key: &str) {
-        self.iter().for_each(|number| details.add(key, &number.to_string()));
+        self.iter().for_each(|value| details.add(key, &value.to_string()));
     }
 }
 

@@ -16,6 +16,7 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
         chunkservers: status.servers.into_iter().map(|it| chunkserver(it, &status.pools)).collect(),
         copysets: status.copysets.iter().map(|it| copyset(it, &status.pools)).collect(),
         volumes: status.volumes as u32,
+        nvme_without_secret: status.nvme_without_secret as u32,
         version: spline_process::VERSION.to_owned(),
         writes: status.condition.writes.name().to_owned(),
         warnings: warnings.map(super::warning).collect(),

@@ -6,7 +6,7 @@ use crate::ops::soft_state::host_reports::{
     HostCertificate, MEMORY, Process, Report, Reports, SIGHTINGS_MAX,
 };
 use crate::ops::trust_plan::View;
-use crate::state::hosts::HostRow;
+use crate::state::hosts::{HostRow, Roles};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
@@ -32,11 +32,15 @@ pub(super) fn texts(all: impl IntoIterator<Item = impl ToString>) -> Vec<String>
     all.into_iter().map(|one| one.to_string()).collect()
 }
 
+fn titles(roles: &Roles) -> Vec<String> {
+    roles.iter().map(|role| role.title()).collect()
+}
+
 pub(super) fn key(bytes: &[u8]) -> Result<PublicKey, Refusal> {
     PublicKey::from_bytes(bytes).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
-/// A host with the role `mount` runs no server, and is not believed about other hosts.
+/// A confined host runs no server, and is not believed about other hosts.
 pub(super) fn of_confined_host(asked: pb::FollowPolicyRequest) -> pb::FollowPolicyRequest {
     let pb::FollowPolicyRequest { host, generation, issuer, authorities, revision, .. } = asked;
     let process = spline_rpc::policy_follower::COMMAND.to_owned();
@@ -92,7 +96,7 @@ pub(super) fn token(invited: &Invitee) -> pb::HostToken {
     pb::HostToken {
         host: invited.host.to_string(),
         token: invited.token.to_string(),
-        roles: texts(invited.invitation.roles.iter()),
+        roles: titles(&invited.invitation.roles),
         expires: invited.invitation.expires_ms / 1000,
         addresses: texts(&invited.addresses),
     }
@@ -108,7 +112,7 @@ pub(super) fn certificate(
         policy: policy.encode(),
         host: host.name.to_string(),
         generation: host.generation.get(),
-        roles: texts(host.roles.iter()),
+        roles: titles(&host.roles),
         mds,
         cluster_id: policy.cluster.clone(),
     }
@@ -137,7 +141,7 @@ pub(super) fn list(view: &View) -> pb::ListHostsReply {
         let token = row.invitation.as_ref().filter(|token| !token.is_used);
         pb::HostInfo {
             name: name.to_string(),
-            roles: texts(
+            roles: titles(
                 token.filter(|_| row.current.is_none()).map_or(&row.roles, |token| &token.roles),
             ),
             state: row.state().to_owned(),

@@ -1,6 +1,6 @@
 //! The commands about exports over NVMe/TCP. None is written before version 8.
 
-use crate::state::record::nvme::AllowedHosts;
+use crate::state::record::nvme::{AllowedHosts, HostSecret};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -19,6 +19,8 @@ pub enum NvmeCommand {
     },
     /// Adds hosts, or replaces their networks.
     Allow(AllowedHosts),
+    /// Likewise, and replaces or removes their secret. Not before version 9.
+    AllowWithSecret(AllowedHosts, Option<HostSecret>),
     /// Removes the host with this NQN.
     Deny(String),
     /// Removes the export.

@@ -38,7 +38,7 @@ pub enum Step {
     GiveUp(#[serde(with = "ids")] Vec<CopysetId>),
     /// The rows are up to date.
     End {
-        /// The highest volume id that a copyset knows.
+        /// The highest number of a volume id that a copyset knows.
         last_volume: u64,
         /// The highest copyset id that a chunkserver knows.
         last_copyset: u32,
@@ -95,6 +95,17 @@ pub struct Claim {
     /// `None` if the gateway has only renewed it, which is all that older builds do.
     #[serde(rename = "testimony")]
     pub recovery_report: Option<RecoveryReport>,
+}
+
+impl Claim {
+    /// The highest of its epochs, eras and ids.
+    pub fn highest_number(&self) -> u64 {
+        let told = self.recovery_report.iter().flat_map(|told| {
+            let layers = told.layers.iter().flat_map(|it| [it.id.volume.number(), it.id.era.get()]);
+            layers.chain([told.era.get(), told.run_since.get()])
+        });
+        told.fold(self.epoch.get(), u64::max)
+    }
 }
 
 /// What a gateway knows about an open volume.

@@ -8,7 +8,7 @@ use super::{AuthorityRow, HostRow, Plain, Register};
 use crate::state::refusal::Refusal;
 use crate::state::{MetaState, RESTORE_GAP};
 use serde::{Deserialize, Serialize};
-use spline_trust::{Certificate, Generation, HostName, Policy};
+use spline_trust::{Certificate, Generation, HostName, Policy, TenantTerms};
 use spline_types::Level;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +41,9 @@ pub struct Later {
     /// The lowest generation of all other hosts. Not before version 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lowest_unlisted: Option<Generation>,
+    /// The tenants. Not before version 9.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<TenantTerms>,
 }
 
 impl Later {
@@ -51,6 +54,7 @@ impl Later {
             owners: policy.chunkservers.clone(),
             is_closed: policy.plain.is_empty(),
             lowest_unlisted: policy.lowest_unlisted,
+            tenants: policy.tenants.clone(),
         }
     }
 }
@@ -62,13 +66,14 @@ impl MetaState {
     /// # Errors
     /// If the two together have too many hosts.
     pub fn restore_hosts(&mut self, own: Option<&Policy>, now_ms: u64) -> Result<(), Refusal> {
-        let register = &mut self.register;
-        if let Some(own) = own
-            .filter(|own| own.cluster == self.counters.cluster && own.revision > register.revision)
-        {
-            register.catch_up(own, now_ms);
+        if let Some(own) = own.filter(|own| {
+            own.cluster == self.counters.cluster && own.revision > self.register.revision
+        }) {
+            self.find_tenants(&own.tenants);
+            self.register.catch_up(own, now_ms);
             self.counters.founded_at = self.counters.founded_at.max(Level::SNAPSHOTS);
         }
+        let register = &mut self.register;
         if !register.exists() {
             return Ok(());
         }

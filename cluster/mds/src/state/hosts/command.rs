@@ -8,13 +8,16 @@ use crate::state::MetaState;
 use crate::state::refusal::Refusal;
 use crate::state::row_key::Key;
 use serde::{Deserialize, Serialize};
-use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretHash};
+use spline_trust::{Certificate, Fingerprint, Generation, HostName, Role, SecretHash, Tenant};
+use spline_types::TenantId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 /// Most authorities at once. A third one is only needed if the key of the second is lost during a
 /// replacement.
 const AUTHORITIES_MAX: usize = 4;
+/// Most hosts of one tenant. Its signers could otherwise fill the register.
+const TENANT_HOSTS_MAX: usize = 256;
 
 /// A change of the register. Returns `Done`. Times are milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +71,8 @@ pub enum HostCommand {
     WorkerRole(BTreeSet<HostName>),
     /// As `Remove`, for a signer. Not before version 8.
     RemoveGateway(HostName),
+    /// As `Remove`, for the signer of a tenant. Not before version 9.
+    RemoveOfTenant(HostName, Tenant),
 }
 
 impl MetaState {
@@ -91,6 +96,19 @@ impl MetaState {
             register.revision += 1;
             self.register = register;
             self.changed.insert(Key::Hosts);
+        }
+
+        match command {
+            HostCommand::Merge(later) => self.find_tenants(&later.tenants),
+            HostCommand::Used(name, _, roles) if self.register.restored.is_some() => {
+                for role in roles {
+                    if let Role::Tenant(tenant) = role {
+                        self.find_tenant(*tenant);
+                    }
+                }
+                self.register.note_tenant(name);
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -129,10 +147,7 @@ impl Register {
             }
             HostCommand::Invite(invitations) => {
                 for (name, invitation) in invitations {
-                    if invitation.is_by_signer {
-                        self.ensure_only_gateway(name, &invitation.roles)?;
-                    }
-                    self.row(name).invitation = Some(invitation.clone());
+                    self.invite(name, invitation)?;
                 }
             }
             HostCommand::Join(hash, signing, address) => self.join(*hash, signing, *address)?,
@@ -152,11 +167,19 @@ impl Register {
             }
             HostCommand::Remove(name) => {
                 let row = self.row(name);
-                *row =
-                    HostRow { issued: row.issued, lowest: row.issued.next(), ..HostRow::default() };
+                *row = HostRow {
+                    issued: row.issued,
+                    lowest: row.issued.next(),
+                    tenant: row.tenant,
+                    ..HostRow::default()
+                };
             }
             HostCommand::RemoveGateway(name) => {
-                self.ensure_only_gateway(name, &Roles::new())?;
+                self.ensure_only(Role::Gateway, name, &Roles::new())?;
+                self.apply(&HostCommand::Remove(name.clone()))?;
+            }
+            HostCommand::RemoveOfTenant(name, tenant) => {
+                self.ensure_only(Role::Tenant(*tenant), name, &Roles::new())?;
                 self.apply(&HostCommand::Remove(name.clone()))?;
             }
             HostCommand::Seen(name, addresses) => {
@@ -169,6 +192,15 @@ impl Register {
                 self.member(name)?;
                 self.owners.extend(ids.iter().map(|id| (*id, name.clone())));
                 self.overrule();
+            }
+            HostCommand::SetPlain(plain, _)
+                if plain.is_open()
+                    && self.tenants.iter().any(|it| it.tenant.id != TenantId::PUBLIC) =>
+            {
+                return Err(Refusal::precondition(
+                    "the cluster has tenants, and in an open cluster everybody has all rights; let \
+                     the hosts join with spline host add instead",
+                ));
             }
             HostCommand::SetPlain(plain, not_ready) => {
                 self.set_plain(plain, not_ready);
@@ -214,17 +246,62 @@ impl Register {
         self.hosts.entry(name.clone()).or_insert(HostRow { issued, lowest, ..HostRow::default() })
     }
 
-    /// Refuses a signer a host that has another role than `gateway`, or is to get one.
-    fn ensure_only_gateway(&self, name: &HostName, wanted: &Roles) -> Result<(), Refusal> {
+    fn invite(&mut self, name: &HostName, invitation: &Invitation) -> Result<(), Refusal> {
+        let tenant = invitation
+            .roles
+            .iter()
+            .find_map(|role| if let Role::Tenant(it) = role { Some(*it) } else { None });
+        if invitation.is_by_signer {
+            self.ensure_only(tenant.map_or(Role::Gateway, Role::Tenant), name, &invitation.roles)?;
+        }
+        self.row(name).invitation = Some(invitation.clone());
+        self.note_tenant(name);
+
+        let Some(tenant) = tenant else { return Ok(()) };
+        if tenant.id == TenantId::PUBLIC
+            || self
+                .tenants
+                .get(tenant.id)
+                .and_then(|it| it.terms())
+                .is_none_or(|it| it.tenant != tenant)
+        {
+            return Err(Refusal::invalid(format!(
+                "this is no tenant that can have hosts, see spline tenant ls: tenant={}",
+                tenant.name
+            )));
+        }
+        if self.hosts_of(tenant.id).count() > TENANT_HOSTS_MAX {
+            return Err(Refusal::precondition(format!(
+                "the tenant has too many hosts, remove one: tenant={} limit={TENANT_HOSTS_MAX}",
+                tenant.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Notes to which tenant the roles of a host confine it: those that it has, or else is to get.
+    fn note_tenant(&mut self, name: &HostName) {
+        let Some(row) = self.hosts.get_mut(name).filter(|row| !row.is_removed()) else { return };
+        let invited = row.invitation.as_ref().filter(|_| row.current.is_none());
+        let prefix = invited.map_or(&row.roles, |it| &it.roles).iter().find_map(|it| it.prefix());
+        row.tenant = prefix.map_or(TenantId::OPERATOR, |it| self.tenants.id_for(it.as_str()));
+    }
+
+    /// Refuses a signer a host that has another role than `allowed`, or is to get one.
+    fn ensure_only(&self, allowed: Role, name: &HostName, wanted: &Roles) -> Result<(), Refusal> {
         let row = self.hosts.get(name);
         let invited = row.and_then(|row| row.invitation.as_ref()).map(|token| &token.roles);
         let mut roles = [row.map(|row| &row.roles), invited, Some(wanted)].into_iter().flatten();
 
-        match roles.find_map(|roles| roles.iter().find(|role| **role != Role::Gateway)) {
+        match roles.find_map(|roles| roles.iter().find(|role| **role != allowed)) {
             None => Ok(()),
+            Some(_) if allowed != Role::Gateway => Err(Refusal::denied(format!(
+                "the host is not one of this tenant's, choose another name: host={name}"
+            ))),
             Some(role) => Err(Refusal::denied(format!(
                 "a signer may only change hosts with the role gateway alone, ask an admin: \
-                 host={name} role={role}"
+                 host={name} role={}",
+                role.as_str()
             ))),
         }
     }
@@ -281,6 +358,7 @@ impl Register {
         }
         row.take_into_use(&issued, roles);
         row.seen_at(address);
+        self.note_tenant(name);
         Ok(())
     }
 

@@ -1,8 +1,9 @@
 //! What the rows say about encryption. None of it is written before format 8.
 
-use crate::state::json_encoding::text;
+use crate::state::json_encoding::{id, text};
 use serde::{Deserialize, Serialize};
 use spline_keys::{KeyName, PublicKey, WrappedKey};
+use spline_types::TenantId;
 
 /// A wrapping key, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,6 +14,10 @@ pub struct KnownKey {
     /// Its public half.
     #[serde(with = "text")]
     pub public: PublicKey,
+    /// Whose volumes it wraps. That stays when the tenant is removed, whose hosts have had the key.
+    /// Not before format 9.
+    #[serde(default, with = "id", skip_serializing_if = "super::is_zero")]
+    pub tenant: TenantId,
 }
 
 /// How the data of a volume is stored.

@@ -1,5 +1,7 @@
 //! The row of an export over NVMe/TCP. None is written before version 8.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use spline_trust::Network;
 use std::collections::BTreeMap;
@@ -19,11 +21,37 @@ pub(crate) struct NvmeExport {
     pub portals: Vec<(SocketAddr, u8)>,
     /// Who may discover it and connect.
     pub hosts: AllowedHosts,
+    /// By host NQN. A host that is denied keeps its secret, so that allowing it again does not end its
+    /// authentication. Not before version 9.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, HostSecret>,
+}
+
+/// The key with which a host authenticates. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HostSecret(pub [u8; 32]);
+
+impl HostSecret {
+    /// As `nvme connect --dhchap-secret` takes it. `00` says that the key is used as it is.
+    pub(crate) fn reveal(&self) -> String {
+        let checksum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &self.0) as u32;
+        format!("DHHC-1:00:{}:", STANDARD.encode([&self.0[..], &checksum.to_le_bytes()].concat()))
+    }
+}
+
+impl std::fmt::Debug for HostSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("HostSecret(..)")
+    }
 }
 
 impl NvmeExport {
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.portals.iter().map(|(address, _)| *address)
+    }
+
+    pub(crate) fn has_host_without_secret(&self) -> bool {
+        self.hosts.keys().any(|host| !self.secrets.contains_key(host))
     }
 
     pub(crate) fn number_of(&self, portal: SocketAddr) -> Option<u8> {
@@ -32,5 +60,14 @@ impl NvmeExport {
 
     pub(crate) fn uuid_bytes(&self) -> [u8; 16] {
         u128::from_str_radix(&self.uuid.replace('-', ""), 16).unwrap_or_default().to_be_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_secret_is_written_as_nvme_cli_writes_it() {
+        let secret = super::HostSecret(std::array::from_fn(|at| at as u8));
+        assert_eq!(secret.reveal(), "DHHC-1:00:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh+KfiaR:");
     }
 }

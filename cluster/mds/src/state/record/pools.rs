@@ -4,7 +4,9 @@
 use super::is_zero;
 use crate::state::json_encoding::{id, optional_text, text};
 use serde::{Deserialize, Serialize};
-use spline_types::{DiskClass, Labels, MoveRecord, PoolId, PoolName, VolumeId, VolumeName};
+use spline_types::{
+    DiskClass, Labels, MoveRecord, PoolId, PoolName, VolumeId, VolumeLimits, VolumeName,
+};
 use std::ops::Not;
 
 /// A pool: the disks of one class, and the copysets on them.
@@ -51,6 +53,12 @@ pub struct Quota {
     /// Those volumes. Not stored, but counted when the state is loaded.
     #[serde(skip)]
     pub promised: Promised,
+}
+
+impl Quota {
+    pub(in crate::state) const fn has_limit(&self) -> bool {
+        self.max_bytes.is_some() || self.max_volumes.is_some()
+    }
 }
 
 /// Some volumes, none of which is in the trash.
@@ -108,6 +116,12 @@ pub struct Attributes {
     /// Where a file system has its cold data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<Box<super::tiers::Tier>>,
+    /// The limits that an admin has set on a tenant's volume. The tenant can only lower them.
+    #[serde(with = "text", skip_serializing_if = "VolumeLimits::is_none")]
+    pub imposed_limits: VolumeLimits,
+    /// An admin has protected a tenant's volume, and the tenant can not end that.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub imposed_protection: bool,
 }
 
 /// How a volume has come into the trash.

@@ -1,7 +1,9 @@
 //! The row of a token of the HTTP API. None is written before version 8.
 
+use crate::state::json_encoding::id;
 use serde::{Deserialize, Serialize};
 use spline_trust::TokenRole;
+use spline_types::TenantId;
 
 /// What a token is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,9 @@ pub struct Token {
     /// The beginning of the names of its volumes, or of a signer's hosts; empty for all.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub prefix: String,
+    /// Its tenant, within whose names the prefix lies. Not before version 9.
+    #[serde(default, with = "id", skip_serializing_if = "super::is_zero")]
+    pub tenant: TenantId,
     /// Wall clock, milliseconds since 1970.
     pub created_ms: u64,
     /// Likewise.

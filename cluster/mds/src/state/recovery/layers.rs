@@ -106,9 +106,14 @@ impl MetaState {
 
         let mut clone = volume;
         for layer in &told.layers {
-            self.find_layer(layer, now_ms)?;
+            // The report of one tenant's volume changes nothing of a public image.
+            let is_own =
+                volume.tenant().is_operator() || layer.id.volume.tenant() == volume.tenant();
+            if is_own {
+                self.find_layer(layer, now_ms)?;
+            }
             // A clone shares the key of its layers, which a copy without keys takes for plain.
-            if let Some(key) = &told.key
+            if let Some(key) = told.key.as_ref().filter(|_| is_own)
                 && self
                     .owner(layer.id.volume)
                     .is_some_and(|it| it.attributes.encryption.key().is_none())
@@ -133,6 +138,9 @@ impl MetaState {
                         is_backup: layer.is_backup(),
                     }),
                 );
+            }
+            if !is_own {
+                break;
             }
             clone = layer.id.volume;
         }
@@ -307,8 +315,9 @@ impl MetaState {
         for (volume, index) in
             layer.segments.iter().flat_map(|index| [(clone, index), (layer.id.volume, index)])
         {
-            if let Some(places) =
-                self.owner(volume).and_then(|it| places.get_mut(&it.attributes.pool))
+            if volume.tenant() == clone.tenant()
+                && let Some(places) =
+                    self.owner(volume).and_then(|it| places.get_mut(&it.attributes.pool))
                 && self.segment(volume, index).is_none()
                 && let Some(segment) =
                     Segment::new(&Vec::from_iter(places.by_ref().take(SEGMENT_COPYSETS)))

@@ -77,9 +77,10 @@ impl MetaState {
     }
 
     /// The id for a backup that becomes a layer within the present command.
-    pub fn backup_layer_id(&self) -> SnapshotId {
+    pub fn backup_layer_id(&self, clone: &NewClone) -> SnapshotId {
         // The clone itself gets the one before.
-        SnapshotId { volume: VolumeId::new(self.counters.last_volume + 2), era: Era::FIRST }
+        let volume = self.next_volume_id(&clone.name, clone.attributes.file_system.is_some(), 1);
+        SnapshotId { volume, era: Era::FIRST }
     }
 
     pub(in crate::state) fn create_clone(&mut self, clone: &NewClone) -> Result<VolumeId, Refusal> {
@@ -120,7 +121,7 @@ impl MetaState {
             ..Lineage::default()
         };
         let id = self.add_volume(&new, lineage)?;
-        self.counters.last_volume = self.counters.last_volume.max(clone.layer.id.volume.get());
+        self.counters.last_volume = self.counters.last_volume.max(clone.layer.id.volume.number());
         for (index, segment) in clone.layer.segments.iter().zip(places.iter().cycle()) {
             self.put_segment(id, index, segment.clone());
         }
@@ -132,7 +133,11 @@ impl MetaState {
         Ok(id)
     }
 
-    fn may_clone(&self, NewClone { size, source, layer, .. }: &NewClone) -> Result<(), Refusal> {
+    fn may_clone(
+        &self,
+        NewClone { name, size, source, layer, .. }: &NewClone,
+    ) -> Result<(), Refusal> {
+        self.ensure_tenant_may_clone(layer.id.volume, name)?;
         match source {
             Source::Snapshot(_) => self.snapshots.listed(layer.id).map(drop)?,
             Source::Volume(_) => self.snapshots.ready(layer.id).map(drop)?,

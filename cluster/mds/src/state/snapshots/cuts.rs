@@ -72,12 +72,13 @@ impl MetaState {
         }
     }
 
-    /// Checks the names that the snapshots of a volume get if it is renamed.
+    /// Checks the tenant of a volume's new name, and the names that its snapshots get.
     pub(in crate::state) fn may_rename(
         &self,
         volume: VolumeId,
         to: &VolumeName,
     ) -> Result<(), Refusal> {
+        self.ensure_same_tenant(volume, to)?;
         self.snapshots.listed_of(volume).try_for_each(|(id, row)| {
             row.name.iter().try_for_each(|name| self.may_name(id, to, name))
         })

@@ -5,10 +5,10 @@ use super::{SnapshotTable, mark, with_any_volume};
 use crate::state::MetaState;
 use crate::state::access::Operation;
 use crate::state::command::snapshots::Done;
-use crate::state::record::snapshots::{Order, PendingOrder, SnapshotId};
+use crate::state::record::snapshots::{Order, PendingOrder, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
 use crate::state::row_key::Key;
-use spline_types::{CopysetId, Epoch, Era, Level, VolumeId};
+use spline_types::{CopysetId, Epoch, Era, Level, TenantId, VolumeId};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
@@ -170,6 +170,10 @@ impl MetaState {
     /// Tells some copysets of a new snapshot. Otherwise they hear of it only with a read or a
     /// write, and a restore of older metadata would end it. One that knows is enough.
     pub(super) fn announce_cut(&mut self, id: VolumeId) {
+        if id.tenant() == TenantId::PUBLIC {
+            return self.order_list(id);
+        }
+
         // Nobody may read through a lost layer while a list is on its way, and the caller is about
         // to.
         if self.format_level() < Level::WORKERS
@@ -182,11 +186,15 @@ impl MetaState {
     }
 
     fn list(&self, id: VolumeId) -> Option<Order> {
-        let before = self.owner(id)?.lineage.era;
-        (before > Era::FIRST).then(|| Order::Living {
-            before,
-            eras: self.snapshots.of_volume(id).map(|(id, _)| id.era).collect(),
-        })
+        // Other tenants may read, and so seal, each public snapshot before `before`.
+        let is_public = id.tenant() == TenantId::PUBLIC;
+        let cutting =
+            self.snapshots.of_volume(id).find(|(_, row)| is_public && row.stage == Stage::Cutting);
+        let before = cutting.map_or(self.owner(id)?.lineage.era, |(id, _)| id.era);
+
+        let eras = self.snapshots.of_volume(id).map(|(id, _)| id.era);
+        let eras = eras.filter(|era| !is_public || *era < before).collect();
+        (before > Era::FIRST).then_some(Order::Living { before, eras })
     }
 
     /// Gives an order to all copysets of a volume, in place of an older one of its kind.

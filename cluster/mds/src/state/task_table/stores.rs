@@ -303,7 +303,7 @@ impl MetaState {
                 clone.name
             )));
         };
-        clone.layer.id = self.backup_layer_id();
+        clone.layer.id = self.backup_layer_id(&clone);
         let tier = clone.attributes.tier.as_deref();
         tier.map(|tier| self.ensure_folder_free(&tier.settings)).transpose()?;
         let volume = self.create_clone(&clone)?;

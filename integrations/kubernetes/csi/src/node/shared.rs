@@ -61,7 +61,7 @@ impl SharedVolume {
         let mds = &self.node.mds;
         mds.inspect_file_system(&self.name).await.map_err(of_cluster)?;
         let id = mds.get(&self.name).await.map_err(of_cluster)?.id;
-        let cluster = mds.status().await.map_err(of_cluster)?.cluster_id;
+        let cluster = mds.cluster_id().await.map_err(of_cluster)?;
 
         let pair_dir = pair_dir(&self.node.runtime_dir);
         let own = format!(

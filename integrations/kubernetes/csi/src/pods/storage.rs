@@ -199,7 +199,8 @@ impl StoragePod {
             // Nobody knows the secret of one that is there.
             mds.remove_token(TOKEN_NAME.into()).await?;
             let prefix = self.prefix.as_str().to_owned();
-            let new = mds.add_token(TOKEN_NAME.into(), TokenRole::Operator, prefix, None).await?;
+            let new =
+                mds.add_token(TOKEN_NAME.into(), TokenRole::Operator, prefix, None, None).await?;
             self.token.set(&new.secret.reveal()).await?;
         }
         Ok(())

@@ -35,7 +35,12 @@ impl<'a> Signer<'a> {
 
     fn add(&self, name: &str, roles: &str, all: bool) -> Result<String, Status> {
         let roles = roles.split_whitespace().map(Into::into).collect();
-        let request = self.request(pb::AddHostsRequest { names: vec![name.into()], roles, all });
+        let request = self.request(pb::AddHostsRequest {
+            tenant: String::new(),
+            names: vec![name.into()],
+            roles,
+            all,
+        });
         let reply = self.runtime.block_on(self.client.clone().add(request))?;
         Ok(reply.into_inner().tokens.remove(0).token)
     }

@@ -113,7 +113,12 @@ impl Testbed {
 
     pub(super) fn token(&self, mds: &Server, name: &str, roles: &[Role]) -> anyhow::Result<Token> {
         let roles = roles.iter().map(Role::to_string).collect();
-        let request = pb::AddHostsRequest { names: vec![name.to_owned()], roles, all: false };
+        let request = pb::AddHostsRequest {
+            tenant: String::new(),
+            names: vec![name.to_owned()],
+            roles,
+            all: false,
+        };
         self.run(0, ROOT, async || {
             let added =
                 HostsClient::new(plain(&mds.socket).await?).add(request).await?.into_inner();

@@ -1,10 +1,11 @@
-//! The role `mount`. It confines a host to file systems, so that host can have no other role.
+//! The roles `mount` and `tenant`. They confine a host to a prefix, so that host can have no other
+//! role.
 
 use crate::ops::quotas::check_prefix;
 use crate::state::MetaState;
 use crate::state::hosts::{HostRow, Roles};
 use crate::state::refusal::Refusal;
-use spline_trust::{HostName, Network, Role};
+use spline_trust::{HostName, Network};
 use spline_types::Level;
 
 /// The roles of a host that is confined, or was invited to be. A new token keeps them, unless it
@@ -12,7 +13,7 @@ use spline_types::Level;
 pub(super) fn of(row: &HostRow) -> Option<&Roles> {
     let invited = row.invitation.as_ref().filter(|_| row.current.is_none());
     let roles = invited.map_or(&row.roles, |invitation| &invitation.roles);
-    roles.iter().any(|role| matches!(role, Role::Mount(_))).then_some(roles)
+    roles.iter().any(|role| role.prefix().is_some()).then_some(roles)
 }
 
 /// Refuses to open the cluster to a confined host, which could then act in all roles.
@@ -34,18 +35,18 @@ pub(super) fn check_roles(
     host: &HostName,
     roles: &Roles,
 ) -> Result<(), Refusal> {
-    let Some(Role::Mount(prefix)) = roles.iter().find(|role| matches!(role, Role::Mount(_))) else {
+    let Some((role, prefix)) = roles.iter().find_map(|it| Some((it.as_str(), it.prefix()?))) else {
         return Ok(());
     };
-    state.require_level(Level::FILE_SYSTEMS, "the role mount")?;
+    state.require_level(Level::FILE_SYSTEMS, &format!("the role {role}"))?;
     if !prefix.as_str().is_empty() {
         check_prefix(prefix.as_str())?;
     }
 
     if roles.len() > 1 {
-        let roles = Vec::from_iter(roles.iter().map(Role::to_string)).join(",");
+        let roles = Vec::from_iter(roles.iter().map(|it| it.title())).join(",");
         return Err(Refusal::invalid(format!(
-            "a host with the role mount has one prefix, no other role, and runs no server; the \
+            "a host with the role {role} has one prefix, no other role, and runs no server; the \
              role gateway mounts all file systems: host={host} roles={roles}"
         )));
     }

@@ -1,0 +1,144 @@
+//! Tenants after a restore. Some were added since the backup was made, and their hosts may have told
+//! copysets any number.
+//!
+//! The ids of volumes have the number of a tenant. Its name comes from the policy that chunkservers
+//! keep, from the certificate of one of its hosts, or from the name that a gateway reports.
+
+use super::{NAMELESS, public_tenant};
+use crate::state::record::tenants::{Provenance, TenantRow, TenantSettings};
+use crate::state::{MetaState, RESTORE_GAP};
+use spline_trust::{Tenant, TenantTerms};
+use spline_types::{TenantId, TenantName, VolumeId, VolumeName};
+
+/// The label for the name that a volume has lost to a tenant.
+const FORMER_NAME: &str = "former-name";
+/// Most volumes that are named for their false numbers.
+const DISTRUSTED_MAX: usize = 64;
+/// Gaps that restores may have added beyond the clock.
+const SPARE_GAPS: u64 = 1024;
+/// The bound lies an eighth above the clock, so it rises faster than restores raise the counters.
+const LEAD_DIVISOR: u64 = 8;
+const MS_PER_MINUTE: u64 = 60_000;
+
+impl MetaState {
+    /// Whether an id, epoch or era that was reported of a volume can be true. A higher one would
+    /// use the cluster's counters up. Only the hosts of tenants are distrusted.
+    pub fn is_plausible(&self, volume: VolumeId, number: u64) -> bool {
+        // The history is the time of the last restore.
+        let minute = self.history() / MS_PER_MINUTE;
+        let bound = (minute + minute / LEAD_DIVISOR + SPARE_GAPS).saturating_mul(RESTORE_GAP);
+        let tenant = volume.tenant();
+        tenant.is_operator()
+            || (tenant != TenantId::RESERVED && number.max(volume.number()) <= bound)
+    }
+
+    /// As [`Self::is_plausible`], and notes a volume for the status if it is not.
+    pub(in crate::state) fn believes(&mut self, volume: VolumeId, number: u64) -> bool {
+        let is_plausible = self.is_plausible(volume, number);
+        if let Some(restored) = self.counters.restored.as_mut()
+            && !is_plausible
+            && restored.distrusted.len() < DISTRUSTED_MAX
+            && self.volumes.contains_key(&volume)
+        {
+            restored.distrusted.insert(volume);
+        }
+        is_plausible
+    }
+
+    /// The name of a tenant, also of one that has no row yet.
+    pub(in crate::state) fn name_of_tenant(&self, id: TenantId) -> TenantName {
+        self.tenants().get(id).map_or_else(|| nameless(id).tenant.name, |row| row.tenant.name)
+    }
+
+    /// Gives the tenant of a volume that was found a row.
+    pub(in crate::state) fn find_tenant_of(&mut self, volume: VolumeId) {
+        let id = volume.tenant();
+        if !id.is_operator() && self.tenants().get(id).is_none() {
+            self.put_tenant(nameless(id));
+            self.settle_names();
+        }
+    }
+
+    /// Takes a tenant whose terms nobody has told.
+    pub(in crate::state) fn find_tenant(&mut self, tenant: Tenant) {
+        if self.tenants().get(tenant.id).is_none_or(|row| row.provenance == Provenance::Nameless) {
+            let ids_max = TenantTerms::IDS_MAX_DEFAULT;
+            self.find_tenants(&[TenantTerms { tenant, ids_max, stored_bytes_max: None }]);
+        }
+    }
+
+    /// Takes the tenants of a policy from after the backup.
+    pub(in crate::state) fn find_tenants(&mut self, later: &[TenantTerms]) {
+        let revision = self.register.revision;
+        later.iter().for_each(|terms| self.take_terms(terms));
+        if self.register.revision != revision {
+            self.settle_names();
+        }
+    }
+
+    fn take_terms(&mut self, &TenantTerms { tenant, ids_max, stored_bytes_max }: &TenantTerms) {
+        let known = self.tenants().get(tenant.id).cloned();
+        if let Some(old) = known.as_ref().filter(|row| row.provenance != Provenance::Nameless) {
+            // A limit that was raised since must not stop the tenant's guests.
+            let mut row = TenantRow { ids_max: old.ids_max.max(ids_max), ..old.clone() };
+            let limit = old.settings.stored_limit();
+            if stored_bytes_max > limit && (limit.is_some() || old.provenance == Provenance::Found)
+            {
+                row.settings.max_stored_bytes = stored_bytes_max;
+            }
+            if row != *old && old.tenant == tenant {
+                self.put_tenant(row);
+            }
+            return;
+        }
+
+        // Of two tenants with one name, the older was removed.
+        let is_public = tenant.id == TenantId::PUBLIC;
+        match self.tenants().named(tenant.name).map(|row| row.tenant) {
+            _ if is_public != (tenant.name == public_tenant().name) => return,
+            _ if tenant.name.as_str().starts_with(NAMELESS) => return,
+            Some(other) if other.id > tenant.id => return,
+            Some(other) => {
+                self.forget_tenant(other);
+                self.put_tenant(nameless(other.id));
+            }
+            None => {}
+        }
+
+        known.iter().for_each(|row| self.forget_tenant(row.tenant));
+        let settings = TenantSettings { max_stored_bytes: stored_bytes_max, ..Default::default() };
+        let provenance = if is_public { Provenance::Added } else { Provenance::Found };
+        self.put_tenant(TenantRow { tenant, settings, ids_max, provenance });
+    }
+
+    /// Renames each volume whose name belongs to another tenant than its id.
+    fn settle_names(&mut self) {
+        let is_foreign =
+            |id: VolumeId, name: &VolumeName| self.tenants().id_for(name.as_str()) != id.tenant();
+        let wrong = self.owners().filter(|it| is_foreign(it.id, &it.name));
+        for (id, old) in Vec::from_iter(wrong.map(|it| (it.id, it.name.clone()))) {
+            let Some(name) = self.moved_name(id, &old).or_else(|| self.found_name(id).ok()) else {
+                continue;
+            };
+            self.change_volume(id, |volume| {
+                volume.attributes.labels.insert(FORMER_NAME.into(), old.to_string());
+                (volume.name, volume.attributes.former_name) = (name, None);
+            });
+        }
+    }
+
+    /// The same name below the present name of the volume's tenant, if that is free.
+    fn moved_name(&self, id: VolumeId, old: &VolumeName) -> Option<VolumeName> {
+        let (tenant, (_, rest)) = (self.tenants().get(id.tenant())?, old.as_str().split_once('/')?);
+        let name = format!("{}/{rest}", tenant.tenant.name).parse().ok()?;
+        self.owners_named(&name).is_empty().then_some(name)
+    }
+}
+
+fn nameless(id: TenantId) -> TenantRow {
+    if id == TenantId::PUBLIC {
+        return TenantRow::unlimited(public_tenant());
+    }
+    let name = format!("{NAMELESS}{id}").parse().expect("a valid name");
+    TenantRow { provenance: Provenance::Nameless, ..TenantRow::unlimited(Tenant { id, name }) }
+}
