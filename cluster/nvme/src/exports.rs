@@ -69,8 +69,13 @@ impl Exports {
 
     /// Records the report of a nebd that has got `sent`; `None`: it has ended.
     pub(crate) fn set_report(&self, sent: &Order, report: Option<Report>) {
-        let report =
-            report.map(|it| Report { commands: 0, failed_commands: 0, protocol_errors: 0, ..it });
+        let report = report.map(|it| Report {
+            commands: 0,
+            failed_commands: 0,
+            protocol_errors: 0,
+            failed_authentications: 0,
+            ..it
+        });
 
         self.0.send_if_modified(|table| {
             let Some(export) = table.get_mut(&sent.subsystem.nqn) else { return false };
@@ -114,6 +119,7 @@ mod tests {
             portals: Vec::new(),
             portal_number: 0,
             hosts: Vec::new(),
+            hosts_with_secrets: Vec::new(),
         };
         [("s".into(), Order { volume: "v".into(), subsystem, serve })].into()
     }

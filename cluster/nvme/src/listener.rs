@@ -96,7 +96,7 @@ impl Supervisor {
         }
         for (nqn, subsystem) in new.iter() {
             if old.get(nqn) != Some(subsystem) {
-                nebd.send(&ListenerOrder::Set(subsystem.clone()), &[]).await?;
+                nebd.send(&ListenerOrder::Set(subsystem.clone().without_secrets()), &[]).await?;
             }
         }
 

@@ -15,6 +15,7 @@ pub(crate) struct Metrics {
     commands: Counter,
     failed_commands: Counter,
     protocol_errors: Counter,
+    failed_authentications: Counter,
 }
 
 impl Metrics {
@@ -34,6 +35,11 @@ impl Metrics {
             ("commands", "Commands that have gone to the gateway", &all.commands),
             ("failed_commands", "Commands that have failed there", &all.failed_commands),
             ("protocol_errors", "Connections that broke the protocol", &all.protocol_errors),
+            (
+                "failed_authentications",
+                "Connections with a wrong secret",
+                &all.failed_authentications,
+            ),
             ("dropped_connections", "Connections that no nebd took", &all.dropped_connections),
             ("nebd_restarts", "Nebds that have died or hung", &all.restarts),
         ] {
@@ -50,5 +56,7 @@ impl Metrics {
         self.commands.inc_by(new.commands.saturating_sub(old.commands));
         self.failed_commands.inc_by(new.failed_commands.saturating_sub(old.failed_commands));
         self.protocol_errors.inc_by(new.protocol_errors.saturating_sub(old.protocol_errors));
+        self.failed_authentications
+            .inc_by(new.failed_authentications.saturating_sub(old.failed_authentications));
     }
 }

@@ -3,9 +3,10 @@
 //!
 //! A portal, `spline-nvme`, starts one process with the [`listener`], and one with a [`subsystem`]
 //! for each export. A command passes [`connection`] ([`pdu`], [`command`]) → `queues` → either
-//! `controller` (with `pages`), or `namespace` → the link. Must not know: the cluster, which portal
-//! should serve.
+//! `controller` (with `pages`), or `namespace` → the link. A host with a secret passes
+//! `authentication` first. Must not know: the cluster, which portal should serve.
 
+mod authentication;
 pub mod command;
 pub mod connection;
 mod controller;

@@ -8,7 +8,7 @@
 //! Standard input is a socket of the type SEQPACKET, and each packet is one message. A nebd ends
 //! when that socket is closed. Versions, newest first:
 //!
-//! 1: the byte 1, then the message as JSON.
+//! 1: the byte 1, then the message as JSON. Unknown fields are skipped.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,29 @@ pub struct Subsystem {
     pub portal_number: u8,
     /// Who may discover it and connect.
     pub hosts: Vec<AllowedHost>,
+    /// Likewise, but each must prove that it has its secret. A nebd that does not know this field
+    /// refuses them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts_with_secrets: Vec<HostWithSecret>,
+}
+
+/// An initiator that authenticates.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostWithSecret {
+    /// Who it is.
+    pub host: AllowedHost,
+    /// Its key for DH-HMAC-CHAP.
+    pub secret: HostSecret,
+}
+
+/// The secret of an initiator. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostSecret(pub [u8; 32]);
+
+impl std::fmt::Debug for HostSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("HostSecret(..)")
+    }
 }
 
 /// An initiator.
@@ -103,6 +126,9 @@ pub struct Report {
     pub failed_commands: u64,
     /// Connections that were closed because they broke the protocol.
     pub protocol_errors: u64,
+    /// Connections whose hosts have failed to prove that they have their secret.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub failed_authentications: u64,
 }
 
 impl Subsystem {
@@ -116,8 +142,25 @@ impl Subsystem {
             };
             equal_bits >= u32::from(*prefix)
         };
-        self.hosts.iter().any(|host| host.nqn == host_nqn && host.networks.iter().any(contains))
+        let mut all = self.hosts.iter().chain(self.hosts_with_secrets.iter().map(|it| &it.host));
+        all.any(|host| host.nqn == host_nqn && host.networks.iter().any(contains))
     }
+
+    /// The secret that this host must prove to have.
+    pub fn secret_of(&self, host_nqn: &str) -> Option<&HostSecret> {
+        self.hosts_with_secrets.iter().find(|it| it.host.nqn == host_nqn).map(|it| &it.secret)
+    }
+
+    /// The same for the listener, which faces strangers and authenticates nobody.
+    #[must_use]
+    pub fn without_secrets(mut self) -> Self {
+        self.hosts.extend(self.hosts_with_secrets.drain(..).map(|it| it.host));
+        self
+    }
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// The packet of a message.

@@ -2,7 +2,7 @@
 
 use crate::exports::Order;
 use anyhow::Context;
-use spline_export::nvme::{AllowedHost, Report, Subsystem};
+use spline_export::nvme::{AllowedHost, HostSecret, HostWithSecret, Report, Subsystem};
 use spline_rpc::mds as pb;
 use std::net::IpAddr;
 
@@ -16,6 +16,11 @@ pub(super) fn order(order: &pb::PortalOrder) -> anyhow::Result<Order> {
         portals: order.portals.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
         portal_number: order.portal_number.try_into()?,
         hosts: order.hosts.iter().map(host).collect::<Result<_, _>>()?,
+        hosts_with_secrets: order
+            .hosts_with_secrets
+            .iter()
+            .map(with_secret)
+            .collect::<Result<_, _>>()?,
     };
     Ok(Order { volume: order.volume.clone(), subsystem, serve: order.serve })
 }
@@ -28,6 +33,11 @@ pub(super) fn report(nqn: &str, report: Report) -> pb::PortalReport {
 fn host(host: &pb::NvmeHost) -> anyhow::Result<AllowedHost> {
     let networks = host.networks.iter().map(|text| network(text)).collect::<Result<_, _>>()?;
     Ok(AllowedHost { nqn: host.nqn.clone(), networks })
+}
+
+fn with_secret(told: &pb::HostWithSecret) -> anyhow::Result<HostWithSecret> {
+    let host = host(told.host.as_ref().context("a secret has no host")?)?;
+    Ok(HostWithSecret { host, secret: HostSecret(told.secret[..].try_into()?) })
 }
 
 fn network(text: &str) -> anyhow::Result<(IpAddr, u8)> {

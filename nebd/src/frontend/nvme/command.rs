@@ -47,6 +47,7 @@ impl Status {
     // These two are not final, or Linux would give the disk up at a portal that is a moment behind.
     pub const INVALID_PARAMETERS: Self = Self(0x182);
     pub const INVALID_HOST: Self = Self(0x184);
+    pub const AUTHENTICATION_REQUIRED: Self = Self(FINAL | 0x191);
     pub const UNRECOVERED_READ_ERROR: Self = Self(FINAL | 0x281);
     pub const ANA_INACCESSIBLE: Self = Self(0x302);
 }

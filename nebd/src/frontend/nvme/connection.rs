@@ -4,6 +4,7 @@
 //! `bounded`: the socket is always read, because the data of one write may lie behind any number of
 //! commands. But a queue holds only so many, and a command waits until there is memory for it.
 
+use super::authentication::MESSAGE_BYTES_MAX;
 use super::command::{Command, Connect, Status, Transfer, number};
 use super::pdu::{self, Format, Pdu, Violation};
 use crate::frontend::stream::buffer_area::{Area, Buffer};
@@ -49,6 +50,16 @@ pub struct Task {
     pub data: Option<Rc<Buffer>>,
 }
 
+impl Task {
+    /// Writes the data for the host: all of the buffer, because that has held other data before.
+    pub(super) fn fill(&self, mut bytes: Vec<u8>) {
+        if let Some(data) = &self.data {
+            bytes.resize(data.length(), 0);
+            data.write(0, &bytes);
+        }
+    }
+}
+
 /// A command whose data was asked for.
 #[derive(Debug)]
 struct Transferring {
@@ -65,6 +76,8 @@ pub struct Connection {
     format: Option<Format>,
     /// All bytes so far, until it is connected.
     handshake: Option<Vec<u8>>,
+    /// Its host has yet to authenticate, and gets memory only for that.
+    is_unproven: bool,
     queue: u16,
     entries: u16,
     /// Of the submission queue, for the host's flow control.
@@ -91,6 +104,7 @@ impl Connection {
         Self {
             format: None,
             handshake: Some(Vec::new()),
+            is_unproven: false,
             queue: 0,
             entries: 1,
             head: 0,
@@ -122,6 +136,10 @@ impl Connection {
     pub fn connected(&mut self, connect: &Connect) {
         (self.queue, self.entries, self.head) = (connect.queue, connect.entries, 1);
         (self.handshake, self.deadline) = (None, None);
+    }
+
+    pub(super) const fn set_unproven(&mut self, is_unproven: bool) {
+        self.is_unproven = is_unproven;
     }
 
     pub(super) const fn queue(&self) -> u16 {
@@ -255,7 +273,11 @@ impl Connection {
 
     /// The next command that has its data. Asks for the data of others.
     pub fn next_task(&mut self, area: &Rc<Area>) -> Option<Task> {
-        let memory = if self.queue == 0 { ADMIN_QUEUE_BYTES } else { IO_QUEUE_BYTES };
+        let memory = match self.queue {
+            _ if self.is_unproven => MESSAGE_BYTES_MAX,
+            0 => ADMIN_QUEUE_BYTES,
+            _ => IO_QUEUE_BYTES,
+        };
         while self.ready.is_empty() && self.held + self.out.held() < memory {
             let (command, capsule) = self.waiting.front()?;
             let (command, bytes) = (*command, command.data_bytes());
@@ -264,6 +286,12 @@ impl Connection {
                 Some(_) if self.is_transferring(command.id()) => Err(Status::SEQUENCE_ERROR),
                 Some(_) if self.handshake.is_some() && bytes > HANDSHAKE_BYTES_MAX => {
                     Err(Status::SEQUENCE_ERROR)
+                }
+                Some(_)
+                    if self.is_unproven
+                        && (bytes > MESSAGE_BYTES_MAX || command.fabrics_type().is_none()) =>
+                {
+                    Err(Status::AUTHENTICATION_REQUIRED)
                 }
                 Some(capsule) => command.transfer(capsule.len()),
             };

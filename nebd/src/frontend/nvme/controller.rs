@@ -144,15 +144,11 @@ impl Controller {
         };
 
         let result = answer.map(|answer| {
-            let (value, mut bytes) = match answer {
+            let (value, bytes) = match answer {
                 Answer::Value(value) => (value, Vec::new()),
                 Answer::Data(bytes) => (0, bytes),
             };
-            if let Some(data) = &task.data {
-                // All of it, because the buffer has held other data before.
-                bytes.resize(data.length(), 0);
-                data.write(0, &bytes);
-            }
+            task.fill(bytes);
             value
         });
         admin.complete(task, result);

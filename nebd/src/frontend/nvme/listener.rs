@@ -167,7 +167,7 @@ impl Listener {
                 if keep_alive.is_zero() {
                     *keep_alive = IDLE_LIMIT;
                 }
-                queues.connect(id, &connect, view, now)
+                queues.connect(id, connect, view, now)
             } else {
                 // Also for an unknown subsystem: a stranger does not learn which ones exist.
                 tracing::warn!(%peer, host = host.nqn, subsystem, "refused, see spline nvme ls");

@@ -1,5 +1,6 @@
 //! The sockets of one process, and the controllers to which they belong. Each socket is one queue.
 
+use super::authentication::{AUTHENTICATION_REQUIRED, Authentication};
 use super::command::{Connect, Status};
 use super::connection::{Connection, Disconnect, Task};
 use super::controller::{Controller, View};
@@ -9,6 +10,7 @@ use crate::frontend::stream::buffer_area::Area;
 use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use rustix::event::epoll::EventFlags;
+use rustix::rand::GetRandomFlags;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, TcpStream};
@@ -22,16 +24,39 @@ const FIRST_TOKEN: u64 = 16;
 const IDS_PER_PORTAL: u16 = 4096;
 /// Silence after which TCP probes a host, which may have turned NVMe's keep-alive off.
 const PROBE_AFTER: Duration = Duration::from_mins(1);
+/// Longest time from a Connect to the end of its authentication.
+const AUTHENTICATION_LIMIT: Duration = Duration::from_secs(10);
 
 /// One queue.
 pub(super) struct Queue {
     pub(super) socket: TcpStream,
     pub(super) peer: IpAddr,
     pub(super) connection: Connection,
-    /// `None` before its Connect.
+    /// `None` before its Connect, and until its host has authenticated.
     controller: Option<u16>,
+    unproven: Option<Box<Unproven>>,
     /// The socket is watched for room.
     is_blocked: bool,
+}
+
+/// A queue whose host has yet to prove that it has its secret. Anybody can get so far, so it neither
+/// ends nor takes the place of a controller.
+struct Unproven {
+    connect: Connect,
+    /// The id that its host was told.
+    controller: u16,
+    authentication: Authentication,
+    deadline: Instant,
+}
+
+impl Queue {
+    fn deadline(&self) -> Option<Instant> {
+        self.connection
+            .deadline()
+            .into_iter()
+            .chain(self.unproven.as_ref().map(|it| it.deadline))
+            .min()
+    }
 }
 
 /// A command that only the owner of the queues can execute.
@@ -51,6 +76,7 @@ pub(super) struct Queues {
     /// A connection has ended since the owner has last reset this.
     pub(super) has_closed: bool,
     pub(super) protocol_errors: u64,
+    pub(super) failed_authentications: u64,
 }
 
 impl Queues {
@@ -65,6 +91,7 @@ impl Queues {
             next_controller: random_instance().0 as u16,
             has_closed: false,
             protocol_errors: 0,
+            failed_authentications: 0,
         }
     }
 
@@ -77,7 +104,8 @@ impl Queues {
 
         self.next_token += 1;
         self.poller.add(socket.as_fd(), self.next_token, EventFlags::IN)?;
-        let queue = Queue { socket, peer, connection, controller: None, is_blocked: false };
+        let queue =
+            Queue { socket, peer, connection, controller: None, unproven: None, is_blocked: false };
         self.all.insert(ConnectionId(self.next_token), queue);
         Ok(())
     }
@@ -121,15 +149,22 @@ impl Queues {
 
     /// When [`expire`](Self::expire) has something to do.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let pdus = self.all.values().filter_map(|queue| queue.connection.deadline());
+        let pdus = self.all.values().filter_map(Queue::deadline);
         pdus.chain(self.controllers.values().filter_map(Controller::deadline)).min()
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
         let is_over = |deadline: Option<Instant>| deadline.is_some_and(|at| at <= now);
         self.close_if("the host is silent, or too slow", |queue, controller| {
-            is_over(queue.connection.deadline()) || is_over(controller.and_then(|it| it.deadline()))
+            is_over(queue.deadline()) || is_over(controller.and_then(|it| it.deadline()))
         });
+    }
+
+    /// Ends the queue that has been authenticating for the longest time. Returns whether there was
+    /// one.
+    pub(super) fn close_oldest_unproven(&mut self) -> bool {
+        let oldest = self.all.iter().find(|(_, it)| it.unproven.is_some()).map(|(id, _)| *id);
+        oldest.inspect(|id| self.close(*id, &Disconnect::ByTarget("there are too many"))).is_some()
     }
 
     pub(super) fn receive(&mut self, id: ConnectionId, scratch: &mut [u8], now: Instant) {
@@ -148,6 +183,10 @@ impl Queues {
         view: View<'_>,
         now: Instant,
     ) -> Option<Work> {
+        if self.all.get(&id)?.unproven.is_some() {
+            self.authenticate(id, area, view, now)?;
+        }
+
         let Queue { connection, controller, peer, .. } = self.all.get_mut(&id)?;
         let Some(controller) = controller.and_then(|id| self.controllers.get_mut(&id)) else {
             loop {
@@ -178,53 +217,134 @@ impl Queues {
         None
     }
 
-    /// Executes the Connect of a host that is allowed. Returns the id of its controller.
+    /// Executes the Connect of a host that is allowed. Returns the id of its controller, and
+    /// whether the host must authenticate.
     pub(super) fn connect(
         &mut self,
         id: ConnectionId,
-        connect: &Connect,
+        connect: Connect,
         view: View<'_>,
         now: Instant,
     ) -> Result<u64, Status> {
         let controller = match view {
             View::Discovery(_) if connect.queue > 0 => return Err(Status::INVALID_PARAMETERS),
-            View::Discovery(_) => self.add_controller(connect, 0, Access::default(), now)?,
-            View::Subsystem(..) if connect.queue > 0 => self.controller_for(connect)?,
-            View::Subsystem(subsystem, access) => {
+            View::Discovery(_) => self.free_controller_id(0),
+            View::Subsystem(..) if connect.queue > 0 => self.controller_for(&connect)?,
+            View::Subsystem(subsystem, _) => self.free_controller_id(subsystem.portal_number),
+        };
+        let has_secret =
+            matches!(view, View::Subsystem(it, _) if it.secret_of(&connect.host.nqn).is_some());
+        let authentication =
+            has_secret.then(random_challenge).transpose()?.map(Authentication::new);
+        if !has_secret {
+            self.attach(id, &connect, controller, view, now)?;
+        }
+
+        let queue = self.all.get_mut(&id).ok_or(Status::INTERNAL_ERROR)?;
+        queue.connection.connected(&connect);
+        let Some(authentication) = authentication else { return Ok(controller.into()) };
+        queue.connection.set_unproven(true);
+        let deadline = now + AUTHENTICATION_LIMIT;
+        queue.unproven = Some(Box::new(Unproven { connect, controller, authentication, deadline }));
+        Ok(u64::from(controller) | AUTHENTICATION_REQUIRED)
+    }
+
+    /// Executes the commands of an unproven queue. `Some` once it belongs to its controller. After a
+    /// failure the queue stays until its deadline, so that the host can read the reason.
+    fn authenticate(
+        &mut self,
+        id: ConnectionId,
+        area: &Rc<Area>,
+        view: View<'_>,
+        now: Instant,
+    ) -> Option<()> {
+        let Queue { connection, unproven, peer, .. } = self.all.get_mut(&id)?;
+        let (Unproven { connect, authentication, .. }, View::Subsystem(subsystem, _)) =
+            (&mut **unproven.as_mut()?, view)
+        else {
+            return None;
+        };
+        let host = &connect.host.nqn;
+        let Some(secret) = subsystem.secret_of(host).filter(|_| subsystem.allows(host, *peer))
+        else {
+            self.close(id, &Disconnect::ByTarget("the host is denied, or has no secret any more"));
+            return None;
+        };
+
+        while authentication.verdict() != Some(Ok(())) {
+            let (task, was_open) =
+                (connection.next_task(area)?, authentication.verdict().is_none());
+            let sent =
+                task.data.as_ref().filter(|_| task.command.sends_data()).map(|it| it.to_vec());
+            let answer =
+                authentication.execute(&task.command, &sent.unwrap_or_default(), connect, secret);
+            let result = answer.map(|bytes| task.fill(bytes)).map(|()| 0);
+            connection.complete(task, result);
+
+            if let Some(Err(why)) = authentication.verdict().filter(|_| was_open) {
+                self.failed_authentications += 1;
+                tracing::warn!(%peer, host, reason = %why, "initiator has failed to authenticate");
+            }
+        }
+
+        connection.set_unproven(false);
+        let Unproven { connect, controller, .. } = *unproven.take()?;
+        if self.attach(id, &connect, controller, view, now).is_err() {
+            self.close(id, &Disconnect::ByTarget("it can not have its controller"));
+            return None;
+        }
+        Some(())
+    }
+
+    /// Gives a queue to a controller. For an admin queue that is a new one.
+    fn attach(
+        &mut self,
+        id: ConnectionId,
+        connect: &Connect,
+        controller: u16,
+        view: View<'_>,
+        now: Instant,
+    ) -> Result<(), Status> {
+        match view {
+            _ if connect.queue > 0 => _ = self.controller_for(connect)?,
+            View::Discovery(_) => {
+                self.add_controller(controller, connect, Access::default(), now)?
+            }
+            View::Subsystem(_, access) => {
                 // The host repeats what is unanswered there (`no_late_duplicate`).
                 let is_old = |it: &mut Controller| it.host == connect.host;
                 self.close_if("the host has connected again", |_, it| it.is_some_and(is_old));
-                self.add_controller(connect, subsystem.portal_number, access, now)?
+                self.add_controller(controller, connect, access, now)?;
             }
-        };
-
-        if let Some(queue) = self.all.get_mut(&id) {
-            queue.controller = Some(controller);
-            queue.connection.connected(connect);
         }
-        Ok(controller.into())
+        self.all.entry(id).and_modify(|queue| queue.controller = Some(controller));
+        Ok(())
+    }
+
+    fn free_controller_id(&mut self, portal: u8) -> u16 {
+        loop {
+            self.next_controller = self.next_controller % IDS_PER_PORTAL + 1;
+            let id = u16::from(portal % 8) * IDS_PER_PORTAL + self.next_controller;
+            if !self.controllers.contains_key(&id) {
+                return id;
+            }
+        }
     }
 
     fn add_controller(
         &mut self,
+        id: u16,
         connect: &Connect,
-        portal: u8,
         access: Access,
         now: Instant,
-    ) -> Result<u16, Status> {
-        if self.controllers.len() >= self.controllers_max {
+    ) -> Result<(), Status> {
+        if self.controllers.len() >= self.controllers_max || self.controllers.contains_key(&id) {
             let (host, limit) = (&connect.host.nqn, self.controllers_max);
             tracing::warn!(host, limit, "too many hosts are connected, disconnect one");
             return Err(Status::CONTROLLER_BUSY);
         }
-        loop {
-            self.next_controller = self.next_controller % IDS_PER_PORTAL + 1;
-            let id = u16::from(portal % 8) * IDS_PER_PORTAL + self.next_controller;
-            if let std::collections::btree_map::Entry::Vacant(free) = self.controllers.entry(id) {
-                free.insert(Controller::new(id, connect, access, now));
-                return Ok(id);
-            }
-        }
+        self.controllers.insert(id, Controller::new(id, connect, access, now));
+        Ok(())
     }
 
     fn controller_for(&self, connect: &Connect) -> Result<u16, Status> {
@@ -268,4 +388,10 @@ impl Queues {
         }
         has_room
     }
+}
+
+fn random_challenge<const BYTES: usize>() -> Result<[u8; BYTES], Status> {
+    let mut challenge = [0; BYTES];
+    let filled = rustix::rand::getrandom(&mut challenge[..], GetRandomFlags::empty());
+    (filled == Ok(BYTES)).then_some(challenge).ok_or(Status::INTERNAL_ERROR)
 }

@@ -154,10 +154,13 @@ impl EventLoop {
                 self.grow(size);
                 (self.should_serve, self.reported) = (serve, None);
             }
-            // Beyond the connected queues there are only refused ones, until their deadline.
-            Incoming::Order(SubsystemOrder::Connect(arrival), Some(socket))
-                if self.queues.all.len() < 4 * QUEUES_MAX =>
-            {
+            // Beyond the connected queues there are only refused and unproven ones, until their
+            // deadline.
+            Incoming::Order(SubsystemOrder::Connect(arrival), Some(socket)) => {
+                if self.queues.all.len() >= 4 * QUEUES_MAX && !self.queues.close_oldest_unproven() {
+                    tracing::warn!("too many connections, one is closed");
+                    return Ok(());
+                }
                 let added = Connection::resuming(&arrival.received, self.now)
                     .and_then(|connection| Ok(self.queues.add(socket.into(), connection)?));
                 if let Err(error) = added {
@@ -196,7 +199,7 @@ impl EventLoop {
                     Work::Connect(task, connect, peer) => {
                         let is_allowed = connect.subsystem == subsystem.nqn
                             && subsystem.allows(&connect.host.nqn, peer);
-                        let result = is_allowed.then(|| queues.connect(id, &connect, view, *now));
+                        let result = is_allowed.then(|| queues.connect(id, connect, view, *now));
                         queues.complete(id, task, result.unwrap_or(Err(Status::INVALID_HOST)));
                     }
                     Work::Io(task) => {
@@ -212,12 +215,16 @@ impl EventLoop {
     }
 
     fn report(&mut self) {
-        let Queues { controllers, protocol_errors, .. } = &self.queues;
+        let Queues { controllers, protocol_errors, failed_authentications, .. } = &self.queues;
         let state = (self.namespace.state(), controllers.len());
         if self.subsystem.is_some() && self.reported.replace(state) != Some(state) {
             let connected = controllers.values().map(|it| it.host.nqn.clone()).collect();
-            let report =
-                Report { connected, protocol_errors: *protocol_errors, ..self.namespace.report() };
+            let report = Report {
+                connected,
+                protocol_errors: *protocol_errors,
+                failed_authentications: *failed_authentications,
+                ..self.namespace.report()
+            };
             // A portal that has missed it asks again.
             let _ = portal_channel::send(&report, &[]);
         }
