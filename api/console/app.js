@@ -14,6 +14,7 @@ import { NvmeExports } from "./pages/nvme.js";
 import { Overview } from "./pages/overview.js";
 import { Reference } from "./pages/reference.js";
 import { Tasks } from "./pages/tasks.js";
+import { TenantOverview, Tenants } from "./pages/tenants.js";
 import { Tokens } from "./pages/tokens.js";
 import { Trash } from "./pages/trash.js";
 import { Volume } from "./pages/volume.js";
@@ -22,10 +23,12 @@ import { Volumes } from "./pages/volumes.js";
 // Address, title, page, and who sees it.
 const PAGES = [
   ["overview", "Overview", Overview, (token) => !token.prefix],
+  ["overview", "Overview", TenantOverview, (token) => token.tenant],
   ["volumes", "Volumes", Volumes, () => true],
   ["file-systems", "File systems", FileSystems, () => true],
   ["nvme", "NVMe exports", NvmeExports, () => true],
   ["disks", "Disks and hosts", Disks, (token) => !token.prefix],
+  ["tenants", "Tenants", Tenants, (token) => !token.prefix],
   ["backups", "Backups", Backups, (token) => hasRole(token, "operator")],
   ["tasks", "Tasks", Tasks, () => true],
   ["trash", "Trash", Trash, () => true],

@@ -31,6 +31,7 @@ const FILES: &[(&str, &[u8])] = files![
     "pages/overview.js",
     "pages/reference.js",
     "pages/tasks.js",
+    "pages/tenants.js",
     "pages/tokens.js",
     "pages/trash.js",
     "pages/volume.js",

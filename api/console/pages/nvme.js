@@ -68,6 +68,7 @@ function Details({ volume, nqn, uuid, portals, hosts, one_gateway }) {
   const columns = [
     ["Host", (host) => html`<code>${host.nqn}</code>`, "tight"],
     ["From", (host) => host.networks.join(", ")],
+    ["Secret", (host) => (host.has_secret ? "yes" : html`<${Badge} tone="warn">none<//>`), "tight"],
     ["State", (host) => (host.connected ? html`<${Badge} tone="good">connected<//>` : "not connected"), "tight"],
     ["", (host) => html`<span class="actions small"><${Action} label="Deny" kind="danger" of=${() => deny(volume, host)} /></span>`],
   ];

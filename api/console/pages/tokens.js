@@ -12,13 +12,14 @@ const add = () => ({
     { name: "role", label: "Role", options: ["viewer", "operator", "admin", "signer"],
       hint: "A viewer looks. An operator also changes volumes, snapshots and backups. An admin does everything. A signer only lets hosts join as gateways." },
     { name: "prefix", label: "Prefix", placeholder: "team-a/", optional: true, hint: "Keeps an operator to the volumes whose names begin so. A signer needs it, for its hosts." },
+    { name: "tenant", label: "Tenant", optional: true, hint: "Keeps the token to that tenant's volumes, or a signer to its hosts." },
     { name: "days", label: "Valid for days", optional: true },
   ],
-  command: ({ name, role, prefix, days }) =>
-    command("token add", name || "NAME", "--role", role, flag("--prefix", prefix), flag("--valid", days && `${days}d`)),
-  async run({ name, role, prefix, days }) {
+  command: ({ name, role, prefix, tenant, days }) =>
+    command("token add", name || "NAME", "--role", role, flag("--prefix", prefix), flag("--tenant", tenant), flag("--valid", days && `${days}d`)),
+  async run({ name, role, prefix, tenant, days }) {
     const seconds = days ? 86400 * parseCount(days) : null;
-    const { token } = await change("POST", "/tokens", { name, role, prefix: prefix || null, seconds });
+    const { token } = await change("POST", "/tokens", { name, role, prefix: prefix || null, tenant: tenant || null, seconds });
     return { show: html`<p>Copy the token now. It can not be shown again.</p><${Code} text=${token} />` };
   },
 });

@@ -64,7 +64,8 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
             token["prefix"] or ""
         ):
             raise exception.InvalidInput(
-                reason=f"spline_token must be an operator's for {prefix}: "
+                reason=f"spline_token must be an operator's for {prefix}; with a tenant's token, "
+                "let spline_prefix begin with the tenant's prefix: "
                 f"role={token['role']} prefix={token['prefix']}"
             )
 

@@ -43,6 +43,10 @@ storage:
 volumePrefix: k8s/
 hostPrefix: k8s-
 
+# The tenant to which the tokens of external.mds belong. The prefixes above then begin with its name,
+# and are TENANT/ and TENANT- unless you change them.
+tenant: ""
+
 # The nodes on which pods can use volumes. Each gets a data pod, a node plugin and a holder pod.
 nodes:
   # The scheduler does not know this. If you narrow it, give pods with volumes the same selector.

@@ -99,3 +99,17 @@ subjects:
   - {kind: ServiceAccount, name: spline-{{ $component }}, namespace: {{ $root.Release.Namespace | quote }}}
 {{- end }}
 {{- end }}
+
+{{/* A prefix of names. Takes the root, the value's name, its default, and the separator after a tenant. */}}
+{{- define "spline.prefix" -}}
+{{- $values := (index . 0).Values -}}
+{{- $given := get $values (index . 1) -}}
+{{- $own := printf "%s%s" ($values.tenant | default "") (index . 3) -}}
+{{- if or (not $values.tenant) (hasPrefix $own $given) -}}
+{{ $given }}
+{{- else if eq $given (index . 2) -}}
+{{ $own }}
+{{- else -}}
+{{ fail (printf "with this tenant, %s must begin with %s: value=%s" (index . 1) $own $given) }}
+{{- end -}}
+{{- end }}

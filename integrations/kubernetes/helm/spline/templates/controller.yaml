@@ -27,7 +27,7 @@ spec:
           {{- include "spline.unprivileged" . | nindent 10 }}
           args:
             - controller
-            - --prefix={{ .Values.volumePrefix }}
+            - --prefix={{ include "spline.prefix" (list . "volumePrefix" "k8s/" "/") }}
             - --token-secret=spline-token
             {{- if .Values.metrics }}
             - --metrics-listen=0.0.0.0:9760

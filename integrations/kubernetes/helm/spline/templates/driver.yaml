@@ -1,6 +1,9 @@
 {{- if eq (empty .Values.external.mds) (empty .Values.storage.nodes) }}
 {{- fail "set either external.mds, for a cluster that you have, or storage.nodes, for a new one on these nodes" }}
 {{- end }}
+{{- if and .Values.tenant .Values.storage.nodes }}
+{{- fail "a tenant belongs to a cluster outside of Kubernetes: set external.mds, and not storage.nodes" }}
+{{- end }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:

@@ -38,7 +38,7 @@ spec:
             - --token-secret=spline-signer-tokens
             - --key-secret=spline-signer-key
             - --data-account=spline-data
-            - --host-prefix={{ .Values.hostPrefix }}
+            - --host-prefix={{ include "spline.prefix" (list . "hostPrefix" "k8s-" "-") }}
             {{- if .Values.metrics }}
             - --metrics-listen=0.0.0.0:9760
             {{- end }}
