@@ -10,6 +10,7 @@ use spline_admin::MdsClient;
 use spline_admin::Result;
 use spline_admin::volumes::Volume;
 use spline_rpc::cluster_id::ClusterId;
+use spline_trust::{ApiToken, TrustError};
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,9 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The value of [`ADMIN_VARIABLE`] if no gateway should be asked.
 const NO_GATEWAY: &str = "none";
 
+/// Has a token of the API. It is no flag, because other users can read those.
+const TOKEN_VARIABLE: &str = "SPLINE_TOKEN";
+
 /// The warning that another cluster answers is printed only once.
 static WARNED: Once = Once::new();
 
@@ -36,9 +40,21 @@ pub(crate) async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
 /// differ, changes are refused and a warning is printed.
 pub(crate) async fn connect(addresses: &[String], output: Output) -> Result<MdsClient> {
     let (client, cluster) = tokio::join!(connect_to_any(addresses), cluster_of_gateway());
+    let client = client.and_then(with_token);
     let Some(cluster) = cluster else { return client };
     Ok(client?
         .expecting(cluster, move |other| WARNED.call_once(|| output.warn(&other.to_string()))))
+}
+
+/// Gives the calls the rights of the token in [`TOKEN_VARIABLE`], if that is set.
+fn with_token(client: MdsClient) -> Result<MdsClient> {
+    let Some(text) = spline_process::environment::variable(TOKEN_VARIABLE) else {
+        return Ok(client);
+    };
+    let token = text.to_string_lossy().trim().parse::<ApiToken>();
+    let token =
+        token.map_err(|why| TrustError::Invalid(format!("{why}: variable={TOKEN_VARIABLE}")))?;
+    Ok(client.with_token(token))
 }
 
 /// As [`connect`], for a command that needs the cluster only after other work.

@@ -26,9 +26,15 @@ const allow = (volume) => ({
   fields: [
     { name: "nqn", label: "Host NQN", hint: "It is in /etc/nvme/hostnqn on the host." },
     { name: "networks", label: "From these addresses or networks", placeholder: "192.0.2.0/24" },
+    { name: "secret", label: "It must prove that it has a secret", checkbox: true, value: false },
   ],
-  command: ({ nqn, networks }) => command("nvme allow", volume, nqn, "--from", words(networks)),
-  run: ({ nqn, networks }) => change("PUT", path`/volumes/${volume}/nvme/hosts/${nqn}`, { networks: words(networks) }),
+  command: ({ nqn, networks, secret }) => command("nvme allow", volume, nqn, "--from", words(networks), secret && "--secret"),
+  async run({ nqn, networks, secret }) {
+    const asked = { networks: words(networks), secret: secret ? "ensure" : null };
+    const made = await change("PUT", path`/volumes/${volume}/nvme/hosts/${nqn}`, asked);
+    const lines = made.portals.map((it) => html`<${Code} text="${connectLine(it.address, made.nqn)} --dhchap-secret ${made.secret}" />`);
+    return secret ? { show: html`<p>Run these on the host.</p><div class="stack">${lines}</div>` } : undefined;
+  },
 });
 
 const deny = (volume, { nqn, connected }) => ({
@@ -77,6 +83,7 @@ function Details({ volume, nqn, uuid, portals, hosts, one_gateway }) {
     <div class="stack">
       ${one_gateway && html`<p class="notice warn">All portals that are up depend on one gateway. Add a portal of another host.</p>`}
       <${Facts} rows=${rows} />
+      ${hosts.some((it) => it.has_secret) && html`<p>A host with a secret adds <code>--dhchap-secret</code>. “Allow host” shows it again.</p>`}
       <${Table} columns=${columns} rows=${hosts} id=${(host) => host.nqn} empty=${empty} />
     </div>`;
 }

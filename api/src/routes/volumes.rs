@@ -153,7 +153,10 @@ pub(super) async fn create_unless_there(
         made => return Ok((made?, true)),
     };
 
-    spec.attributes.pool.get_or_insert_with(PoolName::default);
+    // A tenant may have another pool for its volumes.
+    if old.tenant.is_empty() {
+        spec.attributes.pool.get_or_insert_with(PoolName::default);
+    }
     let source = (!old.parent.is_empty()).then_some("source");
     let Some(what) = old.difference(&spec).or(source) else { return Ok((old, false)) };
     Err(Code::Differs.because(format!(

@@ -138,8 +138,11 @@ pub(crate) async fn run(
     let client = mds_connection::connect(mds, output).await?;
     match command {
         HostCommand::Add { names, roles, tenant: Some(tenant), start, .. } => {
-            ensure!(roles.is_empty() || (roles == [MOUNT] && !start), WrongUsage("the host of a tenant has no further role; only --role mount, without --start, \
-                     narrows it".into()));
+            ensure!(roles.is_empty() || (roles == [MOUNT] && !start), WrongUsage(
+                    "the host of a tenant has no further role; only --role mount, without --start, \
+                     narrows it"
+                        .into()
+                ));
             let known = client.hosts().await?.hosts;
             let tokens = client.add_hosts_of(tenant, names, roles).await?.into_iter();
             let invited = Vec::from_iter(tokens.map(|token| Invitation::new(token, &known, start)));
@@ -180,6 +183,13 @@ pub(crate) async fn run(
             let mut by_roles = BTreeMap::from_iter(all.then(|| (wanted(&[]), Vec::new())));
             for name in names {
                 let had = known.iter().find(|host| host.name.eq_ignore_ascii_case(&name));
+                let is_of_tenant = |role: &String| role.starts_with("tenant:");
+                ensure!(
+                    roles.is_empty()
+                        || !had.is_some_and(|host| host.roles.iter().any(is_of_tenant)),
+                    "the host belongs to a tenant, and a further role would let it reach the \
+                     volumes of others; only --only takes it out of its tenant: host={name}"
+                );
                 by_roles.entry(wanted(had.map_or(&[], |host| &host.roles))).or_default().push(name);
             }
 

@@ -68,7 +68,8 @@ pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> 
             output.print(&json, |_| match &file {
                 Some(file) => format!(
                     "made the key {name}. Copy {} to each host with a gateway, and keep a copy \
-                     elsewhere: without it, volumes and their backups are lost",
+                     elsewhere: without it, volumes and their backups are lost. The host of a \
+                     tenant gets only that tenant's keys",
                     file.display()
                 ),
                 None => format!("the cluster knows the key {name}: id={}", key.id),

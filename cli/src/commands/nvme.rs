@@ -167,8 +167,9 @@ fn warn_of_secret(export: &NvmeExport, nqn: &str, output: Output) {
         output.warn("the host has a secret; add --secret to get the commands with it");
     } else if host.has_secret && host.connected {
         output.warn(
-            "the host stays connected; unless it has connected with this secret, it loses the disk \
-             when it next reconnects",
+            "whoever is connected under this NQN stays so until it reconnects: write the secret to \
+             /sys/class/nvme/nvme*/dhchap_secret of the host's controllers, or cut a thief off \
+             with spline nvme deny, and allow the host again",
         );
     }
 }
@@ -188,6 +189,10 @@ fn warn_of_gaps(export: &NvmeExport, output: Output) {
             "all portals that are up depend on one gateway, so the export's hosts wait whenever \
              that is down; start spline-nvme on another host, and name it too with --portal",
         );
+    }
+    if export.hosts.iter().any(|host| host.has_secret) {
+        output
+            .warn("a host with a secret adds --dhchap-secret; spline nvme allow --secret shows it");
     }
     if export.hosts.is_empty() {
         output.warn(&format!(

@@ -124,8 +124,14 @@ impl MdsClient {
             listen: None,
             cluster: Box::new(|| None),
         };
-        policy_follower::follow_once(&self.leader, &process).await.map_err(Error::TrustPolicy)?;
-        tokio::spawn(policy_follower::follow(Arc::clone(&self.leader), process));
+        // Only a host may follow, and not a token.
+        let leader = if self.has_token() {
+            Self::new(self.addresses.clone()).leader
+        } else {
+            Arc::clone(&self.leader)
+        };
+        policy_follower::follow_once(&leader, &process).await.map_err(Error::TrustPolicy)?;
+        tokio::spawn(policy_follower::follow(leader, process));
         Ok(())
     }
 

@@ -30,6 +30,15 @@ use std::time::Duration;
 
 /// Sessions that are described to restored metadata at the same time, so that they share its syncs.
 const RECOVERY_REPORTS_AT_ONCE: usize = 32;
+/// The same on a tenant's host. More would exceed its budget at the metadata server.
+const TENANT_REPORTS_AT_ONCE: usize = 6;
+
+fn reports_at_once() -> usize {
+    match spline_trust::current().host().and_then(|host| host.tenant()) {
+        Some(_) => TENANT_REPORTS_AT_ONCE,
+        None => RECOVERY_REPORTS_AT_ONCE,
+    }
+}
 
 /// Client of one cluster. Clones share connections and routes.
 #[derive(Clone)]
@@ -147,14 +156,14 @@ impl ClusterClient {
             self.shared.network.mds.renew(gateway, sessions).await?;
         renewal.sessions.retain(|renewed| self.recovery_reports().renewed(renewed, history));
         stream::iter(sessions.to_vec())
-            .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| {
+            .for_each_concurrent(reports_at_once(), |session| {
                 self.send_recovery_report(gateway, session, history)
             })
             .await;
 
         if let Some(inquiry) = &inquiry {
             stream::iter(inquiry.sessions.clone())
-                .for_each_concurrent(RECOVERY_REPORTS_AT_ONCE, |session| {
+                .for_each_concurrent(reports_at_once(), |session| {
                     self.send_evidence(inquiry, session)
                 })
                 .await;

@@ -9,6 +9,7 @@ pub(crate) mod hosts;
 pub(crate) mod pools;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
+pub(crate) mod tenants;
 
 use crate::condition::{Condition, Warning, Writes};
 use crate::state::command::Outcome;
@@ -90,6 +91,7 @@ pub(crate) struct Metrics {
     /// Tasks, workers and schedules.
     pub tasks: tasks::TaskMetrics,
     file_systems: file_systems::FileSystemMetrics,
+    tenants: tenants::TenantMetrics,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -133,6 +135,8 @@ pub(crate) struct Levels {
     pub trash: usize,
     /// The pools whose figures are known.
     pub pools: Vec<pools::PoolLevels>,
+    /// All tenants.
+    pub tenants: Vec<tenants::TenantLevels>,
     /// Sessions with a valid lease.
     pub sessions: usize,
     /// Leases of gateways that wait for a volume.
@@ -172,6 +176,7 @@ impl Metrics {
             tasks: tasks::TaskMetrics::new(registry),
             hosts: hosts::HostMetrics::new(registry),
             file_systems: file_systems::FileSystemMetrics::new(registry),
+            tenants: tenants::TenantMetrics::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),
@@ -281,6 +286,7 @@ impl Metrics {
         self.volumes.set(levels.volumes as i64);
         self.deletions.set(levels.deletions as i64);
         self.pools.set(&levels.pools, levels.trash);
+        self.tenants.set(&levels.tenants);
         self.sessions.set(levels.sessions as i64);
         self.waiters.set(levels.waiters as i64);
         self.nvme_exports.set(levels.nvme_exports as i64);

@@ -15,7 +15,7 @@ use crate::metadata_relay::Relay;
 use crate::raw_message;
 use crate::required_roles::{self, Right, Role};
 use crate::token::{self, Grant, Lookup, Scope};
-use call_budget::{CALL_BYTES_MAX, CallBudgets, LARGE_CALL_BYTES_MAX, Payer};
+use call_budget::{CALL_BYTES_MAX, CALL_BYTES_MIN, CallBudgets, LARGE_CALL_BYTES_MAX, Payer};
 use http_body_util::BodyExt;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -127,6 +127,8 @@ impl Guard {
         let host = caller.confined_host();
         let pay = |payer| self.budgets.take(payer, confined_bytes_max(right)).map_err(refuse);
         let mut charge = host.map(|host| pay(Payer::Host(host.name.clone()))).transpose()?;
+        let mut shared =
+            host.and_then(|host| host.prefix()).map(|it| pay(Payer::HostsOf(it))).transpose()?;
         let mut scope = host.map(Scope::of_host);
         if let Some(token) = &token {
             let grant = self.admit_token(token, *right, &caller).await.map_err(refuse)?;
@@ -138,10 +140,12 @@ impl Guard {
 
         if let Some(bytes_max) = bytes_max(&caller, right, charge.is_some()) {
             let message = raw_message::read(std::mem::take(request.body_mut()), bytes_max).await;
-            *request.body_mut() = raw_message::body(message.map_err(refuse)?);
+            let message = message.map_err(refuse)?;
+            shared = shared.and_then(|mut all| all.split(message.len().max(CALL_BYTES_MIN)));
+            *request.body_mut() = raw_message::body(message);
         }
         request.extensions_mut().insert(who);
-        Ok(Admitted { scope, charge })
+        Ok(Admitted { scope, charges: charge.into_iter().chain(shared).collect() })
     }
 
     /// `named` is the user in whose name the call claims to be made.
@@ -214,7 +218,7 @@ where
         let next = self.clone();
         let Self { mut inner, guard } = std::mem::replace(self, next);
         Box::pin(async move {
-            let Admitted { scope, charge } = match guard.admit_call(&mut request, right).await {
+            let Admitted { scope, charges } = match guard.admit_call(&mut request, right).await {
                 Ok(admitted) => admitted,
                 Err(answer) => return Ok(*answer),
             };
@@ -224,10 +228,12 @@ where
             }?;
 
             // An answer that its caller does not read still takes memory.
-            let Some(charge) = charge else { return Ok(response) };
+            if charges.is_empty() {
+                return Ok(response);
+            }
             Ok(response.map(|body| {
                 Body::new(body.map_frame(move |frame| {
-                    let _held = &charge;
+                    let _held = &charges;
                     frame
                 }))
             }))
@@ -238,8 +244,8 @@ where
 /// The terms on which a call goes to its service.
 struct Admitted {
     scope: Option<Scope>,
-    /// Its part of a confined caller's budget.
-    charge: Option<OwnedSemaphorePermit>,
+    /// Its parts of a confined caller's budgets.
+    charges: Vec<OwnedSemaphorePermit>,
 }
 
 /// The longest request, if it is less than the service takes.

@@ -10,8 +10,11 @@ pub use peer_record::OldKey;
 
 use crate::connection_rules::PolicyView;
 use crate::{
-    Certificate, Credentials, Fingerprint, Host, HostDir, Policy, TrustError, lock, private_files,
+    Certificate, Credentials, Fingerprint, Host, HostDir, PeerKind, Policy, TrustError, lock,
+    private_files,
 };
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -59,12 +62,26 @@ struct Shared {
     is_unsaved: Mutex<bool>,
     watched: Mutex<Vec<connection_watch::WatchedConnection>>,
     record: peer_record::PeerRecord,
+    /// See [`Trust::simulated`].
+    declared: Option<BTreeMap<IpAddr, Host>>,
 }
 
 impl Trust {
     /// A trust without files. It is open until it gets a policy.
     pub fn none() -> Self {
         Self(Arc::default())
+    }
+
+    /// For the simulation, which has no TLS. Whatever the policy says, every caller may speak plain
+    /// text, and one from a `declared` address counts as that host.
+    pub fn simulated(declared: BTreeMap<IpAddr, Host>) -> Self {
+        Self(Arc::new(Shared { declared: Some(declared), ..Shared::default() }))
+    }
+
+    /// `None` outside of the simulation.
+    pub(crate) fn simulated_peer(&self, from: IpAddr) -> Option<PeerKind> {
+        let host = self.0.declared.as_ref()?.get(&from);
+        Some(host.cloned().map_or(PeerKind::Plain, PeerKind::Certified))
     }
 
     /// Reads credentials and policy, as far as they exist. A user who may not read the credentials

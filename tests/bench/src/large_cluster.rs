@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 
 /// Allocations whose time is taken.
 const ALLOCATIONS: usize = 500;
+/// Tenants for each chunkserver.
+const TENANTS: u32 = 10;
 
 /// Figures, each with its name and unit.
 type Rows = Vec<(&'static str, f64)>;
@@ -41,10 +43,10 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
     let dir = spline_harness::tempdir()?;
     let addresses = ports::free(servers as usize)?;
 
-    tables::write(&dir.path().join("bare"), &addresses, 0)?;
+    tables::write(&dir.path().join("bare"), &addresses, 0, 0)?;
     let bare = Server::start(dir.path(), "bare")?.memory_mb()?;
 
-    let state = tables::write(&dir.path().join("mds"), &addresses, 10)?;
+    let state = tables::write(&dir.path().join("mds"), &addresses, 10, 0)?;
     let (copysets, volumes) = (state.copyset_count(), state.volume_count());
     let mut server = Server::start(dir.path(), "mds")?;
     let segments = server.memory_mb()? - bare;
@@ -70,17 +72,52 @@ pub fn table(servers: u32, rounds: u32, watched: Duration) -> anyhow::Result<Str
         all.push(parts.concat());
     }
 
-    let mut text = format!(
-        "\n\
-         ## A large cluster\n\n\
-         | {servers} chunkservers, {copysets} copysets, {volumes} volumes | median | worst |\n\
-         |---|---:|---:|\n"
-    );
+    let title = format!("{servers} chunkservers, {copysets} copysets, {volumes} volumes");
+    Ok(format!("\n## A large cluster\n\n{}", summary(&title, &all)))
+}
+
+/// Measures the lists of a cluster with ten tenants for each chunkserver. Returns a table.
+///
+/// # Errors
+/// As [`table`].
+pub(crate) fn with_tenants(servers: u32, rounds: usize) -> anyhow::Result<String> {
+    let (dir, tenants) = (spline_harness::tempdir()?, servers * TENANTS);
+    let state =
+        tables::write(&dir.path().join("mds"), &ports::free(servers as usize)?, 10, tenants)?;
+    let server = Server::start(dir.path(), "mds")?;
+    let fleet = Chunkservers::start(&state, &server.address)?;
+    wait_for_usage(&fleet, state.copyset_count())?;
+
+    let token = tool::run(
+        &mut server.spline(&["token", "add", "t", "--role", "viewer", "--tenant", "t7"])?,
+    )?;
+    let timed = |token: &str, list: &str, lines: usize| {
+        let (mut command, begun) = (server.spline(&[list, "ls"])?, Instant::now());
+        let listed = tool::run(command.env("SPLINE_TOKEN", token))?;
+        ensure!(listed.lines().filter(|it| it.starts_with('t')).count() >= lines, "{listed}");
+        Ok(ms_since(begun))
+    };
+    let round = |_| {
+        anyhow::Ok(vec![
+            (
+                "a tenant's `spline volume ls`, ms",
+                timed(&token, "volume", state.volume_count() / tenants as usize)?,
+            ),
+            ("a tenant's `spline tenant ls`, ms", timed(&token, "tenant", 1)?),
+            ("an admin's `spline tenant ls`, ms", timed("", "tenant", tenants as usize)?),
+        ])
+    };
+    let all = (0..rounds).map(round).collect::<Result<Vec<_>, _>>()?;
+    Ok(summary(&format!("{tenants} tenants, {} volumes", state.volume_count()), &all))
+}
+
+fn summary(title: &str, all: &[Rows]) -> String {
+    let mut text = format!("| {title} | median | worst |\n|---|---:|---:|\n");
     for (at, (name, _)) in all.first().into_iter().flatten().enumerate() {
         let values: Vec<f64> = all.iter().map(|rows| rows[at].1).collect();
         text += &format!("| {name} | {:.1} | {:.1} |\n", median(&values), percentile(&values, 1.0));
     }
-    Ok(text)
+    text
 }
 
 fn wait_for_usage(fleet: &Chunkservers, copysets: usize) -> anyhow::Result<()> {

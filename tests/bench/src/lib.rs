@@ -52,4 +52,5 @@ pub mod replicated;
 pub mod report;
 pub mod salvage;
 pub mod snapshots;
+pub mod tenants;
 pub mod upgrade;

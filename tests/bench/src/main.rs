@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 31] = [
+const PARTS: [&str; 32] = [
     "replicated",
     "hosts",
     "clones",
@@ -55,6 +55,7 @@ const PARTS: [&str; 31] = [
     "idle-cluster",
     "large-disk",
     "large-cluster",
+    "tenants",
 ];
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
@@ -79,7 +80,7 @@ struct Args {
     /// gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader
     /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
     /// snapshots (writes and reads after them, beside Ceph), diffs (bytes read for one),
-    /// layers (reads of a clone, beside Ceph), nbd-tls, backups,
+    /// layers (reads of a clone, beside Ceph), nbd-tls, backups, tenants,
     /// files (a shared file system beside CephFS and MooseFS; needs root), many-files (needs root),
     /// migration, moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a
     /// second)
@@ -271,6 +272,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "idle-cluster" => metadata::idle(watched * rounds),
         "large-disk" => large_disk::table(rounds),
         "large-cluster" => large_cluster::table(args.chunkservers, rounds, watched),
+        "tenants" => spline_bench::tenants::section(args.chunkservers, &run),
         _ => anyhow::bail!("no such part: {part}"),
     }
 }

@@ -28,7 +28,29 @@ impl Keys {
     /// # Errors
     /// Why that is refused.
     pub fn join(&self, cluster: &Cluster, host: &str, roles: &str) -> anyhow::Result<String> {
-        let invited = insist(cluster, &["host", "add", host, "--only", roles])?;
+        self.join_with(cluster, host, ["--only", roles])
+    }
+
+    /// The same for the host of a tenant.
+    ///
+    /// # Errors
+    /// Why that is refused.
+    pub fn join_tenant(
+        &self,
+        cluster: &Cluster,
+        host: &str,
+        tenant: &str,
+    ) -> anyhow::Result<String> {
+        self.join_with(cluster, host, ["--tenant", tenant])
+    }
+
+    fn join_with(
+        &self,
+        cluster: &Cluster,
+        host: &str,
+        [flag, value]: [&str; 2],
+    ) -> anyhow::Result<String> {
+        let invited = insist(cluster, &["host", "add", host, flag, value])?;
         let token = invited[0]["token"].as_str().context("no token")?;
         let mut join =
             cluster.command(&["join", &cluster.mds_address().to_string(), token, "--again"])?;
@@ -46,11 +68,19 @@ impl Keys {
 /// # Errors
 /// If a process does not start, or a host can not join.
 pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
+    start_with(copysets, "")
+}
+
+/// The same, with `more` lines in the config of the metadata server.
+///
+/// # Errors
+/// As there.
+pub fn start_with(copysets: Option<u32>, more: &str) -> anyhow::Result<(Cluster, Keys)> {
     let keys = Keys(spline_harness::tempdir()?);
     let [first, unjoined] = [FIRST, "unjoined"].map(|host| &*keys.config(host).leak());
     let shape = Shape {
         copysets,
-        mds_config: first,
+        mds_config: format!("{first}{more}").leak(),
         chunkserver_config: unjoined,
         gateway_config: unjoined,
         ..Shape::default()

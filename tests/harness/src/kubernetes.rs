@@ -19,6 +19,7 @@ use crate::{Cluster, Shape, tool, wait_calmly};
 use anyhow::Context;
 use control_plane::ControlPlane;
 use serde_json::Value;
+use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::process::Command;
@@ -129,6 +130,21 @@ impl Kubernetes {
             ..Shape::default()
         };
         self.spline = Some(self.within(|| Cluster::start_as(&shape)?.with_cold_pool())?);
+        Ok(())
+    }
+
+    /// Lets the nodes of `other` reach that Spline cluster's servers at their usual addresses.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn share_spline_with(&self, other: &Self) -> anyhow::Result<()> {
+        let status = self.spline(&["cluster", "status"])?;
+        let chunkservers = status["chunkservers"].as_array().into_iter().flatten();
+        let addresses = chunkservers.filter_map(|it| it["address"].as_str()?.parse().ok());
+        for address in addresses.chain([self.cluster()?.mds_address()]) {
+            let listener = other.within(|| Ok(TcpListener::bind(address)?))?;
+            self.within(|| Ok(crate::proxy::start(listener, address, Default::default())?))?;
+        }
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 //! static variable carries anything from one to the next.
 
 use crate::coverage;
-use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_TIER_SEED};
+use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::{Command, ExitCode};
@@ -10,8 +10,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
-/// Of so many seeds of a mixed campaign, one has a file system, and another a tier too. No plan
-/// depends on this factor.
+/// Of so many seeds of a mixed campaign, one has a file system, another a tier too, and a third
+/// tenants. No plan depends on this factor.
 const MIXED_SEEDS: u64 = 7;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
@@ -45,6 +45,7 @@ impl Campaign {
         let seeds = self.seeds.clone().map(|seed| match seed % MIXED_SEEDS {
             0 if self.mixes => FIRST_FILE_SYSTEM_SEED + seed,
             1 if self.mixes => FIRST_TIER_SEED + seed,
+            2 if self.mixes => FIRST_TENANT_SEED + seed,
             _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
@@ -71,7 +72,11 @@ impl Campaign {
 
     /// The counts that must be above zero at the end.
     fn required(&self) -> BTreeSet<String> {
-        let mut all = BTreeSet::new();
+        if self.seeds.start >= FIRST_TENANT_SEED {
+            return coverage::required_of_tenants().collect();
+        }
+
+        let mut all = BTreeSet::from_iter(coverage::required_of_tenants().filter(|_| self.mixes));
         if self.seeds.start < FIRST_FILE_SYSTEM_SEED {
             all.extend(coverage::required_of_volumes());
         }

@@ -13,8 +13,10 @@ use anyhow::anyhow;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::{Chunkserver, SetAside};
 use spline_fileserver::FileServer;
+use spline_foreign::{HIDDEN, INTRUDER};
 use spline_mds::{Mds, Source};
-use spline_types::Level;
+use spline_trust::{Generation, Host, Tenant, Trust};
+use spline_types::{Level, TenantId, TenantName, VolumeName};
 use spline_worker::Worker;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -44,6 +46,10 @@ const WORKER_PORT: u16 = 6720;
 const FILE_SERVER_PORT: u16 = 6730;
 const GATEWAY_HOSTS: usize = 3;
 const FILE_SERVERS: usize = 2;
+/// The gateway hosts of a plan with tenants, by their tenant. The numbers follow from the order in
+/// which the operator adds the tenants.
+const TENANT_HOSTS: [Option<(u16, &str)>; 5] =
+    [None, None, Some((2, HIDDEN)), Some((2, HIDDEN)), Some((3, INTRUDER))];
 /// With the default, a run would see one fence.
 const FENCE_EVERY: Duration = Duration::from_secs(2);
 /// How long a gateway keeps its session without the metadata server.
@@ -70,6 +76,8 @@ pub(crate) struct Node {
     /// Whose address, clock and power it has: its own, or those of a chunkserver's host. The disk
     /// is always its own.
     pub(crate) machine: HostId,
+    /// The tenant that its certificate would name.
+    pub(crate) tenant: Option<Tenant>,
     /// How many reasons there are to start no program here.
     holds: Cell<u32>,
     /// Its disk has returned errors or wrong data. So it may find damage, and its server may end.
@@ -128,6 +136,21 @@ async fn merge_at_random(server: &Chunkserver, plan: &Plan) -> Infallible {
     }
 }
 
+/// There is no TLS, so all servers are told which address belongs to which tenant.
+fn declare_tenants(nodes: &mut [Node]) {
+    let gateways = nodes.iter_mut().filter(|node| node.role == Role::Gateway);
+    let declared = gateways.zip(TENANT_HOSTS).filter_map(|(node, tenant)| {
+        let (number, name) = tenant?;
+        let tenant = Tenant { id: TenantId::new(number), name: name.parse().expect("a name") };
+        node.tenant = Some(tenant);
+
+        let name = format!("{name}-{}", node.name).parse().expect("a name");
+        let roles = [spline_trust::Role::Tenant(tenant)].into();
+        Some((node.machine.address().into(), Host { name, generation: Generation::FIRST, roles }))
+    });
+    spline_trust::install(Trust::simulated(declared.collect()));
+}
+
 /// Starts a thread of the simulation's own.
 pub(crate) fn direct(main: impl FnOnce() + 'static) {
     kernel::with(|kernel| kernel.spawn_process(HostId::DIRECTOR, main));
@@ -150,6 +173,7 @@ impl Node {
             role,
             host,
             machine: host,
+            tenant: None,
             holds: Cell::new(0),
             has_bad_disk: Cell::new(false),
             power_cuts: Cell::new(0),
@@ -163,6 +187,10 @@ impl Node {
     fn move_to(&mut self, machine: HostId) {
         self.machine = machine;
         kernel::with(|kernel| kernel.share_machine(self.host, machine));
+    }
+
+    pub(crate) fn may_open(&self, volume: &VolumeName) -> bool {
+        self.tenant.is_none_or(|tenant| TenantName::of_volume(volume.as_str()) == Some(tenant.name))
     }
 
     pub(crate) fn has_disk(&self) -> bool {
@@ -233,8 +261,9 @@ impl Cluster {
             (Role::Mds, "mds", plan.metadata_servers),
             (Role::Chunkserver, "cs", plan.chunkservers),
         ];
+        let gateways = if plan.has_tenants { TENANT_HOSTS.len() } else { GATEWAY_HOSTS };
         let users = match plan.mounts {
-            0 => [(Role::Worker, "worker", 1), (Role::Gateway, "gateway", GATEWAY_HOSTS)],
+            0 => [(Role::Worker, "worker", 1), (Role::Gateway, "gateway", gateways)],
             mounts => [(Role::FileServer, "fs", FILE_SERVERS), (Role::Mount, "mount", mounts)],
         };
         let of_tier = (Role::Worker, "worker", plan.has_tier().into());
@@ -249,6 +278,10 @@ impl Cluster {
             let writers =
                 nodes.iter_mut().filter(|it| matches!(it.role, Role::Gateway | Role::FileServer));
             writers.zip(machines).for_each(|(writer, machine)| writer.move_to(machine));
+        }
+
+        if plan.has_tenants {
+            declare_tenants(&mut nodes);
         }
 
         let nodes = Vec::from_iter(nodes.into_iter().map(Rc::new));
@@ -401,7 +434,7 @@ impl Cluster {
             initial_chunkservers: self.plan.chunkservers as u32,
             initial_level: self.plan.level,
             lease: LEASE,
-            makes_authority: false,
+            makes_authority: self.plan.has_tenants,
             rebuild_after: self.plan.rebuild_after,
             trash_time: self.plan.trash_time,
             demote_for: Duration::from_secs(3),

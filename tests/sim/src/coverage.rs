@@ -137,6 +137,20 @@ const OF_TIERS: &[&str] = &[
     "step.Warm",
 ];
 
+/// As [`OWN`], in runs with tenants.
+const OF_TENANTS: &[&str] = &[
+    "check.foreign_call",
+    "check.foreign_chunk",
+    "check.found_tenant",
+    "intruder.own_request",
+    "intruder.public_read",
+    "step.BackUp",
+    "step.Migrate",
+    "step.RestoreFromTrash",
+    "step.RestoreMetadata",
+    "volume.public_clone",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -171,6 +185,11 @@ pub(crate) fn required_of_file_systems() -> impl Iterator<Item = String> {
 /// What seeds with a tier must reach too.
 pub(crate) fn required_of_tiers() -> impl Iterator<Item = String> {
     OF_TIERS.iter().chain(TIER_PATHS.iter().map(|(name, _)| name)).map(ToString::to_string)
+}
+
+/// What seeds with tenants must reach.
+pub(crate) fn required_of_tenants() -> impl Iterator<Item = String> {
+    OF_TENANTS.iter().map(ToString::to_string)
 }
 
 /// All counts, as `name=count`.

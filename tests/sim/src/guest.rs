@@ -113,6 +113,11 @@ pub(crate) async fn read_all(engine: &dyn Engine, ends_in_crc: bool) -> Result<V
     Ok(content)
 }
 
+/// Writes one block, outside of any history.
+pub(crate) async fn write_block(engine: &dyn Engine) -> Result<(), Fault> {
+    execute(engine, &Request::new(BlockOp::Write, 0..READ_SECTORS), false).await.map(drop)
+}
+
 /// Makes the cluster engine of a gateway on the calling host.
 pub(crate) fn gateway(
     cluster: &Cluster,

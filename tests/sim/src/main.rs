@@ -6,7 +6,7 @@
 //! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
 //! disks get. `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
-//! guests.
+//! guests, and some have tenants, one of which is an `intruder`.
 
 mod allocator;
 mod campaign;
@@ -18,6 +18,7 @@ mod file_system;
 mod guest;
 mod history;
 mod interposition;
+mod intruder;
 mod kernel;
 mod merge_audit;
 mod operator;
@@ -46,8 +47,9 @@ struct Flags {
     /// With --seed: also trace each request, and the debug lines of the product
     #[arg(long)]
     verbose: bool,
-    /// The first of the seeds to run. Those from 4294967296 on have a file system, and those from
-    /// 8589934592 on a tier too [default: a random one, and all kinds]
+    /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
+    /// 8589934592 on a tier too, and those from 12884901888 on have tenants instead [default: a
+    /// random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes

@@ -9,6 +9,7 @@ mod pools;
 mod servers;
 mod shared_files;
 mod snapshots;
+mod tenants;
 mod tier;
 mod tiered_files;
 mod trash;
@@ -27,6 +28,7 @@ use spline_types::Level;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use tenants::Tenants;
 use tiered_files::TieredFiles;
 use tokio::task::LocalSet;
 use trash::Trash;
@@ -181,12 +183,20 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     if calls.cluster.plan.mounts > 0 {
         return LocalSet::new().run_until(use_file_system(&calls, &servers, begin_faults)).await;
     }
+    let tenants = match calls.cluster.plan.has_tenants {
+        true => Some(Tenants::set_up(&calls, &volumes).await),
+        false => None,
+    };
     volumes.create().await;
     begin_faults();
 
     let plan = &calls.cluster.plan;
     let work_on_volumes = repeat(&calls.cluster, &plan.volume_steps, async |step| {
         volumes.replace_lost_guests();
+        if let Some(tenants) = &tenants {
+            tenants.check_volumes().await;
+        }
+
         match step {
             Step::Create => volumes.create().await,
             Step::Delete => {
@@ -214,7 +224,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
                 backups::back_up_and_restore(&calls, &mut snapshots, &mut volumes).await
             }
             Step::RestoreMetadata => {
-                servers.restore_metadata().await;
+                match &tenants {
+                    Some(tenants) => tenants.restore_metadata(&servers, &volumes).await,
+                    None => servers.restore_metadata().await,
+                }
                 trash.restore_all(&mut volumes, &mut snapshots).await;
                 true
             }
@@ -230,6 +243,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     futures_util::future::join(work_on_volumes, work_on_servers(&calls, &servers)).await;
 
     trace::event("final checks");
+    if let Some(tenants) = &tenants {
+        tenants.wait_for_intruder().await;
+    }
     trash.restore_all(&mut volumes, &mut snapshots).await;
     volumes.replace_lost_guests();
     snapshots.read_all().await;
@@ -251,7 +267,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
         coverage::add("step.Trim", 1);
     }
     volumes.delete_all().await;
-    servers.wait_for_space().await;
+    match &tenants {
+        Some(tenants) => tenants.wait_for_space(&servers).await,
+        None => servers.wait_for_space().await,
+    }
     calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
 }
 

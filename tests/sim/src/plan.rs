@@ -15,6 +15,8 @@ use std::time::Duration;
 pub(crate) const FIRST_FILE_SYSTEM_SEED: u64 = 1 << 32;
 /// From this one on, the file system has a tier.
 pub(crate) const FIRST_TIER_SEED: u64 = 2 << 32;
+/// From this one on, seeds have guests again, and tenants.
+pub(crate) const FIRST_TENANT_SEED: u64 = 3 << 32;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -156,6 +158,8 @@ pub(crate) struct Plan {
     pub(crate) tier_keep: Duration,
     /// The run is about snapshots, rollbacks and backups of the tier, and has one mount at a time.
     pub(crate) has_tier_history: bool,
+    /// Volumes and gateways belong to tenants, and an intruder tries to reach them.
+    pub(crate) has_tenants: bool,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -223,12 +227,14 @@ impl Plan {
             kills_within_calls: 0.0,
             tier_keep: Duration::ZERO,
             has_tier_history: false,
+            has_tenants: false,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_TENANT_SEED => plan.with_tenants(),
             _ if seed >= FIRST_TIER_SEED => plan.with_file_system().with_tier(),
             _ if seed >= FIRST_FILE_SYSTEM_SEED => plan.with_file_system(),
             _ if seed % 10 == 5 => plan.with_trash(),
@@ -330,6 +336,28 @@ impl Plan {
         // The backup must stay valid through all faults.
         let volume_steps = vec![BackUp, BackUp, Snapshot, RollBack, KillAtUpload];
         Self { tier_keep: secs(60), duration: plan.duration / 2, volume_steps, ..plan }
+    }
+
+    /// A run with tenants, and many clones and restores of the metadata.
+    fn with_tenants(self) -> Self {
+        use Step::*;
+        let trash_time = Duration::from_secs(one_of(&[0, 0, 30]));
+        let trash =
+            if trash_time.is_zero() { vec![] } else { vec![DeleteToTrash, RestoreFromTrash] };
+        let own = vec![Create, Create, Clone, Clone, Snapshot, Delete, RestoreMetadata];
+        Self {
+            has_tenants: true,
+            duration: self.duration / 2,
+            level: Level::newest().get(),
+            // An address tells who calls.
+            shares_machines: false,
+            readers: 0,
+            step_pause_max: Duration::from_millis(500),
+            trims: false,
+            trash_time,
+            volume_steps: [own, trash, self.volume_steps.clone()].concat(),
+            ..self
+        }
     }
 
     /// A run with a trash, and with either pools and quotas, or too little space.

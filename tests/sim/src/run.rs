@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, Role, block_on, direct};
 use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress, Step};
-use crate::plan::{Plan, one_of};
+use crate::plan::{FIRST_TENANT_SEED, Plan, one_of};
 use crate::trace::{self, Detail};
 use crate::{allocator, coverage, encryption, sectors, write_order};
 use std::hash::Hasher;
@@ -34,7 +34,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         allocator::begin();
     }
     trace::install(seed, detail);
-    if Plan::has_encryption(seed) {
+    if Plan::has_encryption(seed) || seed >= FIRST_TENANT_SEED {
         encryption::make_keys_repeat();
     }
 

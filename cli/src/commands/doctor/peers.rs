@@ -33,7 +33,7 @@ pub(super) async fn check(global: &Global, findings: &mut Findings, output: Outp
     };
     match ask.await {
         Ok(((servers, warnings), client)) => {
-            if warnings.is_empty() {
+            if warnings.is_empty() && !is_confined() {
                 findings.add("cluster", Ok(Finding::ok("warnings in the cluster's status: 0")));
             }
             for Warning { text, .. } in warnings {
@@ -71,7 +71,10 @@ pub(super) async fn check(global: &Global, findings: &mut Findings, output: Outp
 
 /// All servers, and the number of warnings in the status.
 async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning>)> {
-    let (group, status) = (client.members().await?, client.status().await?);
+    let group = client.members().await?;
+    let status = if is_confined() { None } else { Some(client.status().await?) };
+    let (chunkservers, warnings) =
+        status.map(|it| (it.chunkservers, it.warnings)).unwrap_or_default();
     let server = |name, address, version| Server { name, address, version };
 
     let mut all = Vec::new();
@@ -81,8 +84,7 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
             .into_iter()
             .map(|it| server(format!("metadata server {}", it.id), it.address, it.version)),
     );
-    let disks =
-        status.chunkservers.into_iter().filter(|it| it.state != "gone" && !it.address.is_empty());
+    let disks = chunkservers.into_iter().filter(|it| it.state != "gone" && !it.address.is_empty());
     all.extend(disks.map(|it| server(format!("chunkserver {}", it.id), it.address, it.version)));
     // A cluster of an early level has no workers or file servers, and refuses the calls.
     let workers = client.tasks(false).await.map(|tasks| tasks.workers).unwrap_or_default();
@@ -91,7 +93,12 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
     all.extend(
         file_servers.into_iter().map(|it| server("a file server".into(), it.address, it.version)),
     );
-    Ok((all, status.warnings))
+    Ok((all, warnings))
+}
+
+/// A host with the role `tenant` or `mount` may not see the cluster's status.
+fn is_confined() -> bool {
+    spline_trust::current().host().is_some_and(|host| host.prefix().is_some())
 }
 
 async fn check_network(servers: &[Server], findings: &mut Findings) {

@@ -22,6 +22,7 @@ use crate::service::rejected_peers::RejectedPeers;
 use spline_raft::{NodeId, Role};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -214,6 +215,10 @@ impl Heartbeat {
         let full = disk.slabs.full();
 
         let all = self.copysets.all();
+        let mut maps = BTreeMap::new();
+        all.iter().for_each(|(_, copyset)| copyset.shared().store.count_maps_of_tenants(&mut maps));
+        self.copysets.server().note_maps(maps);
+
         let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, orders));
         let absent = orders.absent.iter().map(|(id, (replica, status))| CopysetReport {
             id: *id,

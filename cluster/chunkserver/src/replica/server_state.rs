@@ -4,7 +4,8 @@ use arc_swap::ArcSwap;
 use spline_raft::{Address, HostId, NodeId, RaftHost};
 use spline_types::{ChunkserverId, Fault, TenantId, Unavailable};
 use spline_wire::{Caller, Greeting, Identity, Party};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// State that all copysets of a server share.
@@ -17,6 +18,8 @@ pub struct ServerState {
     pub full: ArcSwap<HashSet<ChunkserverId>>,
     /// Tenants that store all that they may, likewise.
     pub full_tenants: ArcSwap<HashSet<TenantId>>,
+    /// Tenants that have all the maps that they may have on this chunkserver.
+    pub(crate) tenants_at_map_limit: ArcSwap<HashSet<TenantId>>,
     /// Addresses and identities of the peers, as the metadata server last said.
     pub book: ArcSwap<HashMap<HostId, Address>>,
     /// The identity of this server.
@@ -28,7 +31,16 @@ pub struct ServerState {
     pub freeing: tokio::sync::Mutex<()>,
 }
 
+/// Most maps of one tenant: those of 16 TiB. A map without data takes memory too.
+const TENANT_MAPS_MAX: usize = 1 << 20;
+
 impl ServerState {
+    /// Takes the number of each tenant's maps in all replicas.
+    pub(crate) fn note_maps(&self, counts: BTreeMap<TenantId, usize>) {
+        let at_limit = counts.into_iter().filter(|(_, maps)| *maps >= TENANT_MAPS_MAX);
+        self.tenants_at_map_limit.store(Arc::new(at_limit.map(|(tenant, _)| tenant).collect()));
+    }
+
     /// Bytes that all requests under way may take together.
     pub const BUDGET_BYTES: usize = 256 << 20;
     const UNIT: usize = 4096;
@@ -40,6 +52,7 @@ impl ServerState {
             budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
             full: ArcSwap::default(),
             full_tenants: ArcSwap::default(),
+            tenants_at_map_limit: ArcSwap::default(),
             book: ArcSwap::default(),
             identity,
             restoring: tokio::sync::Mutex::default(),

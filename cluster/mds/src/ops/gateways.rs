@@ -69,11 +69,11 @@ pub(crate) async fn poll(context: &Context, heartbeat: Heartbeat) -> Result<Orde
             rate: replacement.rate,
         };
         let moves = moves_for(context, state, &gateway).into_iter().map(order).collect();
-        let keys = state
-            .wrapping_keys()
-            .iter()
-            .filter(|key| tenant.is_operator() || state.is_key_for(key, tenant));
-        Ok(Orders { rounds: context.gateways().rounds(), keys: keys.cloned().collect(), moves })
+        let keys = match tenant.is_operator() {
+            true => state.wrapping_keys().to_vec(),
+            false => state.keys_for(tenant).cloned().collect(),
+        };
+        Ok(Orders { rounds: context.gateways().rounds(), keys, moves })
     };
     context.meta_log.read(orders).await?
 }

@@ -193,7 +193,7 @@ pub(crate) async fn change_hosts(
     command: NvmeCommand,
 ) -> Result<ExportInfo, Refusal> {
     let (id, _) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
-    let denies = matches!(command, NvmeCommand::Deny(_));
+    let denies = matches!(command, NvmeCommand::Deny(_) | NvmeCommand::AllowWithSecret(_, Some(_)));
     if !change(context, id, command, |_, _, _| true).await? {
         return Err(Refusal::unavailable(format!(
             "the change is stored, but a portal does not follow it yet; see the log of \

@@ -22,6 +22,7 @@ use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
@@ -485,8 +486,9 @@ fn routes_reply(
     };
     let routes = match wanted {
         [] => state.copysets().map(|(id, copyset)| route(id, &copyset.servers())).collect(),
-        wanted => wanted
-            .iter()
+        // Repeated ids would let a short request ask for a huge answer.
+        wanted => BTreeSet::from_iter(wanted)
+            .into_iter()
             .filter_map(|id| {
                 let id = CopysetId::new(*id);
                 Some(route(id, &state.copyset(id)?.servers()))

@@ -120,7 +120,7 @@ impl pb::hosts_server::Hosts for Service {
             self.hosts.prepare(context).await?;
             let mut list = context.view(messages::list);
             if is_by_signer() {
-                let own = token::tenant();
+                let own = token::tenant().unwrap_or_default();
                 context.meta_log.peek(|state| {
                     list.hosts.retain(|host| {
                         let row = host
@@ -129,7 +129,7 @@ impl pb::hosts_server::Hosts for Service {
                             .ok()
                             .and_then(|name| state.register().hosts.get(&name));
                         token::covers(&host.name)
-                            && own.is_none_or(|own| row.is_some_and(|it| it.tenant == own))
+                            && row.map(|it| it.tenant).unwrap_or_default() == own
                     })
                 });
                 list = pb::ListHostsReply { hosts: list.hosts, ..Default::default() };

@@ -40,8 +40,9 @@ impl pb::keys_server::Keys for Service {
                 .map(|it| it.gateway.id.clone())
                 .collect()
             };
-            let is_shown = |key: &&KnownKey| match token::tenant() {
-                Some(tenant) => state.is_key_for(key, tenant),
+            let own = token::tenant().map(|tenant| Vec::from_iter(state.keys_for(tenant)));
+            let is_shown = |key: &&KnownKey| match &own {
+                Some(own) => own.contains(key),
                 None => counts || key.tenant.is_operator(),
             };
             let tenant = |key: &KnownKey| match state.tenants().get(key.tenant) {

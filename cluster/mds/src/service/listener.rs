@@ -90,14 +90,18 @@ pub(crate) async fn serve(
 }
 
 async fn accept(mut gate: Acceptor, calls: mpsc::Sender<Connection>, peers: Arc<Peers>) {
-    let mut connections = JoinSet::new();
+    // The acceptor limits the connections of confined hosts. They take no room from others.
+    let (mut connections, mut confined) = (JoinSet::new(), JoinSet::new());
     loop {
         let (stream, from) = tokio::select! {
             Some(_) = connections.join_next() => continue,
+            Some(_) = confined.join_next() => continue,
             accepted = gate.accept(), if connections.len() < UNSORTED_MAX => accepted,
         };
         let (calls, peers) = (calls.clone(), Arc::clone(&peers));
-        connections.spawn(async move {
+        let is_confined = from.host().is_some_and(|host| host.prefix().is_some());
+        let tasks = if is_confined { &mut confined } else { &mut connections };
+        tasks.spawn(async move {
             if let Err(error) = sort(stream, &from, &calls, &peers).await {
                 tracing::debug!(%from, %error, "connection ended");
             }

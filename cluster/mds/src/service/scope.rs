@@ -21,6 +21,11 @@ pub(super) fn own_id(raw: u64) -> Result<VolumeId, Refusal> {
     Some(VolumeId::new(raw)).filter(|id| owns(*id)).ok_or_else(foreign)
 }
 
+/// Reads an id that is only compared with others. A foreign one becomes one that no volume has.
+pub(super) fn own_id_or_unused(raw: u64) -> VolumeId {
+    own_id(raw).unwrap_or(*TenantId::RESERVED.volume_ids().start())
+}
+
 /// Refuses a volume whose snapshots the caller's host may not read.
 pub(super) fn ensure_readable(volume: VolumeId) -> Result<(), Refusal> {
     let may = token::tenant().is_none_or(|tenant| tenant.access_to(volume) != Access::None);

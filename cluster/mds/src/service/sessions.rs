@@ -5,7 +5,7 @@ use super::scope::{self, own_id};
 use super::volumes::volume;
 use super::{Service, keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
-use crate::ops::session::{Caller, OpenedSession, Renewal};
+use crate::ops::session::{Caller, OpenedSession, Renewal, check_gateway};
 use crate::service::cuts_and_readers::segment;
 use crate::state::access::{Operation, only_for_mounts};
 use crate::state::record::{Gateway, Volume};
@@ -14,7 +14,9 @@ use crate::storage::meta_log::Revision;
 use spline_keys::KeyId;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::unreached_in;
+use spline_rpc::token;
 use spline_types::{AssignmentId, Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};
+use std::cmp::Reverse;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -25,7 +27,10 @@ impl Service {
         &self,
         request: Request<T>,
     ) -> Result<(Arc<Leadership>, T), Status> {
-        self.members.note_unreached(&unreached_in(request.metadata()));
+        // A tenant could make the leader hand over again and again.
+        if token::tenant().is_none() {
+            self.members.note_unreached(&unreached_in(request.metadata()));
+        }
         Ok((self.leadership().await?, request.into_inner()))
     }
 }
@@ -42,7 +47,7 @@ impl pb::sessions_server::Sessions for Service {
             let assignment = asked.assignment.map(AssignmentId::new);
             let opener = Opener::of(&leadership, asked)?;
             if let Some(assignment) = assignment {
-                if spline_rpc::token::tenant().is_some() {
+                if token::tenant().is_some() {
                     return Err(Refusal::denied("the host of a tenant may not serve file systems"));
                 }
                 let opener = Opener { caller: Caller::FileServer, ..opener };
@@ -110,9 +115,16 @@ impl pb::sessions_server::Sessions for Service {
                 Revision { history: asked.history, index: asked.revision },
             )?;
             let session = |it: &pb::SessionRef| Ok((own_id(it.volume_id)?, Epoch::new(it.epoch)));
-            let sessions =
+            let mut sessions =
                 asked.sessions.iter().map(session).collect::<Result<Vec<_>, Refusal>>()?;
             let gateway = scope::gateway(asked.gateway, asked.place, Level::FIRST);
+            if token::tenant().is_some() {
+                // Each entry may become a part of the answer, and a claim with a copy of the gateway.
+                check_gateway(&gateway)?;
+                sessions.sort_unstable_by_key(|(volume, epoch)| (*volume, Reverse(*epoch)));
+                sessions.dedup_by_key(|(volume, _)| *volume);
+            }
+
             let judged = leadership.sessions.renew(&gateway, &sessions).await?;
             let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
                 let of = pb::RenewedSession {
@@ -206,7 +218,7 @@ impl Opener {
             leadership,
             Revision { history: asked.history, index: asked.revision },
         )?;
-        let known = asked.known_id.map(VolumeId::new);
+        let known = asked.known_id.map(scope::own_id_or_unused);
         let caller = match (asked.resumed_epoch, asked.moved_by) {
             _ if asked.ignores_redirect => Caller::Forgets,
             (Some(epoch), _) => Caller::Resumes { epoch: Epoch::new(epoch), known },

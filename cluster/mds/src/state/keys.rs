@@ -12,7 +12,7 @@ use super::row_key::Key;
 use spline_keys::{KeyId, KeyName, WrappedKey};
 use spline_trust::Tenant;
 use spline_types::{Level, TenantId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most wrapping keys. Old ones stay as long as their backups.
 const KEYS_MAX: usize = 64;
@@ -48,6 +48,15 @@ impl MetaState {
                 && self.tenants().get(tenant).is_some_and(|it| it.provenance == Provenance::Added)
         };
         key.tenant == tenant || (key.tenant.is_operator() && is_keyless())
+    }
+
+    /// The keys that the gateways of a tenant may need. Older volumes keep their key until a
+    /// rotation.
+    pub fn keys_for(&self, tenant: TenantId) -> impl Iterator<Item = &KnownKey> {
+        let wrapped = self.volumes_of(tenant).filter_map(|it| it.attributes.encryption.key());
+        let used = BTreeSet::from_iter(wrapped.map(|it| it.wrapping_id));
+        let all = self.counters.keys.iter();
+        all.filter(move |key| self.is_key_for(key, tenant) || used.contains(&key.public.id()))
     }
 
     /// Makes a key that of a tenant's new volumes. The tenant's hosts get its secret, so it must

@@ -259,13 +259,6 @@ impl MetaState {
             && !self.deletions.contains_key(&id)
     }
 
-    /// Whether the reports of a tenant's hosts have not invented too many volumes yet.
-    fn has_room_for(&self, id: VolumeId) -> bool {
-        self.tenants()
-            .get(id.tenant())
-            .is_none_or(|it| self.ids_of(id.tenant()).count() < it.ids_max as usize)
-    }
-
     fn believe(&mut self, volume: &mut Volume, told: &RecoveryReport) -> Result<(), Refusal> {
         for (index, stripe) in &told.segments {
             let stripe: Vec<_> = stripe.iter().copied().map(CopysetId::new).collect();
@@ -276,7 +269,9 @@ impl MetaState {
             }
         }
 
-        if told.key.is_some() && !self.has_keys() {
+        // That locks volumes of everybody, so a tenant is believed only during the recovery.
+        let is_believed = self.is_recovering() || volume.id.tenant().is_operator();
+        if told.key.is_some() && is_believed && !self.has_keys() {
             self.learn_of_keys();
         }
         if volume.attributes.encryption.key().is_none() {
@@ -343,7 +338,10 @@ impl MetaState {
                 return Ok(());
             }
             Some(volume) if self.predates_restore(volume) => volume.clone(),
-            None if self.is_recovering() && !self.deletions.contains_key(&id) => {
+            None if self.is_recovering()
+                && !self.deletions.contains_key(&id)
+                && self.has_room_for(id) =>
+            {
                 self.nameless(id, now_ms)?
             }
             _ => return Ok(()),

@@ -125,6 +125,19 @@ impl MetaState {
             )));
         }
 
+        let overlaps = |other: &TenantName| {
+            let (own, theirs) = (name.host_prefix(), other.host_prefix());
+            own.starts_with(&theirs) || theirs.starts_with(&own)
+        };
+        let with_hosts = self.tenants().iter().filter(|it| it.tenant.id != TenantId::PUBLIC);
+        let other = with_hosts.map(|it| it.tenant.name).find(overlaps);
+        if let Some(other) = other.filter(|_| name.as_str() != TenantName::PUBLIC) {
+            return Err(Refusal::exists(format!(
+                "the hosts of both tenants could have the same names; choose a name that differs \
+                 before a '-': tenant={name} other={other}"
+            )));
+        }
+
         let prefix = name.volume_prefix();
         let mut names = self.owners().flat_map(|it| [&it.name, it.snapshots_name()]);
         names.find(|it| it.as_str().starts_with(&prefix)).map_or(Ok(()), |volume| {

@@ -30,6 +30,8 @@ use tokio_util::sync::CancellationToken;
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
 /// How often a confined connection that is silent gives back the memory that it holds no more.
 const RECOUNT_EVERY: Duration = Duration::from_millis(250);
+/// Longest message of such a connection that is read before it counts.
+const UNCOUNTED_BYTES_MAX: usize = 128 << 10;
 /// A connection without a mount ends if it asks nothing for so long. An operator may be thinking.
 const OPERATOR_SILENCE_LIMIT: Duration = Duration::from_secs(600);
 /// Longest wait for a mount to be registered. It has given the connection up by then.
@@ -122,11 +124,24 @@ impl<'a> Conversation<'a> {
     async fn next_frame(&mut self) -> Result<Option<Frame>, WireError> {
         let Some(share) = &mut self.share else { return self.receiver.next().await };
         let sender = &self.connection.sender;
+        // A long message counts from before its first byte is read.
+        let (mut announced, mut admitted) = (0, 0);
         loop {
-            if !share.hold(WINDOW_BYTES - self.window.available_permits() + sender.queued_bytes()) {
+            let held = WINDOW_BYTES - self.window.available_permits() + sender.queued_bytes();
+            if !share.hold(held + admitted) && admitted == 0 {
                 sender.keep_alive().await;
-            } else if let Ok(frame) = timeout(RECOUNT_EVERY, self.receiver.next()).await {
-                return frame;
+                continue;
+            }
+
+            admitted = announced;
+            share.hold(held + admitted);
+            self.receiver.limit_payloads(admitted.max(UNCOUNTED_BYTES_MAX));
+            match timeout(RECOUNT_EVERY, self.receiver.next()).await {
+                Ok(Err(WireError::TooLong { bytes })) if bytes <= MESSAGE_BYTES_MAX => {
+                    announced = bytes
+                }
+                Ok(frame) => return frame,
+                Err(_) => {}
             }
         }
     }

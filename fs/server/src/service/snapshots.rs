@@ -20,6 +20,8 @@ use tokio::time::{sleep, timeout};
 
 /// Most open snapshots. Each has a thread and a cache.
 const OPEN_MAX: usize = 32;
+/// Most of them of one tenant.
+const TENANT_OPEN_MAX: usize = OPEN_MAX / 4;
 /// How long a connection waits for its snapshot. After that its mount is told why, and asks again.
 const OPENING_LIMIT: Duration = Duration::from_millis(1500);
 /// The opening is given up after so long, which limits the number of those under way.
@@ -90,9 +92,11 @@ impl Snapshots {
         if let Some(file_system) = open.get(&id) {
             return Ok(file_system.clone());
         }
-        if open.len() >= OPEN_MAX {
+        let tenant = id.volume.tenant();
+        let of_tenant = open.keys().filter(|it| it.volume.tenant() == tenant).count();
+        if open.len() >= OPEN_MAX || (!tenant.is_operator() && of_tenant >= TENANT_OPEN_MAX) {
             let why = "the file server has too many snapshots open, unmount some or start another";
-            return Err(format!("{why}: limit={OPEN_MAX}"));
+            return Err(format!("{why}: limit={OPEN_MAX} tenant_limit={TENANT_OPEN_MAX}"));
         }
 
         // That also refuses a block volume.

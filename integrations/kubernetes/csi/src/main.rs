@@ -20,6 +20,7 @@ use spline_process::config::address;
 use spline_process::flags::exit_code;
 use spline_process::{environment, logs, metrics, signals, text_decoder};
 use spline_trust::{DEFAULT_DIR, HostDir, Role};
+use spline_types::TenantName;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -130,6 +131,9 @@ struct JoinFlags {
 struct SignerFlags {
     #[command(flatten)]
     join: JoinFlags,
+    /// Refuse to work unless the tokens are this tenant's
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
     /// Metadata server; may be given several times
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     #[arg(value_parser = address::server)]
@@ -296,8 +300,17 @@ async fn devices(gateway_id: String, metrics: Metrics) -> anyhow::Result<()> {
 
 async fn sign(flags: SignerFlags, metrics: Metrics) -> anyhow::Result<()> {
     let (client, dir) = (kubernetes().await?, HostDir::new(DEFAULT_DIR));
-    let SignerFlags { join, mds, token_secret, key_secret } = flags;
+    let SignerFlags { join, tenant, mds, token_secret, key_secret } = flags;
     let mds = signer::connect(&client, mds, dir, &token_secret, &key_secret).await?;
+    // That host can pass on only tokens of its own tenant.
+    let own = spline_trust::current().host().and_then(|host| host.tenant()).map(|it| it.name);
+    if let Some(tenant) = tenant.filter(|it| Some(*it) != own) {
+        anyhow::bail!(
+            "the join-token was not made with --tenant {tenant}, so the nodes might reach the \
+         volumes of others; remove its host, delete the Secret {key_secret}, and make all \
+         tokens with --tenant"
+        );
+    }
 
     pods::mark_ready();
     Signer { rules: join.rules(&client), client, mds, metrics }.run().await;

@@ -44,7 +44,7 @@ volumePrefix: k8s/
 hostPrefix: k8s-
 
 # The tenant to which the tokens of external.mds belong. The prefixes above then begin with its name,
-# and are TENANT/ and TENANT- unless you change them.
+# and are TENANT/k8s/ and TENANT-k8s- unless you change them.
 tenant: ""
 
 # The nodes on which pods can use volumes. Each gets a data pod, a node plugin and a holder pod.

@@ -225,6 +225,9 @@ impl Connection {
                 self.format = Some(format);
                 self.out.push(&format.response());
             }
+            Pdu::Command(..) if self.is_unproven && self.open > 1 => {
+                return Err(Violation::Sequence.into());
+            }
             // Linux does not count its request for events.
             Pdu::Command(..) if self.open > self.entries => return Err(Violation::Sequence.into()),
             Pdu::Command(command, data) => {

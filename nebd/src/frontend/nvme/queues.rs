@@ -160,10 +160,14 @@ impl Queues {
         });
     }
 
-    /// Ends the queue that has been authenticating for the longest time. Returns whether there was
-    /// one.
+    /// Ends the oldest queue without a controller: a refused one, or else one that authenticates.
+    /// Returns whether there was any.
     pub(super) fn close_oldest_unproven(&mut self) -> bool {
-        let oldest = self.all.iter().find(|(_, it)| it.unproven.is_some()).map(|(id, _)| *id);
+        let unattached = self.all.iter().filter(|(_, it)| it.controller.is_none());
+        let is_authenticating = |it: &Queue| {
+            it.unproven.as_ref().is_some_and(|it| it.authentication.verdict().is_none())
+        };
+        let oldest = unattached.min_by_key(|(_, it)| is_authenticating(it)).map(|(id, _)| *id);
         oldest.inspect(|id| self.close(*id, &Disconnect::ByTarget("there are too many"))).is_some()
     }
 

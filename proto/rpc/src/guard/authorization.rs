@@ -74,7 +74,7 @@ fn authorize_tenant(
 ) -> Result<(), Status> {
     if !right.is_for_tenants {
         let remedy = match right.is_scoped {
-            true => "use a token of the tenant, or ask the cluster's operator",
+            true => "put a token of the tenant into SPLINE_TOKEN, or ask the cluster's operator",
             false => "ask the cluster's operator",
         };
         return Err(Status::permission_denied(format!(

@@ -1,6 +1,6 @@
 //! Limits the calls that a confined host, or the tokens of a tenant, have under way (`bounded`).
 
-use spline_trust::HostName;
+use spline_trust::{HostName, VolumePrefix};
 use spline_types::TenantId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,10 +14,17 @@ pub(super) const LARGE_CALL_BYTES_MAX: usize = 16 << 20;
 /// Each call counts with its longest request.
 const BUDGET_BYTES: usize = 256 * CALL_BYTES_MAX;
 
+/// All hosts of a tenant together have so many budgets. Their calls count with their real length,
+/// because most of them are short, and wait for news.
+const HOSTS_BUDGETS: usize = 4;
+/// What the shortest of those calls counts.
+pub(super) const CALL_BYTES_MIN: usize = 64 << 10;
+
 /// Whose budget a call takes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) enum Payer {
     Host(HostName),
+    HostsOf(VolumePrefix),
     TokensOf(TenantId),
 }
 
@@ -33,7 +40,9 @@ impl CallBudgets {
             all.retain(|_, budget| Arc::strong_count(budget) > 1);
         }
 
-        let budget = all.entry(payer).or_insert_with(|| Arc::new(Semaphore::new(BUDGET_BYTES)));
+        let size =
+            BUDGET_BYTES * if matches!(payer, Payer::HostsOf(_)) { HOSTS_BUDGETS } else { 1 };
+        let budget = all.entry(payer).or_insert_with(|| Arc::new(Semaphore::new(size)));
         Arc::clone(budget).try_acquire_many_owned(bytes as u32).map_err(|_| {
             Status::unavailable("this host or tenant has too many calls under way, try again")
         })

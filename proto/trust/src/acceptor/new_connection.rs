@@ -83,6 +83,11 @@ impl NewConnection {
     }
 
     async fn plain(&self, tcp: TcpStream) -> Outcome {
+        if let Some(kind) = self.trust.simulated_peer(self.there.ip()) {
+            let peer = Peer { address: self.there, kind };
+            return Outcome::Known(Stream::plain(tcp, self.here, peer));
+        }
+
         let kind = match self.source {
             Source::User(uid) => PeerKind::Local(uid),
             Source::Unnamed => match self.ask_again().await {

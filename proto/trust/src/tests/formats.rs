@@ -82,6 +82,14 @@ fn a_policy_of_version_1_keeps_its_bytes() {
     assert_eq!(policy.encode_with(Some(authority.fingerprint())), golden.as_bytes());
     assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
 
+    let tenant = "2.acme".parse().unwrap();
+    let tenants = vec![crate::TenantTerms { tenant, ids_max: 200, stored_bytes_max: Some(7) }];
+    let policy = Policy { tenants, ..policy };
+    let terms = r#":5,"tenants":[{"tenant":"2.acme","ids_max":200,"stored_bytes_max":7}]}"#;
+    let golden = golden.replace(":5}", terms);
+    assert_eq!(policy.encode_with(Some(authority.fingerprint())), golden.as_bytes());
+    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }
 

@@ -1,11 +1,15 @@
 //! Writes the tables of a large cluster in one transaction. Through the log, a million commands
 //! would take many minutes.
 
+use serde_json::json;
 use spline_mds::state::MetaState;
+use spline_mds::state::command::tenants::{TenantChange, TenantCommand};
 use spline_mds::state::command::{Answer, Command, Members};
 use spline_mds::state::record::Gateway;
 use spline_mds::state::record::pools::Attributes;
+use spline_mds::state::record::tenants::TenantSettings;
 use spline_mds::storage::tables::Store;
+use spline_trust::Authority;
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex, VolumeLimits,
 };
@@ -27,11 +31,12 @@ pub(super) fn name(number: u32) -> String {
 }
 
 /// Makes a data directory, with a chunkserver for each address, and so many segments in each
-/// volume.
+/// volume. All volumes but the first take turns in so many tenants.
 pub(super) fn write(
     dir: &Path,
     addresses: &[SocketAddr],
     segments: u32,
+    tenants: u32,
 ) -> anyhow::Result<MetaState> {
     let (mut state, servers) = (MetaState::default(), addresses.len() as u32);
     state.apply(&Command::Found { cluster: format!("{:032x}", rand::random::<u128>()) })?;
@@ -59,9 +64,15 @@ pub(super) fn write(
         copysets: (0..servers * COPYSETS).map(members).collect(),
     })?;
 
+    if tenants > 0 {
+        add_tenants(&mut state, tenants)?;
+    }
+
     let mut copysets = (1..=servers * COPYSETS).map(CopysetId::new).cycle();
     for number in 0..servers * VOLUMES {
-        add_volume(&mut state, number, segments, &mut copysets)?;
+        let tenant = number.checked_rem(tenants).filter(|_| number > 0);
+        let prefix = tenant.map(|it| format!("t{it}/")).unwrap_or_default();
+        add_volume(&mut state, &prefix, number, segments, &mut copysets)?;
         state.take_changed();
     }
 
@@ -70,13 +81,33 @@ pub(super) fn write(
     Ok(state)
 }
 
+/// Tenants need a closed cluster. The command for that is private, so it is read from its stored form.
+fn add_tenants(state: &mut MetaState, count: u32) -> anyhow::Result<()> {
+    let (authority, closed) = (Authority::generate()?, json!({"networks": [], "until_ms": null}));
+    let found = json!({"hosts": {"found": [authority.certificate(), 1, closed, []]}});
+    state.apply(&serde_json::from_value(found)?)?;
+
+    let settings =
+        TenantSettings { max_bytes: Some(10 << 40), max_volumes: Some(200), ..Default::default() };
+    for number in 0..count {
+        let name = format!("t{number}").parse().map_err(anyhow::Error::msg)?;
+        state.apply(&Command::Tenants(TenantCommand::Add(TenantChange {
+            name,
+            settings,
+            key: None,
+        })))?;
+    }
+    Ok(())
+}
+
 fn add_volume(
     state: &mut MetaState,
+    prefix: &str,
     number: u32,
     segments: u32,
     copysets: &mut impl Iterator<Item = CopysetId>,
 ) -> anyhow::Result<()> {
-    let name = name(number).parse().map_err(anyhow::Error::msg)?;
+    let name = format!("{prefix}{}", name(number)).parse().map_err(anyhow::Error::msg)?;
     let labels = [
         ("env", "prod".into()),
         ("owner", format!("team{}", number % OWNERS)),

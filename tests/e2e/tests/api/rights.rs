@@ -1,4 +1,4 @@
-//! Every route without a token, with each role, and with the token of another prefix.
+//! Every route without a token, with each role, and with the token of another prefix or tenant.
 
 use crate::{Fixture, column};
 use anyhow::{Context, ensure};
@@ -88,6 +88,11 @@ set_schedule          operator 403 PUT /schedules/hidden {"rule":"off"}
 list_tokens           admin    403 GET /tokens
 add_token             admin    403 POST /tokens {"name":"new","role":"admin"}
 remove_token          admin    403 DELETE /tokens/new
+list_tenants          viewer   200 GET /tenants
+list_public_images    viewer   200 GET /public-images
+add_tenant            admin    403 PUT /tenants/new {"max_bytes":1048576}
+change_tenant         admin    403 PATCH /tenants/new {"max_volumes":9}
+remove_tenant         admin    403 DELETE /tenants/new
 move_volume           operator 403 PUT /volumes/hidden/move {"encrypt":true}
 cancel_move           operator 403 DELETE /volumes/hidden/move
 rename_volume         operator 403 POST /volumes/a%2Fown/rename {"name":"out4"}
@@ -103,7 +108,13 @@ struct Rule {
 }
 
 /// Makes what the rules are about.
-fn rules(fixture: &Fixture) -> anyhow::Result<Vec<Rule>> {
+fn rules(fixture: &Fixture, is_tenant: bool) -> anyhow::Result<Vec<Rule>> {
+    if is_tenant {
+        fixture.spline("tenant add a --size 1G")?;
+        fixture.spline("tenant add hidden --size 1G")?;
+        fixture.spline("volume create hidden/disk 1M")?;
+    }
+
     let id = |line: &str| anyhow::Ok(fixture.spline(line)?["id"].to_string().replace('"', ""));
     let mut text = RULES.to_owned();
     for (word, name) in [("LIVING", "hidden"), ("TRASHED", "hidden-old"), ("OWN", "a/old")] {
@@ -115,8 +126,9 @@ fn rules(fixture: &Fixture) -> anyhow::Result<Vec<Rule>> {
         "volume create a/own 1M",
         "fs create hidden-fs 1G",
         "snapshot create hidden@s a/own@s",
-        "clone hidden@s a/child",
-        "clone a/own@s hidden-clone",
+        // No clone crosses the border of a tenant.
+        if is_tenant { "clone a/own@s a/child" } else { "clone hidden@s a/child" },
+        if is_tenant { "clone hidden@s hidden-clone" } else { "clone a/own@s hidden-clone" },
         "snapshot schedule hidden monthly keep 2",
         "quota set hidden --volumes 99",
         // No portal runs, so the volume stays closed.
@@ -157,20 +169,31 @@ fn everything(fixture: &Fixture) -> anyhow::Result<Vec<String>> {
 
 #[test]
 fn each_route_needs_its_role_and_keeps_to_a_prefix() -> anyhow::Result<()> {
+    walk(false)
+}
+
+#[test]
+fn each_route_keeps_to_a_tenant() -> anyhow::Result<()> {
+    walk(true)
+}
+
+fn walk(is_tenant: bool) -> anyhow::Result<()> {
     let fixture = Fixture::start()?;
     let _file_server = fixture.cluster.start_file_server()?;
-    let (rules, cluster) = (rules(&fixture)?, &fixture.cluster);
+    let (rules, cluster) = (rules(&fixture, is_tenant)?, &fixture.cluster);
     // As in an installation: through the gateway, which passes the token on.
     let gateway = cluster.dir().join("gateway.admin.sock");
     let api = Api::start(cluster.dir(), &[gateway.to_string_lossy().into_owned()], "")?;
     ensure_complete(&api, &rules)?;
 
-    let scoped = cluster.add_token("team --role operator --prefix a/")?;
+    let scope = if is_tenant { "--tenant a" } else { "--prefix a/" };
+    let scoped = cluster.add_token(&format!("team --role operator {scope}"))?;
     let tokens = ROLES.map(|role| cluster.add_token(&format!("{role} --role {role}")));
     let tokens = tokens.into_iter().collect::<Result<Vec<_>, _>>()?;
 
     let peer = cluster.add_token("peer --role operator --prefix a/")?;
-    let signer = cluster.add_token("signer --role signer --prefix a")?;
+    let signer =
+        cluster.add_token(&format!("signer --role signer {}", scope.trim_end_matches('/')))?;
     let shared = |token: &str, request: &str| {
         api.send(&[&format!("Authorization: Bearer {token}"), "Cache-Control: max-age=2"], request)
     };

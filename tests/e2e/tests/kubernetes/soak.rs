@@ -8,3 +8,4 @@ mod replacement;
 mod shared;
 mod snapshots;
 mod storage;
+mod tenants;

@@ -4,6 +4,7 @@
 mod actions;
 mod faults;
 mod file_systems;
+mod tenants;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(crate) const BLOCKS: usize = 8;
+const PUBLIC: &str = "public/";
 
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) struct Content {
@@ -33,11 +34,24 @@ impl Disk {
     }
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Volume {
     pub(crate) disk: Disk,
     /// Its name leads to the disk for as long as the destination has its own.
     pub(crate) has_moved: bool,
+    /// The prefix of its tenant, which it keeps for ever.
+    pub(crate) owner: &'static str,
+}
+
+/// The prefix of the tenant that a name belongs to.
+pub(crate) fn owner_of(name: &str) -> &'static str {
+    ["t/", PUBLIC].into_iter().find(|prefix| name.starts_with(prefix)).unwrap_or_default()
+}
+
+impl Volume {
+    fn new(name: &str, disk: Disk) -> Self {
+        Self { disk, has_moved: false, owner: owner_of(name) }
+    }
 }
 
 #[derive(Default)]
@@ -76,10 +90,10 @@ impl Model {
 
     pub(crate) fn apply(&mut self, done: &Done<'_>) -> anyhow::Result<()> {
         match *done.words {
-            ["volume", "create", name, ..] => self.add(name, Volume::default())?,
+            ["volume", "create", name, ..] => self.add(name, Volume::new(name, Disk::default()))?,
             ["fs", "create", name, ..] => {
                 let disk = Disk::with(Content { is_file_system: true, ..Content::default() });
-                self.add(name, Volume { disk, has_moved: false })?;
+                self.add(name, Volume::new(name, disk))?;
             }
             ["volume", "move", name, ..] if self.is_file_system(name) => bail!("{name} is no disk"),
             ["volume", "rename", old, new] if old != new => {
@@ -110,14 +124,20 @@ impl Model {
                 *self.volumes.get(volume).context("no volume")?.disk.lock() =
                     self.source(name, done)?;
             }
+            ["clone", source, name] if ![PUBLIC, owner_of(name)].contains(&owner_of(source)) => {
+                bail!("{name} is the clone of another tenant's volume")
+            }
+            ["tenant", "rm", _] => {
+                let mut all = self.volumes.values().chain(self.trash.values());
+                ensure!(all.all(|it| it.owner != "t/"), "a tenant was removed with its volumes");
+            }
             // A repeated clone or restore changes nothing.
-            ["clone", source, name] if !self.volumes.contains_key(name) => self.add(
-                name,
-                Volume { disk: Disk::with(self.source(source, done)?), has_moved: false },
-            )?,
+            ["clone", source, name] if !self.volumes.contains_key(name) => {
+                self.add(name, Volume::new(name, Disk::with(self.source(source, done)?)))?
+            }
             ["backup", "restore", id, name, ..] if !self.volumes.contains_key(name) => {
                 let content = *self.backups.get(id).context("no backup")?;
-                self.add(name, Volume { disk: Disk::with(content), has_moved: false })?;
+                self.add(name, Volume::new(name, Disk::with(content)))?;
             }
             ["backup", "create", name] => {
                 let id = done.answer["backup"]["id"].as_str().or(done.answer["id"].as_str());
@@ -130,13 +150,15 @@ impl Model {
     }
 
     fn add(&mut self, name: &str, volume: Volume) -> anyhow::Result<()> {
+        ensure!(volume.owner == owner_of(name), "{name} has changed its tenant");
         ensure!(self.volumes.insert(name.to_owned(), volume).is_none(), "{name} was replaced");
         Ok(())
     }
 
     fn moved(&mut self, from: &str, to: &str, has_switched: bool) -> anyhow::Result<()> {
         let disk = self.volumes.get(from).context("the source should not exist")?.disk.clone();
-        let destination = self.volumes.entry(to.to_owned()).or_default();
+        let destination =
+            self.volumes.entry(to.to_owned()).or_insert_with(|| Volume::new(to, Disk::default()));
         if !destination.disk.is(&disk) && *destination.disk.lock() != Content::default() {
             bail!("the move has overwritten {to}");
         }
@@ -144,7 +166,7 @@ impl Model {
         if has_switched {
             let same = self.volumes.values_mut().filter(|it| it.disk.is(&disk));
             same.for_each(|it| it.has_moved = true);
-            self.volumes.insert(to.to_owned(), Volume { disk, has_moved: false });
+            self.volumes.insert(to.to_owned(), Volume::new(to, disk));
         }
         Ok(())
     }

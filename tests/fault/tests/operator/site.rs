@@ -3,13 +3,15 @@
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use spline_fault::operator::list;
+use spline_fault::operator::{insist, list};
 use spline_harness::cluster::nvme::Portal;
 use spline_harness::{Cluster, Host, Process, binaries};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+/// Settings of the tenant that refuse nothing.
+pub(crate) const ROOMY: &str = "--size 1T --volumes 1000 --pool any";
 /// Longest time for a command.
 const LIMIT: &str = "120s";
 /// The exit statuses of a command that was used wrongly, has panicked or was ended.
@@ -32,6 +34,10 @@ impl Site {
         let cluster = Cluster::for_moves()?;
         let _worker = cluster.start_worker("")?;
         cluster.add_store("local")?;
+        insist(
+            &cluster,
+            &Vec::from_iter(["tenant", "add", "t"].into_iter().chain(ROOMY.split(' '))),
+        )?;
 
         let mut hosts = Vec::new();
         for name in ["first", "second"] {
@@ -55,7 +61,7 @@ impl Site {
     }
 
     pub(crate) fn socket(&self, host: usize, kind: &str, name: &str) -> PathBuf {
-        self.hosts[host].dir.join(format!("{kind}-{name}.sock"))
+        self.hosts[host].dir.join(format!("{kind}-{}.sock", name.replace('/', "_")))
     }
 
     /// Runs `spline` on a host.
@@ -82,7 +88,7 @@ impl Site {
 
     /// The answer of a command that only looks.
     pub(crate) fn look(&self, line: &str) -> anyhow::Result<Value> {
-        spline_fault::operator::insist(&self.cluster, &Vec::from_iter(line.split(' ')))
+        insist(&self.cluster, &Vec::from_iter(line.split(' ')))
     }
 }
 

@@ -1,8 +1,8 @@
 //! What the operator does.
 
 use crate::guest::{Address, Guest, verify};
-use crate::model::{Content, Done, Model};
-use crate::site::{Said, Site};
+use crate::model::{Content, Done, Model, owner_of};
+use crate::site::{ROOMY, Said, Site};
 use anyhow::{Context, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -14,8 +14,8 @@ use spline_harness::nvme::Path;
 use spline_harness::wait_until;
 use std::collections::BTreeMap;
 
-/// So few that they are reused all the time.
-const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+/// So few that they are reused all the time. Some belong to the tenant `t`, or are public.
+const NAMES: [&str; 6] = ["a", "b", "c", "t/a", "t/b", "public/a"];
 /// Fewer than a volume may have, and than a cluster may have keys.
 const KEPT_MAX: usize = 8;
 const STORY_LINES: usize = 60;
@@ -23,7 +23,7 @@ const STORY_LINES: usize = 60;
 type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 22] = [
+const STEPS: [(u32, Step); 23] = [
     (8, Operator::create),
     (12, Operator::start_guest),
     (8, Operator::mount),
@@ -44,6 +44,7 @@ const STEPS: [(u32, Step); 22] = [
     (2, Operator::back_up),
     (2, Operator::restore_backup),
     (1, Operator::rotate),
+    (2, Operator::change_tenant),
     (5, Operator::kill),
     (2, Operator::restore_old_metadata),
 ];
@@ -88,8 +89,9 @@ impl Operator {
         while !self.guests.is_empty() {
             self.stop_guest()?;
         }
-        for id in Vec::from_iter(self.model.trash.keys().copied()) {
-            self.must(0, &format!("trash restore --id {id} --as trashed-{id}"))?;
+        self.must(0, &format!("tenant set t {ROOMY}"))?;
+        for (id, volume) in self.model.trash.clone() {
+            self.must(0, &format!("trash restore --id {id} --as {}trashed-{id}", volume.owner))?;
         }
 
         for (name, volume) in self.model.volumes.clone() {
@@ -120,8 +122,9 @@ impl Operator {
 
     fn verify_file_system(&mut self, name: &str, content: Content) -> anyhow::Result<()> {
         if let Some((_, snapshot)) = name.split_once('@') {
-            self.must(0, &format!("clone {name} {snapshot}"))?;
-            return self.verify_file_system(snapshot, content);
+            let clone = format!("{}{snapshot}", owner_of(name));
+            self.must(0, &format!("clone {name} {clone}"))?;
+            return self.verify_file_system(&clone, content);
         }
         verify(&self.mount_address(name), &content).with_context(|| name.to_owned())?;
         self.must(0, &format!("fs check {name}"))
@@ -459,6 +462,22 @@ impl Operator {
         let (name, lazy) = (self.new_name(), self.pick(&["", " --lazy"]));
         let Some(id) = self.model.backups.keys().choose(&mut self.random) else { return Ok(()) };
         self.attempt(&format!("backup restore {id} {name}{lazy}"))
+    }
+
+    /// Its guests must go on, whatever its quota is. It can not be removed while it has a volume.
+    fn change_tenant(&mut self) -> anyhow::Result<()> {
+        let line = self.pick(&[
+            "set t --volumes 1",
+            "set t --pool cold",
+            "gc t",
+            "rm t",
+            "set t _",
+            "set t _",
+        ]);
+        if self.run(0, &format!("tenant {}", line.replace('_', ROOMY)))?.is_ok() && line == "rm t" {
+            self.must(0, &format!("tenant add t {ROOMY}"))?;
+        }
+        Ok(())
     }
 
     /// One host gets the new key only if a refusal or the status asks for that.

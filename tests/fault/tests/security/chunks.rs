@@ -1,13 +1,12 @@
 //! Chunkservers and workers refuse whoever lacks the right, say why, and count it. Guests and
 //! rebuilds go on.
 
-mod caller;
 mod signer;
 
-use anyhow::{Context, Result, ensure};
-use caller::{
+use crate::caller::{
     Server, as_user, beat, end_of_copy, fails_with, ping, plain_text, relay, request, trust_in,
 };
+use anyhow::{Context, Result, ensure};
 use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_for_replicas};
 use spline_fault::tls_cluster::{self, Keys};

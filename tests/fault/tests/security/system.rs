@@ -5,4 +5,5 @@ mod host_registry;
 mod hosts;
 mod plain_nbd;
 mod roles;
+mod tenants;
 mod tokens;

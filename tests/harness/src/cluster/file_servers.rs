@@ -30,10 +30,18 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn start_file_server_with_keys(&self, keys: &str) -> anyhow::Result<FileServer> {
+        self.start_file_server_with("", keys)
+    }
+
+    /// The same with `more` lines in its own config.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn start_file_server_with(&self, more: &str, keys: &str) -> anyhow::Result<FileServer> {
         let addresses = ports::free(2)?;
         let (address, metrics) = (addresses[0], addresses[1]);
         let text = format!(
-            "mds = {:?}\nlisten = \"{address}\"\nmetrics_listen = \"{metrics}\"\n{}",
+            "mds = {:?}\nlisten = \"{address}\"\nmetrics_listen = \"{metrics}\"\n{more}{}",
             self.mds_servers.addresses(),
             self.key_setting()
         );

@@ -2,6 +2,7 @@
 
 use super::calls::Calls;
 use super::snapshots::Snapshots;
+use super::tenants;
 use super::volumes::Volumes;
 use crate::kernel::SHARED_DIR;
 use crate::plan::chance;
@@ -47,7 +48,7 @@ pub(super) async fn back_up_and_restore(
     let (snapshot, content) = snapshots.read_any(volumes).await;
     let (id, mds) = (back_up(calls, &snapshot.name).await, &calls.mds);
 
-    let (name, is_lazy) = (calls.new_name("restored"), chance(0.5));
+    let (name, is_lazy) = (tenants::name_of_copy(calls, &snapshot.name, "restored"), chance(0.5));
     let attributes = super::pools::any_attributes(calls);
     let restore = async || mds.restore_backup(&id, None, &name, is_lazy, None, &attributes).await;
     calls.persist(&format!("restore {id} as {name}"), restore).await;

@@ -155,10 +155,16 @@ impl Servers {
 
     /// Loses all metadata servers, and restores one from a backup.
     pub(super) async fn restore_metadata(&self) {
+        self.restore_metadata_after(async {}).await;
+    }
+
+    /// The same, but the backup lacks what `meanwhile` does.
+    pub(super) async fn restore_metadata_after(&self, meanwhile: impl Future<Output = ()>) {
         let _alone = self.disaster.lock().await;
         let Calls { cluster, mds, .. } = &*self.calls;
         let (backup, _) =
             self.calls.persist("back the metadata up", async || mds.backup().await).await;
+        meanwhile.await;
         // Meanwhile guests open sessions and allocate segments, and replicas move.
         tokio::time::sleep(up_to(Duration::from_secs(3))).await;
 

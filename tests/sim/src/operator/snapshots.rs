@@ -4,6 +4,7 @@
 //! read at the time of the cut. Every later read must find the same, and a diff all that differs.
 
 use super::calls::Calls;
+use super::tenants;
 use super::volumes::Volumes;
 use crate::history::{Kind, Moment, Operation};
 use crate::plan::{any, chance};
@@ -236,7 +237,7 @@ impl Snapshots {
         }
 
         let (Snapshot { name: source, .. }, content) = self.read_any(volumes).await;
-        let name = self.calls.new_name("clone");
+        let name = tenants::name_of_copy(&self.calls, &source, "clone");
         let attributes = super::pools::any_attributes(&self.calls);
         let clone = async || self.calls.mds.create_clone(&source, &name, None, &attributes).await;
         self.calls.persist(&format!("clone {source} as {name}"), clone).await;

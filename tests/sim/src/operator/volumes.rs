@@ -3,6 +3,7 @@
 mod local_reads;
 
 use super::calls::Calls;
+use super::tenants;
 use crate::cluster::{Node, Role};
 use crate::guest::{Guest, Order};
 use crate::plan::{any, chance};
@@ -48,7 +49,7 @@ impl Volumes {
         not_on: Option<&Node>,
     ) -> Rc<Guest> {
         let Calls { cluster, progress, .. } = &*self.calls;
-        let hosts = cluster.with_role(Role::Gateway);
+        let hosts = cluster.with_role(Role::Gateway).filter(|node| node.may_open(&volume.name));
         let node = any(hosts.filter(|node| not_on.is_none_or(|other| other.host != node.host)));
         let guest = Guest::start(
             cluster,
@@ -107,7 +108,8 @@ impl Volumes {
 
         let has_key = self.calls.cluster.plan.encrypts;
         let encrypt = has_key && (self.all.is_empty() || chance(ENCRYPTED_SHARE));
-        let name = self.create_empty("volume", encrypt).await;
+        let owner = tenants::any_owner(&self.calls, encrypt);
+        let name = self.create_empty(&format!("{owner}volume"), encrypt).await;
         if encrypt {
             let get = async || self.calls.mds.get(&name).await;
             let found = self.calls.persist(&format!("find the key of {name}"), get).await;

@@ -49,14 +49,18 @@ impl Copyset {
         Err(self.refusal_for_space())
     }
 
-    /// Refuses a change that needs a slot or a map, if the volume's tenant stores all that it may.
+    /// Refuses a change that needs a slot or a map, if the volume's tenant may have no more.
     pub(super) fn ensure_tenant_has_space(
         &self,
         command: &ChunkCommand,
         only_bitmaps: bool,
     ) -> Result<(), Fault> {
         let tenant = command.chunk.volume.tenant();
-        if tenant.is_operator() || !self.server.full_tenants.load().contains(&tenant) {
+        if tenant.is_operator() {
+            return Ok(());
+        }
+        let is_full = self.server.full_tenants.load().contains(&tenant);
+        if !is_full && !self.server.tenants_at_map_limit.load().contains(&tenant) {
             return Ok(());
         }
 
@@ -66,7 +70,7 @@ impl Copyset {
             Some(chunk) => chunk.map().history.is_needed(now),
             None => command.op != ChunkOp::Discard || command.view.layered,
         };
-        if needs_map || (!only_bitmaps && store.missing(command, now).lasting > 0) {
+        if needs_map || (is_full && !only_bitmaps && store.missing(command, now).lasting > 0) {
             return Err(self.refusal_for_space());
         }
         Ok(())

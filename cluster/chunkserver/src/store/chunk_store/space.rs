@@ -9,7 +9,9 @@ use crate::store::chunk::partial_blocks;
 use crate::store::chunk_map::{Location, Map, PARTS, Parts, Slot, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use crate::store::slab::SLOT_BYTES;
-use spline_types::{ChunkCommand, ChunkId, ChunkIndex, ChunkOp, CloneBitmap, Era, VolumeId};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, CloneBitmap, Era, TenantId, VolumeId,
+};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
@@ -53,6 +55,15 @@ impl ChunkStore {
         let chunk = ChunkId { volume: *ids.start(), index: ChunkIndex::default() };
         let first = self.shared().range(MapId::all_of(chunk).start()..).next()?.0.chunk.volume;
         ids.contains(&first).then_some(first)
+    }
+
+    /// Adds the number of each tenant's maps to `counts`.
+    pub fn count_maps_of_tenants(&self, counts: &mut BTreeMap<TenantId, usize>) {
+        let volume = *TenantId::PUBLIC.volume_ids().start();
+        let first = MapId::all_of(ChunkId { volume, index: ChunkIndex::default() });
+        for (id, _) in self.shared().range(first.start()..) {
+            *counts.entry(id.chunk.volume.tenant()).or_default() += 1;
+        }
     }
 
     /// Counts the bytes on disk.

@@ -9,6 +9,7 @@ use crate::clock::unix_ms;
 use crate::condition::Condition;
 use crate::metrics::Levels;
 use crate::metrics::pools::PoolLevels;
+use crate::metrics::tenants::TenantLevels;
 use crate::ops::file_systems;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
 use crate::ops::health::copyset_survey::{Health, PAUSE_PER_COPYSET, Share, Survey};
@@ -22,6 +23,7 @@ use crate::scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
 use crate::state::MetaState;
 use crate::state::pools::PoolTable;
 use crate::state::record::Chunkserver;
+use crate::state::record::tenants::TenantRow;
 use crate::state::refusal::Refusal;
 use spline_types::Level;
 use std::sync::{MutexGuard, PoisonError};
@@ -130,6 +132,7 @@ impl Cluster {
                 volume_health: Vec::new(),
                 deletions: state.deletions().count(),
                 trash: state.trash_count(),
+                tenants: state.tenants().iter().map(|row| tenant_levels(row, &topology)).collect(),
                 pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
                 sessions,
                 waiters,
@@ -280,6 +283,11 @@ fn pool_levels(space: &Space) -> PoolLevels {
         ("trash", space.trash),
     ];
     PoolLevels { name: space.pool.name.to_string(), bytes }
+}
+
+fn tenant_levels(row: &TenantRow, topology: &Topology) -> TenantLevels {
+    let (name, stored) = (row.tenant.name, topology.bytes_of_tenant(row.tenant.id));
+    TenantLevels { name, stored, stored_limit: row.settings.stored_limit() }
 }
 
 fn state_of(scene: &Scene, server: &Chunkserver) -> ServerState {

@@ -42,8 +42,8 @@ impl Condition {
         let distrusted = state.restored().into_iter().flat_map(|it| &it.distrusted);
         for volume in distrusted.filter_map(|id| state.volume(*id)).take(LINES_MAX) {
             let text = format!(
-                "a host has sent an epoch or era for {} that can not be true, so the volume may \
-                 refuse writes or spoil snapshots: look for a break-in on its tenant's hosts, \
+                "a host has sent an epoch, era or size for {} that can not be true, so the volume \
+                 may refuse writes or give wrong data: look for a break-in on its tenant's hosts, \
                  restore a backup of the volume, and delete it",
                 volume.name
             );

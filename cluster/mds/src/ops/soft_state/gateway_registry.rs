@@ -110,7 +110,7 @@ impl GatewayRegistry {
         let key = (heartbeat.gateway.id.clone(), heartbeat.gateway.place.clone());
         if !self.members.contains_key(&key) {
             self.members.retain(|_, member| now < member.heard + RETURN_LIMIT);
-            self.make_room_on_host(&heartbeat);
+            self.make_room(&heartbeat);
             if self.members.len() >= GATEWAYS_MAX {
                 return Err(Refusal::no_space(format!(
                     "too many gateways, stop some: limit={GATEWAYS_MAX}"
@@ -125,13 +125,23 @@ impl GatewayRegistry {
         Ok(())
     }
 
-    fn make_room_on_host(&mut self, new: &Heartbeat) {
-        let is_beside =
-            |it: &Heartbeat| it.tenant == new.tenant && it.location.host == new.location.host;
-        let beside = self.members.iter().filter(|(_, it)| is_beside(&it.heartbeat));
-        if !new.tenant.is_operator()
-            && beside.clone().count() >= TENANT_HOST_GATEWAYS_MAX
-            && let Some(key) = beside.min_by_key(|(_, it)| it.heard).map(|(key, _)| key.clone())
+    /// Tenants may invent gateways, so theirs give way where a limit is reached.
+    fn make_room(&mut self, new: &Heartbeat) {
+        if !new.tenant.is_operator() {
+            let is_beside = |it: &Heartbeat| it.location.host == new.location.host;
+            self.keep_below(TENANT_HOST_GATEWAYS_MAX, |it| {
+                it.tenant == new.tenant && is_beside(it)
+            });
+            self.keep_below(GATEWAYS_MAX / 4, |it| it.tenant == new.tenant);
+            self.keep_below(GATEWAYS_MAX / 4 * 3, |it| !it.tenant.is_operator());
+        }
+    }
+
+    /// Forgets the gateway of a group that was heard first, if the group has `limit` members.
+    fn keep_below(&mut self, limit: usize, is_in_group: impl Fn(&Heartbeat) -> bool) {
+        let group = || self.members.iter().filter(|(_, it)| is_in_group(&it.heartbeat));
+        if group().count() >= limit
+            && let Some(key) = group().min_by_key(|(_, it)| it.heard).map(|(key, _)| key.clone())
         {
             self.members.remove(&key);
         }

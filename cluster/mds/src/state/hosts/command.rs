@@ -18,6 +18,8 @@ use std::net::{IpAddr, SocketAddr};
 const AUTHORITIES_MAX: usize = 4;
 /// Most hosts of one tenant. Its signers could otherwise fill the register.
 const TENANT_HOSTS_MAX: usize = 256;
+/// Most hosts of all tenants. The rest is left for the cluster's own.
+const ALL_TENANTS_HOSTS_MAX: usize = super::HOSTS_MAX / 4 * 3;
 
 /// A change of the register. Returns `Done`. Times are milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -274,6 +276,13 @@ impl Register {
             return Err(Refusal::precondition(format!(
                 "the tenant has too many hosts, remove one: tenant={} limit={TENANT_HOSTS_MAX}",
                 tenant.name
+            )));
+        }
+        let of_tenants =
+            self.hosts.values().filter(|it| !it.tenant.is_operator() && !it.is_removed());
+        if of_tenants.count() > ALL_TENANTS_HOSTS_MAX {
+            return Err(Refusal::precondition(format!(
+                "the cluster has too many hosts of tenants, remove one: limit={ALL_TENANTS_HOSTS_MAX}"
             )));
         }
         Ok(())

@@ -254,7 +254,9 @@ impl MetaState {
                 layer.is_backup = false;
                 self.change_volume(id, |volume| volume.lineage.layer = Some(layer.clone()));
             }
-            self.place_layer(id, &layer, &mut places);
+            if self.believes_sizes(id) {
+                self.place_layer(id, &layer, &mut places);
+            }
         }
     }
 

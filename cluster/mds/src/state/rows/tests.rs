@@ -70,6 +70,7 @@ fn each_kind_has_a_sample() {
     assert_complete::<crate::state::command::keys::KeyCommand>(COMMANDS);
     assert_complete::<crate::state::command::nvme::NvmeCommand>(COMMANDS);
     assert_complete::<crate::state::command::tiers::TierCommand>(COMMANDS);
+    assert_complete::<crate::state::command::tenants::TenantCommand>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
     assert_complete::<crate::state::command::moves::MoveCommand>(COMMANDS);
     assert_complete::<crate::state::command::salvage::SalvageCommand>(COMMANDS);

@@ -5,7 +5,7 @@
 //! keep, from the certificate of one of its hosts, or from the name that a gateway reports.
 
 use super::{NAMELESS, public_tenant};
-use crate::state::record::tenants::{Provenance, TenantRow, TenantSettings};
+use crate::state::record::tenants::{HEADROOM, Provenance, TenantRow, TenantSettings};
 use crate::state::{MetaState, RESTORE_GAP};
 use spline_trust::{Tenant, TenantTerms};
 use spline_types::{TenantId, TenantName, VolumeId, VolumeName};
@@ -19,6 +19,10 @@ const SPARE_GAPS: u64 = 1024;
 /// The bound lies an eighth above the clock, so it rises faster than restores raise the counters.
 const LEAD_DIVISOR: u64 = 8;
 const MS_PER_MINUTE: u64 = 60_000;
+/// A restore finds so many ids of each tenant, and layers of so many bytes, or more if its limits
+/// allow that. They may have been raised since the backup.
+const FOUND_IDS_MIN: u64 = 4000;
+const FOUND_BYTES_MIN: u64 = 256 << 40;
 
 impl MetaState {
     /// Whether an id, epoch or era that was reported of a volume can be true. A higher one would
@@ -43,6 +47,27 @@ impl MetaState {
             restored.distrusted.insert(volume);
         }
         is_plausible
+    }
+
+    /// Whether the hosts of this id's tenant have not invented too many volumes yet.
+    pub(in crate::state) fn has_room_for(&self, id: VolumeId) -> bool {
+        let Some(row) = self.tenants().get(id.tenant()) else { return true };
+        let limit = match row.provenance {
+            Provenance::Nameless => FOUND_IDS_MIN,
+            _ => FOUND_IDS_MIN.max(u64::from(row.ids_max) * HEADROOM),
+        };
+        (self.ids_of(id.tenant()).count() as u64) < limit
+    }
+
+    /// Whether the sizes of a tenant's volumes can be true. A layer takes a row for each GiB, so
+    /// invented ones would use the memory up.
+    pub(in crate::state) fn believes_sizes(&mut self, volume: VolumeId) -> bool {
+        let row = self.tenants().get(volume.tenant());
+        let Some(row) = row.filter(|it| it.tenant.id != TenantId::PUBLIC) else { return true };
+        let limit = row.settings.max_bytes.max(row.settings.stored_limit()).unwrap_or(0);
+        let total: u64 = self.volumes_of(volume.tenant()).map(|it| it.size).sum();
+        total <= FOUND_BYTES_MIN.max(limit.saturating_mul(HEADROOM))
+            || self.believes(volume, u64::MAX)
     }
 
     /// The name of a tenant, also of one that has no row yet.

@@ -268,13 +268,16 @@ impl Volumes {
         asked: &pb::CapacityRequest,
     ) -> Result<pb::Capacity, Status> {
         let parameters = Parameters::parse(&asked.parameters)?;
-        let pool = parameters.attributes.pool.as_ref().map_or(PoolName::DEFAULT, PoolName::as_str);
+
         let is_supported = asked
             .volume_capabilities
             .iter()
             .all(|it| Capability::check(Some(it), parameters.sharing).is_ok());
 
         let pools = self.mds.pools().await.map_err(of_cluster)?;
+        // A tenant with a pool of its own sees no other.
+        let usual = if let [only] = pools.as_slice() { &only.name } else { PoolName::DEFAULT };
+        let pool = parameters.attributes.pool.as_ref().map_or(usual, PoolName::as_str);
         let found = pools.iter().find(|it| it.name == pool && is_supported);
         let free = found.map_or(0, |pool| pool.available_bytes);
 

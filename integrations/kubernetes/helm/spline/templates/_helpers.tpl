@@ -108,7 +108,7 @@ subjects:
 {{- if or (not $values.tenant) (hasPrefix $own $given) -}}
 {{ $given }}
 {{- else if eq $given (index . 2) -}}
-{{ $own }}
+{{ $own }}{{ $given }}
 {{- else -}}
 {{ fail (printf "with this tenant, %s must begin with %s: value=%s" (index . 1) $own $given) }}
 {{- end -}}

@@ -39,6 +39,9 @@ spec:
             - --key-secret=spline-signer-key
             - --data-account=spline-data
             - --host-prefix={{ include "spline.prefix" (list . "hostPrefix" "k8s-" "-") }}
+            {{- with .Values.tenant }}
+            - --tenant={{ . }}
+            {{- end }}
             {{- if .Values.metrics }}
             - --metrics-listen=0.0.0.0:9760
             {{- end }}

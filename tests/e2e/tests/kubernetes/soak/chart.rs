@@ -46,21 +46,11 @@ impl<'a> Chart<'a> {
         start(kubernetes)?;
         kubernetes.add_nodes(kind, others)?;
         let mut chart = Self::new(kubernetes)?;
-
         let token = |role, prefix| {
             kubernetes.spline(&["token", "add", role, "--role", role, "--prefix", prefix])
         };
         let host = kubernetes.spline(&["host", "add", "kubernetes-signer", "--only", "gateway"])?;
-        let signer = json!({
-            "signer-token": token("signer", "k8s-")?["token"],
-            "join-token": host[0]["token"],
-        });
-        let operator = json!({"token": token("operator", "k8s/")?["token"]});
-        for (name, data) in [("spline-token", operator), ("spline-signer-tokens", signer)] {
-            let metadata = json!({"name": name, "namespace": "spline"});
-            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data});
-            kubernetes.apply(&secret.to_string())?;
-        }
+        chart.store_tokens(&token("operator", "k8s/")?, &token("signer", "k8s-")?, &host[0])?;
 
         let others = "--selector=kubernetes.io/hostname!=node1";
         kubernetes.kubectl(&["cordon", others])?;
@@ -69,6 +59,23 @@ impl<'a> Chart<'a> {
         kubernetes.kubectl(&["uncordon", others])?;
         kubernetes.kubectl(&["cordon", "node1"])?;
         Ok(chart)
+    }
+
+    /// Makes the Secrets from the answers of `spline token add` and `spline host add`.
+    pub(crate) fn store_tokens(
+        &self,
+        operator: &Value,
+        signer: &Value,
+        host: &Value,
+    ) -> anyhow::Result<()> {
+        let signer = json!({"signer-token": signer["token"], "join-token": host["token"]});
+        let operator = json!({"token": operator["token"]});
+        for (name, data) in [("spline-token", operator), ("spline-signer-tokens", signer)] {
+            let metadata = json!({"name": name, "namespace": "spline"});
+            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data});
+            self.kubernetes.apply(&secret.to_string())?;
+        }
+        Ok(())
     }
 
     pub(crate) fn kubernetes(&self) -> &'a Kubernetes {

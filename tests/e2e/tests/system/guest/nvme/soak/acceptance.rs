@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use spline_harness::cluster::nvme::{Portal, signal};
 use spline_harness::cluster::{START_LIMIT, Shape};
-use spline_harness::guest::{self, Machine};
+use spline_harness::guest::{self, Machine, Suite};
 use spline_harness::network::Namespace;
 use spline_harness::{Cluster, Guest, Process, Stalls, binaries, rounds, tool, wait_until};
 use std::io::Write;
@@ -65,8 +65,16 @@ impl Lab {
 
     /// The commands that `spline nvme export` prints for people.
     fn connect_lines(&self) -> Result<String> {
+        self.lines_of(&["export", VOLUME])
+    }
+
+    /// Those that another command of `spline nvme` prints.
+    fn lines_of(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(binaries::find("spline")?);
-        command.args(["nvme", "export", VOLUME, "--mds", &self.cluster.mds_address().to_string()]);
+        command
+            .arg("nvme")
+            .args(arguments)
+            .args(["--mds", &self.cluster.mds_address().to_string()]);
         let text = tool::run(&mut command)?;
 
         let lines = text.lines().filter(|line| line.trim().starts_with("nvme connect"));
@@ -74,6 +82,10 @@ impl Lab {
     }
 
     fn boot(&self, host: usize) -> Result<Guest> {
+        self.boot_suite(host, Suite::Bookworm)
+    }
+
+    fn boot_suite(&self, host: usize, suite: Suite) -> Result<Guest> {
         let (export, portal) = (self.export()?, self.portals[0].address);
         let settings = [
             ("host", HOSTS[host].to_owned()),
@@ -83,7 +95,12 @@ impl Lab {
             ("port", portal.port().to_string()),
         ];
         let text = script(&settings, include_str!("../../scripts/nvme.sh"));
-        Guest::start(self.cluster.dir(), &format!("nvme{host}"), &Machine::new([]), &text)
+        Guest::start(
+            self.cluster.dir(),
+            &format!("nvme{host}"),
+            &Machine { suite, ..Machine::new([]) },
+            &text,
+        )
     }
 
     fn stored(&self) -> Result<u64> {
@@ -249,6 +266,40 @@ fn linux_sees_only_pauses_whatever_fails() -> Result<()> {
         // Not with a macro, because the test harness would hide the table of a successful test.
         write!(std::io::stderr(), "\n{stalls}")?;
         shell(&mut guest, "stop_load; umount /mnt; e2fsck -fn $disk; nvme disconnect -n $nqn")?;
+        finish(guest)
+    })
+}
+
+/// Debian 12's kernel can not authenticate.
+#[test]
+fn linux_proves_that_it_has_its_secret_also_after_a_failover() -> Result<()> {
+    Lab::run(|lab| {
+        let mut guest = lab.boot_suite(0, Suite::Trixie)?;
+        let allow = |flag| lab.lines_of(&["allow", VOLUME, HOSTS[0], "--from", NETWORK, flag]);
+        let (without, wrong, right) =
+            (lab.connect_lines()?, allow("--secret")?, allow("--new-secret")?);
+        ensure!(wrong != right && right == allow("--secret")?);
+        let is_refused =
+            |lines: &str| format!("({}) || true; await controllers ''", lines.replace(';', " ||"));
+
+        shell(&mut guest, &is_refused(&without))?;
+        shell(&mut guest, &is_refused(&wrong))?;
+        shell(&mut guest, &format!("{right}; await_both_paths"))?;
+        shell(&mut guest, "mkfs.ext4 -q $disk; mount $disk /mnt; start_load")?;
+
+        let reconnecting = ["nebd and listener killed", "planned move", "host killed"];
+        for (name, fault) in FAULTS.iter().filter(|(name, _)| reconnecting.contains(name)) {
+            let (portal, gateway) = lab.serving_host()?;
+            fault(portal, gateway, &mut guest).context(name)?;
+            shell(&mut guest, "await_both_paths").context(name)?;
+            guest.wait_for_beats(BEATS).context(name)?;
+        }
+
+        shell(&mut guest, "stop_load; umount /mnt; e2fsck -fn $disk; nvme disconnect -n $nqn")?;
+        shell(&mut guest, &is_refused(&wrong))?;
+        for portal in &lab.portals {
+            ensure!(portal.process.log()?.contains("failed to authenticate"));
+        }
         finish(guest)
     })
 }

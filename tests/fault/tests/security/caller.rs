@@ -15,16 +15,16 @@ use std::path::{Path, PathBuf};
 
 /// A server of the test.
 #[derive(Clone, Copy)]
-pub(super) struct Server {
-    pub(super) address: SocketAddr,
-    pub(super) metrics: SocketAddr,
-    pub(super) role: Role,
-    pub(super) id: u32,
+pub(crate) struct Server {
+    pub(crate) address: SocketAddr,
+    pub(crate) metrics: SocketAddr,
+    pub(crate) role: Role,
+    pub(crate) id: u32,
 }
 
 impl Server {
     /// The server that has this config.
-    pub(super) fn of(config: &Path, role: Role, id: u32) -> Result<Self> {
+    pub(crate) fn of(config: &Path, role: Role, id: u32) -> Result<Self> {
         let text = std::fs::read_to_string(config)?;
         let address = |key: &'static str| -> Result<SocketAddr> {
             Ok(text
@@ -37,11 +37,11 @@ impl Server {
     }
 
     /// Greets as chunkserver `from`, or with 0 as a gateway, and returns the answer to `frame`.
-    pub(super) fn ask(&self, trust: &Trust, from: u32, frame: Frame) -> Result<Frame> {
+    pub(crate) fn ask(&self, trust: &Trust, from: u32, frame: Frame) -> Result<Frame> {
         self.ask_over(trust.connect(self.address, self.role), trust, from, frame)
     }
 
-    pub(super) fn ask_over(
+    pub(crate) fn ask_over(
         &self,
         stream: impl Future<Output = std::io::Result<Stream>>,
         trust: &Trust,
@@ -51,32 +51,48 @@ impl Server {
         self.converse(stream, trust, from, vec![frame])
     }
 
+    /// Greets as a gateway, and returns the answer to each frame.
+    pub(crate) fn ask_all(&self, trust: &Trust, frames: Vec<Frame>) -> Result<Vec<Frame>> {
+        self.answers(trust.connect(self.address, self.role), trust, 0, frames)
+    }
+
     /// Sends each frame after the answer to the one before, and returns the last answer.
-    pub(super) fn converse(
+    pub(crate) fn converse(
         &self,
         stream: impl Future<Output = std::io::Result<Stream>>,
         trust: &Trust,
         from: u32,
         frames: Vec<Frame>,
     ) -> Result<Frame> {
+        self.answers(stream, trust, from, frames)?.pop().context("nothing was sent")
+    }
+
+    fn answers(
+        &self,
+        stream: impl Future<Output = std::io::Result<Stream>>,
+        trust: &Trust,
+        from: u32,
+        frames: Vec<Frame>,
+    ) -> Result<Vec<Frame>> {
         let mut greeting = Greeting::default();
         (greeting.from.party.id, greeting.to.id) = (from, self.id);
         let ask = async {
             let (sender, mut receiver) =
                 spline_wire::introduce(trust, stream.await?, self.role, &greeting).await?;
-            let mut answer = None;
+            let mut answers = Vec::new();
             for frame in frames {
                 sender.send(frame).await?;
-                answer = receiver.next().await?;
+                answers.push(receiver.next().await?.context("closed without an answer")?);
             }
-            answer.context("closed without an answer")
+            Ok(answers)
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async { tokio::time::timeout(RECOVERY_LIMIT, ask).await? })
     }
 
     /// Checks that `attempt` is told `why`, and is counted under `reason`.
-    pub(super) fn refuses(
+    pub(crate) fn refuses(
         &self,
         reason: &str,
         why: &str,
@@ -93,7 +109,7 @@ impl Server {
     }
 
     /// Checks that a counter grows by `attempt`.
-    pub(super) fn counts(
+    pub(crate) fn counts(
         &self,
         name: &str,
         reason: &str,
@@ -108,19 +124,19 @@ impl Server {
     }
 }
 
-pub(super) fn fails_with(why: &str, outcome: Result<Frame>) -> Result<()> {
+pub(crate) fn fails_with(why: &str, outcome: Result<Frame>) -> Result<()> {
     let said =
         format!("{:#}", outcome.err().with_context(|| format!("was served, instead of: {why}"))?);
     ensure!(said.contains(why), "{said}, instead of: {why}");
     Ok(())
 }
 
-pub(super) fn trust_in(dir: PathBuf) -> Result<Trust> {
+pub(crate) fn trust_in(dir: PathBuf) -> Result<Trust> {
     Ok(Trust::open(Settings { dir: Some(dir), policy_file: None, local_tls: true })?)
 }
 
 /// Runs `work` in a thread of an ordinary user.
-pub(super) fn as_user<T: Send>(uid: u32, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub(crate) fn as_user<T: Send>(uid: u32, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let work = || {
         rustix::thread::set_thread_uid(Uid::from_raw(uid)).context("needs root")?;
         work()
@@ -128,23 +144,23 @@ pub(super) fn as_user<T: Send>(uid: u32, work: impl FnOnce() -> Result<T> + Send
     std::thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("panicked"))?
 }
 
-pub(super) fn ping() -> Frame {
+pub(crate) fn ping() -> Frame {
     frame(Kind::Ping, Vec::new(), Vec::new())
 }
 
 /// Asks for a relay to chunkserver `to`.
-pub(super) fn relay(to: u32) -> Frame {
+pub(crate) fn relay(to: u32) -> Frame {
     frame(Kind::Relay, to.to_le_bytes().into(), Vec::new())
 }
 
 /// Bytes for a relay that are no TLS.
-pub(super) fn plain_text() -> Frame {
+pub(crate) fn plain_text() -> Frame {
     frame(Kind::Relay, Vec::new(), vec![b'x'; 64])
 }
 
 /// A request for a chunk of a volume that the test does not use. A peek asks how far the replica
 /// is.
-pub(super) fn request(copyset: u32, op: ChunkOp) -> Result<Frame> {
+pub(crate) fn request(copyset: u32, op: ChunkOp) -> Result<Frame> {
     let length = if op == ChunkOp::Peek { 0 } else { 4096 };
     let command = ChunkCommand {
         copyset: CopysetId::new(copyset),
@@ -164,14 +180,14 @@ pub(super) fn request(copyset: u32, op: ChunkOp) -> Result<Frame> {
 
 /// Raft's message that ends a copy which never began, and so changes nothing. For the first replica
 /// on chunkserver `to`.
-pub(super) fn end_of_copy(copyset: u32, to: u32) -> Frame {
+pub(crate) fn end_of_copy(copyset: u32, to: u32) -> Frame {
     let meta =
         [&[3, 7][..], &copyset.to_le_bytes(), &u64::from(to).to_le_bytes(), &[0; 8]].concat();
     frame(Kind::RaftRequest, meta, Vec::new())
 }
 
 /// Raft's heartbeat of term 0 for that replica.
-pub(super) fn beat(copyset: u32, to: u32) -> Frame {
+pub(crate) fn beat(copyset: u32, to: u32) -> Frame {
     let beat = [&copyset.to_le_bytes()[..], &u64::from(to).to_le_bytes(), &[0; 24]].concat();
     frame(Kind::RaftRequest, [&[3, 8][..], &[0; 12]].concat(), beat)
 }

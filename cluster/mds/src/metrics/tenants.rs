@@ -1,0 +1,54 @@
+//! Metrics of tenants. Registered by [`crate::metrics`].
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use spline_types::TenantName;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The figures of one tenant.
+#[derive(Clone, Debug)]
+pub(crate) struct TenantLevels {
+    /// Its name.
+    pub name: TenantName,
+    /// Bytes in one replica.
+    pub stored: u64,
+    /// Most of them.
+    pub stored_limit: Option<u64>,
+}
+
+/// The metrics. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TenantMetrics {
+    bytes: Family<[(&'static str, String); 2], Gauge>,
+    /// The tenants that `bytes` has.
+    shown: Arc<Mutex<Vec<TenantName>>>,
+}
+
+impl TenantMetrics {
+    /// Registers them.
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let help = "What each tenant stores in one replica, and its limit";
+        registry.register("spline_mds_tenant_bytes", help, metrics.bytes.clone());
+        metrics
+    }
+
+    /// A tenant that is missing loses its series.
+    pub(crate) fn set(&self, tenants: &[TenantLevels]) {
+        let names = Vec::from_iter(tenants.iter().map(|tenant| tenant.name));
+        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        if *shown != names {
+            self.bytes.clear();
+            *shown = names;
+        }
+
+        for tenant in tenants {
+            let limit = tenant.stored_limit.map(|limit| ("limit", limit));
+            for (kind, bytes) in limit.into_iter().chain([("stored", tenant.stored)]) {
+                let labels = [("tenant", tenant.name.to_string()), ("kind", kind.to_owned())];
+                self.bytes.get_or_create(&labels).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+            }
+        }
+    }
+}

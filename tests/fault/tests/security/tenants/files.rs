@@ -1,0 +1,102 @@
+//! Every request to a file server. A connection names its file system once, and no request names
+//! another.
+
+use super::Fixture;
+use anyhow::{Context, Result, ensure};
+use spline_fault::workload::RECOVERY_LIMIT;
+use spline_files::codec::Codec;
+use spline_files::{Preamble, ToMount, ToServer, VERSIONS};
+use spline_foreign::{HIDDEN, Target};
+use spline_harness::wait_until;
+use spline_trust::{Role, Trust};
+use spline_wire::{Frame, Greeting};
+use std::net::SocketAddr;
+use tokio::io::AsyncWriteExt;
+
+/// The kinds of requests that [`is_for_tenants`] lists.
+const KINDS: usize = 18;
+
+/// Whether a tenant gets an answer if this is the first request to its own file system.
+fn is_for_tenants(request: &ToServer) -> bool {
+    use ToServer::*;
+    match request {
+        Hello(_) | Info | Resolve(_) | Quotas { .. } | TierUsage => true,
+        Evict { .. } | SetQuota { .. } | Walk(_) => false,
+        // Those of a mount, after its greeting.
+        Replay(_)
+        | Replayed
+        | Change(_)
+        | Query { .. }
+        | Invalidated { .. }
+        | OpenOrphans { .. }
+        | Heartbeat { .. }
+        | Unmount
+        | Reserve
+        | Abandon(_) => false,
+    }
+}
+
+/// One request of each kind. The first byte is the kind, and small numbers make the rest.
+fn requests() -> Vec<ToServer> {
+    let decode = |kind: u8| {
+        (0..16).find_map(|length| {
+            (0..1u32 << length).find_map(|bits| {
+                let rest = (0..length).map(|at| (bits >> at & 1) as u8);
+                ToServer::from_bytes([kind].into_iter().chain(rest).collect()).ok()
+            })
+        })
+    };
+    (1..=KINDS as u8).filter_map(decode).collect()
+}
+
+/// The answer; `None` if the server ends the connection instead.
+fn ask(
+    server: SocketAddr,
+    trust: &Trust,
+    preamble: Preamble,
+    request: &ToServer,
+) -> Result<Option<ToMount>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ask = async {
+        let mut stream = trust.connect(server, Role::Gateway).await?;
+        stream.write_all(&preamble.encode()).await?;
+        let (sender, mut receiver) =
+            spline_wire::introduce(trust, stream, Role::Gateway, &Greeting::default()).await?;
+
+        sender.send(Frame::of_file(request.to_parts())).await?;
+        let answer = receiver.next().await.ok().flatten();
+        Ok(answer.map(|frame| ToMount::from_bytes(frame.into_payload())).transpose()?)
+    };
+    runtime.block_on(async { tokio::time::timeout(RECOVERY_LIMIT, ask).await? })
+}
+
+pub(super) fn walk(fixture: &Fixture, server: SocketAddr, targets: &[Target]) -> Result<()> {
+    let preamble = |volume, snapshot| Preamble { version: *VERSIONS.end(), volume, snapshot };
+    let (own, requests) = (preamble(fixture.target("intruder/files")?.id, None), requests());
+    ensure!(requests.len() == KINDS, "{requests:?}");
+    wait_until("its file system", RECOVERY_LIMIT, || {
+        ask(server, &fixture.intruder, own, &ToServer::Info)
+    })?;
+
+    let mut refusals = Vec::new();
+    for request in &requests {
+        let answer = ask(server, &fixture.intruder, own, request)?;
+        let is_served = !matches!(answer, None | Some(ToMount::Refused { .. }));
+        ensure!(is_served == is_for_tenants(request), "{request:?}: {answer:?}");
+
+        for target in targets {
+            for snapshot in [None, Some(target.era)] {
+                let answer = ask(server, &fixture.intruder, preamble(target.id, snapshot), request);
+                let refusal = answer.err().with_context(|| format!("{request:?} {target:?}"))?;
+                refusals.push(format!("{refusal:#}"));
+            }
+        }
+    }
+
+    refusals.dedup();
+    ensure!(
+        matches!(&*refusals, [only] if only.contains("tenant") && !only.contains(HIDDEN)),
+        "{refusals:?}"
+    );
+    Ok(())
+}
