@@ -24,6 +24,9 @@ use spline_types::limits::VOLUME_BYTES_MIN;
 use spline_types::{BlockSize, ByteSize, VolumeName};
 use target::Target;
 
+/// Longest prefix of a provisional name. The rest of that name must fit too.
+const PREFIX_BYTES_MAX: usize = 128;
+
 const UNCHANGED: &str = "interrupted, nothing has changed";
 
 /// What the command prints.
@@ -173,8 +176,15 @@ impl Loader<'_> {
         attributes: &Attributes,
     ) -> anyhow::Result<Outcome> {
         let mds = &self.cluster.mds;
-        let provisional: VolumeName =
-            format!("loading-{}", unique()).parse().map_err(anyhow::Error::msg)?;
+        // Beside the final name, because a volume never changes its tenant or leaves a token's prefix.
+        let name = self.name.as_str();
+        let prefix = name
+            .rmatch_indices('/')
+            .map(|(at, _)| &name[..=at])
+            .find(|it| it.len() <= PREFIX_BYTES_MAX);
+        let provisional: VolumeName = format!("{}loading-{}", prefix.unwrap_or_default(), unique())
+            .parse()
+            .map_err(anyhow::Error::msg)?;
         mds.create_provisional(
             &provisional,
             self.name,

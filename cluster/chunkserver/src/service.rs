@@ -121,10 +121,14 @@ impl Service {
     fn passes(&self, check: Result<(), Denial>, peer: &Peer, copyset: CopysetId) -> bool {
         let Err(why) = check else { return true };
         self.metrics.denied(why).inc();
-        if self.denial_lines.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now()) {
+        if self.may_log_refusal() {
             tracing::warn!(%peer, address = %peer.address, %copyset, %why, "request refused");
         }
         false
+    }
+
+    fn may_log_refusal(&self) -> bool {
+        self.denial_lines.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now())
     }
 
     async fn serve(self: &Arc<Self>, stream: Stream) -> Result<(), WireError> {
@@ -255,7 +259,9 @@ impl Service {
         let (command, terms) = match decode_request_with(&frame.meta) {
             Ok(decoded) => decoded,
             Err(error) => {
-                tracing::warn!(%error, "chunk request could not be decoded");
+                if self.may_log_refusal() {
+                    tracing::warn!(%peer, %error, "chunk request could not be decoded");
+                }
                 return (Reply::failed(Fault::Invalid(Invalid::Flags)), Vec::new());
             }
         };

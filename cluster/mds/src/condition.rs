@@ -46,7 +46,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 71] = [
+    pub(crate) const KINDS: [&'static str; 74] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -98,6 +98,9 @@ impl Warning {
         "relayed",
         "pool_nearly_full",
         "trash_purged",
+        "tenant_full",
+        "tenant_found",
+        "false_numbers",
         "no_pool",
         "outside_pool",
         "nvme_unserved",

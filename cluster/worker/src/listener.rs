@@ -113,7 +113,10 @@ async fn reply(
 async fn answer(shared: &Shared, frame: &Frame, tenant: Option<TenantId>) -> Result<Bytes, Fault> {
     let begun = Instant::now();
     let command = decode_request(&frame.meta).map_err(|error| {
-        tracing::warn!(%error, "chunk request could not be decoded");
+        // A tenant could fill the log.
+        if tenant.is_none() {
+            tracing::warn!(%error, "chunk request could not be decoded");
+        }
         Fault::Invalid(Invalid::Flags)
     })?;
     let result = match tenant.map(|tenant| tenant.access_for(&command)) {

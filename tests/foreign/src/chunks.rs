@@ -33,6 +33,7 @@ pub fn request(command: &ChunkCommand) -> Frame {
 
 /// Whether an answer is the one that every foreign volume gives, whether it exists or not.
 pub fn is_refusal(answer: &Frame) -> bool {
-    let refusal = Reply::failed(Fault::Unavailable(Unavailable::NotLeader));
-    Reply::decode(&answer.meta).is_ok_and(|reply| reply == refusal) && answer.payload_bytes() == 0
+    let refusal = Err(Fault::Unavailable(Unavailable::NotLeader));
+    Reply::decode(&answer.meta).is_ok_and(|reply| reply.result == refusal)
+        && answer.payload_bytes() == 0
 }

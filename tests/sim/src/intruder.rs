@@ -14,7 +14,7 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View,
     VolumeId,
 };
-use spline_wire::chunk_messages::Reply;
+use spline_wire::chunk_messages::{Reply, decode_request};
 use spline_wire::{Greeting, Kind};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -119,7 +119,9 @@ impl Intruder {
             let command =
                 self.draw_command(&if is_foreign { self.any_target()? } else { self.invent() });
             trace::request(format_args!("the intruder sends {command:?}"));
-            sender.send(chunks::request(&command)).await?;
+            let request = chunks::request(&command);
+            let is_valid = decode_request(&request.meta).is_ok();
+            sender.send(request).await?;
             let answer = loop {
                 let frame = receiver.next().await?.context("the connection has ended")?;
                 if frame.kind == Kind::ChunkReply {
@@ -133,6 +135,7 @@ impl Intruder {
                 true if chunks::may_be_served(&command) => {
                     coverage::add("intruder.public_read", is_done.into())
                 }
+                true if !is_valid && !is_done => {}
                 true if chunks::is_refusal(&answer) => coverage::add("check.foreign_chunk", 1),
                 true => trace::violation("tenant_is_confined", format!("{command:?} {answer:?}")),
             }

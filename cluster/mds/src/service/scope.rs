@@ -2,7 +2,7 @@
 //!
 //! A foreign name or id is refused by itself, so a refusal does not tell whether its volume exists.
 
-use super::{name, parsed};
+use super::{name, optional, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::{Author, check_name};
 use crate::state::record::Gateway;
@@ -83,6 +83,16 @@ pub(super) fn note_revision(leadership: &Leadership, seen: Revision) -> Result<(
         ));
     }
     context.seen(seen)
+}
+
+/// Reads the source of a move. That of a tenant is its own volume, a file or an image of Ceph.
+pub(super) fn move_source(text: &str) -> Result<Option<VolumeName>, Refusal> {
+    match optional::<VolumeName>(text)? {
+        Some(source) if token::tenant().is_some() && check_name(&source).is_ok() => {
+            name(text).map(Some)
+        }
+        other => Ok(other),
+    }
 }
 
 /// Refuses a tenant's host a record that newly names a foreign end of a move. A destination blocks

@@ -2,7 +2,7 @@
 //! orchestrators.
 
 use super::scope::author;
-use super::{Service, attributes, label_list, name, optional, optional_name, parsed};
+use super::{Service, attributes, label_list, name, optional, optional_name, parsed, scope};
 use crate::clock::unix_ms;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::MoveStage;
@@ -55,7 +55,7 @@ impl pb::volumes_server::Volumes for Service {
             let now_ms = unix_ms();
             let new =
                 NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms };
-            let source = optional(&asked.move_source)?;
+            let source = scope::move_source(&asked.move_source)?;
             Ok(volume(&leadership.volumes.create(new, asked.provisional, source.as_ref()).await?))
         })
         .await

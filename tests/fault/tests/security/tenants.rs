@@ -13,9 +13,9 @@ use serde_json::Value;
 use spline_fault::history::History;
 use spline_fault::operator::{insist, list};
 use spline_fault::tls_cluster::{self, Keys};
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, Workload, verify};
+use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_foreign::{HIDDEN, INTRUDER, Target};
-use spline_harness::{Cluster, Export, Host, ports, seed};
+use spline_harness::{Cluster, Export, Host, nbd, ports, seed, wait_until};
 use spline_trust::{Role, Trust};
 use spline_types::{TenantId, VolumeId};
 
@@ -104,7 +104,7 @@ impl Fixture {
     fn state_of_others(&self) -> Result<Vec<Value>> {
         let mut all = Vec::new();
         for line in
-            ["volume ls", "snapshot ls", "trash ls", "nvme ls", "backup ls", "snapshot schedule ls"]
+            ["volume ls", "snapshot ls", "trash ls", "nvme ls", "backup ls", "snapshot schedule"]
         {
             all.extend_from_slice(list(&self.spline(line)?));
         }
@@ -148,6 +148,15 @@ fn foreign_volumes(fixture: &Fixture) -> Result<Vec<Target>> {
     ] {
         fixture.spline(line)?;
     }
+
+    // Only the copysets of its segments serve a public image.
+    let image = fixture.cluster.export("public/image", false)?;
+    let mut disk = nbd::Connection::open(&image.socket, &image.volume, RECOVERY_LIMIT)?;
+    disk.succeed(nbd::Kind::Write, 0, 512, &[7; 512])?;
+    drop((disk, image));
+    wait_until("the image to be closed", RECOVERY_LIMIT, || {
+        Ok(fixture.spline("volume info public/image")?["session"].is_null().then_some(()))
+    })?;
 
     let mut all = Vec::new();
     for name in names {

@@ -19,7 +19,7 @@ fn apply(state: &mut MetaState, command: Value) -> Result<(), RefusalKind> {
 fn cluster(level: Level, open_to: &[&str]) -> MetaState {
     let mut state = MetaState::default();
     state.apply(&Command::Found { cluster: "c".into() }).expect("founded");
-    state.apply(&Command::FoundAt { level }).expect("founded");
+    state.apply(&Command::RaiseLevel { level, force: true }).expect("raised");
     let authority = Authority::generate().expect("a key");
     let plain = json!({"networks": open_to, "until_ms": null});
     apply(&mut state, json!({"hosts": {"found": [authority.certificate(), 1, plain, []]}}))

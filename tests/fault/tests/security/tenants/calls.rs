@@ -86,7 +86,8 @@ async fn check(
         let (refusal, Target { name, id, .. }) = (case.refusal(sender, &scene), &scene.theirs);
         let code = answer.as_ref().err().map(tonic::Status::code);
         if case.reveals(&scene, &answer) || refusal.is_some_and(|due| code != Some(due)) {
-            faults.push(format!("{} {}: {answer:?}", case.call, case.text(&scene)));
+            let said = answer.as_ref().map_err(|status| status.to_string());
+            faults.push(format!("{} {}: {said:?}", case.call, case.text(&scene)));
         }
 
         if let Some(status) =

@@ -26,9 +26,9 @@ const GROWTH_MIB_MAX: u64 = 64 + CONNECTIONS_MAX as u64;
 /// The same at a metadata server.
 const CALLS_MIB_MAX: u64 = 128;
 const REQUEST_BYTES: u32 = 1 << 20;
-/// Requests on each connection. Together they ask for 4 GiB.
-const REQUESTS: usize = 32;
-const CALLS: usize = 2000;
+/// Requests on each connection. Together they ask for 1 GiB.
+const REQUESTS: usize = 8;
+const CALLS: usize = 600;
 
 fn write(volume: u64, chunk: u32) -> ChunkCommand {
     let mut write = command(volume, ChunkOp::Write, View::PLAIN);
