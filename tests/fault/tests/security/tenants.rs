@@ -11,11 +11,11 @@ use crate::caller::{Server, trust_in};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use spline_fault::history::History;
-use spline_fault::operator::{insist, list};
+use spline_fault::operator::{insist, list, stop};
 use spline_fault::tls_cluster::{self, Keys};
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_foreign::{HIDDEN, INTRUDER, Target};
-use spline_harness::{Cluster, Export, Host, nbd, ports, seed, wait_until};
+use spline_harness::{Cluster, Export, Host, nbd, ports, seed};
 use spline_trust::{Role, Trust};
 use spline_types::{TenantId, VolumeId};
 
@@ -24,6 +24,9 @@ const PROGRESS: u64 = 20;
 /// The volume of the other tenant's guest.
 const DISK: &str = "hidden/disk";
 const OWN: &str = "intruder/own";
+/// Fields of lists that change by themselves, or when the intruder clones a public image.
+const CHANGING: [&str; 5] =
+    ["bytes_stored", "segments_allocated", "heard_ms", "health", "children"];
 
 /// A cluster with one copyset and two tenants. The other tenant has a host with a gateway.
 struct Fixture {
@@ -112,9 +115,7 @@ impl Fixture {
 
         all.retain(|it| !it.to_string().contains(INTRUDER));
         for row in all.iter_mut().filter_map(Value::as_object_mut) {
-            row.retain(|key, _| {
-                !["bytes_stored", "segments_allocated", "heard_ms", "health"].contains(&&**key)
-            });
+            row.retain(|key, _| !CHANGING.contains(&&**key));
             if let Some(session) = row.get_mut("session").and_then(Value::as_object_mut) {
                 session.remove("lease_left_ms");
             }
@@ -150,13 +151,11 @@ fn foreign_volumes(fixture: &Fixture) -> Result<Vec<Target>> {
     }
 
     // Only the copysets of its segments serve a public image.
-    let image = fixture.cluster.export("public/image", false)?;
+    let mut image = fixture.cluster.export("public/image", false)?;
     let mut disk = nbd::Connection::open(&image.socket, &image.volume, RECOVERY_LIMIT)?;
     disk.succeed(nbd::Kind::Write, 0, 512, &[7; 512])?;
-    drop((disk, image));
-    wait_until("the image to be closed", RECOVERY_LIMIT, || {
-        Ok(fixture.spline("volume info public/image")?["session"].is_null().then_some(()))
-    })?;
+    disk.close()?;
+    stop(&mut image.nebd)?;
 
     let mut all = Vec::new();
     for name in names {
@@ -186,6 +185,8 @@ fn a_tenant_reaches_nothing_of_the_others() -> Result<()> {
         let backup = backup.as_str().context("no id")?;
         fixture.spline(&format!("backup restore {backup} hidden/lazy --lazy"))?;
         fixture.spline("fs create intruder/files 1G")?;
+        let _mounts =
+            [files::mount(fixture, "hidden/files")?, files::mount(fixture, "intruder/files")?];
 
         let before = fixture.state_of_others()?;
         calls::walk(fixture, &targets, backup)?;

@@ -7,7 +7,7 @@ use spline_fault::workload::RECOVERY_LIMIT;
 use spline_foreign::Target;
 use spline_foreign::chunks::{OPERATIONS, is_refusal, may_be_served, request};
 use spline_harness::wait_until;
-use spline_trust::Trust;
+use spline_trust::{Role, Trust};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault, FenceTag,
     Seq, View, VolumeId,
@@ -54,6 +54,10 @@ fn is_refused_everything(server: Server, trust: &Trust, targets: &[Target]) -> R
         }
     }
 
+    if server.role == Role::Worker {
+        commands.iter_mut().for_each(|it| it.copyset = CopysetId::WORKERS);
+    }
+
     let answers = server.ask_all(trust, commands.iter().map(request).collect())?;
     for (command, answer) in commands.iter().zip(&answers) {
         ensure!(is_refusal(answer), "{command:?}: {:?}", Reply::decode(&answer.meta));
@@ -98,7 +102,8 @@ pub(super) fn walk_worker(fixture: &Fixture, worker: Server) -> Result<()> {
     let lazy = fixture.target("hidden/lazy")?;
     let layer = Target { id: lazy.id + 1, era: Era::FIRST.get(), ..lazy };
     let (owner, read) = (trust_in(fixture.keys.dir("hidden-node"))?, snapshot(layer.era));
-    let read = command(layer.id, ChunkOp::Read, read);
+    let read =
+        ChunkCommand { copyset: CopysetId::WORKERS, ..command(layer.id, ChunkOp::Read, read) };
     wait_until("its tenant to read it", RECOVERY_LIMIT, || Ok(Some(ask(worker, &owner, &read)??)))?;
 
     is_refused_everything(worker, &fixture.intruder, &[layer])

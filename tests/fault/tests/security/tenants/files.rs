@@ -3,9 +3,13 @@
 
 use super::Fixture;
 use anyhow::{Context, Result, ensure};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use spline_fault::file_client::{FileClient, new_inode};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fileclient::Call;
 use spline_files::codec::Codec;
-use spline_files::{Preamble, ToMount, ToServer, VERSIONS};
+use spline_files::{FileType, Ino, Preamble, ToMount, ToServer, VERSIONS};
 use spline_foreign::{HIDDEN, Target};
 use spline_harness::wait_until;
 use spline_trust::{Role, Trust};
@@ -36,17 +40,16 @@ fn is_for_tenants(request: &ToServer) -> bool {
     }
 }
 
-/// One request of each kind. The first byte is the kind, and small numbers make the rest.
+/// One request of each kind. The first byte is the kind, and the rest is drawn until it decodes.
 fn requests() -> Vec<ToServer> {
-    let decode = |kind: u8| {
-        (0..16).find_map(|length| {
-            (0..1u32 << length).find_map(|bits| {
-                let rest = (0..length).map(|at| (bits >> at & 1) as u8);
-                ToServer::from_bytes([kind].into_iter().chain(rest).collect()).ok()
-            })
-        })
+    const ATTEMPTS: usize = 10_000;
+    const BYTES: [u8; 4] = [0, 1, 2, b'/'];
+    let mut random = StdRng::seed_from_u64(1);
+    let mut draw = |kind: u8| {
+        let rest = (0..64).map(|_| BYTES[random.random_range(0..BYTES.len())]);
+        ToServer::decode(&mut [kind].into_iter().chain(rest).collect()).ok()
     };
-    (1..=KINDS as u8).filter_map(decode).collect()
+    (1..=KINDS as u8).filter_map(|kind| (0..ATTEMPTS).find_map(|_| draw(kind))).collect()
 }
 
 /// The answer; `None` if the server ends the connection instead.
@@ -68,6 +71,13 @@ fn ask(
         Ok(answer.map(|frame| ToMount::from_bytes(frame.into_payload())).transpose()?)
     };
     runtime.block_on(async { tokio::time::timeout(RECOVERY_LIMIT, ask).await? })
+}
+
+/// A file system is served only while it is in use.
+pub(super) fn mount(fixture: &Fixture, name: &str) -> Result<FileClient> {
+    let mut client = FileClient::mount(fixture.cluster.mds_address(), name)?;
+    client.create(Call::CreateAndOpen(new_inode(Ino::ROOT, "file", FileType::Regular)))?;
+    Ok(client)
 }
 
 pub(super) fn walk(fixture: &Fixture, server: SocketAddr, targets: &[Target]) -> Result<()> {
