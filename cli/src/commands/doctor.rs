@@ -37,7 +37,7 @@ pub(crate) async fn run(args: Doctor, global: &Global, output: Output) -> anyhow
     let mut findings = Findings::default();
     host::check(&mut findings).await;
     storage::check(&mut findings).await;
-    peers::check(global, &mut findings, output).await;
+    peers::check(global, &mut findings).await;
     output.print(&findings, Findings::describe)?;
 
     if let Some(path) = &args.bundle {

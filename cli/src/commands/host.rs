@@ -65,8 +65,8 @@ pub(crate) enum HostCommand {
         /// With the role mount: only the file systems whose names begin like this
         #[arg(long, conflicts_with = "all")]
         prefix: Option<VolumePrefix>,
-        /// They belong to this tenant, and reach only its volumes and file systems. They run a gateway
-        /// and no other server; with the role mount not even that
+        /// They belong to this tenant, and reach only its volumes and file systems. They run a
+        /// gateway and no other server; with the role mount not even that
         #[arg(long, conflicts_with_all = ["all", "prefix", "only"])]
         tenant: Option<TenantName>,
         /// Every host that runs a server of the cluster and has not joined, with the roles that it

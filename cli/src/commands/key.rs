@@ -31,8 +31,8 @@ pub(crate) enum KeyCommand {
     #[command(after_help = "Example:\n  spline key ls")]
     Ls,
     /// Make a key the current one, and wrap the keys of all volumes with it. No data is touched.
-    /// Refused until every gateway can load the key. Backups keep the key that they have. A tenant's
-    /// key wraps only that tenant's volumes, and no other key does
+    /// Refused until every gateway can load the key. Backups keep the key that they have. A
+    /// tenant's key wraps only that tenant's volumes, and no other key does
     #[command(after_help = "Example:\n  sudo spline key rotate second")]
     Rotate {
         /// The key, which was added before

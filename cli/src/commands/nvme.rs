@@ -167,9 +167,9 @@ fn warn_of_secret(export: &NvmeExport, nqn: &str, output: Output) {
         output.warn("the host has a secret; add --secret to get the commands with it");
     } else if host.has_secret && host.connected {
         output.warn(
-            "whoever is connected under this NQN stays so until it reconnects: write the secret to \
-             /sys/class/nvme/nvme*/dhchap_secret of the host's controllers, or cut a thief off \
-             with spline nvme deny, and allow the host again",
+            "the host is connected, and without this secret it loses the disk at its next \
+             reconnection: unmount the disk there, disconnect, and connect with these lines. To cut \
+             a thief off, run spline nvme deny, and then allow with --new-secret",
         );
     }
 }

@@ -176,7 +176,8 @@ impl Loader<'_> {
         attributes: &Attributes,
     ) -> anyhow::Result<Outcome> {
         let mds = &self.cluster.mds;
-        // Beside the final name, because a volume never changes its tenant or leaves a token's prefix.
+        // Beside the final name, because a volume never changes its tenant or leaves a token's
+        // prefix.
         let name = self.name.as_str();
         let prefix = name
             .rmatch_indices('/')

@@ -98,6 +98,11 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
     })
 }
 
+/// All operations that a request can name.
+pub fn operations() -> impl Iterator<Item = ChunkOp> {
+    (0..=u8::MAX).filter_map(op_of)
+}
+
 /// The first level that has a command. The cluster has reached it, even if this process has not
 /// heard so yet.
 pub fn level_of(command: &ChunkCommand) -> Level {

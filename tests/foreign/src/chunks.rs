@@ -4,13 +4,8 @@ use spline_types::{ChunkCommand, ChunkOp, Fault, Level, TenantId, Unavailable};
 use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::{Frame, Kind};
 
-/// All operations. [`may_be_served`] does not compile without a case for a new one.
-pub const OPERATIONS: [ChunkOp; 10] = {
-    use ChunkOp::*;
-    [Read, Write, WriteZeroes, Discard, Status, Peek, CopyUp, Bitmap, Changes, Diff]
-};
-
-/// Whether a server may execute this command of another tenant's host.
+/// Whether a server may execute this command of another tenant's host. This does not compile
+/// without a case for a new operation.
 pub fn may_be_served(command: &ChunkCommand) -> bool {
     use ChunkOp::*;
     let is_public = command.chunk.volume.tenant() == TenantId::PUBLIC;

@@ -2,8 +2,8 @@
 //! (`tenant_is_confined`).
 //!
 //! Called by tests/fault, which sends all of it with real certificates, and by tests/sim, which
-//! sends it at random among faults. [`calls`] has a case for each call of the metadata server that a
-//! tenant may make, and [`chunks`] one for each operation on a chunk.
+//! sends it at random among faults. [`calls`] has a case for each call of the metadata server that
+//! a tenant may make, and [`chunks`] one for each operation on a chunk.
 
 pub mod calls;
 pub mod chunks;

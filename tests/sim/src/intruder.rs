@@ -1,5 +1,5 @@
-//! The host of a tenant that sends random calls and chunk requests, with the names and ids of others
-//! and with invented ones of its own.
+//! The host of a tenant that sends random calls and chunk requests, with the names and ids of
+//! others and with invented ones of its own.
 //!
 //! It checks the answers for `tenant_is_confined`. The histories of the guests show whether it has
 //! changed their data, sessions or snapshots.
@@ -14,7 +14,7 @@ use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View,
     VolumeId,
 };
-use spline_wire::chunk_messages::{Reply, decode_request};
+use spline_wire::chunk_messages::{Reply, decode_request, operations};
 use spline_wire::{Greeting, Kind};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -155,7 +155,7 @@ impl Intruder {
         ChunkCommand {
             copyset: CopysetId::new(draw(1..=self.cluster.plan.copysets)),
             chunk: ChunkId { volume, index: ChunkIndex::new(one_of(&[0, 0, 1, 70, u32::MAX])) },
-            op: one_of(&chunks::OPERATIONS),
+            op: one_of(&Vec::from_iter(operations())),
             range: ChunkRange::new(0, BLOCK_BYTES).expect("it lies in a chunk"),
             fence: FenceTag { epoch: Epoch::new(around(target.epoch)), seq, floor: seq },
             view: View { era: Era::new(around(target.epoch)), snapshot, layered: chance(0.2) },

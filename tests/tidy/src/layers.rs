@@ -78,7 +78,7 @@ const OPENRAFT_USER: &str = "spline-raft";
 /// others and not listed.
 const LEVELS: &[(&str, u8)] = &[
     ("spline-atomic-file", 0),
-    ("spline-types", 1),
+    ("spline-types", 0),
     ("spline-trust", 1),
     ("spline-keys", 1),
     ("spline-export", 2),

@@ -39,7 +39,8 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "fs/server/src/",
-        "listener service cluster_volume file_system mounts storage volume tier_link rights metrics config",
+        "listener service cluster_volume file_system mounts storage volume tier_link rights \
+         memory_shares metrics config",
     ),
     ("gateway/src/", "gateway service mover upgrade link session engine metrics config clock"),
     ("nebd/src/", "frontend backend sandbox metrics config sys"),

@@ -4,7 +4,7 @@ use super::findings::{Finding, Findings};
 use super::network;
 use crate::flags::Global;
 use crate::mds_connection;
-use crate::ui::output::{Output, list, unix_ms};
+use crate::ui::output::{list, unix_ms};
 use anyhow::Context;
 use futures_util::{StreamExt, stream};
 use spline_admin::MdsClient;
@@ -26,9 +26,11 @@ struct Server {
     version: String,
 }
 
-pub(super) async fn check(global: &Global, findings: &mut Findings, output: Output) {
+pub(super) async fn check(global: &Global, findings: &mut Findings) {
     let ask = async {
-        let client = mds_connection::connect_as(global, output).await?;
+        // The host is examined, whatever token the caller has.
+        let client =
+            mds_connection::connect_to_any(&crate::mds_addresses::prepare(global)?).await?;
         anyhow::Ok((servers(&client).await?, client))
     };
     match ask.await {

@@ -38,7 +38,17 @@ impl ServerState {
     /// Takes the number of each tenant's maps in all replicas.
     pub(crate) fn note_maps(&self, counts: BTreeMap<TenantId, usize>) {
         let at_limit = counts.into_iter().filter(|(_, maps)| *maps >= TENANT_MAPS_MAX);
-        self.tenants_at_map_limit.store(Arc::new(at_limit.map(|(tenant, _)| tenant).collect()));
+        let at_limit = Arc::new(at_limit.map(|(tenant, _)| tenant).collect());
+        let before = self.tenants_at_map_limit.swap(at_limit);
+
+        for tenant in self.tenants_at_map_limit.load().iter().filter(|it| !before.contains(it)) {
+            tracing::warn!(
+                %tenant,
+                limit = TENANT_MAPS_MAX,
+                "a tenant has too many chunk maps here, and gets no new chunks: delete its \
+                 snapshots, or add chunkservers"
+            );
+        }
     }
 
     /// Bytes that all requests under way may take together.

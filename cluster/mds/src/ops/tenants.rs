@@ -231,6 +231,14 @@ pub(crate) fn warnings(state: &MetaState, name: TenantName) -> Vec<String> {
         tokens.chain(hosts.map(|(host, _)| format!("the host {host} with the role mount")));
     let mut warnings = Vec::from_iter(others.map(|who| format!("{who} reaches this tenant too")));
 
+    let tenant = state.tenants().named(name).map(|row| row.tenant.id);
+    let lacks_key = tenant.is_some_and(|id| id != TenantId::PUBLIC && state.key_of(id).is_none());
+    if lacks_key && state.current_key().is_ok() {
+        warnings.push(format!(
+            "its encrypted volumes would use the operator's key, which its hosts must never get; \
+             give it a key of its own: spline key add {name}, spline tenant set {name} --key {name}"
+        ));
+    }
     if state.tenants().get(TenantId::PUBLIC).is_none() {
         warnings.push(
             "there are no public images; to have them, see spline tenant add public".to_owned(),

@@ -119,7 +119,8 @@ impl pb::sessions_server::Sessions for Service {
                 asked.sessions.iter().map(session).collect::<Result<Vec<_>, Refusal>>()?;
             let gateway = scope::gateway(asked.gateway, asked.place, Level::FIRST);
             if token::tenant().is_some() {
-                // Each entry may become a part of the answer, and a claim with a copy of the gateway.
+                // Each entry may become a part of the answer, and a claim with a copy of the
+                // gateway.
                 check_gateway(&gateway)?;
                 sessions.sort_unstable_by_key(|(volume, epoch)| (*volume, Reverse(*epoch)));
                 sessions.dedup_by_key(|(volume, _)| *volume);

@@ -69,8 +69,8 @@ impl pb::trash_server::Trash for Service {
     }
 }
 
-/// The ids of these volumes, as far as the caller's token covers the name that each has, or had when
-/// it was deleted. People know a tenant's volume by the number of its id.
+/// The ids of these volumes, as far as the caller's token covers the name that each has, or had
+/// when it was deleted. People know a tenant's volume by the number of its id.
 fn covered(leadership: &Leadership, asked: &[u64]) -> Vec<VolumeId> {
     let find = |state: &MetaState| {
         let (known, numbers): (BTreeSet<_>, BTreeSet<_>) =

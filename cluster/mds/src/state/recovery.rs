@@ -207,7 +207,9 @@ impl MetaState {
 
     fn claim(&mut self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
         let Claim { volume: id, epoch, gateway, recovery_report } = claim;
-        if !self.believes(*id, claim.highest_number()) {
+        if !self.believes(*id, claim.highest_number())
+            || recovery_report.as_ref().is_some_and(|told| !self.believes_report(*id, told))
+        {
             return Ok(());
         }
         let named =
@@ -269,9 +271,7 @@ impl MetaState {
             }
         }
 
-        // That locks volumes of everybody, so a tenant is believed only during the recovery.
-        let is_believed = self.is_recovering() || volume.id.tenant().is_operator();
-        if told.key.is_some() && is_believed && !self.has_keys() {
+        if told.key.is_some() && !self.has_keys() {
             self.learn_of_keys();
         }
         if volume.attributes.encryption.key().is_none() {
@@ -328,7 +328,8 @@ impl MetaState {
 
     fn recover_data(&mut self, found: &VolumeData, now_ms: u64) -> Result<(), Refusal> {
         let id = found.volume;
-        if !self.is_plausible(id, 0) {
+        let end = found.segments.iter().map(|(index, _)| u64::from(*index) + 1).max().unwrap_or(0);
+        if !self.is_plausible(id, 0) || !self.believes_size(id, end * SEGMENT_BYTES) {
             return Ok(());
         }
         let epoch = Some(found.epoch).filter(|it| self.believes(id, it.get())).unwrap_or_default();

@@ -235,7 +235,7 @@ impl MetaState {
             TaskCommand::Pin(backup, user) => {
                 return self.add_pin(backup, user, now_ms).map(Answer::Row);
             }
-            TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, clone, lazy)?,
+            TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, *clone, lazy)?,
             TaskCommand::Release(pin) => self.release_pin(pin),
             TaskCommand::Cleared(cleanup) => self.task_table.remove(cleanup),
             TaskCommand::Schedule(volume, store, rule) => {

@@ -1,7 +1,7 @@
 //! Adds, changes and removes tenants, and keeps their volumes within their limits.
 //!
-//! A volume's name and its id always name the same tenant (`tenant_survives_restore`). So a check of
-//! either is enough. `after_restore` brings back the tenants that a backup lacks.
+//! A volume's name and its id always name the same tenant (`tenant_survives_restore`). So a check
+//! of either is enough. `after_restore` brings back the tenants that a backup lacks.
 
 mod after_restore;
 #[cfg(test)]

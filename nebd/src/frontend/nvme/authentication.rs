@@ -1,5 +1,5 @@
-//! The target's side of in-band authentication: DH-HMAC-CHAP with SHA-256, as in section 8.13 of the
-//! base specification 2.0. Pure.
+//! The target's side of in-band authentication: DH-HMAC-CHAP with SHA-256, as in section 8.13 of
+//! the base specification 2.0. Pure.
 //!
 //! Only the host proves who it is. There is no Diffie-Hellman exchange: that protects a weak secret
 //! from an eavesdropper, and ours are 256 random bits.

@@ -39,8 +39,8 @@ pub(super) struct Queue {
     is_blocked: bool,
 }
 
-/// A queue whose host has yet to prove that it has its secret. Anybody can get so far, so it neither
-/// ends nor takes the place of a controller.
+/// A queue whose host has yet to prove that it has its secret. Anybody can get so far, so it
+/// neither ends nor takes the place of a controller.
 struct Unproven {
     connect: Connect,
     /// The id that its host was told.
@@ -253,8 +253,8 @@ impl Queues {
         Ok(u64::from(controller) | AUTHENTICATION_REQUIRED)
     }
 
-    /// Executes the commands of an unproven queue. `Some` once it belongs to its controller. After a
-    /// failure the queue stays until its deadline, so that the host can read the reason.
+    /// Executes the commands of an unproven queue. `Some` once it belongs to its controller. After
+    /// a failure the queue stays until its deadline, so that the host can read the reason.
     fn authenticate(
         &mut self,
         id: ConnectionId,

@@ -64,4 +64,12 @@ mod tests {
         drop(running);
         assert!(take(2).is_ok());
     }
+
+    #[test]
+    fn the_hosts_of_a_tenant_share_a_larger_budget() {
+        let budgets = CallBudgets::default();
+        let hosts = Payer::HostsOf("acme/".parse().expect("a prefix"));
+        let take = || budgets.take(hosts.clone(), CALL_BYTES_MAX).ok();
+        assert_eq!(Vec::from_iter(std::iter::from_fn(take)).len(), 256 * HOSTS_BUDGETS);
+    }
 }

@@ -1,4 +1,4 @@
-//! Counts the connections of confined hosts, so that neither one host nor one tenant takes all of a
+//! Limits the connections of confined hosts, so that neither one host nor one tenant takes all of a
 //! server's (`bounded`).
 
 use crate::{Host, HostName, VolumePrefix, lock};
@@ -36,25 +36,25 @@ enum Group {
     All,
 }
 
-type Counts = Arc<Mutex<HashMap<Group, usize>>>;
+type Connections = Arc<Mutex<HashMap<Group, usize>>>;
 
 /// The open connections.
 #[derive(Debug)]
 pub(super) struct ConfinedHosts {
     pub(super) limits: ConnectionLimits,
-    counts: Counts,
+    counts: Connections,
 }
 
 /// One connection, which counts until this is dropped.
 #[derive(Debug)]
 pub(super) struct Counted {
     groups: [Group; 3],
-    counts: Counts,
+    counts: Connections,
 }
 
 impl ConfinedHosts {
     pub(super) fn new(limits: ConnectionLimits) -> Self {
-        Self { limits, counts: Counts::default() }
+        Self { limits, counts: Connections::default() }
     }
 
     /// `None` if the connection would exceed a limit.

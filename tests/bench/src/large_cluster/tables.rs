@@ -81,7 +81,8 @@ pub(super) fn write(
     Ok(state)
 }
 
-/// Tenants need a closed cluster. The command for that is private, so it is read from its stored form.
+/// Tenants need a closed cluster. The command for that is private, so it is read from its stored
+/// form.
 fn add_tenants(state: &mut MetaState, count: u32) -> anyhow::Result<()> {
     let (authority, closed) = (Authority::generate()?, json!({"networks": [], "until_ms": null}));
     let found = json!({"hosts": {"found": [authority.certificate(), 1, closed, []]}});

@@ -1,5 +1,5 @@
-//! The host of one tenant, with real certificates, tries everything against the others. Their guests
-//! go on.
+//! The host of one tenant, with real certificates, tries everything against the others. Their
+//! guests go on.
 
 mod calls;
 mod chunks;

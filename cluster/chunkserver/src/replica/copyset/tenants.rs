@@ -1,5 +1,5 @@
-//! What a replica refuses of tenants: new ids and new space beyond their limits, and reads of public
-//! snapshots that are not finished.
+//! What a replica refuses of tenants: new ids and new space beyond their limits, and reads of
+//! public snapshots that are not finished.
 //!
 //! Called by the service and the copyset, before a command is logged. Must not know: who a tenant
 //! is. Invariants: `tenant_is_confined`, `bounded`.

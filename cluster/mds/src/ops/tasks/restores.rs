@@ -163,7 +163,7 @@ impl Tasks {
                 .filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size)
                 .collect();
             clone.places = self.snapshots.place(&clone.layer.segments, clone.attributes.pool)?;
-            self.log(TaskCommand::Restore { pin, clone, lazy })
+            self.log(TaskCommand::Restore { pin, clone: Box::new(clone), lazy })
                 .await
                 .map(|_| !unwritable.is_empty())
         };

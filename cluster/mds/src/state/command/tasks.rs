@@ -46,7 +46,7 @@ pub enum TaskCommand {
         /// The pin.
         pin: RowId,
         /// The clone. Its layer gets an id here.
-        clone: NewClone,
+        clone: Box<NewClone>,
         /// It is not flattened.
         lazy: bool,
     },

@@ -21,8 +21,8 @@ pub(crate) struct NvmeExport {
     pub portals: Vec<(SocketAddr, u8)>,
     /// Who may discover it and connect.
     pub hosts: AllowedHosts,
-    /// By host NQN. A host that is denied keeps its secret, so that allowing it again does not end its
-    /// authentication. Not before version 9.
+    /// By host NQN. A host that is denied keeps its secret, so that allowing it again does not end
+    /// its authentication. Not before version 9.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, HostSecret>,
 }

@@ -38,7 +38,8 @@ impl Past {
 
 impl MetaState {
     pub(super) fn recover_past(&mut self, past: &Past, now_ms: u64) {
-        // Lists and rollbacks come from metadata servers, but any host of the tenant can begin an era.
+        // Lists and rollbacks come from metadata servers, but any host of the tenant can begin an
+        // era.
         let era = Some(past.era).filter(|it| self.believes(past.volume, it.get()));
         let past = &Past { era: era.unwrap_or_default(), ..past.clone() };
 

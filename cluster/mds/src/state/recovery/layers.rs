@@ -154,7 +154,11 @@ impl MetaState {
 
     fn find_layer(&mut self, layer: &ReportedLayer, now_ms: u64) -> Result<(), Refusal> {
         let id = layer.id.volume;
-        if self.is_unknown(id) && !layer.is_backup() {
+        if !layer.is_backup() && !self.believes_size(id, layer.size) {
+            return Ok(());
+        }
+
+        if self.is_unknown(id) && !layer.is_backup() && self.has_room_for(id) {
             let volume = self.nameless(id, now_ms)?;
             self.put_recovered(volume);
         }
@@ -254,9 +258,7 @@ impl MetaState {
                 layer.is_backup = false;
                 self.change_volume(id, |volume| volume.lineage.layer = Some(layer.clone()));
             }
-            if self.believes_sizes(id) {
-                self.place_layer(id, &layer, &mut places);
-            }
+            self.place_layer(id, &layer, &mut places);
         }
     }
 

@@ -52,7 +52,7 @@ fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
 fn restore(pin: RowId, name: &str) -> TaskCommand {
     Restore {
         pin,
-        clone: clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0)),
+        clone: clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0)).into(),
         lazy: true,
     }
 }

@@ -1,13 +1,15 @@
-//! Tenants after a restore. Some were added since the backup was made, and their hosts may have told
-//! copysets any number.
+//! Tenants after a restore. Some were added since the backup was made, and their hosts may have
+//! told copysets any number.
 //!
 //! The ids of volumes have the number of a tenant. Its name comes from the policy that chunkservers
 //! keep, from the certificate of one of its hosts, or from the name that a gateway reports.
 
 use super::{NAMELESS, public_tenant};
+use crate::state::command::recovery::RecoveryReport;
 use crate::state::record::tenants::{HEADROOM, Provenance, TenantRow, TenantSettings};
 use crate::state::{MetaState, RESTORE_GAP};
 use spline_trust::{Tenant, TenantTerms};
+use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{TenantId, TenantName, VolumeId, VolumeName};
 
 /// The label for the name that a volume has lost to a tenant.
@@ -19,10 +21,10 @@ const SPARE_GAPS: u64 = 1024;
 /// The bound lies an eighth above the clock, so it rises faster than restores raise the counters.
 const LEAD_DIVISOR: u64 = 8;
 const MS_PER_MINUTE: u64 = 60_000;
-/// A restore finds so many ids of each tenant, and layers of so many bytes, or more if its limits
+/// A restore finds so many ids of each tenant, and volumes of so many bytes, or more if its limits
 /// allow that. They may have been raised since the backup.
 const FOUND_IDS_MIN: u64 = 4000;
-const FOUND_BYTES_MIN: u64 = 256 << 40;
+const FOUND_BYTES_MIN: u64 = 1 << 50;
 
 impl MetaState {
     /// Whether an id, epoch or era that was reported of a volume can be true. A higher one would
@@ -59,15 +61,31 @@ impl MetaState {
         (self.ids_of(id.tenant()).count() as u64) < limit
     }
 
-    /// Whether the sizes of a tenant's volumes can be true. A layer takes a row for each GiB, so
-    /// invented ones would use the memory up.
-    pub(in crate::state) fn believes_sizes(&mut self, volume: VolumeId) -> bool {
-        let row = self.tenants().get(volume.tenant());
-        let Some(row) = row.filter(|it| it.tenant.id != TenantId::PUBLIC) else { return true };
-        let limit = row.settings.max_bytes.max(row.settings.stored_limit()).unwrap_or(0);
-        let total: u64 = self.volumes_of(volume.tenant()).map(|it| it.size).sum();
-        total <= FOUND_BYTES_MIN.max(limit.saturating_mul(HEADROOM))
-            || self.believes(volume, u64::MAX)
+    /// Whether a tenant's volume can have this size, beside its others. A layer takes a row for
+    /// each GiB, so invented sizes would use the memory up.
+    pub(in crate::state) fn believes_size(&mut self, id: VolumeId, size: u64) -> bool {
+        let is_known = self.owner(id).is_some_and(|volume| size <= volume.size);
+        if id.tenant().is_operator() || id.tenant() == TenantId::PUBLIC || is_known {
+            return true;
+        }
+
+        let settings = self.tenants().get(id.tenant()).map(|row| row.settings);
+        let limit = settings.and_then(|it| it.max_bytes.max(it.stored_limit())).unwrap_or(0);
+        let others = self.volumes_of(id.tenant()).filter(|it| it.id != id);
+        let total = others.fold(size, |sum, it| sum.saturating_add(it.size));
+        total <= FOUND_BYTES_MIN.max(limit.saturating_mul(HEADROOM)) || self.believes(id, u64::MAX)
+    }
+
+    /// Whether a gateway's report has a size that can be true, and no segment beyond that.
+    pub(in crate::state) fn believes_report(
+        &mut self,
+        id: VolumeId,
+        told: &RecoveryReport,
+    ) -> bool {
+        let all = told.layers.iter().map(|layer| &layer.segments).chain([&told.segments]);
+        let last = all.filter_map(|segments| segments.keys().next_back()).max();
+        let start = last.map_or(0, |index| u64::from(*index) * SEGMENT_BYTES);
+        self.believes_size(id, told.size) && (start <= told.size || self.believes(id, u64::MAX))
     }
 
     /// The name of a tenant, also of one that has no row yet.

@@ -155,3 +155,17 @@ fn a_restore_takes_neither_absurd_nor_countless_ids_of_a_tenant() {
     find(&mut state, (1..=4100).map(|number| VolumeId::of_tenant(acme, number, false)));
     assert_eq!(state.volume_count(), 4000);
 }
+
+#[test]
+fn a_restore_takes_sizes_of_a_tenant_up_to_a_sum() {
+    const HALF: u64 = 1 << 49;
+    let mut state = with_acme();
+    let [first, second, usual] =
+        ["acme/a", "acme/b", "a"].map(|name| create(&mut state, name).expect("created"));
+    state.begin_recovery(NOW_MS);
+    state.change_volume(first, |volume| volume.size = HALF);
+
+    assert!(state.believes_size(second, HALF) && state.believes_size(usual, u64::MAX));
+    assert!(!state.believes_size(second, HALF + 1));
+    assert!(state.restored().is_some_and(|it| it.distrusted.contains(&second)));
+}

@@ -5,14 +5,14 @@ use crate::caller::{Server, beat, ping, trust_in};
 use anyhow::{Context, Result, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_foreign::Target;
-use spline_foreign::chunks::{OPERATIONS, is_refusal, may_be_served, request};
+use spline_foreign::chunks::{is_refusal, may_be_served, request};
 use spline_harness::wait_until;
 use spline_trust::{Role, Trust};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault, FenceTag,
     Seq, View, VolumeId,
 };
-use spline_wire::chunk_messages::Reply;
+use spline_wire::chunk_messages::{Reply, operations};
 
 const DENIED: &str = "spline_chunkserver_denied_requests";
 /// Higher than any epoch and era of the test, so it would fence the guest and spoil snapshots.
@@ -48,7 +48,7 @@ fn is_refused_everything(server: Server, trust: &Trust, targets: &[Target]) -> R
     for target in targets {
         let live = View { era: Era::new(AHEAD), snapshot: false, layered: true };
         for view in [live, snapshot(target.era), snapshot(AHEAD)] {
-            let all = OPERATIONS.map(|op| command(target.id, op, view));
+            let all = Vec::from_iter(operations().map(|op| command(target.id, op, view)));
             commands
                 .extend(all.into_iter().filter(|it| !may_be_served(it) || view.era.get() == AHEAD));
         }

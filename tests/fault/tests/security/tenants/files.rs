@@ -45,11 +45,12 @@ fn requests() -> Vec<ToServer> {
     const ATTEMPTS: usize = 10_000;
     const BYTES: [u8; 4] = [0, 1, 2, b'/'];
     let mut random = StdRng::seed_from_u64(1);
-    let mut draw = |kind: u8| {
-        let rest = (0..64).map(|_| BYTES[random.random_range(0..BYTES.len())]);
-        ToServer::decode(&mut [kind].into_iter().chain(rest).collect()).ok()
-    };
-    (1..=KINDS as u8).filter_map(|kind| (0..ATTEMPTS).find_map(|_| draw(kind))).collect()
+    let mut draw = || Vec::from_iter((0..64).map(|_| BYTES[random.random_range(0..BYTES.len())]));
+    let rests = Vec::from_iter((0..ATTEMPTS).map(|_| draw()));
+
+    let decode =
+        |kind: u8, rest: &[u8]| ToServer::decode(&mut [&[kind], rest].concat().into()).ok();
+    (1..=u8::MAX / 2).filter_map(|kind| rests.iter().find_map(|rest| decode(kind, rest))).collect()
 }
 
 /// The answer; `None` if the server ends the connection instead.

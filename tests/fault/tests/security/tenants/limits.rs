@@ -3,9 +3,11 @@
 use super::chunks::{ask, command};
 use super::{DISK, Fixture, OWN};
 use crate::caller::Server;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
 use spline_fault::operator::wait_for_warning;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_foreign::INTRUDER;
@@ -16,7 +18,6 @@ use spline_rpc::channel;
 use spline_trust::{Role, Trust};
 use spline_types::{ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, Fault, View};
 use spline_wire::{FrameReceiver, FrameSender, Greeting};
-use std::time::Duration;
 
 /// Twice the volumes of the intruder.
 const IDS_MAX: u64 = 40;
@@ -94,6 +95,7 @@ fn a_flood_takes_no_more_than_its_share_of_memory() -> Result<()> {
             Ok(())
         })?;
         runtime.block_on(flood_with_calls(fixture))?;
+        runtime.block_on(exceed_calls(fixture))?;
 
         guest.goes_on()?;
         fixture.start_guest(&fixture.host, "hidden/new")?.finish()?;
@@ -144,6 +146,27 @@ async fn flood_with_calls(fixture: &Fixture) -> Result<()> {
     let mds = channel::connect(fixture.intruder.clone(), &address, Role::Mds, |it| it).await?;
 
     let call = |_| send(&mds, &Sender::Host, "Cluster/Routes", request.clone());
-    let _ = tokio::time::timeout(Duration::from_secs(2), join_all((0..CALLS).map(call))).await;
-    Ok(())
+    let mut calls = FuturesUnordered::from_iter((0..CALLS).map(call));
+    let one_is_served = async {
+        while calls.next().await.context("no call was served")?.is_err() {}
+        anyhow::Ok(())
+    };
+    tokio::time::timeout(RECOVERY_LIMIT, one_is_served).await?
+}
+
+/// Makes calls that wait for news, on several connections, until one is refused.
+async fn exceed_calls(fixture: &Fixture) -> Result<()> {
+    const CONNECTIONS: usize = 8;
+    let address = fixture.cluster.mds_address().to_string();
+    let connect = |_| channel::connect(fixture.intruder.clone(), &address, Role::Mds, |it| it);
+    let all = try_join_all((0..CONNECTIONS).map(connect)).await?;
+
+    let call = |at| send(&all[at % CONNECTIONS], &Sender::Host, "Eras/Follow", Bytes::new());
+    let mut calls = FuturesUnordered::from_iter((0..CALLS).map(call));
+    while let Some(answer) = tokio::time::timeout(RECOVERY_LIMIT, calls.next()).await? {
+        if answer.is_err_and(|status| status.message().contains("too many calls")) {
+            return Ok(());
+        }
+    }
+    bail!("no call was refused")
 }

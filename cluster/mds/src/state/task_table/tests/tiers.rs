@@ -39,7 +39,7 @@ impl Lab {
         let clone = clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0));
 
         let pin = self.log(Pin(address("old"), name.into()));
-        let restore = Restore { pin, clone: NewClone { attributes, ..clone }, lazy: true };
+        let restore = Restore { pin, clone: NewClone { attributes, ..clone }.into(), lazy: true };
         self.apply(Command::TaskTable(restore.into(), self.now))?;
         Ok(self.state.volume_named(&name.parse().unwrap()).unwrap().id)
     }
