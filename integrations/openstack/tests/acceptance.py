@@ -37,7 +37,8 @@ def setUpModule() -> None:
     addModuleCleanup(cleanup.close)
     cleanup.callback(remove_all_but_logs)
     cluster = Cluster(directory, cleanup)
-    token = cluster.token("cinder", "--role", "operator", "--prefix", "cinder/")
+    cluster.spline("tenant", "add", "cinder", "--size", "1T")
+    token = cluster.token("cinder", "--role", "operator", "--tenant", "cinder")
     cloud = Cloud(directory, cluster.api_url, token, cleanup)
 
 
