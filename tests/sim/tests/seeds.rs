@@ -18,10 +18,24 @@ fn run(seed: u64, detail: &[&str]) -> String {
 
 /// Runs a seed, which must reach what these counters count.
 fn reach(seed: u64, counters: &[&str]) {
-    let text = run(seed, &["--quiet"]);
-    let counts = text.split_whitespace().filter_map(|word| word.split_once('='));
-    let reached: Vec<_> = counts.filter(|(_, count)| *count != "0").map(|(name, _)| name).collect();
-    assert!(counters.iter().all(|counter| reached.contains(counter)), "{NEW_PLAN}");
+    reach_with([seed], counters);
+}
+
+/// Runs seeds until they have reached that together. Any change of a message changes the course
+/// of a seed, so a test that is not about one bug has spare seeds.
+fn reach_with(seeds: impl IntoIterator<Item = u64>, counters: &[&str]) {
+    let mut missing = counters.to_vec();
+    for seed in seeds {
+        let text = run(seed, &["--quiet"]);
+        let counts = text.split_whitespace().filter_map(|word| word.split_once('='));
+        for (reached, _) in counts.filter(|(_, count)| *count != "0") {
+            missing.retain(|counter| *counter != reached);
+        }
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("{NEW_PLAN}: missing={missing:?}");
 }
 
 /// `retry-overtaken`
@@ -38,7 +52,7 @@ fn an_idle_copyset_frees_what_was_discarded() {
 
 #[test]
 fn pools_quotas_and_the_trash_hold_under_faults() {
-    reach(175, &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
+    reach_with([235, 245, 315, 195], &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
 }
 
 /// `damage-sent`
@@ -95,7 +109,7 @@ fn a_cluster_with_three_metadata_servers_survives_its_faults() {
 /// This seed has found no bug.
 #[test]
 fn a_salvage_tells_intact_volumes_from_those_that_have_lost_writes() {
-    reach(1958, &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
+    reach_with([2058, 1988, 2038, 1958], &["step.LoseQuorum", "verdict.intact", "verdict.lost"]);
 }
 
 /// Nor has this one.
@@ -136,13 +150,20 @@ fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly(
 /// Nor has this one.
 #[test]
 fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
-    reach(4_294_967_297, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
+    let seeds = [4_294_967_297, 4_294_967_300].into_iter().chain(4_294_967_301..4_294_967_310);
+    reach_with(seeds, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
 }
 
 /// This seed has found no bug.
 #[test]
 fn cold_data_survives_rollbacks_and_kills_and_the_store_ends_empty() {
     reach(8_589_934_598, &["path.compaction", "step.RollBack", "step.KillAtUpload"]);
+}
+
+/// These seeds have found no bug.
+#[test]
+fn an_intruder_reaches_nothing_also_after_a_restore() {
+    reach_with(12_884_901_889..12_884_901_893, &["check.foreign_chunk", "check.found_tenant"]);
 }
 
 mod soak {

@@ -84,6 +84,7 @@ pub(super) fn write(
 /// Tenants need a closed cluster. The command for that is private, so it is read from its stored
 /// form.
 fn add_tenants(state: &mut MetaState, count: u32) -> anyhow::Result<()> {
+    state.apply(&Command::RaiseLevel { level: Level::newest(), force: true })?;
     let (authority, closed) = (Authority::generate()?, json!({"networks": [], "until_ms": null}));
     let found = json!({"hosts": {"found": [authority.certificate(), 1, closed, []]}});
     state.apply(&serde_json::from_value(found)?)?;

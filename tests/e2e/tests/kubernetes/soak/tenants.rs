@@ -59,7 +59,7 @@ fn two_releases_of_two_tenants_share_one_cluster() -> anyhow::Result<()> {
             for (own, other, tenant) in [(&red, &blue, "red"), (&blue, &red, "blue")] {
                 own.shell(&format!(
                     "head -c 1M /dev/urandom >/tmp/image; spline volume load /tmp/image {tenant}/a
-                    spline volume save {tenant}/a - | cmp - /tmp/image"
+                    test \"$(spline volume save {tenant}/a - | sha256sum)\" = \"$(sha256sum </tmp/image)\""
                 ))?;
                 let listed = own.shell("SPLINE_TOKEN= spline volume ls")?;
                 ensure!(
@@ -70,7 +70,7 @@ fn two_releases_of_two_tenants_share_one_cluster() -> anyhow::Result<()> {
                 let export =
                     format!("SPLINE_TOKEN= spline nbd export {} --socket /tmp/s", other.volume);
                 let refusal = own.shell(&export).err().context("it has the other's volume")?;
-                ensure!(format!("{refusal:#}").contains(&format!("in {tenant}/")), "{refusal:#}");
+                ensure!(format!("{refusal:#}").contains(&format!("with {tenant}/")), "{refusal:#}");
                 own.chart.ensure_no_trouble()?;
             }
 
