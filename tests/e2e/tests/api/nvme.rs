@@ -27,7 +27,7 @@ pub(crate) fn exports(fixture: &Fixture) -> anyhow::Result<()> {
         Ok((is_same && export["portals"][0]["state"] == "serving").then_some(export))
     })?;
     let networks = ["127.0.0.0/8", "::1/128"];
-    let host = json!({ "nqn": "nqn.b:c/d", "networks": networks, "connected": false });
+    let host = json!({ "nqn": "nqn.b:c/d", "networks": networks, "connected": false, "has_secret": false });
     assert_eq!(export["hosts"], json!([host]));
     assert_eq!(column(&fixture.json("GET /nvme")?, "volume"), "vm/a");
     assert_eq!(column(&fixture.json("GET /nvme?volume=c")?, "volume"), "");
