@@ -34,6 +34,8 @@ pub(crate) struct SessionEra {
     pub(crate) session: (VolumeId, Epoch),
     pub(crate) era: Era,
     pub(crate) hold: Hold,
+    /// Of a report: no change has ended in this era or a later one. So a mirror skips its rounds.
+    pub(crate) quiet_since: Era,
 }
 
 /// The newest cut of a session. Pure.
@@ -80,12 +82,14 @@ pub(crate) struct Eras {
     /// Copies from `cut`, which requests read without a lock.
     era: AtomicU64,
     may_hold: AtomicBool,
+    quiet_since: AtomicU64,
 }
 
 impl Eras {
     pub(crate) fn new(session: (VolumeId, Epoch), era: Era) -> Self {
         let cut = watch::Sender::new(Cut { era, hold: Hold::None, at: Instant::now() });
-        Self { session, cut, era: AtomicU64::new(era.get()), may_hold: AtomicBool::new(false) }
+        let [era, quiet_since] = [era.get(); 2].map(AtomicU64::new);
+        Self { session, cut, era, may_hold: AtomicBool::new(false), quiet_since }
     }
 
     /// False for a data path that only reads or copies up.
@@ -98,9 +102,19 @@ impl Eras {
         Era::new(self.era.load(Ordering::SeqCst))
     }
 
+    /// Called between the end of a change and its answer.
+    pub(crate) fn note_change(&self) {
+        self.quiet_since.fetch_max(self.now().get().saturating_add(1), Ordering::SeqCst);
+    }
+
     pub(crate) fn report(&self) -> SessionEra {
         let cut = *self.cut.borrow();
-        SessionEra { session: self.session, era: cut.era, hold: cut.hold_at(Instant::now()) }
+        SessionEra {
+            session: self.session,
+            era: cut.era,
+            hold: cut.hold_at(Instant::now()),
+            quiet_since: Era::new(self.quiet_since.load(Ordering::SeqCst)),
+        }
     }
 
     /// Executes an order. Returns whether that was a cut.

@@ -114,6 +114,9 @@ pub struct SessionOptions {
     pub moved_by: Option<MoveId>,
     /// The caller is the file server with this assignment. It takes the volume from any other.
     pub assignment: Option<AssignmentId>,
+    /// The caller receives a round of a mirror. It needs no key, and writes the data as it is
+    /// stored.
+    pub receives: bool,
 }
 
 /// A newly opened session.

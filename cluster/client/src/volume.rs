@@ -201,10 +201,14 @@ impl<N: Network> Session<N> {
         let _lock = if span.op.modifies() { Some(self.changes.lock(range).await) } else { None };
 
         let stored = |span, payload| self.execute_stored(span, payload, give_up_at);
-        match &self.key {
+        let answer = match &self.key {
             None => stored(span, payload).await,
             Some(key) => Box::pin(Encrypted { key, stored }.execute(span, payload)).await,
+        };
+        if span.op.modifies() {
+            self.eras.note_change();
         }
+        answer
     }
 
     /// Executes a span of the data as chunkservers have it.

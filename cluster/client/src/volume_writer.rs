@@ -87,6 +87,30 @@ impl ClusterClient {
         Ok(writer)
     }
 
+    /// Opens the standby of a mirror for an attempt at a round, which the metadata server knows as
+    /// `holder`. Writes are stored as they are, also in an encrypted volume.
+    ///
+    /// # Errors
+    /// As [`ClusterClient::open_session`].
+    pub async fn open_standby(
+        &self,
+        name: &VolumeName,
+        identity: VolumeId,
+        holder: &str,
+    ) -> Result<VolumeWriter, MetaError> {
+        let options =
+            SessionOptions { known: Some(identity), receives: true, ..Default::default() };
+        let opened = self.open_session(name, holder, options).await?;
+        let opened = OpenedSession { on_unavailable: OnUnavailable::Wait, ..opened };
+        let writer = VolumeWriter::new(self.session(&opened), &opened, holder);
+
+        if !opened.given_back {
+            let fenced = writer.client.fence_off_older(FENCE_LIMIT).await;
+            fenced.map_err(|why| self.not_fenced(name, &why))?;
+        }
+        Ok(writer)
+    }
+
     /// Opens a volume for a file server, and fences all older sessions. Requests wait for the
     /// cluster, whatever the volume's policy is.
     ///

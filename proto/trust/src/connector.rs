@@ -141,7 +141,7 @@ impl Trust {
 /// If there is no connection; `PermissionDenied` if the server is not a metadata server of that
 /// cluster.
 pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
-    let check = PeerCheck::new(Anchor::Token(token.authority), Some(Role::Mds));
+    let check = PeerCheck::new(Anchor::Pinned(vec![token.authority]), Some(Role::Mds));
     let made =
         handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
     if check.refusal.get() == Some(&Refusal::Foreign) {

@@ -48,8 +48,9 @@ fn provider(ring_encrypts: bool) -> CryptoProvider {
 pub(crate) enum Anchor {
     /// Those that credentials and policy accept.
     View(PolicyView),
-    /// Those of the authority that a token names. The server shows that authority's certificate.
-    Token(Fingerprint),
+    /// Those of the authorities that a token or a site names. The peer shows its authority's
+    /// certificate.
+    Pinned(Vec<Fingerprint>),
 }
 
 /// Checks the other side of one handshake.
@@ -101,10 +102,9 @@ impl PeerCheck {
     ) -> Result<(), Error> {
         let verified = match &self.anchor {
             Anchor::View(view) => verify(leaf, view.authorities().iter().map(Certificate::der)),
-            Anchor::Token(named) => verify(
-                leaf,
-                others.iter().find(|other| Fingerprint::of(other) == *named).into_iter(),
-            ),
+            Anchor::Pinned(named) => {
+                verify(leaf, others.iter().filter(|other| named.contains(&Fingerprint::of(other))))
+            }
         };
         let verified = verified.map_err(|refusal| self.refuse(refusal))?;
         let host = &self.shown.get_or_init(|| verified).host;

@@ -36,6 +36,8 @@ impl Level {
     pub const FILE_SYSTEMS: Self = Self::SALVAGE;
     /// Volumes and hosts may belong to tenants, and NVMe hosts may have secrets.
     pub const TENANTS: Self = Self::SALVAGE;
+    /// Volumes may be mirrored to another site.
+    pub const MIRRORS: Self = Self::SALVAGE;
     /// This build's own.
     const OWN: Self = Self::SALVAGE;
 

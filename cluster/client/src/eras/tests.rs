@@ -11,7 +11,12 @@ use tokio::time::sleep;
 const MOMENT: Duration = Duration::from_millis(1);
 
 fn state(volume: u64, era: u64, hold: Hold) -> SessionEra {
-    SessionEra { session: (VolumeId::new(volume), Epoch::new(1)), era: Era::new(era), hold }
+    SessionEra {
+        session: (VolumeId::new(volume), Epoch::new(1)),
+        era: Era::new(era),
+        hold,
+        quiet_since: Era::FIRST,
+    }
 }
 
 fn holding() -> Eras {

@@ -138,7 +138,8 @@ impl Mds {
             let record = reply.move_record.parse().map_err(bad)?;
             return Err(MetaError::Moved(VolumeId::new(reply.moved_id), record));
         }
-        let key = self.unlock(wrapped_key(&reply.wrapped_key).map_err(bad)?).await?;
+        let wrapped = wrapped_key(&reply.wrapped_key).map_err(bad)?;
+        let key = self.unlock(wrapped.filter(|_| !request.receives)).await?;
 
         let mut from = from;
         if reply.locked {
@@ -176,6 +177,7 @@ impl Mds {
             ignores_redirect,
             moved_by,
             assignment,
+            receives,
         } = options;
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
@@ -193,6 +195,7 @@ impl Mds {
             ignores_redirect,
             moved_by: moved_by.map(|id| id.0),
             assignment: assignment.map(AssignmentId::get),
+            receives,
         }
     }
 

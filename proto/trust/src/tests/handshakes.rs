@@ -230,7 +230,8 @@ async fn a_join_reaches_only_a_metadata_server_of_the_tokens_authority() {
     let mut other =
         Authority::generate().unwrap().credentials(&host("server", 1, Role::Mds)).unwrap();
     Arc::make_mut(&mut other.shown).cert.push(authority.certificate().der().clone());
-    let config = PeerCheck::new(Anchor::Token(token.authority), None).server(&other).unwrap();
+    let config =
+        PeerCheck::new(Anchor::Pinned(vec![token.authority]), None).server(&other).unwrap();
     let (listener, address) = listener().await;
     let serving =
         async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await?.0).await };

@@ -24,18 +24,21 @@ impl Mds {
         &self,
         sessions: &[SessionEra],
     ) -> Result<Vec<SessionEra>, MetaError> {
-        let report = |&SessionEra { session: (volume, epoch), era, hold }| pb::SessionEra {
-            volume_id: volume.get(),
-            epoch: epoch.get(),
-            era: era.get(),
-            hold: HOLDS.iter().find(|pair| pair.0 == hold).map_or(0, |pair| pair.1.into()),
-        };
+        let report =
+            |&SessionEra { session: (volume, epoch), era, hold, quiet_since }| pb::SessionEra {
+                quiet_since: quiet_since.get(),
+                volume_id: volume.get(),
+                epoch: epoch.get(),
+                era: era.get(),
+                hold: HOLDS.iter().find(|pair| pair.0 == hold).map_or(0, |pair| pair.1.into()),
+            };
         let request = pb::FollowErasRequest { sessions: sessions.iter().map(report).collect() };
         let send = |channel, request| async move { eras(channel).follow(request).await };
         let (_, reply) = self.ask("follow", request, send).await?;
         let order = |order: pb::SessionEra| SessionEra {
             session: (VolumeId::new(order.volume_id), Epoch::new(order.epoch)),
             era: Era::new(order.era),
+            quiet_since: Era::default(),
             hold: HOLDS
                 .iter()
                 .find(|pair| pair.1 == order.hold())
