@@ -46,7 +46,7 @@ pub(crate) struct Warning {
 
 impl Warning {
     /// All kinds.
-    pub(crate) const KINDS: [&'static str; 74] = [
+    pub(crate) const KINDS: [&'static str; 77] = [
         "no_copysets",
         "starting",
         "unavailable",
@@ -121,10 +121,13 @@ impl Warning {
         "file_system_full",
         "file_server_down",
         "no_file_server",
+        "site_unreached",
+        "mirror_behind",
+        "split_brain",
     ];
 
     /// The kinds with which guests wait or get errors, or data is lost or one failure from it.
-    const CRITICAL: [&'static str; 15] = [
+    const CRITICAL: [&'static str; 16] = [
         "no_copysets",
         "unavailable",
         "full",
@@ -140,6 +143,7 @@ impl Warning {
         "lost_data",
         "file_system_unserved",
         "mounts_waiting",
+        "split_brain",
     ];
 
     /// `critical` or `warning`.

@@ -6,6 +6,7 @@
 pub(crate) mod file_systems;
 pub(crate) mod heartbeats;
 pub(crate) mod hosts;
+pub(crate) mod mirrors;
 pub(crate) mod pools;
 pub(crate) mod snapshots;
 pub(crate) mod tasks;
@@ -92,6 +93,7 @@ pub(crate) struct Metrics {
     pub tasks: tasks::TaskMetrics,
     file_systems: file_systems::FileSystemMetrics,
     tenants: tenants::TenantMetrics,
+    mirrors: mirrors::MirrorMetrics,
     requests: Family<Request, Counter>,
     request_seconds: Family<Method, Histogram>,
     operators_started: Family<Method, Counter>,
@@ -137,6 +139,8 @@ pub(crate) struct Levels {
     pub pools: Vec<pools::PoolLevels>,
     /// All tenants.
     pub tenants: Vec<tenants::TenantLevels>,
+    /// All mirrors.
+    pub mirrors: Vec<mirrors::MirrorLevels>,
     /// Sessions with a valid lease.
     pub sessions: usize,
     /// Leases of gateways that wait for a volume.
@@ -177,6 +181,7 @@ impl Metrics {
             hosts: hosts::HostMetrics::new(registry),
             file_systems: file_systems::FileSystemMetrics::new(registry),
             tenants: tenants::TenantMetrics::new(registry),
+            mirrors: mirrors::MirrorMetrics::new(registry),
             requests: Family::default(),
             request_seconds: Family::new_with_constructor(latency_histogram),
             operators_started: Family::default(),
@@ -287,6 +292,7 @@ impl Metrics {
         self.deletions.set(levels.deletions as i64);
         self.pools.set(&levels.pools, levels.trash);
         self.tenants.set(&levels.tenants);
+        self.mirrors.set(&levels.mirrors);
         self.sessions.set(levels.sessions as i64);
         self.waiters.set(levels.waiters as i64);
         self.nvme_exports.set(levels.nvme_exports as i64);

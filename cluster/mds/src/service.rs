@@ -19,6 +19,8 @@ mod hosts;
 mod keys;
 pub(crate) mod listener;
 mod members;
+mod mirror_work;
+mod mirrors;
 mod moves;
 mod nvme;
 mod pools;
@@ -27,6 +29,7 @@ pub(crate) mod restore_server;
 mod salvage;
 mod scope;
 mod sessions;
+mod sites;
 mod snapshots;
 mod tasks;
 mod tenants;
@@ -132,6 +135,9 @@ impl Service {
         let keys = pb::keys_server::KeysServer::new(self.clone());
         let tokens = pb::tokens_server::TokensServer::new(self.clone());
         let tenants = pb::tenants_server::TenantsServer::new(self.clone());
+        let sites = pb::sites_server::SitesServer::new(self.clone());
+        let mirrors = pb::mirrors_server::MirrorsServer::new(self.clone());
+        let mirror_work = pb::mirror_work_server::MirrorWorkServer::new(self.clone());
         let disks = pb::disks_server::DisksServer::new(self.clone());
         let salvage = pb::salvage_server::SalvageServer::new(self.clone())
             .max_decoding_message_size(salvage::REPORT_BYTES_MAX);
@@ -162,6 +168,9 @@ impl Service {
             .add_service(layers.around(keys))
             .add_service(layers.around(tokens))
             .add_service(layers.around(tenants))
+            .add_service(layers.around(sites))
+            .add_service(layers.around(mirrors))
+            .add_service(layers.around(mirror_work))
             .add_service(layers.around(hosts))
             .add_service(layers.around(recovery))
             .add_service(layers.around(disks))

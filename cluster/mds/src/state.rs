@@ -18,6 +18,7 @@ pub(crate) mod hosts;
 pub(crate) mod json_encoding;
 mod keys;
 pub(crate) mod members;
+pub(crate) mod mirrors;
 pub(crate) mod moves;
 pub(crate) mod nvme;
 pub(crate) mod pools;
@@ -68,6 +69,7 @@ pub struct MetaState {
     tokens: tokens::Tokens,
     nvme: nvme::NvmeTable,
     moves: moves::MoveIndex,
+    mirrors: mirrors::MirrorTable,
     /// Those of `volumes` that are file systems.
     file_systems: BTreeSet<VolumeId>,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
@@ -113,6 +115,7 @@ impl MetaState {
             Command::Tier(volume, command) => self.change_tier(*volume, command),
             Command::Tokens(command) => self.change_tokens(command),
             Command::Tenants(command) => self.change_tenants(command),
+            Command::Mirrors(command) => self.change_mirrors(command).map(|()| Answer::Done),
             Command::Keys(command) => self.change_keys(command),
             Command::Nvme(volume, command) => self.change_nvme(*volume, command),
             Command::Salvage(command) => self.salvage(command),

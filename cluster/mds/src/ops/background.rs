@@ -23,6 +23,7 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
         match leaderships.current().await {
             Ok(leadership) => {
                 crate::ops::moves::tidy(&leadership).await;
+                crate::ops::mirrors::tidy(&leadership.context).await;
                 leadership.trash.tidy().await;
                 leadership.snapshots.tidy().await
             }

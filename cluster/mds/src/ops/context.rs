@@ -2,7 +2,7 @@
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
-//! reports of hosts, portals, gateways, placements of file systems.
+//! reports of hosts, portals, gateways, placements of file systems, mirrors.
 
 use crate::clock::CheckedClock;
 use crate::config::Config;
@@ -11,6 +11,7 @@ use crate::ops::soft_state::file_placements::FilePlacements;
 use crate::ops::soft_state::gateway_registry::GatewayRegistry;
 use crate::ops::soft_state::host_reports::Reports;
 use crate::ops::soft_state::leases::Leases;
+use crate::ops::soft_state::mirror_registry::MirrorRegistry;
 use crate::ops::soft_state::portal_registry::PortalRegistry;
 use crate::ops::soft_state::takeover_leases::Waiters;
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
@@ -73,6 +74,7 @@ pub(crate) struct Context {
     /// Notified when gateways should poll again.
     pub gateway_news: Notify,
     file_placements: Mutex<FilePlacements>,
+    mirrors: Mutex<MirrorRegistry>,
     /// Notified when the orders of a file server may have changed.
     pub file_server_news: Notify,
     /// Notified of each report.
@@ -114,6 +116,7 @@ impl Context {
             gateway_news: Notify::new(),
             file_placements: Mutex::new(FilePlacements::new(first_number, now)),
             file_server_news: Notify::new(),
+            mirrors: Mutex::new(MirrorRegistry::new(now)),
             freshness,
         }
     }
@@ -243,6 +246,11 @@ impl Context {
     /// Locks what is known of file systems and their servers.
     pub(crate) fn file_placements(&self) -> MutexGuard<'_, FilePlacements> {
         self.file_placements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks what is known of sites and mirrors.
+    pub(crate) fn mirrors(&self) -> MutexGuard<'_, MirrorRegistry> {
+        self.mirrors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the leases of waiting gateways.

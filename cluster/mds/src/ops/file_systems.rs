@@ -11,6 +11,7 @@ use crate::ops::context::Context;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
 use crate::ops::soft_state::file_servers::{Heartbeat, Stage};
 use crate::state::MetaState;
+use crate::state::access::Operation;
 use crate::state::command::Command;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::record::Volume;
@@ -215,6 +216,10 @@ pub(crate) async fn locate(
 
     let locate = |state: &MetaState| {
         let volume = target.find(state)?;
+        // Mounts that run know its id, and go on in a split brain.
+        let is_new = matches!(target, Target::Named(_));
+        state.permit(volume, if is_new { Operation::Mount } else { Operation::Serve })?;
+
         let mut placements = decide(context, state, Some(volume.id));
         if let Some(mount) = waiting.clone() {
             placements.note_waiting(volume.id, mount);

@@ -9,7 +9,7 @@
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
 //! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data,
-//! `file_system_warnings` of file systems.
+//! `file_system_warnings` of file systems, `mirror_warnings` of sites and mirrors.
 //! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
 
 pub(crate) mod condition_log;
@@ -18,6 +18,7 @@ mod copyset_warnings;
 mod file_system_warnings;
 mod gateway_warnings;
 mod loss_warnings;
+mod mirror_warnings;
 mod nvme_warnings;
 mod phrases;
 mod pool_warnings;

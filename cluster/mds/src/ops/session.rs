@@ -76,6 +76,8 @@ pub(crate) enum Caller {
     Forgets,
     /// A file server. Its assignment is checked when it opens.
     FileServer,
+    /// A worker that receives a round of a mirror. Its attempt is checked when it opens.
+    Receiver,
 }
 
 /// The result of a renewal for one session.
@@ -143,6 +145,20 @@ impl Sessions {
             self.context.file_placements().ensure_assigned(volume, &server.id, assignment)
         };
         self.begin(name, server, None, false, check).await
+    }
+
+    /// Opens a session for the newest attempt at a round of a mirror, whoever has the volume.
+    ///
+    /// # Errors
+    /// `Fenced` if the attempt is over; `NotFound`.
+    pub(crate) async fn open_standby(
+        &self,
+        name: &VolumeName,
+        receiver: &Gateway,
+        known: Option<VolumeId>,
+    ) -> Result<OpenedSession, Refusal> {
+        let check = |state: &MetaState, volume: &Volume| state.ensure_receives(volume, receiver);
+        self.begin(name, receiver, known, false, check).await
     }
 
     /// The row of a volume that `check` has accepted. After a restore, its segments are counted
@@ -241,7 +257,7 @@ impl Sessions {
             let Some(volume) = volume.filter(|_| !state.is_recovering()) else { return Ok(()) };
 
             match caller {
-                Caller::Forgets | Caller::FileServer => Ok(()),
+                Caller::Forgets | Caller::FileServer | Caller::Receiver => Ok(()),
                 Caller::Resumes { epoch, .. } => restored::may_resume(state, volume, epoch),
                 Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
                     // Its source has led it here, so the move has switched.

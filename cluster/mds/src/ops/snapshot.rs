@@ -153,19 +153,32 @@ impl Snapshots {
             return Ok(info);
         }
         self.volumes.permit(&info, Operation::RollBack, force)?;
-        self.context.meta_log.peek(|state| require_heard(state, &info.volume, force))?;
-        let is_counted = |state: &MetaState| {
-            !restored::is_unheard(state, &info.volume)
-                || self.context.recovery.has_counted(state, id.volume, Instant::now())
-        };
-        if !self.context.meta_log.peek(is_counted) {
-            // As for an open: the order must reach every copyset that has data.
-            recovery::recount(&self.context, id.volume).await?;
-        }
+        self.prepare_rollback(&info.volume, force).await?;
         self.log(SnapshotCommand::RollBack(id, info.volume.epoch)).await?;
         self.context.leases().forget(id.volume, info.volume.epoch);
         tracing::info!(%name, "volume is rolled back");
         self.volumes.get_by_id(id.volume).await
+    }
+
+    /// Makes sure after a restore that a rollback reaches every copyset that has data, as for an
+    /// open.
+    ///
+    /// # Errors
+    /// `InUse` without `force` if a gateway may still write.
+    pub(crate) async fn prepare_rollback(
+        &self,
+        volume: &Volume,
+        force: bool,
+    ) -> Result<(), Refusal> {
+        self.context.meta_log.peek(|state| require_heard(state, volume, force))?;
+        let is_counted = |state: &MetaState| {
+            !restored::is_unheard(state, volume)
+                || self.context.recovery.has_counted(state, volume.id, Instant::now())
+        };
+        if !self.context.meta_log.peek(is_counted) {
+            recovery::recount(&self.context, volume.id).await?;
+        }
+        Ok(())
     }
 
     /// The id of a listed snapshot.

@@ -11,6 +11,7 @@ pub(crate) mod gateway_registry;
 pub(crate) mod host_reports;
 pub(crate) mod inventory;
 pub(crate) mod leases;
+pub(crate) mod mirror_registry;
 pub(crate) mod portal_registry;
 pub(crate) mod recovery_progress;
 pub(crate) mod store_query;

@@ -4,7 +4,10 @@
 use super::scope::{ensure_readable, own_id, source_name};
 use super::snapshots::{id, snapshot};
 use super::{Service, keys, millis};
+use crate::clock::unix_ms;
+use crate::ops::leadership::Leadership;
 use crate::ops::snapshot::{Hold, Orders, Reader, SessionEra, SnapshotInfo, if_found};
+use crate::ops::soft_state::mirror_registry::Quiet;
 use crate::state::MetaState;
 use crate::state::record::snapshots::{Layer, Order, SnapshotId};
 use crate::state::refusal::Refusal;
@@ -23,6 +26,7 @@ impl pb::eras_server::Eras for Service {
         let leadership = self.leadership().await?;
         self.serve("eras.follow", async {
             let sessions = asked.sessions.iter().map(told).collect::<Result<Vec<_>, _>>()?;
+            note_quiet(&leadership, &asked.sessions);
             let Orders { first, releases } = leadership.snapshots.follow(&sessions).await?;
             let [orders, releases] =
                 [first, releases].map(|all| all.into_iter().map(session_order).collect());
@@ -126,6 +130,19 @@ fn told(session: &pb::SessionEra) -> Result<SessionEra, Refusal> {
     })
 }
 
+/// Keeps what the sessions of mirrored volumes say of their changes.
+fn note_quiet(leadership: &Leadership, sessions: &[pb::SessionEra]) {
+    leadership.context.meta_log.peek(|state| {
+        for session in sessions {
+            let (volume, epoch) = (VolumeId::new(session.volume_id), Epoch::new(session.epoch));
+            if state.mirrors().of_volume(volume).is_some() {
+                let quiet = Quiet { epoch, since: Era::new(session.quiet_since), at_ms: unix_ms() };
+                leadership.context.mirrors().note_quiet(volume, quiet);
+            }
+        }
+    });
+}
+
 fn session_order(SessionEra { volume, epoch, era, hold }: SessionEra) -> pb::SessionEra {
     let hold = match hold {
         Hold::None => pb::Hold::None,
@@ -138,6 +155,7 @@ fn session_order(SessionEra { volume, epoch, era, hold }: SessionEra) -> pb::Ses
         epoch: epoch.get(),
         era: era.get(),
         hold: hold.into(),
+        quiet_since: 0,
     }
 }
 

@@ -44,8 +44,17 @@ impl pb::sessions_server::Sessions for Service {
         let (leadership, asked) = self.leadership_for_gateway(request).await?;
         self.serve("sessions.open", async {
             let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
-            let assignment = asked.assignment.map(AssignmentId::new);
+            let (assignment, receives) = (asked.assignment.map(AssignmentId::new), asked.receives);
             let opener = Opener::of(&leadership, asked)?;
+            if receives {
+                if token::tenant().is_some() {
+                    return Err(Refusal::denied("the host of a tenant may not receive mirrors"));
+                }
+                let opener = Opener { caller: Caller::Receiver, ..opener };
+                let open =
+                    leadership.sessions.open_standby(&opener.name, &opener.gateway, opener.known);
+                return opener.answer(&leadership, open, Level::FIRST).await;
+            }
             if let Some(assignment) = assignment {
                 if token::tenant().is_some() {
                     return Err(Refusal::denied("the host of a tenant may not serve file systems"));
@@ -265,6 +274,11 @@ impl Opener {
 
     /// The answer to a caller that may not use this volume as it has asked.
     fn instead_of(&self, volume: &Volume) -> Result<Option<pb::OpenSessionReply>, Refusal> {
+        // It writes what is stored, of any kind and without the key.
+        if matches!(self.caller, Caller::Receiver) {
+            return Ok(None);
+        }
+
         // Restored metadata may take a tenant's file system for a block volume.
         let is_file_system = volume.is_file_system() || volume.id.is_tenant_file_system();
         if is_file_system && !matches!(self.caller, Caller::FileServer) {

@@ -47,6 +47,10 @@ impl pb::workers_server::Workers for Service {
                 stop: stop.into_iter().map(stopped).collect(),
                 questions: questions.into_iter().map(question).collect(),
                 stores: leadership.context.meta_log.peek(watched_stores),
+                has_mirror_work: leadership
+                    .context
+                    .meta_log
+                    .peek(|it| it.level() >= Level::MIRRORS),
             })
         })
         .await

@@ -7,7 +7,9 @@
 
 use super::MetaState;
 use super::record::Volume;
+use super::record::mirrors::{Mirror, Role};
 use super::refusal::Refusal;
+use spline_types::VolumeName;
 
 /// What a caller wants to do with a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,18 @@ pub(crate) enum Operation {
     Delete,
     /// It becomes a file system.
     Adopt,
+    /// It gets a tier.
+    Tier,
+    /// Any session of a gateway or a file server begins, also one that continues another.
+    Serve,
+    /// A new mount looks for its server.
+    Mount,
+    /// It joins a mirror.
+    Mirror,
+    /// A round of its mirror reads or writes it.
+    Transfer,
+    /// It becomes a standby, and its content goes to a snapshot.
+    Demote,
 }
 
 /// A volume may be in several states at once.
@@ -62,6 +76,12 @@ pub(crate) enum State {
     FileSystem,
     /// It is a file system without a superblock.
     Unformatted,
+    /// It is on either side of a mirror.
+    Mirrored,
+    /// That side is a standby, or hands over.
+    Standby,
+    /// That side is the older primary of a split brain.
+    Superseded,
     /// A gateway has it open, or waits for it.
     Open,
 }
@@ -73,34 +93,46 @@ impl Operation {
     pub(crate) const fn refused_in(self) -> &'static [State] {
         use State::*;
         match self {
-            Self::Open => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, FileSystem],
-            Self::OpenAsOwner => &[InTrash, MoveInDoubt, OldCopy, FileSystem],
+            Self::Open =>
+                &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, FileSystem, Standby, Superseded],
+            Self::OpenAsOwner => &[InTrash, MoveInDoubt, OldCopy, FileSystem, Standby, Superseded],
             Self::ExportOverNvme => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, FileSystem,
-                Open,
+                Standby, Superseded, Open,
             ],
-            Self::Resize => &[InTrash, MoveInDoubt, OldCopy, Moved, Moving],
+            Self::Resize => &[InTrash, MoveInDoubt, OldCopy, Moved, Moving, Standby],
             Self::Rename => &[InTrash, MoveInDoubt, ExportedOverNvme, Moving, MoveSource, Open],
             Self::Configure => &[InTrash, OldCopy, Moved],
-            Self::Snapshot =>
-                &[InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, RollingBack, Unformatted],
-            Self::RollBack => &[
-                InTrash, MoveInDoubt, OldCopy, RollingBack, Protected, ExportedOverNvme, Moved,
-                Unfinished, Moving, Open,
+            Self::Snapshot => &[
+                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Standby, RollingBack, Unformatted,
             ],
-            Self::Move => &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving, FileSystem],
+            Self::RollBack => &[
+                InTrash, MoveInDoubt, OldCopy, Standby, RollingBack, Protected, ExportedOverNvme,
+                Moved, Unfinished, Moving, Open,
+            ],
+            Self::Move | Self::FillByMove =>
+                &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving, FileSystem, Mirrored],
             Self::MoveKeepingName => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, RollingBack,
-                Loading, Lost, FileSystem,
+                Loading, Lost, FileSystem, Mirrored,
             ],
-            Self::FillByMove =>
-                &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving, FileSystem],
-            Self::Delete =>
-                &[InTrash, MoveInDoubt, Protected, ExportedOverNvme, Moving, MoveSource, Open],
+            Self::Delete => &[
+                InTrash, MoveInDoubt, Mirrored, Protected, ExportedOverNvme, Moving, MoveSource,
+                Open,
+            ],
             Self::Adopt => &[
                 InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moved, Unfinished, Moving,
-                MoveSource, Loading, Open,
+                MoveSource, Loading, Mirrored, Open,
             ],
+            Self::Tier => &[Mirrored],
+            Self::Serve => &[Standby],
+            Self::Mount => &[Standby, Superseded],
+            Self::Mirror => &[
+                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, Loading, Lost,
+                Unformatted, Mirrored,
+            ],
+            Self::Transfer => &[Lost],
+            Self::Demote => &[RollingBack, Protected, ExportedOverNvme, Open],
         }
     }
 
@@ -116,14 +148,19 @@ impl Operation {
             Self::RollBack => &[RollingBack, Protected, ExportedOverNvme, Moved, Unfinished],
             Self::Delete => &[Protected, ExportedOverNvme],
             Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName
-            | Self::Adopt => &[],
+            | Self::Adopt | Self::Tier | Self::Serve | Self::Mirror | Self::Transfer
+            | Self::Demote | Self::Mount => &[],
         }
     }
 
     /// As it reads after "can not be".
     const fn done(self) -> &'static str {
         match self {
-            Self::Open | Self::OpenAsOwner => "opened",
+            Self::Open | Self::OpenAsOwner | Self::Serve => "opened",
+            Self::Mount => "mounted",
+            Self::Tier => "given a tier",
+            Self::Mirror | Self::Transfer => "mirrored",
+            Self::Demote => "demoted",
             Self::ExportOverNvme => "exported over NVMe",
             Self::Resize => "resized",
             Self::Rename => "renamed",
@@ -259,6 +296,9 @@ impl MetaState {
                      run spline fs info {name} first: name={name}"
                 ))
             }),
+            State::Mirrored | State::Standby | State::Superseded => {
+                refusal_of_mirror(state, self.mirrors.of_volume(*id)?, name, operation)
+            }
             State::Open => None,
         }
     }
@@ -271,6 +311,36 @@ pub(crate) fn only_for_mounts(Volume { name, .. }: &Volume, operation: Operation
          files, run spline fs mount {name} DIR: name={name}",
         operation.done()
     ))
+}
+
+/// An export gives up on `Invalid` at once, and shows the remedy.
+fn refusal_of_mirror(
+    state: State,
+    mirror: &Mirror,
+    name: &VolumeName,
+    operation: Operation,
+) -> Option<Refusal> {
+    let (Mirror { name: title, site, role, .. }, done) = (mirror, operation.done());
+    // A side that hands over cuts its last round.
+    let is_cut = operation == Operation::Snapshot && *role == Role::Demoting;
+    match state {
+        State::Mirrored if operation == Operation::Mirror => Some(Refusal::exists(format!(
+            "the volume is in another mirror: name={name} mirror={title}"
+        ))),
+        State::Mirrored => Some(Refusal::precondition(format!(
+            "the volume is mirrored, and can not be {done}; if its second copy is not needed any \
+             more, see spline mirror rm: name={name} mirror={title}"
+        ))),
+        State::Standby if *role != Role::Primary && !is_cut => Some(Refusal::invalid(format!(
+            "the volume is the standby of a mirror, and can not be {done}; use site {site}, or see \
+             spline mirror test and spline mirror promote: name={name} mirror={title}"
+        ))),
+        State::Superseded if mirror.is_superseded() => Some(Refusal::invalid(format!(
+            "site {site} was promoted after this one, so the volume can not be {done}; spline \
+             mirror ls tells how to end the split brain: name={name} mirror={title}"
+        ))),
+        _ => None,
+    }
 }
 
 fn stale(volume: &Volume) -> Option<Refusal> {

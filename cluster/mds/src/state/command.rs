@@ -5,6 +5,7 @@
 //! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
 pub(crate) mod keys;
+pub(crate) mod mirrors;
 pub(crate) mod moves;
 pub(crate) mod nvme;
 pub(crate) mod pools;
@@ -31,7 +32,7 @@ use std::net::SocketAddr;
 
 /// Versions of the encoding. Unknown versions are refused.
 const VERSIONS: Versions = Versions::new(&[
-    // Salvage, the progress of chunkservers, moves that keep the name, and tenants.
+    // Salvage, the progress of chunkservers, moves that keep the name, tenants and mirrors.
     (9, Level::SALVAGE),
     // Pools, quotas, labels, protection, the trash, tokens and encryption.
     (8, Level::POOLS),
@@ -102,6 +103,8 @@ pub enum Command {
     Moves(moves::MoveCommand),
     /// Changes tenants. Not before version 9.
     Tenants(tenants::TenantCommand),
+    /// Changes sites or mirrors. Not before version 9.
+    Mirrors(mirrors::MirrorCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::state::record::audit::Entry>, Option<Box<Command>>),
@@ -425,6 +428,7 @@ impl Command {
             Self::Salvage(_) => "salvage",
             Self::Moves(_) => "moves",
             Self::Tenants(_) => "tenants",
+            Self::Mirrors(_) => "mirrors",
             Self::Audit(_, Some(change)) => change.name(),
             Self::Audit(_, None) => "audit",
             Self::RaiseLevel { .. } => "raise_level",

@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub(crate) mod file_systems;
 pub(crate) mod keys;
 pub(crate) mod members;
+pub(crate) mod mirrors;
 pub(crate) mod moves;
 pub(crate) mod nvme;
 pub mod pools;

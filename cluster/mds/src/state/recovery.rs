@@ -32,6 +32,7 @@ impl MetaState {
     /// command.
     pub fn begin_recovery(&mut self, now_ms: u64) {
         self.restore_whole_trash(now_ms);
+        self.distrust_mirrors();
         let unfinished = self.counters.restored.take().filter(|restored| restored.recovering);
         let last_copyset = self.copysets.keys().last().filter(|_| self.has_pools());
         let known = (self.counters.last_volume, last_copyset.map_or(0, |id| id.get()));

@@ -41,4 +41,8 @@ pub enum Key {
     Audit(u64),
     /// The export of a volume over NVMe/TCP.
     NvmeExport(#[serde(with = "id")] VolumeId),
+    /// The only row of sites.
+    Sites,
+    /// This site's side of a mirror.
+    Mirror(super::record::mirrors::MirrorId),
 }

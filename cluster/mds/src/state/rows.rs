@@ -56,6 +56,7 @@ impl MetaState {
             .chain(self.task_table.keys())
             .chain(self.audit.keys())
             .chain(self.nvme.iter().map(|(id, _)| Key::NvmeExport(id)))
+            .chain(self.mirrors.keys())
     }
 
     /// The JSON of a row; `None` if it does not exist.
@@ -71,6 +72,8 @@ impl MetaState {
             Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
             Key::Audit(number) => self.audit.row(number),
             Key::NvmeExport(id) => self.nvme.get(id).map(write),
+            Key::Sites => (!self.mirrors.sites.is_empty()).then(|| write(&self.mirrors.sites)),
+            Key::Mirror(id) => self.mirrors.get(id).map(write),
             Key::TaskTable(id) => self.task_table.row(id).as_ref().map(write),
             Key::Segment(id, index) => {
                 Some(write(&SegmentRow(self.segment(id, index)?.written(self.format_level()))))
@@ -104,6 +107,8 @@ impl MetaState {
             Key::PendingOrders(id) => self.snapshots.put_pending_orders(id, read(key, row)?),
             Key::Audit(number) => self.audit.put(number, &read(key, row)?, row),
             Key::NvmeExport(id) => self.put_export(id, read(key, row)?),
+            Key::Sites => self.mirrors.sites = read(key, row)?,
+            Key::Mirror(_) => self.put_mirror(read(key, row)?),
             Key::TaskTable(id) => self.task_table.put(id, read(key, row)?),
             Key::Segment(id, index) => {
                 let SegmentRow(stripe) = read(key, row)?;

@@ -196,7 +196,12 @@ fn next_on_calendar(days: &Days, times: &BTreeSet<Time>, after: u64, zone: &Time
 /// The name of what a schedule makes at this time, such as `auto-20261225-020000`. In UTC, where no
 /// time comes twice.
 pub(crate) fn name_at(time: u64) -> String {
-    in_zone(time, &TimeZone::UTC).strftime("auto-%Y%m%d-%H%M%S").to_string()
+    format!("auto-{}", name_of_time(time))
+}
+
+/// A time as the end of a name, such as `20261225-020000`.
+pub(crate) fn name_of_time(time: u64) -> String {
+    in_zone(time, &TimeZone::UTC).strftime("%Y%m%d-%H%M%S").to_string()
 }
 
 fn in_zone(time: u64, zone: &TimeZone) -> ZonedDateTime {

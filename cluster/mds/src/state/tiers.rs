@@ -98,6 +98,7 @@ impl MetaState {
 
         let new = match command.clone() {
             TierCommand::TurnOn { settings, takes_over } => {
+                self.permit(volume, Operation::Tier)?;
                 Some(self.turned_on(volume, settings, takes_over)?)
             }
             TierCommand::TurnOff => old.clone().map(|tier| match tier.mode {

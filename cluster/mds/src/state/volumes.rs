@@ -76,8 +76,12 @@ impl MetaState {
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size: u64) -> Outcome {
         self.may_grow(id, size)?;
+        self.permit_logged(self.existing(id)?, Operation::Resize)?;
+        self.grow(id, size).map(|()| Answer::Done)
+    }
+
+    pub(super) fn grow(&mut self, id: VolumeId, size: u64) -> Result<(), Refusal> {
         let volume = self.existing(id)?;
-        self.permit_logged(volume, Operation::Resize)?;
         if size < volume.size {
             return Err(Refusal::precondition(format!(
                 "a volume can not shrink: name={} size={} asked={size}",
@@ -88,7 +92,7 @@ impl MetaState {
 
         self.change_volume(id, |volume| volume.size = size);
         self.grow_lost_layer(id);
-        Ok(Answer::Done)
+        Ok(())
     }
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &VolumeName) -> Outcome {
@@ -263,8 +267,10 @@ impl MetaState {
         gateway.level.ensure_enough_for(self.counters.level).map_err(Refusal::unavailable)?;
         self.require_no_rollback(id).map_err(Refusal::unavailable)?;
 
-        // A new copy continues the epochs of its source at the switch.
         let row = self.existing(id)?;
+        self.ensure_role_admits(row, gateway, resumes)?;
+
+        // A new copy continues the epochs of its source at the switch.
         let source = row.attributes.replacement.as_ref().and_then(|it| self.volume(it.source));
         let floor = self.counters.epoch_floor;
         let after = |source: &Volume| source.epoch.get().max(floor).saturating_add(COPY_EPOCH_GAP);
@@ -383,7 +389,7 @@ impl MetaState {
         Ok(volume)
     }
 
-    fn ensure_name_is_free(&self, name: &VolumeName) -> Result<(), Refusal> {
+    pub(crate) fn ensure_name_is_free(&self, name: &VolumeName) -> Result<(), Refusal> {
         if self.names.contains_key(name) {
             Err(Refusal::exists(format!("a volume of this name exists: name={name}")))
         } else {

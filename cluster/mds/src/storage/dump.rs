@@ -11,6 +11,7 @@
 //! - end: CRC-32C of everything before it (u32)
 
 use crate::state::MetaState;
+use crate::state::record::mirrors::MirrorId;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::RowId;
 use crate::state::row_key::Key;
@@ -118,10 +119,12 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::Quotas => (12, None, None),
         Key::Tokens => (13, None, None),
         Key::NvmeExport(id) => (14, Some(id), None),
+        Key::Sites => (15, None, None),
+        Key::Mirror(_) => (16, None, None),
     };
 
     dump.put_u8(kind);
-    if let Key::TaskTable(RowId(id)) | Key::Audit(id) = key {
+    if let Key::TaskTable(RowId(id)) | Key::Audit(id) | Key::Mirror(MirrorId(id)) = key {
         dump.put_u64_le(id);
     }
     if let Some(volume) = volume {
@@ -155,6 +158,8 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         12 => Key::Quotas,
         13 => Key::Tokens,
         14 => Key::NvmeExport(VolumeId::new(rest.try_get_u64_le()?)),
+        15 => Key::Sites,
+        16 => Key::Mirror(MirrorId(rest.try_get_u64_le()?)),
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

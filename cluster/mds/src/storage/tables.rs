@@ -5,6 +5,7 @@
 //! that is applied again after a restart is recognised. Must never know: the meaning of rows,
 //! raft's encodings.
 
+use crate::state::record::mirrors::MirrorId;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::record::tasks::RowId;
 use crate::state::row_key::Key;
@@ -25,6 +26,7 @@ use std::path::Path;
 const FORMATS: Versions = Versions::new(&[
     // Chunkservers may be banned, and have the progress of their logs. Copysets may be salvaged.
     // Volumes have their losses, and when they last changed. The row of hosts has the tenants.
+    // There are a row of sites and a table of mirrors.
     (9, Level::SALVAGE),
     // There are rows for pools and quotas. Chunkservers have classes, copysets and volumes have
     // pools, volumes and snapshots have labels. A volume may be protected, encrypted, or in the
@@ -66,6 +68,7 @@ const PENDING_ORDERS: TableDefinition<u64, &[u8]> = TableDefinition::new("errand
 const TASK_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("agenda");
 const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 const NVME_EXPORTS: TableDefinition<u64, &[u8]> = TableDefinition::new("nvme_exports");
+const MIRRORS: TableDefinition<u64, &[u8]> = TableDefinition::new("mirrors");
 
 /// Keys of [`META`].
 const FORMAT: &str = "format";
@@ -74,6 +77,7 @@ const HOSTS: &str = "hosts";
 const POOLS: &str = "pools";
 const QUOTAS: &str = "quotas";
 const TOKENS: &str = "tokens";
+const SITES: &str = "sites";
 const APPLIED: &str = "applied";
 const CHECKPOINT: &str = "checkpoint";
 
@@ -141,6 +145,7 @@ impl Store {
             write.open_table(TASK_TABLE).map_err(|e| failed("tables", e))?;
             write.open_table(AUDIT).map_err(|e| failed("tables", e))?;
             write.open_table(NVME_EXPORTS).map_err(|e| failed("tables", e))?;
+            write.open_table(MIRRORS).map_err(|e| failed("tables", e))?;
         }
         commit(write)
     }
@@ -270,6 +275,7 @@ impl Reading {
             (Key::Pools, POOLS),
             (Key::Quotas, QUOTAS),
             (Key::Tokens, TOKENS),
+            (Key::Sites, SITES),
         ] {
             if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
                 visit(key, row.value())?;
@@ -286,7 +292,8 @@ impl Reading {
         self.each(PENDING_ORDERS, |id, row| visit(Key::PendingOrders(VolumeId::new(id)), row))?;
         self.each(TASK_TABLE, |id, row| visit(Key::TaskTable(RowId(id)), row))?;
         self.each(AUDIT, |number, row| visit(Key::Audit(number), row))?;
-        self.each(NVME_EXPORTS, |id, row| visit(Key::NvmeExport(VolumeId::new(id)), row))
+        self.each(NVME_EXPORTS, |id, row| visit(Key::NvmeExport(VolumeId::new(id)), row))?;
+        self.each(MIRRORS, |id, row| visit(Key::Mirror(MirrorId(id)), row))
     }
 
     fn each<K: redb::Key + 'static>(
@@ -335,6 +342,7 @@ fn put(
     let mut task_table = write.open_table(TASK_TABLE)?;
     let mut audit = write.open_table(AUDIT)?;
     let mut nvme_exports = write.open_table(NVME_EXPORTS)?;
+    let mut mirrors = write.open_table(MIRRORS)?;
 
     for (key, row) in rows {
         let row = row.as_ref().map(AsRef::as_ref);
@@ -358,6 +366,8 @@ fn put(
             Key::TaskTable(id) => put_row(&mut task_table, id.0, row)?,
             Key::Audit(number) => put_row(&mut audit, number, row)?,
             Key::NvmeExport(id) => put_row(&mut nvme_exports, id.get(), row)?,
+            Key::Sites => put_row(&mut write.open_table(META)?, SITES, row)?,
+            Key::Mirror(id) => put_row(&mut mirrors, id.0, row)?,
         }
     }
     Ok(())

@@ -8,14 +8,17 @@ use super::Cluster;
 use crate::clock::unix_ms;
 use crate::condition::Condition;
 use crate::metrics::Levels;
+use crate::metrics::mirrors::MirrorLevels;
 use crate::metrics::pools::PoolLevels;
 use crate::metrics::tenants::TenantLevels;
+use crate::ops::context::Context;
 use crate::ops::file_systems;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
 use crate::ops::health::copyset_survey::{Health, PAUSE_PER_COPYSET, Share, Survey};
 use crate::ops::health::rebuild_estimate::Goal;
 use crate::ops::health::volume_health::VolumeSurvey;
 use crate::ops::health::{Past, Scene, condition};
+use crate::ops::mirrors::condition::MirrorInfo;
 use crate::ops::trust_plan::View;
 use crate::scheduler::cluster_view::server_state;
 use crate::scheduler::pool_space::Space;
@@ -132,6 +135,7 @@ impl Cluster {
                 volume_health: Vec::new(),
                 deletions: state.deletions().count(),
                 trash: state.trash_count(),
+                mirrors: mirror_levels(&self.context, state),
                 tenants: state.tenants().iter().map(|row| tenant_levels(row, &topology)).collect(),
                 pools: survey.pools.iter().filter(|it| it.is_complete).map(pool_levels).collect(),
                 sessions,
@@ -264,6 +268,7 @@ impl Cluster {
         condition.warn_of_moves(&self.context, scene.state, scene.now);
         condition.warn_of_tenants(scene.state, scene.topology);
         condition.warn_of_file_systems(scene.state, &self.context.file_placements());
+        condition.warn_of_mirrors(scene, &mut self.context.mirrors());
         self.context.recovery.amend(scene.state, condition)
     }
 
@@ -283,6 +288,21 @@ fn pool_levels(space: &Space) -> PoolLevels {
         ("trash", space.trash),
     ];
     PoolLevels { name: space.pool.name.to_string(), bytes }
+}
+
+fn mirror_levels(context: &Context, state: &MetaState) -> Vec<MirrorLevels> {
+    let levels = |mirror| {
+        let info = MirrorInfo::of(state, &mut context.mirrors(), mirror, Instant::now(), unix_ms());
+        let MirrorInfo { row, point_age, every, unsent_bytes, .. } = info;
+        MirrorLevels {
+            name: row.name.to_string(),
+            role: row.role.name(),
+            point_age,
+            every,
+            unsent_bytes,
+        }
+    };
+    state.mirrors().iter().map(levels).collect()
 }
 
 fn tenant_levels(row: &TenantRow, topology: &Topology) -> TenantLevels {

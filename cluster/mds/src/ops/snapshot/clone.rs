@@ -12,6 +12,7 @@ use crate::state::record::Volume;
 use crate::state::record::pools::Attributes;
 use crate::state::record::snapshots::{SegmentSet, SnapshotId, Source};
 use crate::state::refusal::{Refusal, RefusalKind};
+use futures_util::future::try_join_all;
 use spline_types::{PoolId, VolumeId, VolumeName};
 use std::time::Instant;
 
@@ -62,14 +63,40 @@ impl Snapshots {
         Ok((self.volumes.get_by_id(id).await?, existed))
     }
 
-    async fn add_clone(&self, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
-        let attributes = self.context.meta_log.peek(|state| {
+    /// Clones hidden snapshots, each under its name.
+    ///
+    /// # Errors
+    /// As [`Self::create_clone`]. The clones before the one that has failed stay.
+    pub(crate) async fn clone_hidden(
+        &self,
+        ids: &[SnapshotId],
+        names: &[VolumeName],
+    ) -> Result<(), Refusal> {
+        let held = try_join_all(ids.iter().map(|id| self.hold(*id))).await?;
+        for (cut, name) in held.iter().zip(names) {
+            check_name(name)?;
+            require_unreserved(&self.context, name, None).await?;
+            let parent = self.volumes.get_by_id(cut.id.volume).await?.volume;
+
+            let (source, attributes) = (Source::Volume(parent.id), &AskedAttributes::default());
+            let asked = CloneRequest { source, parent, name, size: None, attributes };
+            self.add_over(cut.id, &asked, self.attributes_of(&asked)?).await?;
+        }
+        Ok(())
+    }
+
+    fn attributes_of(&self, asked: &CloneRequest<'_>) -> Result<Attributes, Refusal> {
+        self.context.meta_log.peek(|state| {
             check_count(state)?;
             let parent = &asked.parent;
             state.ensure_tenant_may_clone(parent.id, asked.name)?;
             let pool = usual_pool(state, asked.name, parent.attributes.pool);
             asked.attributes.of_copy(state, pool, parent.kind(), parent.key()?)
-        })?;
+        })
+    }
+
+    async fn add_clone(&self, asked: &CloneRequest<'_>) -> Result<(), Refusal> {
+        let attributes = self.attributes_of(asked)?;
         if let Source::Snapshot(id) = asked.source {
             return self.add_over(id, asked, attributes).await;
         }

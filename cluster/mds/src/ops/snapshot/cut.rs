@@ -12,6 +12,7 @@ use crate::ops::file_systems;
 use crate::ops::volume::no_such_volume;
 use crate::state::command::snapshots as commands;
 use crate::state::command::snapshots::{Part, SnapshotCommand};
+use crate::state::record::mirrors::Role;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::{Refusal, RefusalKind};
 use crate::state::{MetaState, named};
@@ -60,11 +61,12 @@ pub(crate) struct HiddenCut<'a> {
     snapshots: &'a Snapshots,
     /// The snapshot.
     pub id: SnapshotId,
+    reader: Reader,
 }
 
 impl Drop for HiddenCut<'_> {
     fn drop(&mut self) {
-        self.snapshots.release(self.id, Reader::Cutter);
+        self.snapshots.release(self.id, self.reader);
     }
 }
 
@@ -132,7 +134,13 @@ impl Snapshots {
             let ids: Vec<_> = attempt.cut.parts.iter().map(|part| part.id).collect();
             let Err(setback) = self.attempt(permit, attempt, force).await else {
                 self.context.metrics.snapshots.cut(start.elapsed());
-                tracing::info!(names = joined(names), ?origin, "snapshots cut");
+                // A mirror cuts every few seconds.
+                match origin {
+                    Origin::Hidden => {
+                        tracing::debug!(names = joined(names), "hidden snapshots cut")
+                    }
+                    _ => tracing::info!(names = joined(names), ?origin, "snapshots cut"),
+                }
                 return Ok(Cut { ids, existed: false });
             };
             permit.post(&[]);
@@ -143,14 +151,37 @@ impl Snapshots {
         }
     }
 
-    /// Cuts a snapshot for a clone or a task.
+    /// Cuts a snapshot for a clone or a task. A standby gives its point instead.
     ///
     /// # Errors
     /// As [`Snapshots::cut`].
     pub(crate) async fn cut_hidden(&self, volume: &VolumeName) -> Result<HiddenCut<'_>, Refusal> {
-        let cut = self.cut(std::slice::from_ref(volume), Origin::Hidden, false).await?;
-        let hidden = cut.ids.first().map(|id| HiddenCut { snapshots: self, id: *id });
+        if let Some(id) = self.context.meta_log.peek(|state| point_of_standby(state, volume))? {
+            return self.hold(id).await;
+        }
+        let hidden = self.cut_all_hidden(std::slice::from_ref(volume)).await?.pop();
         hidden.ok_or_else(|| Refusal::internal(format!("the cut has no snapshot: name={volume}")))
+    }
+
+    /// Cuts a snapshot of each volume, at one point.
+    ///
+    /// # Errors
+    /// As [`Snapshots::cut`].
+    pub(crate) async fn cut_all_hidden(
+        &self,
+        volumes: &[VolumeName],
+    ) -> Result<Vec<HiddenCut<'_>>, Refusal> {
+        let ids = self.cut(volumes, Origin::Hidden, false).await?.ids;
+        Ok(ids
+            .into_iter()
+            .map(|id| HiddenCut { snapshots: self, id, reader: Reader::Cutter })
+            .collect())
+    }
+
+    /// Keeps a hidden snapshot as if it had just been cut.
+    pub(super) async fn hold(&self, id: SnapshotId) -> Result<HiddenCut<'_>, Refusal> {
+        let reader = Reader::Client(rand::random());
+        self.keep(id, reader).await.map(|()| HiddenCut { snapshots: self, id, reader })
     }
 
     /// Succeeds if another attempt is to be made.
@@ -345,6 +376,15 @@ impl Snapshots {
                 return Ok(self.coordinator.with_releases(orders));
             }
         }
+    }
+}
+
+/// `None` unless the volume is the standby of a mirror.
+fn point_of_standby(state: &MetaState, name: &VolumeName) -> Result<Option<SnapshotId>, Refusal> {
+    let Some(volume) = state.volume_named(name) else { return Ok(None) };
+    match state.mirrors().of_volume(volume.id).filter(|mirror| mirror.role == Role::Standby) {
+        Some(mirror) => Ok(state.point_of(mirror)?.into_iter().find(|id| id.volume == volume.id)),
+        None => Ok(None),
     }
 }
 

@@ -107,6 +107,19 @@ const ACTIONS: &[Action] = actions! {
         { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
     "Tenants/Remove" => "tenant.remove", NamedTenant { name };
     "Tenants/CollectGarbage" => "tenant.gc", NamedTenant { name };
+    "Sites/Add" => "site.add", SiteRequest
+        { name, fingerprint, prefix, pool, rate_bytes, addresses };
+    "Sites/Set" => "site.set", SiteRequest
+        { name, fingerprint, prefix, pool, rate_bytes, addresses };
+    "Sites/Remove" => "site.remove", NamedSite { name };
+    "Mirrors/Add" => "mirror.add", AddMirrorRequest { name, site, every_ms, volumes };
+    "Mirrors/Remove" => "mirror.remove", MirrorRequest { name };
+    "Mirrors/Pause" => "mirror.pause", MirrorRequest { name };
+    "Mirrors/Resume" => "mirror.resume", MirrorRequest { name };
+    "Mirrors/Verify" => "mirror.verify", MirrorRequest { name };
+    "Mirrors/Test" => "mirror.test", TestMirrorRequest { name, prefix };
+    "Mirrors/Promote" => "mirror.promote", MirrorRequest { name, force };
+    "Mirrors/Demote" => "mirror.demote", MirrorRequest { name, force };
     "Tokens/Add" => "token.add", AddTokenRequest { name, role, prefix, seconds, tenant };
     "Tokens/Remove" => "token.remove", RemoveTokenRequest { name };
     "Tokens/LinkAsAdmin" => "token.link", LinkRequest { seconds };

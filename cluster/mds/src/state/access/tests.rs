@@ -8,6 +8,7 @@ use crate::state::command::snapshots::{SnapshotCommand, SnapshotDisposal};
 use crate::state::command::{Command, Outcome};
 use crate::state::moves::lab::{Lab, SIZE};
 use crate::state::record::file_systems::FileSystem;
+use crate::state::record::mirrors::MirrorId;
 use crate::state::record::snapshots::{Layer, SnapshotId};
 use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
 use spline_types::{CopysetId, Level, SegmentIndex};
@@ -33,6 +34,9 @@ const EXPECTED: &str = "
     Lost             +    +           +              +      +      +         +        +        +    -               +          +      +
     FileSystem       -    -           -              +      +      +         +        +        -    -               -          +      +
     Unformatted      -    -           -              +      +      +         -        +        -    -               -          +      +
+    Mirrored         +    +           +              +      +      +         +        +        -    -               -          -      -
+    Standby          -    -           -              -      +      +         -        -        -    -               -          -      -
+    Superseded       -    -           -              +      +      +         +        +        -    -               -          -      -
 ";
 
 const OPERATIONS: [Operation; 13] = [
@@ -128,6 +132,16 @@ fn enter(lab: &mut Lab, state: &str) -> Volume {
             let may_format = state == "Unformatted";
             row.attributes.file_system = Some(FileSystem { generation: 0, may_format });
         }),
+        "Mirrored" | "Standby" | "Superseded" => {
+            let role = if state == "Standby" { Role::Standby } else { Role::Primary };
+            let [name, site] = ["m", "b"].map(|name| name.parse().expect("a name"));
+            let (volumes, split) = (vec![id], (state == "Superseded").then_some(2));
+            lab.0.put_mirror(Mirror {
+                volumes,
+                split,
+                ..Mirror::new(MirrorId(1), name, site, role, 0)
+            });
+        }
         other => panic!("no such state: {other}"),
     }
     lab.0.owner(id).expect("exists").clone()
@@ -157,6 +171,7 @@ fn apply(lab: &mut Lab, row: &Volume, operation: Operation) -> Option<Outcome> {
         Operation::Delete => {
             Command::Snapshots(SnapshotCommand::DeleteVolume(volume, epoch, SnapshotDisposal::Keep))
         }
+        other => panic!("the tests of mirrors have {other:?}"),
     };
     Some(lab.0.apply(&command))
 }
@@ -193,7 +208,8 @@ fn check(state: &str, operation: Operation, cell: &str) {
         assert_eq!(applied.is_ok(), permitted.is_ok(), "{pair}: {applied:?}");
     }
 
-    if !["Moving", "OldCopy", "FileSystem", "Unformatted"].contains(&state)
+    if !["Moving", "OldCopy", "FileSystem", "Unformatted", "Mirrored", "Standby", "Superseded"]
+        .contains(&state)
         && ![Operation::MoveKeepingName, Operation::Adopt].contains(&operation)
     {
         let mut older = Lab::at(Level::POOLS);

@@ -71,6 +71,8 @@ fn each_kind_has_a_sample() {
     assert_complete::<crate::state::command::nvme::NvmeCommand>(COMMANDS);
     assert_complete::<crate::state::command::tiers::TierCommand>(COMMANDS);
     assert_complete::<crate::state::command::tenants::TenantCommand>(COMMANDS);
+    assert_complete::<crate::state::command::mirrors::MirrorCommand>(COMMANDS);
+    assert_complete::<crate::state::command::mirrors::MirrorChange>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
     assert_complete::<crate::state::command::moves::MoveCommand>(COMMANDS);
     assert_complete::<crate::state::command::salvage::SalvageCommand>(COMMANDS);

@@ -8,6 +8,7 @@ use crate::state::command::snapshots::{Cut, Part};
 use crate::state::record::Volume;
 use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::state::refusal::Refusal;
+use crate::state::schedule_rule::name_of_time;
 use spline_types::limits::{VOLUME_NAME_BYTES_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Epoch, Era, Labels, SnapshotName, VolumeId, VolumeName};
 
@@ -177,6 +178,44 @@ impl MetaState {
             self.announce_cut(id.volume);
         }
         Ok(())
+    }
+
+    /// Checks that [`Self::cut_closed`] may cut a volume.
+    pub(in crate::state) fn may_cut_closed(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.require_no_rollback(volume.id).map_err(Refusal::unavailable)?;
+        self.may_cut(volume, volume.lineage.era)
+    }
+
+    /// Cuts a hidden snapshot within the present command, and returns its era. A session is taken.
+    pub(in crate::state) fn cut_closed(&mut self, id: VolumeId, now_ms: u64) -> Era {
+        let Some(volume) = self.volume(id) else { return Era::default() };
+        let (era, size, layered) = (volume.lineage.era, volume.size, volume.lineage.layered);
+        self.change_volume(id, |volume| {
+            volume.lineage.taken |= volume.session.take().is_some();
+            volume.lineage.era = Era::new(era.get().saturating_add(1));
+        });
+
+        let row = Snapshot {
+            name: None,
+            stage: Stage::Hidden,
+            size,
+            created_ms: now_ms,
+            scheduled: false,
+            layered,
+            labels: Labels::new(),
+        };
+        self.snapshots.put(SnapshotId { volume: id, era }, row);
+        self.announce_cut(id);
+        era
+    }
+
+    /// Lists a snapshot that has never had a name as `WORD-DATE`, or else as `found-ERA`.
+    pub(in crate::state) fn list_as(&mut self, id: SnapshotId, word: &str, now_ms: u64) {
+        let row = self.snapshots.ready(id).ok().filter(|row| row.name.is_none());
+        let (Some(row), Some(volume)) = (row, self.volume(id.volume)) else { return };
+        let name = format!("{word}-{}", name_of_time(now_ms)).parse().ok();
+        let name = name.filter(|name| self.may_name(id, &volume.name, name).is_ok());
+        self.snapshots.list_found(id, Snapshot { name, ..row.clone() });
     }
 
     pub(super) fn take_session(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {

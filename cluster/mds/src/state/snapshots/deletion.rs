@@ -29,7 +29,7 @@ impl MetaState {
             .rollback(id.volume)
             .filter(|(to, _)| *to == id)
             .map(|_| "a rollback".to_owned());
-        clones.chain(rollback).chain(self.task_table.needs(id))
+        clones.chain(rollback).chain(self.task_table.needs(id)).chain(self.mirrors.needs(id))
     }
 
     pub(super) fn garbage_collect(&mut self, ids: &[SnapshotId]) {
@@ -100,6 +100,7 @@ impl MetaState {
     pub(in crate::state) fn retire(&mut self, id: VolumeId) {
         // A recovery may find that an exported volume was deleted.
         self.remove_export(id);
+        self.forget_mirror_of(id);
         if self.snapshots.of_volume(id).next().is_none() {
             return self.erase_volume(id);
         }
@@ -116,6 +117,7 @@ impl MetaState {
         self.snapshots.put_pending_orders(id, Vec::new());
         self.free_segments(id);
         self.remove_export(id);
+        self.forget_mirror_of(id);
         if let Some(volume) = self.take_volume(id) {
             self.abandon_tier(&volume);
         }

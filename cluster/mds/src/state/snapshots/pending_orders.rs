@@ -121,7 +121,7 @@ impl MetaState {
         Ok(())
     }
 
-    pub(super) fn order_rollback(&mut self, to: SnapshotId) {
+    pub(in crate::state) fn order_rollback(&mut self, to: SnapshotId) {
         let Some(mut volume) = self.owner(to.volume).cloned() else { return };
         let epoch = Epoch::new(volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1));
         let era = Era::new(volume.lineage.era.get().saturating_add(1));

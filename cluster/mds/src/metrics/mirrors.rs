@@ -1,0 +1,71 @@
+//! Metrics of mirrors. Registered by [`crate::metrics`].
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+type ByMirror = Family<[(&'static str, String); 2], Gauge>;
+
+/// The figures of one mirror.
+#[derive(Clone, Debug)]
+pub(crate) struct MirrorLevels {
+    /// Its name.
+    pub name: String,
+    /// The role of this side.
+    pub role: &'static str,
+    /// `None` without a point.
+    pub point_age: Option<Duration>,
+    /// The time between its rounds.
+    pub every: Duration,
+    /// Of the running round.
+    pub unsent_bytes: u64,
+}
+
+/// The metrics. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MirrorMetrics {
+    point_age: ByMirror,
+    interval: ByMirror,
+    unsent: ByMirror,
+    /// What decides which series there are.
+    shown: Arc<Mutex<Vec<(String, &'static str, bool)>>>,
+}
+
+impl MirrorMetrics {
+    /// Registers them.
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let registry = registry.sub_registry_with_prefix("spline_mds_mirror");
+        for (name, help, family) in [
+            ("point_age_seconds", "Age of a mirror's recovery point", &metrics.point_age),
+            ("interval_seconds", "Time between a mirror's rounds", &metrics.interval),
+            ("unsent_bytes", "What the running round has yet to send", &metrics.unsent),
+        ] {
+            registry.register(name, help, family.clone());
+        }
+        metrics
+    }
+
+    /// A mirror that is missing loses its series.
+    pub(crate) fn set(&self, mirrors: &[MirrorLevels]) {
+        let series = mirrors.iter().map(|it| (it.name.clone(), it.role, it.point_age.is_some()));
+        let series = Vec::from_iter(series);
+        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        if *shown != series {
+            [&self.point_age, &self.interval, &self.unsent].into_iter().for_each(Family::clear);
+            *shown = series;
+        }
+
+        for mirror in mirrors {
+            let labels = [("mirror", mirror.name.clone()), ("role", mirror.role.to_owned())];
+            let set = |family: &ByMirror, value: u64| {
+                family.get_or_create(&labels).set(i64::try_from(value).unwrap_or(i64::MAX));
+            };
+            mirror.point_age.inspect(|age| set(&self.point_age, age.as_secs()));
+            set(&self.interval, mirror.every.as_secs());
+            set(&self.unsent, mirror.unsent_bytes);
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Warnings about sites that are not reached, and mirrors that are behind.
+
+use super::Scene;
+use super::phrases::LINES_MAX;
+use crate::condition::Condition;
+use crate::ops::mirrors::condition::MirrorInfo;
+use crate::ops::soft_state::mirror_registry::MirrorRegistry;
+
+impl Condition {
+    /// Adds the warnings of sites and mirrors.
+    pub(crate) fn warn_of_mirrors(&mut self, scene: &Scene, registry: &mut MirrorRegistry) {
+        let Scene { state, now, now_ms, .. } = *scene;
+        if state.is_recovering() {
+            return;
+        }
+        for site in state.mirrors().sites() {
+            if let Some(problem) = registry.problem_of_site(&site.name, now) {
+                let text = format!("site {} is not reached: {problem}", site.name);
+                self.warn_about("site_unreached", site.name.to_string(), text);
+            }
+        }
+
+        let all = state.mirrors().iter().map(|it| MirrorInfo::of(state, registry, it, now, now_ms));
+        let mut troubled = Vec::from_iter(all.filter(|info| info.problem.is_some()));
+        troubled.sort_by_key(|info| info.row.split.is_none());
+        for MirrorInfo { row, point_age, problem, .. } in troubled.into_iter().take(LINES_MAX) {
+            let age = point_age.map_or_else(
+                || "has no recovery point".to_owned(),
+                |age| format!("has a recovery point of {} s ago", age.as_secs()),
+            );
+            let kind = if row.split.is_some() { "split_brain" } else { "mirror_behind" };
+            let text = format!("mirror {} {age}: {}", row.name, problem.unwrap_or_default());
+            self.warn_about(kind, row.name.to_string(), text);
+        }
+    }
+}

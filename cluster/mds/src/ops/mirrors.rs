@@ -1,0 +1,293 @@
+//! Operations on mirrors for operators.
+//!
+//! Called by [`crate::service`]. [`crate::state::mirrors`] has the rules. Parts: [`rounds`] serves
+//! the workers, [`condition`] says how a mirror is. Must never know: generated types.
+
+pub(crate) mod condition;
+pub(crate) mod rounds;
+
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
+use crate::ops::file_systems;
+use crate::ops::leadership::Leadership;
+use crate::ops::volume::no_such_volume;
+use crate::scheduler::trash_purge::nearly_full_pools;
+use crate::state::MetaState;
+use crate::state::access::Operation;
+use crate::state::command::Command;
+use crate::state::command::mirrors::{MirrorChange, MirrorCommand};
+use crate::state::mirrors::MIRROR_VOLUMES_MAX;
+use crate::state::record::mirrors::{Content, Mirror, MirrorId, Role, ShortName};
+use crate::state::refusal::Refusal;
+use spline_types::{PoolName, TenantName, VolumeName};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+/// The times between rounds. Sessions say only once a second that they have not written.
+const EVERY: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_hours(24);
+
+/// What a change has done.
+#[derive(Default)]
+pub(crate) struct Changed {
+    /// False if things were as asked.
+    pub is_change: bool,
+    pub warnings: Vec<String>,
+}
+
+impl From<bool> for Changed {
+    fn from(is_change: bool) -> Self {
+        Self { is_change, warnings: Vec::new() }
+    }
+}
+
+/// Adds a primary, unless it exists as asked. Its worker offers it to the other site.
+///
+/// # Errors
+/// `Invalid`, `NotFound`, `Exists`; `Precondition` for a volume that can not be mirrored.
+pub(crate) async fn add(
+    context: &Context,
+    mut mirror: Mirror,
+    names: &[VolumeName],
+) -> Result<Changed, Refusal> {
+    check_size_of_group(names.len())?;
+    if BTreeSet::from_iter(names).len() < names.len() {
+        return Err(Refusal::invalid("name each volume only once in a mirror"));
+    }
+    check_every(mirror.every_ms)?;
+    context.may_decide().await?;
+
+    let ids = |state: &MetaState| {
+        state.require_mirrors()?;
+        let id =
+            |name| state.volume_named(name).map(|it| it.id).ok_or_else(|| no_such_volume(name));
+        names.iter().map(id).collect::<Result<_, _>>()
+    };
+    mirror.volumes = context.meta_log.read(ids).await??;
+
+    let is_same = |old: &Mirror| {
+        (&old.site, &old.volumes, old.every_ms) == (&mirror.site, &mirror.volumes, mirror.every_ms)
+    };
+    if context.meta_log.peek(|state| state.mirrors().named(&mirror.name).is_ok_and(is_same)) {
+        return Ok(false.into());
+    }
+    log(context, MirrorCommand::Add(Box::new(mirror))).await.map(|()| true.into())
+}
+
+/// Removes this side of a mirror.
+///
+/// # Errors
+/// `Unavailable`.
+pub(crate) async fn remove(context: &Context, name: &ShortName) -> Result<Changed, Refusal> {
+    let Some(mirror) = super::snapshot::if_found(find(context, name).await)? else {
+        return Ok(false.into());
+    };
+    let is_unfilled = context.meta_log.peek(|state| state.is_unfilled(&mirror));
+    change(context, mirror.id, MirrorChange::Remove).await?;
+
+    let mut warnings = vec![format!(
+        "site {} keeps its side until spline mirror rm {name} is run there",
+        mirror.site
+    )];
+    if is_unfilled {
+        warnings.push("the first copy had not ended, so this side's volumes are deleted".into());
+    } else {
+        warnings.extend(doubt(&mirror));
+    }
+    Ok(Changed { is_change: true, warnings })
+}
+
+/// Stops the rounds of a mirror, or lets them go on.
+///
+/// # Errors
+/// `NotFound`; `InUse` for a restored standby that guests use.
+pub(crate) async fn set_paused(
+    context: &Context,
+    name: &ShortName,
+    is_paused: bool,
+) -> Result<Changed, Refusal> {
+    let mirror = find(context, name).await?;
+    if mirror.pause.is_some() == is_paused {
+        return Ok(false.into());
+    }
+    let asked = if is_paused { MirrorChange::Pause } else { MirrorChange::Resume };
+    change(context, mirror.id, asked).await.map(|()| true.into())
+}
+
+/// Has the next free moment of a primary used for a verification.
+///
+/// # Errors
+/// `NotFound`; `Precondition` at a standby, and during a pause.
+pub(crate) async fn verify(context: &Context, name: &ShortName) -> Result<Changed, Refusal> {
+    let mirror = find(context, name).await?;
+    change(context, mirror.id, MirrorChange::Verify).await?;
+    Ok((!mirror.verification.is_due).into())
+}
+
+/// Clones the point of a mirror, under names with a prefix. A tenant's clones stay with the tenant,
+/// so its own prefix is left out.
+///
+/// # Errors
+/// `Precondition` without a point; `Exists`; those of a clone.
+pub(crate) async fn test(
+    leadership: &Leadership,
+    name: &ShortName,
+    prefix: &str,
+) -> Result<Vec<VolumeName>, Refusal> {
+    let mirror = find(&leadership.context, name).await?;
+    let (point, names) = leadership.context.meta_log.peek(|state| {
+        let names = state.volumes_in(&mirror).map(|volume| {
+            let own = TenantName::of_volume(volume.name.as_str());
+            let own = own.filter(|_| !volume.id.tenant().is_operator());
+            let rest = &volume.name.as_str()[own.map_or(0, |it| it.volume_prefix().len())..];
+            let name: VolumeName = format!("{prefix}{rest}").parse().map_err(Refusal::invalid)?;
+
+            state.ensure_tenant_may_clone(volume.id, &name)?;
+            state.ensure_name_is_free(&name).map(|()| name)
+        });
+        Ok::<_, Refusal>((state.point_of(&mirror)?, names.collect::<Result<Vec<_>, _>>()?))
+    })?;
+
+    leadership.snapshots.clone_hidden(&point, &names).await?;
+    Ok(names)
+}
+
+/// Asks the primary to hand over. With `force`, makes this side the primary at once.
+///
+/// # Errors
+/// `NotFound`; `Precondition` during the first copy, and without `force` during a pause.
+pub(crate) async fn promote(
+    context: &Context,
+    name: &ShortName,
+    force: bool,
+) -> Result<Changed, Refusal> {
+    let mirror = find(context, name).await?;
+    if mirror.role == Role::Primary {
+        return Ok(false.into());
+    }
+    if force {
+        change(context, mirror.id, MirrorChange::Promote).await?;
+        tracing::warn!(mirror = %name, "this side is the primary by force, as an operator has asked");
+        return Ok(Changed { is_change: true, warnings: Vec::from_iter(doubt(&mirror)) });
+    }
+
+    let why_not = if mirror.role == Role::Demoting {
+        "this side is handing over to the other"
+    } else if mirror.pause.is_some() {
+        "the mirror is paused"
+    } else if context.meta_log.peek(|state| state.is_unfilled(&mirror)) {
+        "the first copy has not ended"
+    } else {
+        context.mirrors().of(mirror.id).asked = Some(Instant::now());
+        return Ok(true.into());
+    };
+    Err(Refusal::precondition(format!("{why_not}, see spline mirror ls: mirror={name}")))
+}
+
+/// Makes a side in a split brain the standby. For `force` see [`super::volume::Volumes::permit`].
+///
+/// # Errors
+/// `NotFound`; `Precondition` without a split brain; `InUse` while a volume is open.
+pub(crate) async fn demote(
+    leadership: &Leadership,
+    name: &ShortName,
+    force: bool,
+) -> Result<Changed, Refusal> {
+    let context = &leadership.context;
+    let mirror = find(context, name).await?;
+    if mirror.role == Role::Standby {
+        return Ok(false.into());
+    }
+
+    let mut epochs = Vec::new();
+    for id in mirror.volumes.iter().filter(|_| mirror.split.is_some()) {
+        file_systems::await_closed(context, |state| state.volume(*id)).await;
+        let info = leadership.volumes.get_by_id(*id).await?;
+        leadership.volumes.permit(&info, Operation::Demote, force)?;
+        leadership.snapshots.prepare_rollback(&info.volume, force).await?;
+        epochs.push(info.volume.epoch);
+    }
+    change(context, mirror.id, MirrorChange::Demote(epochs)).await.map(|()| true.into())
+}
+
+/// Forgets what is outdated, and has primaries give up their snapshots for disks that are nearly
+/// full. A round that gets on keeps its own.
+pub(crate) async fn tidy(context: &Context) {
+    let now = Instant::now();
+    let burdens = context.meta_log.peek(|state| {
+        context.mirrors().prune(state, now);
+        if state.mirrors().iter().next().is_none() || state.is_recovering() {
+            return Vec::new();
+        }
+
+        let pools = nearly_full_pools(state, &context.topology(), now);
+        let is_burden = |mirror: &&Mirror| {
+            let mut registry = context.mirrors();
+            let gets_on = state.sendable(mirror).is_some()
+                && registry.peer(mirror.id, now).is_some_and(|peer| !peer.is_paused)
+                && registry.of(mirror.id).problem.is_empty();
+            let has_snapshots =
+                mirror.point.iter().chain(&mirror.pending).any(|it| !it.is_given_up);
+            mirror.role == Role::Primary
+                && has_snapshots
+                && !gets_on
+                && pool_among(state, mirror, &pools).is_some()
+        };
+        Vec::from_iter(state.mirrors().iter().filter(is_burden).map(|mirror| mirror.id))
+    });
+
+    for id in burdens {
+        if let Err(refusal) = change(context, id, MirrorChange::GiveUp).await {
+            tracing::warn!(%refusal, "could not give up the snapshots of a mirror");
+        }
+    }
+}
+
+/// One of these pools in which a mirror has a volume.
+fn pool_among(state: &MetaState, mirror: &Mirror, pools: &[PoolName]) -> Option<PoolName> {
+    let mut own = state.volumes_in(mirror).map(|it| &state.pools().get(it.attributes.pool).name);
+    own.find(|pool| pools.contains(pool)).cloned()
+}
+
+/// The warning for whoever begins to use a standby that may have half of a round.
+fn doubt(mirror: &Mirror) -> Option<String> {
+    let is_doubtful = mirror.point.as_ref().is_some_and(|it| it.content == Content::Doubtful);
+    (mirror.role == Role::Standby && (mirror.is_restored() || is_doubtful)).then(|| {
+        "the metadata was restored, so the volumes may have half of a round; check them, and if need \
+         be roll each back to its newest snapshot that is named found-… or old-point-…"
+            .to_owned()
+    })
+}
+
+fn check_size_of_group(count: usize) -> Result<(), Refusal> {
+    if (1..=MIRROR_VOLUMES_MAX).contains(&count) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("a mirror has 1 to {MIRROR_VOLUMES_MAX} volumes: count={count}")))
+}
+
+fn check_every(every_ms: u64) -> Result<(), Refusal> {
+    if every_ms == 0 || EVERY.contains(&Duration::from_millis(every_ms)) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "the time between rounds must be from 2s to 1d: every_ms={every_ms}"
+    )))
+}
+
+async fn find(context: &Context, name: &ShortName) -> Result<Mirror, Refusal> {
+    context.may_decide().await?;
+    let find = |state: &MetaState| {
+        state.require_recovered()?;
+        state.mirrors().named(name).cloned()
+    };
+    context.meta_log.read(find).await?
+}
+
+async fn change(context: &Context, id: MirrorId, change: MirrorChange) -> Result<(), Refusal> {
+    log(context, MirrorCommand::Change(id, change, unix_ms())).await
+}
+
+pub(super) async fn log(context: &Context, command: MirrorCommand) -> Result<(), Refusal> {
+    context.meta_log.propose(Command::Mirrors(command)).await.map(drop)
+}

@@ -1,0 +1,350 @@
+//! What workers ask for: the meetings of the two sides of a mirror, and the steps of a round.
+//!
+//! Each call names the site for which the worker speaks, and reaches only that site's mirrors.
+
+use super::{change, check_every, check_size_of_group, log, pool_among};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
+use crate::ops::gateways::require_unreserved;
+use crate::ops::leadership::Leadership;
+use crate::ops::soft_state::mirror_registry::{Outline, SideReport};
+use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size, usual_pool};
+use crate::scheduler::trash_purge::nearly_full_pools;
+use crate::state::MetaState;
+use crate::state::command::mirrors::{MirrorChange, MirrorCommand, Round};
+use crate::state::command::snapshots::NewVolume;
+use crate::state::record::mirrors::{
+    Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName,
+};
+use crate::state::refusal::Refusal;
+use spline_keys::WrappedKey;
+use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// The usual time between rounds.
+const EVERY: Duration = Duration::from_secs(10);
+/// The same while the volumes are open on several gateways, whose guests each cut holds.
+const EVERY_ON_SEVERAL: Duration = Duration::from_secs(30);
+/// Pause after a cut that has failed, during a hand-over. No guest runs then.
+const HAND_OVER_PAUSE: Duration = Duration::from_secs(1);
+/// Longest wait for the rollback before a round. Workers wait for 15 s.
+const ROLLBACK_LIMIT: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// A mirror as a worker names it.
+#[derive(Clone, Debug)]
+pub(crate) struct MirrorRef {
+    pub site: ShortName,
+    pub id: MirrorId,
+}
+
+impl MirrorRef {
+    /// Its row.
+    ///
+    /// # Errors
+    /// `NotFound`; `Unavailable` during a recovery.
+    pub(crate) fn find<'a>(&self, state: &'a MetaState) -> Result<&'a Mirror, Refusal> {
+        state.require_mirrors()?;
+        let found = state.mirrors().get(self.id).filter(|mirror| mirror.site == self.site);
+        found.ok_or_else(|| Refusal::not_found("the mirror was removed"))
+    }
+
+    async fn row(&self, context: &Context) -> Result<Mirror, Refusal> {
+        context.may_decide().await?;
+        context.meta_log.read(|state| self.find(state).cloned()).await?
+    }
+}
+
+/// What a worker tells at a meeting.
+pub(crate) struct News {
+    pub peer: Option<SideReport>,
+    pub unsent_bytes: Option<u64>,
+    pub problem: Option<String>,
+}
+
+/// What the worker that calls the other site does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// It has the standby created.
+    Offer,
+    Cut,
+    /// A cut is due, but the last attempt was too recent.
+    Wait,
+    /// It sends the pending round.
+    Send,
+    Verify,
+}
+
+/// A volume of the primary, for which the standby gets one.
+pub(crate) struct Offered {
+    pub name: VolumeName,
+    pub size: u64,
+    pub block_size: BlockSize,
+    pub on_unavailable: OnUnavailable,
+    pub limits: VolumeLimits,
+    pub key: Option<WrappedKey>,
+    pub kind: VolumeKind,
+}
+
+/// Takes the news of a worker, and logs what follows from them.
+///
+/// # Errors
+/// As [`MirrorRef::find`].
+pub(crate) async fn meet(context: &Context, at: &MirrorRef, news: &News) -> Result<(), Refusal> {
+    let mirror = at.row(context).await?;
+    note(context, &mirror, news);
+    let Some((report, peer)) = news.peer.as_ref().and_then(|it| Some((it, it.side?))) else {
+        return Ok(());
+    };
+
+    let next = context.meta_log.peek(|state| state.after_meeting(&mirror, &peer));
+    if next != mirror {
+        change(context, at.id, MirrorChange::Meet(peer)).await?;
+    }
+    if next.role != mirror.role {
+        context.mirrors().of(at.id).asked = None;
+        tracing::info!(mirror = %next.name, role = next.role.name(), "a hand-over has ended");
+    }
+
+    let is_asked = report.wants_primary
+        && (next.role, peer.role) == (Role::Primary, Role::Standby)
+        && peer.generation == next.generation;
+    if is_asked && context.meta_log.peek(|state| state.may_hand_over(&next)).is_ok() {
+        change(context, at.id, MirrorChange::HandOver(next.generation)).await?;
+        tracing::info!(mirror = %next.name, site = %next.site, "the primary hands over");
+    }
+    Ok(())
+}
+
+fn note(context: &Context, mirror: &Mirror, news: &News) {
+    let mut registry = context.mirrors();
+    let observed = registry.of(mirror.id);
+    observed.unsent_bytes = news.unsent_bytes.unwrap_or(observed.unsent_bytes);
+    if let Some(problem) = &news.problem {
+        observed.problem.clone_from(problem);
+    }
+
+    let Some(peer) = &news.peer else { return };
+    observed.peer = Some((peer.clone(), Instant::now()));
+    // During a round, reports wait behind its data, and would make the point seem newer.
+    let is_at_rest = mirror.role == Role::Standby && mirror.receiving.is_none();
+    let sender = peer.side.filter(|side| is_at_rest && side.role != Role::Standby);
+    if let Some((point, age)) = sender.and_then(|side| side.point).zip(peer.point_age) {
+        observed.current = Some((point, unix_ms().saturating_sub(age.as_millis() as u64)));
+    }
+}
+
+/// The time between the rounds of a mirror.
+pub(crate) fn every(state: &MetaState, mirror: &Mirror) -> Duration {
+    let sessions = state.volumes_in(mirror).filter_map(|volume| volume.session.as_ref());
+    match (mirror.every_ms, BTreeSet::from_iter(sessions.map(|it| &it.gateway.id)).len()) {
+        (0, ..=1) => EVERY,
+        (0, _) => EVERY_ON_SEVERAL,
+        (every_ms, _) => Duration::from_millis(every_ms),
+    }
+}
+
+/// What is due, after a meeting with this peer.
+pub(crate) fn next_step(
+    context: &Context,
+    state: &MetaState,
+    mirror: &Mirror,
+    report: &SideReport,
+) -> Option<Step> {
+    state.may_send(mirror).ok().filter(|()| !report.is_paused)?;
+    if !mirror.is_paired {
+        return Some(Step::Offer);
+    }
+    let peer = report.side.filter(|peer| peer.role == Role::Standby)?;
+    if state.sendable(mirror).is_some() {
+        return Some(Step::Send);
+    }
+
+    let (own, mut registry) = (state.side_of(mirror), context.mirrors());
+    let has_base = own.point.is_some() && own.point == peer.point;
+    let is_kept = mirror.point.as_ref().is_some_and(|point| !point.is_given_up);
+    if mirror.verification.is_due && has_base && is_kept {
+        return Some(Step::Verify);
+    }
+
+    let (is_due, pause) = if mirror.role == Role::Demoting {
+        (!has_base || own.last_round != own.point, HAND_OVER_PAUSE)
+    } else {
+        let (age, every) = (registry.point_age(state, mirror, unix_ms()), every(state, mirror));
+        (!has_base || mirror.verification.is_due || age.is_none_or(|age| age >= every), every)
+    };
+    // Each attempt may hold guests.
+    let may_try = registry.of(mirror.id).attempted.is_none_or(|at| at.elapsed() >= pause);
+    is_due.then_some(if may_try { Step::Cut } else { Step::Wait })
+}
+
+/// Cuts the next round, never with force.
+///
+/// # Errors
+/// Those of a cut; `Conflict` if the mirror has changed meanwhile.
+pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), Refusal> {
+    let context = &leadership.context;
+    let mirror = at.row(context).await?;
+    let (names, outlines): (Vec<_>, Vec<_>) = context.meta_log.peek(|state| {
+        let volumes = state.volumes_in(&mirror).map(|it| (it.name.clone(), Outline::of(it)));
+        state.may_send(&mirror).map(|()| volumes.unzip())
+    })?;
+
+    context.mirrors().of(at.id).attempted = Some(Instant::now());
+    let (id, cut_ms) = (PointId(rand::random()), unix_ms());
+    let cuts = leadership.snapshots.cut_all_hidden(&names).await?;
+    if !cuts.iter().map(|cut| &cut.id.volume).eq(&mirror.volumes) {
+        return Err(Refusal::conflict("a volume was renamed during the cut"));
+    }
+
+    let point = Point {
+        id: Some(id),
+        eras: cuts.iter().map(|cut| cut.id.era).collect(),
+        is_last: mirror.role == Role::Demoting,
+        ..Point::local(Content::Whole, cut_ms)
+    };
+    change(context, at.id, MirrorChange::Cut(mirror.generation, point)).await?;
+    context.mirrors().of(at.id).cut = Some((id, outlines));
+    Ok(())
+}
+
+/// Ends a verification.
+///
+/// # Errors
+/// As [`MirrorRef::find`].
+pub(crate) async fn verified(
+    context: &Context,
+    at: &MirrorRef,
+    point: PointId,
+    differing_bytes: u64,
+) -> Result<(), Refusal> {
+    let mirror = at.row(context).await?;
+    if differing_bytes > 0 {
+        tracing::error!(mirror = %mirror.name, differing_bytes, "the standby differs from its point");
+    }
+    change(context, at.id, MirrorChange::Verified(point, differing_bytes)).await
+}
+
+/// Creates a standby, or the volumes that it still lacks.
+///
+/// # Errors
+/// `Denied` for a name outside the site's prefix; `Exists`; `Precondition` for a missing key;
+/// `NoSpace`; `Invalid`.
+pub(crate) async fn accept(
+    context: &Context,
+    standby: Mirror,
+    offered: &[Offered],
+) -> Result<(), Refusal> {
+    check_size_of_group(offered.len())?;
+    check_every(standby.every_ms)?;
+    context.may_decide().await?;
+
+    let at = MirrorRef { site: standby.site.clone(), id: standby.id };
+    let plan = context.meta_log.read(|state| {
+        state.require_mirrors()?;
+        let made = at.find(state).ok().map(|mirror| mirror.volumes.len());
+        let lacking = offered.iter().enumerate().skip(made.unwrap_or(0));
+        let new = lacking.map(|(index, it)| Ok((index, it.as_standby(state, &at.site)?)));
+        Ok::<_, Refusal>((made.is_some(), new.collect::<Result<Vec<_>, Refusal>>()?))
+    });
+    let (exists, lacking) = plan.await??;
+
+    if !exists {
+        log(context, MirrorCommand::Add(Box::new(standby))).await?;
+    }
+    for (index, new) in lacking {
+        require_unreserved(context, &new.name, None).await?;
+        change(context, at.id, MirrorChange::AddVolume(index, Box::new(new))).await?;
+    }
+    Ok(())
+}
+
+impl Offered {
+    fn as_standby(&self, state: &MetaState, site: &ShortName) -> Result<NewVolume, Refusal> {
+        let Self { ref name, size, block_size, on_unavailable, limits, ref key, kind } = *self;
+        let site = state.mirrors().site(site)?;
+        check_name(name)?;
+        site.ensure_may_create(name)?;
+        check_size(size, block_size)?;
+        check_count(state)?;
+        state.ensure_name_is_free(name)?;
+
+        let asked = AskedAttributes { pool: site.pool.clone(), ..Default::default() };
+        let pool = usual_pool(state, name, PoolId::DEFAULT);
+        let attributes = asked.of_copy(state, pool, kind, key.as_ref())?;
+        let (name, now_ms) = (name.clone(), unix_ms());
+        Ok(NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms })
+    }
+}
+
+/// Begins an attempt at a round whose volumes have these sizes. Returns when they can be opened.
+///
+/// # Errors
+/// `NoSpace`; `Conflict` if the standby has changed; `Unavailable` while a rollback lasts.
+pub(crate) async fn receive(
+    context: &Context,
+    at: &MirrorRef,
+    round: Round,
+    sizes: &[u64],
+) -> Result<(), Refusal> {
+    let mirror = at.row(context).await?;
+    ensure_room(context, &mirror)?;
+    let volumes = context.meta_log.peek(|state| Vec::from_iter(state.volumes_in(&mirror).cloned()));
+    if sizes.len() != volumes.len() {
+        return Err(Refusal::invalid(format!(
+            "the two sides have other volumes: primary={} standby={}",
+            sizes.len(),
+            volumes.len()
+        )));
+    }
+
+    for (index, (volume, size)) in volumes.iter().zip(sizes).enumerate() {
+        if *size > volume.size {
+            check_size(*size, volume.block_size)?;
+            change(context, at.id, MirrorChange::Grow(index, *size)).await?;
+        }
+    }
+    change(context, at.id, MirrorChange::Receive(round)).await?;
+
+    let until = Instant::now() + ROLLBACK_LIMIT;
+    while context.meta_log.peek(|state| state.is_rolling_back(&mirror)) {
+        if Instant::now() >= until {
+            return Err(Refusal::unavailable(
+                "the standby is still being rolled back to its point",
+            ));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(())
+}
+
+/// Records how far an attempt has come. Without a position, makes its round the point.
+///
+/// # Errors
+/// `Fenced` if the attempt is over; `NoSpace`.
+pub(crate) async fn advance(
+    context: &Context,
+    at: &MirrorRef,
+    attempt: u64,
+    position: Option<Position>,
+) -> Result<(), Refusal> {
+    let mirror = at.row(context).await?;
+    let Some(position) = position else {
+        return change(context, at.id, MirrorChange::Commit(attempt)).await;
+    };
+    change(context, at.id, MirrorChange::Advance(attempt, position)).await?;
+    ensure_room(context, &mirror)
+}
+
+/// A standby leaves the last of the space to the guests of its own cluster.
+fn ensure_room(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
+    let full = context.meta_log.peek(|state| {
+        pool_among(state, mirror, &nearly_full_pools(state, &context.topology(), Instant::now()))
+    });
+    full.map_or(Ok(()), |pool| {
+        Err(Refusal::no_space(format!(
+            "a disk of the standby is nearly full, add disks there: pool={pool}"
+        )))
+    })
+}

@@ -1,0 +1,248 @@
+//! What the leader has heard about sites and mirrors: which worker calls a site, how the other
+//! sides are, and how old each point is. Pure: callers pass the time.
+
+use crate::state::MetaState;
+use crate::state::record::Volume;
+use crate::state::record::mirrors::{Content, Mirror, MirrorId, PointId, Role, ShortName, Side};
+use spline_types::{Epoch, Era, VolumeId};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A worker that has not polled for so long loses its sites.
+const WORKER_SILENCE: Duration = Duration::from_secs(5);
+/// After so long, the other side of a mirror counts as not heard. A slow line delays its reports.
+const PEER_SILENCE: Duration = Duration::from_secs(30);
+/// For how long a standby asks the primary to hand over. A request that stayed would take effect
+/// at the next reboot of a guest.
+const REQUEST_TIME: Duration = Duration::from_secs(10);
+/// Most workers that are remembered.
+const WORKERS_MAX: usize = 1024;
+
+/// One side of a mirror, as it tells the other.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SideReport {
+    /// `None` if it has no such mirror.
+    pub side: Option<Side>,
+    pub is_paused: bool,
+    pub wants_primary: bool,
+    pub point_age: Option<Duration>,
+    pub unsent_bytes: u64,
+    /// Why its worker fails.
+    pub problem: String,
+    /// A volume that keeps it from handing over.
+    pub in_use: String,
+}
+
+/// A worker that can serve sites, or says why not.
+#[derive(Clone, Debug)]
+pub(crate) struct SiteWorker {
+    pub address: String,
+    pub problem: String,
+    pub seen: Instant,
+}
+
+/// The worker that calls a site.
+struct Caller {
+    worker: u64,
+    /// `None` until its first attempt has ended; empty if it is connected.
+    problem: Option<String>,
+}
+
+/// A volume before a cut. While it stays so, only the writes of its session can change it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Outline {
+    epoch: Epoch,
+    is_open: bool,
+    size: u64,
+}
+
+impl Outline {
+    pub(crate) fn of(volume: &Volume) -> Self {
+        let is_open = volume.session.is_some() || volume.lineage.taken;
+        Self { epoch: volume.epoch, is_open, size: volume.size }
+    }
+}
+
+/// What a session has reported at some time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quiet {
+    pub epoch: Epoch,
+    /// No change has ended in this era or a later one.
+    pub since: Era,
+    pub at_ms: u64,
+}
+
+/// What is known of one mirror.
+#[derive(Debug, Default)]
+pub(crate) struct Observed {
+    pub peer: Option<(SideReport, Instant)>,
+    /// Why this site's worker fails.
+    pub problem: String,
+    pub unsent_bytes: u64,
+    /// When an operator has asked for a hand-over.
+    pub asked: Option<Instant>,
+    /// When the last cut was attempted.
+    pub attempted: Option<Instant>,
+    /// The last cut.
+    pub cut: Option<(PointId, Vec<Outline>)>,
+    /// This point has all that was written until this time of the wall clock.
+    pub current: Option<(PointId, u64)>,
+}
+
+pub(crate) struct MirrorRegistry {
+    /// When the leadership began.
+    since: Instant,
+    workers: BTreeMap<u64, SiteWorker>,
+    callers: BTreeMap<ShortName, Caller>,
+    mirrors: BTreeMap<MirrorId, Observed>,
+    quiet: BTreeMap<VolumeId, Quiet>,
+}
+
+impl MirrorRegistry {
+    pub(crate) fn new(since: Instant) -> Self {
+        let (workers, callers, mirrors, quiet) = Default::default();
+        Self { since, workers, callers, mirrors, quiet }
+    }
+
+    /// Forgets silent workers, and what no row has any more.
+    pub(crate) fn prune(&mut self, state: &MetaState, now: Instant) {
+        let table = state.mirrors();
+        self.workers.retain(|_, worker| now < worker.seen + WORKER_SILENCE);
+        self.callers.retain(|site, caller| {
+            table.site(site).is_ok()
+                && self.workers.get(&caller.worker).is_some_and(|it| it.problem.is_empty())
+        });
+        self.mirrors.retain(|id, _| table.get(*id).is_some());
+        self.quiet.retain(|id, _| table.of_volume(*id).is_some());
+    }
+
+    pub(crate) fn note_worker(&mut self, id: u64, worker: SiteWorker) {
+        if self.workers.len() < WORKERS_MAX || self.workers.contains_key(&id) {
+            self.workers.insert(id, worker);
+        }
+    }
+
+    /// Gives a site to a worker, unless another has it. Returns whether this one has it.
+    pub(crate) fn assign(&mut self, site: &ShortName, worker: u64) -> bool {
+        self.workers.get(&worker).is_some_and(|it| it.problem.is_empty())
+            && self.callers.entry(site.clone()).or_insert(Caller { worker, problem: None }).worker
+                == worker
+    }
+
+    pub(crate) fn note_call(&mut self, site: &ShortName, worker: u64, problem: Option<String>) {
+        if let Some(caller) = self.callers.get_mut(site).filter(|it| it.worker == worker) {
+            caller.problem = problem;
+        }
+    }
+
+    /// Where other sites reach this cluster.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let able = self.workers.values().filter(|worker| worker.problem.is_empty());
+        let mut addresses = Vec::from_iter(able.map(|worker| worker.address.clone()));
+        addresses.sort();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Why no worker can serve sites.
+    pub(crate) fn lack_of_workers(&self) -> Option<String> {
+        if self.workers.values().any(|worker| worker.problem.is_empty()) {
+            return None;
+        }
+        Some(self.workers.values().next().map_or_else(
+            || "no worker reports; start spline-worker on a host with the role gateway".to_owned(),
+            |worker| format!("the worker at {} {}", worker.address, worker.problem),
+        ))
+    }
+
+    pub(crate) fn is_connected(&self, site: &ShortName) -> bool {
+        self.callers.get(site).is_some_and(|caller| caller.problem.as_deref() == Some(""))
+    }
+
+    /// Why a site is not reached.
+    pub(crate) fn problem_of_site(&self, site: &ShortName, now: Instant) -> Option<String> {
+        match self.callers.get(site) {
+            Some(caller) => caller.problem.clone().filter(|problem| !problem.is_empty()),
+            None => self.lack_of_workers().filter(|_| now >= self.since + WORKER_SILENCE),
+        }
+    }
+
+    pub(crate) fn note_quiet(&mut self, volume: VolumeId, quiet: Quiet) {
+        self.quiet.insert(volume, quiet);
+    }
+
+    pub(crate) fn of(&mut self, id: MirrorId) -> &mut Observed {
+        self.mirrors.entry(id).or_default()
+    }
+
+    /// The other side, if it was heard lately.
+    pub(crate) fn peer(&self, id: MirrorId, now: Instant) -> Option<&SideReport> {
+        let (peer, heard) = self.mirrors.get(&id)?.peer.as_ref()?;
+        (now < *heard + PEER_SILENCE).then_some(peer)
+    }
+
+    /// Whether the other side would have been heard by now.
+    pub(crate) fn is_peer_silent(&self, id: MirrorId, now: Instant) -> bool {
+        self.peer(id, now).is_none() && now >= self.since + PEER_SILENCE
+    }
+
+    /// What a mirror tells the other side.
+    pub(crate) fn report(
+        &mut self,
+        state: &MetaState,
+        mirror: &Mirror,
+        now: Instant,
+        now_ms: u64,
+    ) -> SideReport {
+        let point_age = self.point_age(state, mirror, now_ms);
+        let in_use = state.volume_in_use(mirror).map(|volume| volume.name.to_string());
+        let observed = self.of(mirror.id);
+        SideReport {
+            side: Some(state.side_of(mirror)),
+            is_paused: mirror.pause.is_some(),
+            wants_primary: observed.asked.is_some_and(|at| now < at + REQUEST_TIME),
+            point_age,
+            unsent_bytes: observed.unsent_bytes,
+            problem: observed.problem.clone(),
+            in_use: in_use.unwrap_or_default(),
+        }
+    }
+
+    /// The standby has all that was written until so long ago. `None` without a whole point.
+    pub(crate) fn point_age(
+        &mut self,
+        state: &MetaState,
+        mirror: &Mirror,
+        now_ms: u64,
+    ) -> Option<Duration> {
+        let point = mirror.point.as_ref().filter(|point| point.content == Content::Whole)?;
+        if let Some(current) = point.id.zip(self.unchanged_until(state, mirror, now_ms)) {
+            self.of(mirror.id).current = Some(current);
+        }
+
+        let current = self.of(mirror.id).current.filter(|(id, _)| Some(*id) == point.id);
+        let since_ms = current.map_or(0, |(_, ms)| ms).max(point.cut_ms);
+        (!mirror.is_restored()).then(|| Duration::from_millis(now_ms.saturating_sub(since_ms)))
+    }
+
+    /// Until when a primary is known to have been equal to its point.
+    fn unchanged_until(&self, state: &MetaState, mirror: &Mirror, now_ms: u64) -> Option<u64> {
+        let point = mirror.point.as_ref().filter(|_| mirror.role != Role::Standby)?;
+        let (id, outlines) = self.mirrors.get(&mirror.id)?.cut.as_ref()?;
+        if Some(*id) != point.id || !state.is_intact(mirror, point) {
+            return None;
+        }
+
+        let mut until_ms = now_ms;
+        for (snapshot, before) in mirror.snapshots(point).zip(outlines) {
+            state.volume(snapshot.volume).filter(|volume| Outline::of(volume) == *before)?;
+            if before.is_open {
+                let quiet = self.quiet.get(&snapshot.volume)?;
+                let eras = 1..=snapshot.era.get().saturating_add(1);
+                (quiet.epoch == before.epoch && eras.contains(&quiet.since.get())).then_some(())?;
+                until_ms = until_ms.min(quiet.at_ms);
+            }
+        }
+        Some(until_ms)
+    }
+}

@@ -1,0 +1,293 @@
+//! The service `MirrorWork`. For workers. Much of what they tell comes from another site, so it is
+//! checked like any request.
+
+use super::sites::fingerprint;
+use super::{Service, keys, legible, millis, parsed};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
+use crate::ops::mirrors::rounds::{self, MirrorRef, News, Offered, Step};
+use crate::ops::sites::{self, SiteOrder, SiteReport};
+use crate::ops::snapshot::if_found;
+use crate::ops::soft_state::mirror_registry::{SideReport, SiteWorker};
+use crate::state::MetaState;
+use crate::state::command::mirrors::Round;
+use crate::state::record::Volume;
+use crate::state::record::mirrors::{Mirror, MirrorId, Point, PointId, Position, Role, Side};
+use crate::state::refusal::Refusal;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::meet_reply;
+use spline_trust::Policy;
+use spline_types::{BlockSize, VolumeKind};
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+use tonic::{Request, Response, Status};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl pb::mirror_work_server::MirrorWork for Service {
+    async fn poll(&self, request: Request<pb::PollSitesRequest>) -> Reply<pb::PollSitesReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.poll", async {
+            let (address, problem) = (legible(asked.address), legible(asked.problem));
+            let worker = SiteWorker { address, problem, seen: Instant::now() };
+            let reports = asked.sites.into_iter().map(site_report).collect::<Result<_, _>>()?;
+            let orders = sites::poll(&leadership.context, asked.worker, worker, reports).await?;
+            Ok(pb::PollSitesReply { sites: orders.into_iter().map(site_order).collect() })
+        })
+        .await
+    }
+
+    async fn meet(&self, request: Request<pb::MeetRequest>) -> Reply<pb::MeetReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.meet", async {
+            let (context, at) = (&leadership.context, mirror_ref(asked.mirror)?);
+            let news = News {
+                peer: asked.peer.map(side_report).transpose()?,
+                unsent_bytes: asked.unsent_bytes,
+                problem: asked.problem.map(legible),
+            };
+            if_found(rounds::meet(context, &at, &news).await)?;
+
+            context.meta_log.peek(|state| {
+                let mirror = if_found(at.find(state))?;
+                let reply = |mirror| meet_reply(context, state, mirror, news.peer.as_ref());
+                Ok(mirror.map(reply).unwrap_or_default())
+            })
+        })
+        .await
+    }
+
+    async fn cut(&self, request: Request<pb::MirrorRef>) -> Reply<pb::MirrorDone> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.cut", async {
+            rounds::cut(&leadership, &mirror_ref(Some(asked))?).await.map(|()| pb::MirrorDone {})
+        })
+        .await
+    }
+
+    async fn verified(&self, request: Request<pb::VerifiedRequest>) -> Reply<pb::MirrorDone> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.verified", async {
+            let (at, point) = (mirror_ref(asked.mirror)?, some_point(asked.point)?);
+            rounds::verified(&leadership.context, &at, point, asked.differing_bytes).await?;
+            Ok(pb::MirrorDone {})
+        })
+        .await
+    }
+
+    async fn accept(&self, request: Request<pb::AcceptRequest>) -> Reply<pb::MirrorDone> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.accept", async {
+            let (MirrorRef { site, id }, offer) =
+                (mirror_ref(asked.mirror)?, asked.offer.unwrap_or_default());
+            let standby =
+                Mirror::new(id, parsed(&offer.name)?, site, Role::Standby, offer.every_ms);
+            let volumes = offer.volumes.iter().map(offered).collect::<Result<Vec<_>, _>>()?;
+            rounds::accept(&leadership.context, standby, &volumes).await.map(|()| pb::MirrorDone {})
+        })
+        .await
+    }
+
+    async fn receive(&self, request: Request<pb::ReceiveRequest>) -> Reply<pb::ReceiveReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.receive", async {
+            let (at, told) = (mirror_ref(asked.mirror)?, asked.round.unwrap_or_default());
+            let round = Round {
+                id: some_point(told.id)?,
+                attempt: asked.attempt,
+                generation: told.generation,
+                seen: point(told.standby_point),
+                has_base: told.has_base,
+                cut_ms: unix_ms().saturating_sub(told.age_ms),
+            };
+            rounds::receive(&leadership.context, &at, round, &told.sizes).await?;
+
+            leadership.context.meta_log.peek(|state| {
+                let mirror = at.find(state)?;
+                let receiving = mirror.receiving.filter(|it| it.attempt == round.attempt);
+                let receiving =
+                    receiving.ok_or_else(|| Refusal::conflict("another attempt has begun"))?;
+                let Position { volume, offset } = receiving.position;
+                Ok(pb::ReceiveReply {
+                    position: Some(pb::MirrorPosition { volume, offset }),
+                    volumes: volumes(state, mirror),
+                    holder: receiving.holder(),
+                })
+            })
+        })
+        .await
+    }
+
+    async fn advance(&self, request: Request<pb::AdvanceRequest>) -> Reply<pb::MirrorDone> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirror_work.advance", async {
+            let position =
+                asked.position.map(|it| Position { volume: it.volume, offset: it.offset });
+            let at = mirror_ref(asked.mirror)?;
+            rounds::advance(&leadership.context, &at, asked.attempt, position).await?;
+            Ok(pb::MirrorDone {})
+        })
+        .await
+    }
+}
+
+fn mirror_ref(told: Option<pb::MirrorRef>) -> Result<MirrorRef, Refusal> {
+    let told = told.unwrap_or_default();
+    Ok(MirrorRef { site: parsed(&told.site)?, id: MirrorId(told.id) })
+}
+
+fn point(id: u64) -> Option<PointId> {
+    NonZeroU64::new(id).map(PointId)
+}
+
+fn some_point(id: u64) -> Result<PointId, Refusal> {
+    point(id).ok_or_else(|| Refusal::invalid("a point needs an id"))
+}
+
+fn number(id: Option<PointId>) -> u64 {
+    id.map_or(0, |id| id.0.get())
+}
+
+fn site_report(told: pb::SiteReport) -> Result<SiteReport, Refusal> {
+    Ok(SiteReport {
+        name: parsed(&told.name)?,
+        fingerprint: fingerprint(&told.fingerprint)?,
+        problem: told.problem.map(legible),
+        policy: Policy::decode(&told.policy).ok(),
+    })
+}
+
+fn site_order(SiteOrder { site, calls }: SiteOrder) -> pb::SiteOrder {
+    pb::SiteOrder {
+        name: site.name.to_string(),
+        addresses: site.addresses,
+        fingerprint: site.fingerprint.to_string(),
+        policy: site.policy.as_ref().map(Policy::encode).unwrap_or_default(),
+        rate_bytes: site.rate,
+        calls: calls.is_some(),
+        mirrors: calls.into_iter().flatten().map(|id| id.0).collect(),
+    }
+}
+
+fn side_report(told: pb::MirrorSide) -> Result<SideReport, Refusal> {
+    let role = Role::ALL.into_iter().find(|role| role.name() == told.role);
+    if role.is_none() && !told.role.is_empty() {
+        let role = legible(told.role);
+        return Err(Refusal::invalid(format!("the other site has an unknown role: role={role}")));
+    }
+    let side = role.map(|role| Side {
+        role,
+        generation: told.generation,
+        point: point(told.point),
+        last_round: point(told.last_round),
+        volumes: told.volumes as usize,
+    });
+    Ok(SideReport {
+        side,
+        is_paused: told.paused,
+        wants_primary: told.wants_primary,
+        point_age: told.point_age_ms.map(Duration::from_millis),
+        unsent_bytes: told.unsent_bytes,
+        problem: legible(told.problem),
+        in_use: legible(told.in_use),
+    })
+}
+
+fn meet_reply(
+    context: &Context,
+    state: &MetaState,
+    mirror: &Mirror,
+    peer: Option<&SideReport>,
+) -> pb::MeetReply {
+    let report = context.mirrors().report(state, mirror, Instant::now(), unix_ms());
+    let side = state.side_of(mirror);
+    let own = pb::MirrorSide {
+        role: side.role.name().to_owned(),
+        generation: side.generation,
+        point: number(side.point),
+        last_round: number(side.last_round),
+        volumes: side.volumes as u32,
+        paused: report.is_paused,
+        wants_primary: report.wants_primary,
+        point_age_ms: report.point_age.map(millis),
+        unsent_bytes: report.unsent_bytes,
+        problem: report.problem,
+        in_use: report.in_use,
+    };
+
+    let due = peer.and_then(|peer| rounds::next_step(context, state, mirror, peer));
+    let step = due.and_then(|due| {
+        Some(match due {
+            Step::Wait => return None,
+            Step::Offer => meet_reply::Step::Offer(offer(state, mirror)),
+            Step::Cut => meet_reply::Step::Cut(pb::MirrorDone {}),
+            Step::Send => meet_reply::Step::Round(round(state, mirror, peer?.side?.point)?),
+            Step::Verify => meet_reply::Step::Verify(pb::MirrorDone {}),
+        })
+    });
+    let pending = number(state.sendable(mirror).and_then(|it| it.id));
+    pb::MeetReply {
+        own: Some(own),
+        volumes: volumes(state, mirror),
+        pending,
+        step,
+        waits_to_cut: due == Some(Step::Wait),
+    }
+}
+
+fn volumes(state: &MetaState, mirror: &Mirror) -> Vec<pb::MirrorVolume> {
+    let message = |(at, volume): (usize, &Volume)| {
+        let era = |point: &Option<Point>| Some(point.as_ref()?.eras.get(at)?.get());
+        pb::MirrorVolume {
+            id: volume.id.get(),
+            identity: volume.identity().get(),
+            name: volume.name.to_string(),
+            point_era: era(&mirror.point).unwrap_or(0),
+            pending_era: era(&mirror.pending).unwrap_or(0),
+            point_is_kept: mirror.point.as_ref().is_some_and(|point| !point.is_given_up),
+        }
+    };
+    state.volumes_in(mirror).enumerate().map(message).collect()
+}
+
+fn round(state: &MetaState, mirror: &Mirror, seen: Option<PointId>) -> Option<pb::MirrorRound> {
+    let pending = state.sendable(mirror)?;
+    let sizes = mirror.snapshots(pending).map(|id| Some(state.snapshots().get(id)?.size));
+    Some(pb::MirrorRound {
+        id: number(pending.id),
+        generation: mirror.generation,
+        standby_point: number(seen),
+        has_base: seen.is_some() && state.side_of(mirror).point == seen,
+        age_ms: unix_ms().saturating_sub(pending.cut_ms),
+        sizes: sizes.collect::<Option<_>>()?,
+    })
+}
+
+fn offer(state: &MetaState, mirror: &Mirror) -> pb::MirrorOffer {
+    let offered = |volume: &Volume| pb::OfferedVolume {
+        name: volume.name.to_string(),
+        size_bytes: volume.size,
+        block_size: volume.block_size.bytes(),
+        on_unavailable: volume.on_unavailable.to_string(),
+        limits: volume.limits.to_string(),
+        wrapped_key: keys::text(volume.attributes.encryption.key()),
+        is_file_system: volume.is_file_system(),
+    };
+    let volumes = state.volumes_in(mirror).map(offered).collect();
+    pb::MirrorOffer { name: mirror.name.to_string(), every_ms: mirror.every_ms, volumes }
+}
+
+fn offered(told: &pb::OfferedVolume) -> Result<Offered, Refusal> {
+    let key = Some(&told.wrapped_key).filter(|key| !key.is_empty()).map(|key| key.parse());
+    let block_size = BlockSize::from_bytes(told.block_size);
+    Ok(Offered {
+        name: parsed(&told.name)?,
+        size: told.size_bytes,
+        block_size: block_size.ok_or_else(|| Refusal::invalid("the block size is unknown"))?,
+        on_unavailable: parsed(&told.on_unavailable)?,
+        limits: parsed(&told.limits)?,
+        key: key.transpose().map_err(|why| Refusal::invalid(format!("{why}")))?,
+        kind: if told.is_file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
+    })
+}

@@ -1,0 +1,142 @@
+//! The service `Mirrors`. For the command line and the HTTP API.
+
+use super::{Service, millis, name, parsed};
+use crate::clock::unix_ms;
+use crate::ops::context::Context;
+use crate::ops::mirrors::condition::MirrorInfo;
+use crate::ops::mirrors::{self, Changed};
+use crate::state::MetaState;
+use crate::state::record::mirrors::{Mirror, MirrorId, Role, ShortName};
+use spline_rpc::mds as pb;
+use std::time::Instant;
+use tonic::{Request, Response, Status};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl pb::mirrors_server::Mirrors for Service {
+    async fn list(&self, _: Request<pb::ListMirrorsRequest>) -> Reply<pb::ListMirrorsReply> {
+        let leadership = self.leadership().await?;
+        self.serve("mirrors.list", async {
+            let context = &leadership.context;
+            let list = |state: &MetaState| {
+                Vec::from_iter(state.mirrors().iter().map(|it| message(context, state, it)))
+            };
+            let mut mirrors = context.meta_log.read(list).await?;
+            mirrors.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(pb::ListMirrorsReply { mirrors })
+        })
+        .await
+    }
+
+    async fn add(&self, request: Request<pb::AddMirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.add", async {
+            let (id, site) = (MirrorId(rand::random_range(1..=u64::MAX)), parsed(&asked.site)?);
+            let mirror = Mirror::new(id, parsed(&asked.name)?, site, Role::Primary, asked.every_ms);
+            let volumes = asked.volumes.iter().map(|it| name(it)).collect::<Result<Vec<_>, _>>()?;
+
+            let changed = mirrors::add(&leadership.context, mirror.clone(), &volumes).await?;
+            Ok(reply(&leadership.context, &mirror.name, changed))
+        })
+        .await
+    }
+
+    async fn remove(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.remove", async {
+            let name = parsed(&asked.name)?;
+            let changed = mirrors::remove(&leadership.context, &name).await?;
+            Ok(reply(&leadership.context, &name, changed))
+        })
+        .await
+    }
+
+    async fn pause(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.pause", async {
+            let name = parsed(&asked.name)?;
+            let changed = mirrors::set_paused(&leadership.context, &name, true).await?;
+            Ok(reply(&leadership.context, &name, changed))
+        })
+        .await
+    }
+
+    async fn resume(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.resume", async {
+            let name = parsed(&asked.name)?;
+            let changed = mirrors::set_paused(&leadership.context, &name, false).await?;
+            Ok(reply(&leadership.context, &name, changed))
+        })
+        .await
+    }
+
+    async fn verify(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.verify", async {
+            let name = parsed(&asked.name)?;
+            let changed = mirrors::verify(&leadership.context, &name).await?;
+            Ok(reply(&leadership.context, &name, changed))
+        })
+        .await
+    }
+
+    async fn promote(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.promote", async {
+            let name = parsed(&asked.name)?;
+            let changed = mirrors::promote(&leadership.context, &name, asked.force).await?;
+            Ok(reply(&leadership.context, &name, changed))
+        })
+        .await
+    }
+
+    async fn demote(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.demote", async {
+            let name = parsed(&asked.name)?;
+            let changed = mirrors::demote(&leadership, &name, asked.force).await?;
+            Ok(reply(&leadership.context, &name, changed))
+        })
+        .await
+    }
+
+    async fn test(&self, request: Request<pb::TestMirrorRequest>) -> Reply<pb::TestMirrorReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("mirrors.test", async {
+            let clones = mirrors::test(&leadership, &parsed(&asked.name)?, &asked.prefix).await?;
+            Ok(pb::TestMirrorReply { volumes: clones.iter().map(ToString::to_string).collect() })
+        })
+        .await
+    }
+}
+
+fn reply(context: &Context, name: &ShortName, changed: Changed) -> pb::MirrorReply {
+    let shown =
+        |state: &MetaState| Some(message(context, state, state.mirrors().named(name).ok()?));
+    let Changed { is_change, warnings } = changed;
+    pb::MirrorReply { mirror: context.meta_log.peek(shown), changed: is_change, warnings }
+}
+
+fn message(context: &Context, state: &MetaState, mirror: &Mirror) -> pb::Mirror {
+    let info = MirrorInfo::of(state, &mut context.mirrors(), mirror, Instant::now(), unix_ms());
+    let peer = info.peer.unwrap_or_default();
+    pb::Mirror {
+        name: mirror.name.to_string(),
+        site: mirror.site.to_string(),
+        role: mirror.role.name().to_owned(),
+        generation: mirror.generation,
+        volumes: info.volumes.iter().map(ToString::to_string).collect(),
+        every_ms: millis(info.every),
+        state: info.state.to_owned(),
+        point_age_ms: info.point_age.map(millis),
+        unsent_bytes: info.unsent_bytes,
+        problem: info.problem.unwrap_or_default(),
+        peer_role: peer.side.map_or("", |side| side.role.name()).to_owned(),
+        peer_in_use: peer.in_use,
+        verifying: mirror.verification.is_due,
+        verified_unix_ms: mirror.verification.ended_ms,
+        differing_bytes: mirror.verification.differing_bytes,
+    }
+}

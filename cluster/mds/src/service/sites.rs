@@ -1,0 +1,104 @@
+//! The service `Sites`. For the command line.
+
+use super::{Service, optional, parsed};
+use crate::ops::context::Context;
+use crate::ops::sites::{self, AskedSite};
+use crate::state::MetaState;
+use crate::state::record::mirrors::{ShortName, Site};
+use crate::state::refusal::Refusal;
+use spline_rpc::mds as pb;
+use spline_trust::Fingerprint;
+use std::time::Instant;
+use tonic::{Request, Response, Status};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl pb::sites_server::Sites for Service {
+    async fn list(&self, _: Request<pb::ListSitesRequest>) -> Reply<pb::ListSitesReply> {
+        let leadership = self.leadership().await?;
+        self.serve("sites.list", async {
+            let context = &leadership.context;
+            context.meta_log.read(|state| list(context, state)).await
+        })
+        .await
+    }
+
+    async fn add(&self, request: Request<pb::SiteRequest>) -> Reply<pb::Site> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("sites.add", async {
+            let asked = settings(asked)?;
+            sites::add(&leadership.context, asked.clone()).await?;
+            shown(&leadership.context, &asked.name)
+        })
+        .await
+    }
+
+    async fn set(&self, request: Request<pb::SiteRequest>) -> Reply<pb::Site> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("sites.set", async {
+            let asked = settings(asked)?;
+            sites::set(&leadership.context, asked.clone()).await?;
+            shown(&leadership.context, &asked.name)
+        })
+        .await
+    }
+
+    async fn remove(&self, request: Request<pb::NamedSite>) -> Reply<pb::RemoveSiteReply> {
+        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
+        self.serve("sites.remove", async {
+            let existed = sites::remove(&leadership.context, parsed(&asked.name)?).await?;
+            Ok(pb::RemoveSiteReply { existed })
+        })
+        .await
+    }
+}
+
+pub(super) fn fingerprint(text: &str) -> Result<Fingerprint, Refusal> {
+    text.parse().map_err(|why| Refusal::invalid(format!("{why}; spline site show prints it")))
+}
+
+fn settings(asked: pb::SiteRequest) -> Result<AskedSite, Refusal> {
+    Ok(AskedSite {
+        name: parsed(&asked.name)?,
+        addresses: asked.addresses,
+        fingerprint: asked.fingerprint.as_deref().map(fingerprint).transpose()?,
+        prefix: asked.prefix,
+        pool: asked.pool.as_deref().map(optional).transpose()?,
+        rate: asked.rate_bytes,
+    })
+}
+
+fn list(context: &Context, state: &MetaState) -> pb::ListSitesReply {
+    let sites = state.mirrors().sites().iter().map(|site| message(context, state, site)).collect();
+    let (own, registry) = (sites::own_fingerprints(state).pop(), context.mirrors());
+    let problem = (state.require_mirrors().err().map(|refusal| refusal.message))
+        .or_else(|| own.is_none().then(|| "the cluster has no certificate authority".to_owned()))
+        .or_else(|| registry.lack_of_workers());
+    pb::ListSitesReply {
+        sites,
+        own_addresses: registry.addresses(),
+        own_fingerprint: own.map(|it| it.to_string()).unwrap_or_default(),
+        own_problem: problem.unwrap_or_default(),
+    }
+}
+
+fn shown(context: &Context, name: &ShortName) -> Result<pb::Site, Refusal> {
+    context.meta_log.peek(|state| Ok(message(context, state, state.mirrors().site(name)?)))
+}
+
+fn message(context: &Context, state: &MetaState, site: &Site) -> pb::Site {
+    let newest = site.policy.as_ref().and_then(|policy| policy.authorities.last());
+    let registry = context.mirrors();
+    pb::Site {
+        name: site.name.to_string(),
+        addresses: site.addresses.clone(),
+        fingerprint: newest.map_or(site.fingerprint, |it| it.fingerprint()).to_string(),
+        prefix: site.prefix.clone(),
+        pool: site.pool.as_ref().map(ToString::to_string).unwrap_or_default(),
+        rate_bytes: site.rate,
+        mirrors: state.mirrors().iter().filter(|it| it.site == site.name).count() as u32,
+        connected: registry.is_connected(&site.name),
+        problem: registry.problem_of_site(&site.name, Instant::now()).unwrap_or_default(),
+    }
+}
