@@ -35,6 +35,10 @@ pub struct Config {
     /// The address that others use to connect, if it is not the one in `listen`.
     #[serde(with = "address")]
     pub advertise: Option<SocketAddr>,
+    /// Where the workers of other sites call, once the cluster has a site. Empty: port 6721 of the
+    /// address in `listen`.
+    #[serde(with = "address")]
+    pub site_listen: Option<SocketAddr>,
     /// Address at which `/metrics` is served.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
@@ -61,6 +65,7 @@ impl Default for Config {
             mds: vec!["127.0.0.1:6700".into()],
             listen: None,
             advertise: None,
+            site_listen: None,
             metrics_listen: None,
             trust_dir: spline_trust::DEFAULT_DIR.into(),
             local_tls: false,
@@ -87,11 +92,16 @@ impl Config {
 
         address::check_distinct(&[
             ("listen", self.listen),
+            ("site_listen", self.site_listen),
             ("metrics_listen", self.metrics_listen),
         ])
         .map_err(Error::msg)?;
         listen_address::ensure_reachable(self.listen, self.advertise).map_err(Error::msg)?;
 
+        ensure!(
+            self.site_listen.is_none_or(|it| it.port() != 0),
+            "site_listen: other sites must know the port, so write another than 0"
+        );
         ensure!(tasks <= TASKS_MAX, "tasks: write a number from 0 to {TASKS_MAX}: value={tasks}");
         ensure!(
             task_rate.0 == 0 || task_rate >= RATE_MIN,

@@ -1,16 +1,19 @@
-//! The worker: executes long tasks, and is the only process that reads and writes backups. It
-//! keeps no state, so any number may run, and any of them may be killed at any time.
+//! The worker: executes long tasks, and is the only process that reads and writes backups, or
+//! speaks to another site. It keeps no state, so any number may run, and any of them may be killed
+//! at any time.
 //!
 //! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
 //! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` →
 //! `rate_limiter`. In the order of a restored volume's read: `listener` → `backup_layers`.
+//! `mirrors` has all about other sites.
 
 mod backup_layers;
 mod config;
 mod listener;
 mod metrics;
+mod mirrors;
 mod rate_limiter;
 mod service;
 mod tasks;
@@ -38,6 +41,8 @@ struct Shared {
     layers: backup_layers::Layers,
     rate_limiter: rate_limiter::RateLimiter,
     metrics: metrics::Metrics,
+    /// Notified when the cluster has the level of mirrors.
+    has_mirror_work: tokio::sync::Notify,
 }
 
 /// A running worker.
@@ -83,6 +88,7 @@ impl Worker {
             layers: backup_layers::Layers::new(config.cache),
             rate_limiter: rate_limiter::RateLimiter::new(config.task_rate),
             metrics: metrics::Metrics::register(registry),
+            has_mirror_work: tokio::sync::Notify::new(),
         });
 
         let stop = CancellationToken::new();
@@ -93,6 +99,8 @@ impl Worker {
             listener::run(Arc::clone(&shared), socket),
         ));
         serving.spawn(backup_layers::forget_ended(Arc::clone(&shared)));
+        let for_sites = config.site_listen.unwrap_or((listen.ip(), mirrors::PORT).into());
+        serving.spawn(mirrors::run(Arc::clone(&shared), for_sites, advertised.ip()));
         let working = JoinSet::from_iter([service::run(shared, config.tasks, stop.clone())]);
 
         Ok(Self { address, stop, working, serving })

@@ -25,6 +25,10 @@ pub(crate) struct Metrics {
     pub(crate) requests: Outcomes,
     pub(crate) request_seconds: Histogram,
     pub(crate) flattened_bytes: Counter,
+    pub(crate) mirror_rounds: Outcomes,
+    pub(crate) site_sent_bytes: Counter,
+    pub(crate) site_received_bytes: Counter,
+    pub(crate) site_refusals: Counter,
 }
 
 impl Metrics {
@@ -38,6 +42,10 @@ impl Metrics {
             requests: Outcomes::default(),
             request_seconds: latency_histogram(),
             flattened_bytes: Counter::default(),
+            mirror_rounds: Outcomes::default(),
+            site_sent_bytes: Counter::default(),
+            site_received_bytes: Counter::default(),
+            site_refusals: Counter::default(),
         };
 
         let registry = registry.sub_registry_with_prefix("spline_worker");
@@ -65,6 +73,18 @@ impl Metrics {
             "Bytes copied into clones",
             all.flattened_bytes.clone(),
         );
+        registry.register(
+            "mirror_rounds",
+            "Rounds and verifications of mirrors that have ended",
+            all.mirror_rounds.0.clone(),
+        );
+        for (name, help, counter) in [
+            ("site_sent_bytes", "Bytes sent to other sites", &all.site_sent_bytes),
+            ("site_received_bytes", "Bytes received from other sites", &all.site_received_bytes),
+            ("site_refusals", "Callers that were not accepted as a site", &all.site_refusals),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
 
         all
     }

@@ -24,6 +24,10 @@ impl RateLimiter {
         )
     }
 
+    pub(crate) fn has_limit(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Waits until all earlier bytes are paid for, then counts these. A wait that is dropped costs
     /// the others nothing.
     pub(crate) async fn take(&self, bytes: u64) {

@@ -37,6 +37,11 @@ impl Mds {
         Self { leader: leader.for_large_messages(CALL_LIMIT), me, cluster: OnceLock::new() }
     }
 
+    /// Random, and new at each start.
+    pub(crate) fn worker_id(&self) -> u64 {
+        self.me.id
+    }
+
     pub(crate) fn cluster(&self) -> Option<&ClusterId> {
         self.cluster.get()
     }

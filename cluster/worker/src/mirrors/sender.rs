@@ -1,0 +1,330 @@
+//! The primary's end of a round or a verification: reads a snapshot of each volume, and sends the
+//! blocks that the standby lacks, in ascending order.
+
+use super::link::{Link, out_of_turn};
+use super::plan::{self, Batch, Treatment};
+use super::site::Site;
+use super::{BEAT, Services, blocks, spawn};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use spline_client::SnapshotReader;
+use spline_rpc::mds as pb;
+use spline_rpc::mds::site_message::Kind;
+use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, VOLUME_BYTES_MAX};
+use spline_types::{ByteRange, ChunkChanges, ChunkIndex, Era, VolumeId};
+use std::collections::VecDeque;
+use std::ops::Range;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Batches that are read, and whose hashes are asked for, before the first of them is sent.
+const BATCHES_AHEAD: usize = 16;
+/// The answers to all of them must have room, or both ends would wait for the other to read.
+pub(super) const UNREAD_MAX: usize = BATCHES_AHEAD + 1;
+/// Reads of one batch at a time.
+const READS_AT_ONCE: usize = 4;
+/// The most chunks of a volume.
+const CHUNKS_MAX: usize = (VOLUME_BYTES_MAX / CHUNK_BYTES as u64) as usize;
+
+/// How the ranges of a volume are found that may differ at the standby.
+enum Base {
+    /// By a diff from this snapshot.
+    Snapshot(Era),
+    /// In these eighths.
+    Eighths(Vec<ChunkChanges>),
+}
+
+/// Why blocks are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// To send the round with this id.
+    Round(u64),
+    /// To count those that differ from the point with this id.
+    Verification(u64),
+}
+
+pub(super) struct Sender<'a> {
+    services: &'a Services,
+    site: &'a Site,
+    mirror: &'a pb::MirrorRef,
+    link: &'a mut Link,
+    volumes: Vec<pb::MirrorVolume>,
+    purpose: Purpose,
+    /// All before it has been sent.
+    position: pb::MirrorPosition,
+    /// Of what has been listed so far.
+    unsent_bytes: u64,
+    differing_bytes: u64,
+    reported: Instant,
+}
+
+impl<'a> Sender<'a> {
+    pub(super) fn new(
+        services: &'a Services,
+        site: &'a Site,
+        mirror: &'a pb::MirrorRef,
+        link: &'a mut Link,
+        meeting: pb::MeetReply,
+    ) -> Self {
+        Self {
+            services,
+            site,
+            mirror,
+            link,
+            purpose: Purpose::Verification(meeting.own.map_or(0, |own| own.point)),
+            volumes: meeting.volumes,
+            position: pb::MirrorPosition::default(),
+            unsent_bytes: 0,
+            differing_bytes: 0,
+            reported: Instant::now(),
+        }
+    }
+
+    /// Returns when the round is the standby's point.
+    pub(super) async fn send_round(mut self, round: pb::MirrorRound) -> Result<()> {
+        self.purpose = Purpose::Round(round.id);
+        let outcome = self.try_round(round).await;
+        self.count("send", outcome)
+    }
+
+    async fn try_round(&mut self, mut round: pb::MirrorRound) -> Result<()> {
+        let (has_base, asked) = (round.has_base, Instant::now());
+        let _permit = self.site.sending.acquire().await?;
+        round.age_ms = round.age_ms.saturating_add(asked.elapsed().as_millis() as u64);
+        let Kind::Resume(position) = self.link.ask(Kind::Begin(round)).await? else {
+            return Err(out_of_turn());
+        };
+        self.position = position;
+        self.walk(has_base).await?;
+
+        // A salvage meanwhile may have let it read wrong data.
+        self.report().await?;
+        let answer = self.link.ask(Kind::Commit(pb::MirrorDone {})).await?;
+        matches!(answer, Kind::Commit(_)).then_some(()).ok_or_else(out_of_turn)
+    }
+
+    /// Compares all of the point with the standby's, and tells the metadata server the result.
+    pub(super) async fn verify(mut self) -> Result<()> {
+        let outcome = self.try_verification().await;
+        self.count("verify", outcome)
+    }
+
+    async fn try_verification(&mut self) -> Result<()> {
+        let _permit = self.site.sending.acquire().await?;
+        self.walk(false).await?;
+
+        let (Purpose::Verification(point) | Purpose::Round(point)) = self.purpose;
+        let (mirror, differing_bytes) = (Some(self.mirror.clone()), self.differing_bytes);
+        self.services.mds.verified(pb::VerifiedRequest { mirror, point, differing_bytes }).await?;
+        Ok(())
+    }
+
+    fn count(&self, kind: &'static str, outcome: Result<()>) -> Result<()> {
+        let word = if outcome.is_ok() { "done" } else { "failed" };
+        self.services.shared.metrics.mirror_rounds.count(kind, word);
+        outcome
+    }
+
+    /// Goes through the volumes from the position on. Gives up when the connection ends, also while
+    /// this cluster does not answer.
+    async fn walk(&mut self, has_base: bool) -> Result<()> {
+        let (mut readers, mut end) = (Vec::new(), self.link.end());
+        let outcome = tokio::select! {
+            outcome = self.walk_with(has_base, &mut readers) => outcome,
+            error = end.wait() => Err(error),
+        };
+        for reader in readers {
+            reader.close().await;
+        }
+        outcome
+    }
+
+    async fn walk_with(&mut self, has_base: bool, readers: &mut Vec<SnapshotReader>) -> Result<()> {
+        let first = self.position;
+        let mut bases = Vec::new();
+        for volume in self.volumes.iter().skip(first.volume as usize) {
+            let is_round = matches!(self.purpose, Purpose::Round(_));
+            let era = Era::new(if is_round { volume.pending_era } else { volume.point_era });
+            let client = &self.services.shared.client;
+            let (reader, _) = client.open_stored_snapshot(VolumeId::new(volume.id), era).await?;
+            readers.push(reader.clone());
+
+            let since = has_base.then(|| Era::new(volume.point_era));
+            bases.push(match since.filter(|_| volume.point_is_kept) {
+                Some(era) => Base::Snapshot(era),
+                None => Base::Eighths(reader.changes(since).await?),
+            });
+        }
+
+        let start_of = |at: usize| if at == 0 { first.offset } else { 0 };
+        for (at, (reader, base)) in readers.iter().zip(&bases).enumerate() {
+            if let Base::Eighths(ours) = base {
+                let steps = plan::of_eighths(ours, &[], reader.geometry().size);
+                let all = plan::batches(steps, start_of(at)..u64::MAX);
+                self.unsent_bytes += all.map(|batch| batch.work()).sum::<u64>();
+            }
+        }
+
+        for (at, (reader, base)) in readers.iter().zip(bases).enumerate() {
+            self.position =
+                pb::MirrorPosition { volume: first.volume + at as u32, offset: start_of(at) };
+            match base {
+                Base::Snapshot(era) => self.send_diff(reader, era).await?,
+                Base::Eighths(ours) => self.send_eighths(reader, &ours).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_diff(&mut self, reader: &SnapshotReader, base: Era) -> Result<()> {
+        let (part, chunk_bytes) =
+            (self.position.offset..reader.geometry().size, CHUNK_BYTES.into());
+        let chunks = part.start / chunk_bytes..part.end.div_ceil(chunk_bytes);
+
+        for first in chunks.step_by(DIFF_CHUNKS as usize) {
+            let diff = reader.diff(base, ChunkIndex::new(first as u32)).await?;
+            let diff = diff.context("the cluster's level has no diffs")?;
+
+            // A chunk that was discarded whole is known only by its eighths.
+            let mut emptied = Vec::new();
+            for chunk in diff.iter().filter(|chunk| chunk.is_coarse) {
+                let start = u64::from(chunk.index.get()) * chunk_bytes;
+                let Ok(range) = byte_range(&(start..part.end.min(start + chunk_bytes))) else {
+                    continue;
+                };
+                if reader.status(range).await?.iter().all(|extent| extent.zero) {
+                    emptied.push(chunk.index);
+                }
+            }
+
+            let steps = || {
+                let (diff, emptied) = (&diff, &emptied);
+                let all = diff.iter().flat_map(move |chunk| {
+                    let is_empty = emptied.binary_search(&chunk.index).is_ok();
+                    plan::of_diff(chunk).map(move |(treatment, range)| {
+                        (if is_empty { Treatment::Discard } else { treatment }, range)
+                    })
+                });
+                Box::new(plan::batches(all, part.clone())) as Batches
+            };
+            self.unsent_bytes += steps().map(|batch| batch.work()).sum::<u64>();
+            self.send_batches(reader, steps()).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_eighths(&mut self, reader: &SnapshotReader, ours: &[ChunkChanges]) -> Result<()> {
+        let mut theirs = Vec::new();
+        self.link.send(Kind::ListFilled(self.position.volume)).await?;
+        loop {
+            let Kind::Filled(part) = self.link.receive().await? else { return Err(out_of_turn()) };
+            if part.is_empty() {
+                break;
+            }
+            theirs.extend(part);
+            ensure!(theirs.len() <= CHUNKS_MAX, "the other site lists too many chunks");
+        }
+
+        let size = reader.geometry().size;
+        let steps = plan::of_eighths(ours, &theirs, size);
+        let batches: Batches = match self.purpose {
+            Purpose::Round(_) => Box::new(plan::batches(steps, self.position.offset..u64::MAX)),
+            // Zeros that were written are equal to holes.
+            Purpose::Verification(_) => Box::new(plan::batches(
+                steps.map(|(_, range)| (Treatment::Compare, range)),
+                0..size,
+            )),
+        };
+        self.send_batches(reader, batches).await
+    }
+
+    async fn send_batches(&mut self, reader: &SnapshotReader, batches: Batches<'_>) -> Result<()> {
+        let mut ahead = VecDeque::new();
+        for batch in batches {
+            if batch.treatment == Treatment::Compare {
+                let (volume, length) = (self.position.volume, batch.bytes() as u32);
+                let offset = batch.end() - batch.bytes();
+                self.link.send(Kind::Hash(pb::HashRequest { volume, offset, length })).await?;
+            }
+            ahead.push_back((spawn(read(reader.clone(), batch.clone())), batch));
+
+            if ahead.len() == BATCHES_AHEAD
+                && let Some((data, batch)) = ahead.pop_front()
+            {
+                self.send_batch(&batch, data).await?;
+            }
+        }
+
+        for (data, batch) in ahead {
+            self.send_batch(&batch, data).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_batch(
+        &mut self,
+        batch: &Batch,
+        data: AbortOnDropHandle<Result<Vec<Bytes>>>,
+    ) -> Result<()> {
+        let theirs = match batch.treatment {
+            Treatment::Compare => match self.link.receive().await? {
+                Kind::Hashes(hashes) => hashes,
+                _ => return Err(out_of_turn()),
+            },
+            _ => Vec::new(),
+        };
+        let message = blocks::select(batch, &data.await??, &theirs);
+
+        let changed_bytes = blocks::changed_bytes(&message);
+        self.differing_bytes += changed_bytes;
+        if changed_bytes > 0 && matches!(self.purpose, Purpose::Round(_)) {
+            let message = pb::MirrorBlocks { volume: self.position.volume, ..message };
+            self.link.send(Kind::Blocks(blocks::compress(message))).await?;
+        }
+
+        self.position.offset = batch.end();
+        self.unsent_bytes = self.unsent_bytes.saturating_sub(batch.work());
+        if self.reported.elapsed() >= BEAT { self.report().await } else { Ok(()) }
+    }
+
+    /// Tells both metadata servers how far it is. Fails if the work is not wanted any more.
+    async fn report(&mut self) -> Result<()> {
+        let meeting = self.services.mds.meet(pb::MeetRequest {
+            mirror: Some(self.mirror.clone()),
+            unsent_bytes: Some(self.unsent_bytes),
+            problem: Some(String::new()),
+            peer: None,
+        });
+        let pb::MeetReply { own, pending, .. } = meeting.await?;
+        let (is_wanted, position) = match self.purpose {
+            Purpose::Round(id) => (pending == id, Some(self.position)),
+            Purpose::Verification(id) => {
+                (own.as_ref().is_some_and(|own| own.point == id && !own.paused), None)
+            }
+        };
+        ensure!(is_wanted, "the round was stopped, because the mirror has changed");
+
+        self.link.send(Kind::Mark(pb::MirrorMark { side: own, position })).await?;
+        self.reported = Instant::now();
+        Ok(())
+    }
+}
+
+type Batches<'a> = Box<dyn Iterator<Item = Batch> + Send + 'a>;
+
+fn byte_range(range: &Range<u64>) -> Result<ByteRange> {
+    let length = range.end.checked_sub(range.start).filter(|length| *length > 0);
+    length.and_then(|length| ByteRange::new(range.start, length)).context("an empty range")
+}
+
+async fn read(reader: SnapshotReader, batch: Batch) -> Result<Vec<Bytes>> {
+    if batch.treatment == Treatment::Discard {
+        return Ok(Vec::new());
+    }
+    let read = |range| {
+        let reader = reader.clone();
+        async move { reader.read(byte_range(&range)?).await.context("can not read the snapshot") }
+    };
+    stream::iter(batch.ranges).map(read).buffered(READS_AT_ONCE).try_collect().await
+}

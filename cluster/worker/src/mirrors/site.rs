@@ -1,0 +1,135 @@
+//! What the connections of a site share: whom they accept, and the rate limit.
+
+use crate::rate_limiter::RateLimiter;
+use anyhow::anyhow;
+use spline_rpc::mds as pb;
+use spline_trust::{Policy, SitePeer, SitePin};
+use spline_types::ByteSize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Semaphore;
+
+/// Most rounds at once, to a site and from it. Each has some dozen MiB under way.
+const ROUNDS_MAX: usize = 16;
+
+/// Another cluster. Any change of its settings makes a new one.
+pub(super) struct Site {
+    pub(super) name: String,
+    pub(super) addresses: Vec<String>,
+    rate: u64,
+    pub(super) rate_limiter: RateLimiter,
+    pub(super) sending: Semaphore,
+    pub(super) receiving: Semaphore,
+    known: Mutex<Known>,
+}
+
+struct Known {
+    pin: SitePin,
+    /// The newest policy that it has sent, for the next poll.
+    told: Option<Policy>,
+    /// Of the calls to it; empty if they succeed.
+    problem: Option<String>,
+    /// It was removed, or has other settings now.
+    is_replaced: bool,
+}
+
+/// All sites of the cluster.
+#[derive(Default)]
+pub(super) struct Sites(Mutex<Vec<Arc<Site>>>);
+
+// No holder leaves its content half changed.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Sites {
+    pub(super) fn all(&self) -> Vec<Arc<Site>> {
+        lock(&self.0).clone()
+    }
+
+    pub(super) fn reports(&self) -> Vec<pb::SiteReport> {
+        self.all().iter().map(|site| site.report()).collect()
+    }
+
+    /// Returns the site of each order.
+    pub(super) fn follow<'a>(
+        &self,
+        orders: &'a [pb::SiteOrder],
+    ) -> Vec<(Arc<Site>, &'a pb::SiteOrder)> {
+        let mut all = lock(&self.0);
+        let mut before = std::mem::take(&mut *all);
+        let mut follow = |order: &'a pb::SiteOrder| {
+            let policy = Policy::decode(&order.policy).ok();
+            let pin = SitePin { fingerprint: order.fingerprint.parse().ok()?, policy };
+            let same = before.extract_if(.., |site| site.is_as_ordered(order, &pin)).next();
+            let site = same.unwrap_or_else(|| Arc::new(Site::new(order, pin.clone())));
+            lock(&site.known).pin = pin;
+            Some((site, order))
+        };
+        let sites = Vec::from_iter(orders.iter().filter_map(&mut follow));
+
+        before.iter().for_each(|site| lock(&site.known).is_replaced = true);
+        all.extend(sites.iter().map(|(site, _)| Arc::clone(site)));
+        sites
+    }
+}
+
+impl Site {
+    fn new(order: &pb::SiteOrder, pin: SitePin) -> Self {
+        Self {
+            name: order.name.clone(),
+            addresses: order.addresses.clone(),
+            rate: order.rate_bytes,
+            rate_limiter: RateLimiter::new(ByteSize(order.rate_bytes)),
+            sending: Semaphore::new(ROUNDS_MAX),
+            // Twice, for attempts whose connections have broken unnoticed.
+            receiving: Semaphore::new(2 * ROUNDS_MAX),
+            known: Mutex::new(Known { pin, told: None, problem: None, is_replaced: false }),
+        }
+    }
+
+    fn is_as_ordered(&self, order: &pb::SiteOrder, pin: &SitePin) -> bool {
+        let known = &lock(&self.known).pin;
+        // An operator has named the authority again, so that the site is asked for its policy.
+        let is_reset = known.policy.is_some() && pin.policy.is_none();
+        (&self.name, &self.addresses, self.rate)
+            == (&order.name, &order.addresses, order.rate_bytes)
+            && known.fingerprint == pin.fingerprint
+            && !is_reset
+    }
+
+    fn report(&self) -> pb::SiteReport {
+        let known = lock(&self.known);
+        let revision = known.pin.policy.as_ref().map(|policy| policy.revision);
+        let news = known.told.as_ref().filter(|told| Some(told.revision) > revision);
+        pb::SiteReport {
+            name: self.name.clone(),
+            fingerprint: known.pin.fingerprint.to_string(),
+            problem: known.problem.clone(),
+            policy: news.map(Policy::encode).unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn pin(&self) -> SitePin {
+        lock(&self.known).pin.clone()
+    }
+
+    /// Checks that a peer still speaks for this site.
+    pub(super) fn accepts(&self, peer: &SitePeer) -> anyhow::Result<()> {
+        let known = lock(&self.known);
+        anyhow::ensure!(!known.is_replaced, "the settings of site {} have changed", self.name);
+        known.pin.accepts(peer).map_err(|why| anyhow!("the peer is not accepted: {why}"))
+    }
+
+    /// Takes the policy in a hello, if it has one.
+    pub(super) fn learn(&self, hello: &pb::SiteHello) -> anyhow::Result<()> {
+        if !hello.policy.is_empty() {
+            lock(&self.known).told = Some(Policy::decode(&hello.policy)?.for_sites());
+        }
+        Ok(())
+    }
+
+    /// Notes how the calls go. Returns whether that has changed.
+    pub(super) fn note_problem(&self, problem: String) -> bool {
+        lock(&self.known).problem.replace(problem.clone()) != Some(problem)
+    }
+}
