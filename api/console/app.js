@@ -10,6 +10,7 @@ import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
 import { FileSystems } from "./pages/file_systems.js";
 import { Login } from "./pages/login.js";
+import { Mirrors } from "./pages/mirrors.js";
 import { NvmeExports } from "./pages/nvme.js";
 import { Overview } from "./pages/overview.js";
 import { Reference } from "./pages/reference.js";
@@ -30,6 +31,7 @@ const PAGES = [
   ["disks", "Disks and hosts", Disks, (token) => !token.prefix],
   ["tenants", "Tenants", Tenants, (token) => !token.prefix],
   ["backups", "Backups", Backups, (token) => hasRole(token, "operator")],
+  ["mirrors", "Mirrors", Mirrors, (token) => !token.prefix],
   ["tasks", "Tasks", Tasks, () => true],
   ["trash", "Trash", Trash, () => true],
   ["audit", "Audit log", Audit, (token) => hasRole(token, "admin")],

@@ -27,6 +27,7 @@ const FILES: &[(&str, &[u8])] = files![
     "pages/disks.js",
     "pages/file_systems.js",
     "pages/login.js",
+    "pages/mirrors.js",
     "pages/nvme.js",
     "pages/overview.js",
     "pages/reference.js",

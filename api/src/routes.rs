@@ -4,6 +4,7 @@
 mod backups;
 mod cluster;
 mod file_systems;
+mod mirrors;
 mod nvme;
 mod pools;
 mod session;
@@ -53,6 +54,7 @@ pub(crate) fn guarded() -> OpenApiRouter {
         backups::routes(),
         tasks::routes(),
         tenants::routes(),
+        mirrors::routes(),
         tokens::routes(),
     ];
     let all = subjects.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge);

@@ -171,6 +171,15 @@ pub(crate) enum Command {
     /// Give a team or a customer volumes, hosts and tokens that reach nobody else's data
     #[command(subcommand, after_help = "Example:\n  spline tenant add acme --size 10T")]
     Tenant(crate::commands::tenant::TenantCommand),
+    /// Pair this cluster with another, for mirrors
+    #[command(subcommand, after_help = "Example:\n  spline site show")]
+    Site(crate::commands::site::SiteCommand),
+    /// Keep volumes at a second site, seconds behind, and change to that site
+    #[command(
+        subcommand,
+        after_help = "Example:\n  spline mirror add shop prod/db prod/log --to b"
+    )]
+    Mirror(crate::commands::mirror::MirrorCommand),
     /// Found a cluster, and start this host's metadata server, gateway, file server, worker and
     /// console. May be repeated, and then goes on where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \

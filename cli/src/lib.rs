@@ -128,6 +128,8 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
         args::Command::Pool(command) => block_on(commands::pool::run(command, &mds()?, output)),
         args::Command::Key(command) => block_on(commands::key::run(command, &mds()?, output)),
         args::Command::Tenant(command) => block_on(commands::tenant::run(command, &mds()?, output)),
+        args::Command::Site(command) => block_on(commands::site::run(command, &mds()?, output)),
+        args::Command::Mirror(command) => block_on(commands::mirror::run(command, &mds()?, output)),
         args::Command::Quota(command) => block_on(commands::quota::run(command, &mds()?, output)),
         args::Command::Token(command) => block_on(commands::token::run(command, &mds()?, output)),
         args::Command::Console(args) => block_on(commands::console::run(args, &mds()?, output)),

@@ -517,3 +517,30 @@ tests:
             exp_annotations:
               summary: "A file server is missing: no_file_server"
               runbook: monitoring.md#splinefileserverdown
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_mds_mirror_point_age_seconds{cluster="a",mirror="shop",role="standby"}', values: 10 10 120x10}
+      - {series: 'spline_mds_mirror_interval_seconds{cluster="a",mirror="shop",role="standby"}', values: 10x12}
+    alert_rule_test:
+      - {alertname: SplineMirrorLate, eval_time: 3m, exp_alerts: []}
+      - alertname: SplineMirrorLate
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, mirror: shop}
+            exp_annotations:
+              summary: "The recovery point of mirror shop is 2m 0s old"
+              runbook: monitoring.md#splinemirrorlate
+
+  - interval: 1m
+    input_series:
+      - {series: 'spline_warning{cluster="a",kind="split_brain"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineSplitBrain
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a, kind: split_brain}
+            exp_annotations:
+              summary: "Both sites of a mirror are primary"
+              runbook: monitoring.md#splinesplitbrain

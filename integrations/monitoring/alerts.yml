@@ -159,6 +159,7 @@ groups:
             spline_warning{kind!~"unavailable|no_copysets|full|nearly_full|last_replica|damaged|differing|down|degraded|old_copy"}
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
+            unless spline_warning{kind=~"split_brain"}
             unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_server_down|no_file_server"}
           ) == 1
         for: 15m
@@ -228,6 +229,24 @@ groups:
         annotations:
           summary: "Snapshots, backups or flattens are not made: {{ $labels.kind }}"
           runbook: monitoring.md#splinetasksfail
+
+      - alert: SplineMirrorLate
+        expr: >-
+          max by (cluster, mirror) (spline_mds_mirror_point_age_seconds)
+          > 60 + 3 * max by (cluster, mirror) (spline_mds_mirror_interval_seconds)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The recovery point of mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} old"
+          runbook: monitoring.md#splinemirrorlate
+
+      - alert: SplineSplitBrain
+        expr: max by (cluster, kind) (spline_warning{kind=~"split_brain"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Both sites of a mirror are primary"
+          runbook: monitoring.md#splinesplitbrain
 
       - alert: SplineScheduleLate
         expr: max by (cluster) (spline_mds_schedule_delay_seconds) > 3600

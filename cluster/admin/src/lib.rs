@@ -21,6 +21,7 @@ pub mod keys;
 mod message_macro;
 pub mod metadata_backup;
 pub mod metadata_servers;
+pub mod mirrors;
 pub mod moves;
 pub mod nvme;
 pub mod pools;

@@ -42,6 +42,9 @@ pub(super) async fn run(
         && let Ok(client) = mds_connection::connect_to_any(mds).await
     {
         text = format!("{text}\n{}", crate::commands::fs::summary(&client).await);
+        if let Some(mirrors) = crate::commands::mirror::summary(&client).await {
+            text = format!("{}\n{mirrors}", text.trim_end());
+        }
     }
     output.print(&status, |_| text.trim_end().to_owned())?;
     ensure!(serves(&status), NotServing);

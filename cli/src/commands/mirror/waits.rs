@@ -1,0 +1,148 @@
+//! Waits for what the workers of two sites do after a command. All of it goes on after Ctrl-C.
+
+use crate::ui::output::Output;
+use crate::ui::progress::{Progress, ProgressFlags, Unit};
+use anyhow::{Context, Result, bail};
+use spline_admin::MdsClient;
+use spline_admin::mirrors::Mirror;
+use std::time::{Duration, Instant};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long the other site gets to answer. A request to hand over is void after 10 s.
+const ANSWER_LIMIT: Duration = Duration::from_secs(13);
+/// How long a problem may last during long work.
+const PROBLEM_LIMIT: Duration = Duration::from_secs(30);
+
+/// Watches one mirror.
+struct Watch<'a> {
+    client: &'a MdsClient,
+    name: &'a str,
+    begun: Instant,
+    /// When it last had no problem, or got on.
+    well_at: Instant,
+    unsent_bytes: u64,
+    unsent_max: u64,
+}
+
+impl<'a> Watch<'a> {
+    fn new(client: &'a MdsClient, name: &'a str) -> Self {
+        let now = Instant::now();
+        Self { client, name, begun: now, well_at: now, unsent_bytes: 0, unsent_max: 0 }
+    }
+
+    async fn look(&mut self) -> Result<Mirror> {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let found = self.client.mirrors().await?.into_iter().find(|it| it.name == self.name);
+        let mirror = found.context("the mirror was removed meanwhile")?;
+
+        if mirror.problem.is_empty() || mirror.unsent_bytes != self.unsent_bytes {
+            self.well_at = Instant::now();
+        }
+        self.unsent_bytes = mirror.unsent_bytes;
+        self.unsent_max = self.unsent_max.max(mirror.unsent_bytes);
+        Ok(mirror)
+    }
+
+    fn show(&self, progress: &mut Progress) {
+        progress.show(self.unsent_max - self.unsent_bytes, Some(self.unsent_max));
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.well_at.elapsed() > PROBLEM_LIMIT
+    }
+}
+
+fn problem_of(mirror: &Mirror) -> String {
+    match mirror.problem.as_str() {
+        "" if mirror.state == "paused" => "it is paused".to_owned(),
+        "" => format!("site {} does not answer", mirror.site),
+        problem => problem.to_owned(),
+    }
+}
+
+/// Waits until the other site has created the standby.
+pub(super) async fn until_paired(client: &MdsClient, name: &str) -> Result<Mirror> {
+    let mut watch = Watch::new(client, name);
+    loop {
+        let mirror = watch.look().await?;
+        if mirror.state != "pairing" {
+            return Ok(mirror);
+        }
+        // Two sites that were added a moment ago have yet to find each other.
+        let is_refused = mirror.problem.starts_with(&format!("site {} refuses", mirror.site));
+        if is_refused || watch.begun.elapsed() > ANSWER_LIMIT {
+            bail!(
+                "the mirror is added, but has no standby yet: {}; it begins when that is solved, or \
+                 end it with spline mirror rm {name}",
+                problem_of(&mirror)
+            );
+        }
+    }
+}
+
+/// Waits until guests can open the volumes.
+pub(super) async fn until_primary(
+    client: &MdsClient,
+    name: &str,
+    flags: ProgressFlags,
+    output: Output,
+) -> Result<Mirror> {
+    let mut watch = Watch::new(client, name);
+    let mut progress = Progress::new(format!("promoting {name}"), Unit::Bytes, flags, output);
+    let mut has_begun = false;
+    let outcome = loop {
+        let mirror = watch.look().await?;
+        let (Mirror { site, peer_in_use: volume, .. }, problem) = (&mirror, problem_of(&mirror));
+        let is_late = watch.begun.elapsed() > ANSWER_LIMIT;
+        has_begun |= mirror.peer_role == "demoting";
+
+        match mirror.role.as_str() {
+            "primary" if mirror.state != "rolling_back" => break Ok(mirror),
+            "primary" if is_late => break Err(
+                "this site is the primary, but its volumes are still being rolled back to the point; \
+                 exports wait for that, see spline status"
+                    .to_owned(),
+            ),
+            "primary" => {}
+            _ if has_begun && watch.is_stuck() => break Err(format!(
+                "site {site} has begun to hand over, so neither side is primary until that ends: \
+                 {problem}; to go back, run there: spline mirror promote {name} --force"
+            )),
+            _ if has_begun => watch.show(&mut progress),
+            _ if is_late && !volume.is_empty() => break Err(format!(
+                "site {site} stays the primary, because a volume is in use there; end its exports \
+                 and mounts, and try again: volume={volume}"
+            )),
+            _ if is_late => break Err(format!(
+                "site {site} has not handed over: {problem}; only if that site is lost, add --force"
+            )),
+            _ => {}
+        }
+    };
+    progress.clear();
+    outcome.map_err(anyhow::Error::msg)
+}
+
+/// Waits for the end of a verification.
+pub(super) async fn until_verified(
+    client: &MdsClient,
+    name: &str,
+    flags: ProgressFlags,
+    output: Output,
+) -> Result<Mirror> {
+    let mut watch = Watch::new(client, name);
+    let mut progress = Progress::new(format!("verifying {name}"), Unit::Bytes, flags, output);
+    let outcome = loop {
+        let mirror = watch.look().await?;
+        if mirror.role != "primary" {
+            break Err("the verification has ended, because the roles have changed".to_owned());
+        } else if !mirror.verifying {
+            break Ok(mirror);
+        } else if watch.is_stuck() || mirror.state == "paused" {
+            break Err(format!("the verification waits: {}", problem_of(&mirror)));
+        }
+        watch.show(&mut progress);
+    };
+    progress.clear();
+    outcome.map_err(anyhow::Error::msg)
+}

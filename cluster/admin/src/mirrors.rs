@@ -1,0 +1,189 @@
+//! The calls on sites and mirrors.
+
+use crate::message_macro::{plain_list, plain_message};
+use crate::{MdsClient, Result};
+use serde::Serialize;
+use spline_rpc::mds::{self as pb, mirrors_client::MirrorsClient, sites_client::SitesClient};
+use spline_types::VolumeName;
+use std::time::Duration;
+
+plain_message! { Site {
+    name: String, addresses: Vec<String>, fingerprint: String, prefix: Option<String>, pool: String,
+    rate_bytes: u64, mirrors: u32, connected: bool, problem: String
+} }
+plain_message! { Mirror {
+    name: String, site: String, role: String, generation: u64, volumes: Vec<String>, every_ms: u64,
+    state: String, point_age_ms: Option<u64>, unsent_bytes: u64, problem: String, peer_role: String,
+    peer_in_use: String, verifying: bool, verified_unix_ms: Option<u64>, differing_bytes: u64
+} }
+plain_message! { MirrorReply { changed: bool, warnings: Vec<String>; mirror: Mirror } }
+
+/// How other sites reach this cluster.
+#[derive(Clone, Debug, Serialize)]
+pub struct OwnSite {
+    /// Those of its workers.
+    pub addresses: Vec<String>,
+    /// That of its authority.
+    pub fingerprint: String,
+    /// Why they can not; otherwise empty.
+    #[serde(skip)]
+    pub problem: String,
+}
+
+/// The settings of a site that are named. The others stay, or get their defaults.
+#[derive(Clone, Debug, Default)]
+pub struct SiteChanges {
+    /// `HOST:PORT` of its workers.
+    pub addresses: Vec<String>,
+    /// That of its authority.
+    pub fingerprint: Option<String>,
+    /// It may create standbys whose names begin so.
+    pub prefix: Option<String>,
+    /// Their pool.
+    pub pool: Option<String>,
+    /// Most bytes that are sent to it in a second; 0 is no limit.
+    pub rate: Option<u64>,
+}
+
+impl SiteChanges {
+    fn request(&self, name: &str) -> pb::SiteRequest {
+        let Self { addresses, fingerprint, prefix, pool, rate: rate_bytes } = self.clone();
+        pb::SiteRequest { name: name.to_owned(), addresses, fingerprint, prefix, pool, rate_bytes }
+    }
+}
+
+impl MdsClient {
+    /// The other sites.
+    pub async fn sites(&self) -> Result<Vec<Site>> {
+        Ok(plain_list(self.list_sites().await?.sites))
+    }
+
+    /// How other sites reach this cluster.
+    pub async fn own_site(&self) -> Result<OwnSite> {
+        let pb::ListSitesReply { own_addresses, own_fingerprint, own_problem, .. } =
+            self.list_sites().await?;
+        Ok(OwnSite { addresses: own_addresses, fingerprint: own_fingerprint, problem: own_problem })
+    }
+
+    async fn list_sites(&self) -> Result<pb::ListSitesReply> {
+        self.look(pb::ListSitesRequest {}, |to, request| async {
+            SitesClient::new(to).list(request).await
+        })
+        .await
+    }
+
+    /// Adds a site, unless it exists as asked.
+    pub async fn add_site(&self, name: &str, asked: &SiteChanges) -> Result<Site> {
+        let asked = self.ensure(asked.request(name), |to, request| async {
+            SitesClient::new(to).add(request).await
+        });
+        asked.await.map(Into::into)
+    }
+
+    /// Changes a site.
+    pub async fn set_site(&self, name: &str, asked: &SiteChanges) -> Result<Site> {
+        let asked = self.ensure(asked.request(name), |to, request| async {
+            SitesClient::new(to).set(request).await
+        });
+        asked.await.map(Into::into)
+    }
+
+    /// Removes a site without mirrors. Returns whether it existed.
+    pub async fn remove_site(&self, name: &str) -> Result<bool> {
+        let asked = self.ensure(pb::NamedSite { name: name.to_owned() }, |to, request| async {
+            SitesClient::new(to).remove(request).await
+        });
+        Ok(asked.await?.existed)
+    }
+
+    /// This site's side of each mirror, by name.
+    pub async fn mirrors(&self) -> Result<Vec<Mirror>> {
+        let asked = self.look(pb::ListMirrorsRequest {}, |to, request| async {
+            MirrorsClient::new(to).list(request).await
+        });
+        Ok(plain_list(asked.await?.mirrors))
+    }
+
+    /// Adds a mirror, unless it exists as asked. A worker then has its standby created.
+    pub async fn add_mirror(
+        &self,
+        name: &str,
+        volumes: &[VolumeName],
+        site: &str,
+        every: Option<Duration>,
+    ) -> Result<MirrorReply> {
+        let request = pb::AddMirrorRequest {
+            name: name.to_owned(),
+            volumes: volumes.iter().map(ToString::to_string).collect(),
+            site: site.to_owned(),
+            // 0 would stand for the default.
+            every_ms: every.map_or(0, |every| (every.as_millis() as u64).max(1)),
+        };
+        let asked =
+            self.ensure(request, |to, request| async { MirrorsClient::new(to).add(request).await });
+        asked.await.map(Into::into)
+    }
+
+    /// Clones the point of a mirror. Returns the clones, whose names begin with `prefix`.
+    pub async fn test_mirror(&self, name: &str, prefix: &str) -> Result<Vec<String>> {
+        let request = pb::TestMirrorRequest { name: name.to_owned(), prefix: prefix.to_owned() };
+        let asked = self
+            .change(request, |to, request| async { MirrorsClient::new(to).test(request).await });
+        Ok(asked.await?.volumes)
+    }
+
+    /// Removes this site's side of a mirror.
+    pub async fn remove_mirror(&self, name: &str) -> Result<MirrorReply> {
+        let asked = self.ensure(
+            pb::MirrorRequest { name: name.to_owned(), force: false },
+            |to, request| async { MirrorsClient::new(to).remove(request).await },
+        );
+        asked.await.map(Into::into)
+    }
+
+    /// Stops the rounds of a mirror.
+    pub async fn pause_mirror(&self, name: &str) -> Result<MirrorReply> {
+        let asked = self.ensure(
+            pb::MirrorRequest { name: name.to_owned(), force: false },
+            |to, request| async { MirrorsClient::new(to).pause(request).await },
+        );
+        asked.await.map(Into::into)
+    }
+
+    /// Lets them go on.
+    pub async fn resume_mirror(&self, name: &str) -> Result<MirrorReply> {
+        let asked = self.ensure(
+            pb::MirrorRequest { name: name.to_owned(), force: false },
+            |to, request| async { MirrorsClient::new(to).resume(request).await },
+        );
+        asked.await.map(Into::into)
+    }
+
+    /// Begins to compare all of the point at both sides.
+    pub async fn verify_mirror(&self, name: &str) -> Result<MirrorReply> {
+        let asked = self.ensure(
+            pb::MirrorRequest { name: name.to_owned(), force: false },
+            |to, request| async { MirrorsClient::new(to).verify(request).await },
+        );
+        asked.await.map(Into::into)
+    }
+
+    /// Asks the primary to hand over. With `force`, does without it.
+    pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
+        let asked = self
+            .ensure(pb::MirrorRequest { name: name.to_owned(), force }, |to, request| async {
+                MirrorsClient::new(to).promote(request).await
+            });
+        asked.await.map(Into::into)
+    }
+
+    /// Makes this side of a split brain the standby. `force` is for sessions of hosts that are
+    /// gone.
+    pub async fn demote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
+        let asked = self
+            .ensure(pb::MirrorRequest { name: name.to_owned(), force }, |to, request| async {
+                MirrorsClient::new(to).demote(request).await
+            });
+        asked.await.map(Into::into)
+    }
+}
