@@ -41,6 +41,7 @@ pub mod load;
 pub mod many_files;
 pub mod metadata;
 pub mod migration;
+pub mod mirrors;
 pub mod moves;
 pub mod nbd_tls;
 pub mod nvme;

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 32] = [
+const PARTS: [&str; 33] = [
     "replicated",
     "hosts",
     "clones",
@@ -56,6 +56,7 @@ const PARTS: [&str; 32] = [
     "large-disk",
     "large-cluster",
     "tenants",
+    "mirrors",
 ];
 
 /// Compares Spline with nbdkit and qemu-nbd in alternating rounds.
@@ -80,7 +81,7 @@ struct Args {
     /// gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader
     /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
     /// snapshots (writes and reads after them, beside Ceph), diffs (bytes read for one),
-    /// layers (reads of a clone, beside Ceph), nbd-tls, backups, tenants,
+    /// layers (reads of a clone, beside Ceph), nbd-tls, backups, tenants, mirrors,
     /// files (a shared file system beside CephFS and MooseFS; needs root), many-files (needs root),
     /// migration, moves, nvme, salvage, encryption (of volumes) or tls (at most five rounds of a
     /// second)
@@ -273,6 +274,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "large-disk" => large_disk::table(rounds),
         "large-cluster" => large_cluster::table(args.chunkservers, rounds, watched),
         "tenants" => spline_bench::tenants::section(args.chunkservers, &run),
+        "mirrors" => spline_bench::mirrors::section(&run),
         _ => anyhow::bail!("no such part: {part}"),
     }
 }

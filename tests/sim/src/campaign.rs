@@ -2,7 +2,7 @@
 //! static variable carries anything from one to the next.
 
 use crate::coverage;
-use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED};
+use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::{Command, ExitCode};
@@ -46,6 +46,7 @@ impl Campaign {
             0 if self.mixes => FIRST_FILE_SYSTEM_SEED + seed,
             1 if self.mixes => FIRST_TIER_SEED + seed,
             2 if self.mixes => FIRST_TENANT_SEED + seed,
+            3 if self.mixes => FIRST_MIRROR_SEED + seed,
             _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
@@ -72,11 +73,18 @@ impl Campaign {
 
     /// The counts that must be above zero at the end.
     fn required(&self) -> BTreeSet<String> {
+        if self.seeds.start >= FIRST_MIRROR_SEED {
+            return coverage::required_of_mirrors().collect();
+        }
         if self.seeds.start >= FIRST_TENANT_SEED {
             return coverage::required_of_tenants().collect();
         }
 
-        let mut all = BTreeSet::from_iter(coverage::required_of_tenants().filter(|_| self.mixes));
+        let mut all = BTreeSet::from_iter(
+            coverage::required_of_tenants()
+                .chain(coverage::required_of_mirrors())
+                .filter(|_| self.mixes),
+        );
         if self.seeds.start < FIRST_FILE_SYSTEM_SEED {
             all.extend(coverage::required_of_volumes());
         }

@@ -255,21 +255,22 @@ impl Node {
 }
 
 impl Cluster {
-    /// Makes the hosts, and starts their servers.
-    pub(crate) fn start(plan: Plan) -> Rc<Self> {
+    /// Makes the hosts, whose names begin with `site`, and starts their servers.
+    pub(crate) fn start(plan: Plan, site: &str) -> Rc<Self> {
         let servers = [
             (Role::Mds, "mds", plan.metadata_servers),
             (Role::Chunkserver, "cs", plan.chunkservers),
         ];
         let gateways = if plan.has_tenants { TENANT_HOSTS.len() } else { GATEWAY_HOSTS };
         let users = match plan.mounts {
+            0 if plan.has_sites => [(Role::Worker, "worker", 2), (Role::Gateway, "gateway", 0)],
             0 => [(Role::Worker, "worker", 1), (Role::Gateway, "gateway", gateways)],
             mounts => [(Role::FileServer, "fs", FILE_SERVERS), (Role::Mount, "mount", mounts)],
         };
         let of_tier = (Role::Worker, "worker", plan.has_tier().into());
         let nodes =
             servers.into_iter().chain(users).chain([of_tier]).flat_map(|(role, name, count)| {
-                (1..=count).map(move |at| Node::new(role, format!("{name}{at}"), plan.drift))
+                (1..=count).map(move |at| Node::new(role, format!("{site}{name}{at}"), plan.drift))
             });
         let mut nodes: Vec<Node> = nodes.collect();
         if plan.shares_machines {
@@ -298,6 +299,11 @@ impl Cluster {
             direct(move || cluster.supervise(&node));
         }
         cluster
+    }
+
+    /// The hosts of all clusters, with the simulation's own.
+    pub(crate) fn all_hosts(&self) -> impl Iterator<Item = HostId> + use<> {
+        (0..=self.nodes.len() << u8::from(self.plan.has_sites)).map(HostId)
     }
 
     pub(crate) fn nodes(&self) -> &[Rc<Node>] {

@@ -187,6 +187,12 @@ pub(crate) fn required_of_tiers() -> impl Iterator<Item = String> {
     OF_TIERS.iter().chain(TIER_PATHS.iter().map(|(name, _)| name)).map(ToString::to_string)
 }
 
+/// What seeds with a mirror must reach.
+pub(crate) fn required_of_mirrors() -> impl Iterator<Item = String> {
+    let steps = crate::operator::sites::STEPS.iter().map(|step| format!("mirror.{step:?}"));
+    steps.chain(["fault.line", "check.point", "check.split_snapshot"].map(String::from))
+}
+
 /// What seeds with tenants must reach.
 pub(crate) fn required_of_tenants() -> impl Iterator<Item = String> {
     OF_TENANTS.iter().map(ToString::to_string)

@@ -203,7 +203,7 @@ pub(crate) fn disturb_network(
         return true;
     }
 
-    let others = (0..=cluster.nodes().len()).map(HostId).filter(|other| *other != host);
+    let others = cluster.all_hosts().filter(|other| *other != host);
     let (is_outgoing, share) = (chance(0.5), one_of(&[0.3, 0.6, 1.0]));
     let ways = match fault {
         Fault::Isolation => others.flat_map(|other| [(host, other), (other, host)]).collect(),

@@ -8,6 +8,7 @@ mod disasters;
 mod pools;
 mod servers;
 mod shared_files;
+pub(crate) mod sites;
 mod snapshots;
 mod tenants;
 mod tier;

@@ -17,6 +17,8 @@ pub(crate) const FIRST_FILE_SYSTEM_SEED: u64 = 1 << 32;
 pub(crate) const FIRST_TIER_SEED: u64 = 2 << 32;
 /// From this one on, seeds have guests again, and tenants.
 pub(crate) const FIRST_TENANT_SEED: u64 = 3 << 32;
+/// From this one on, seeds have two clusters and a mirror.
+pub(crate) const FIRST_MIRROR_SEED: u64 = 4 << 32;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -93,7 +95,7 @@ impl Focus {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Plan {
     /// For how long there are faults.
     pub(crate) duration: Duration,
@@ -160,6 +162,8 @@ pub(crate) struct Plan {
     pub(crate) has_tier_history: bool,
     /// Volumes and gateways belong to tenants, and an intruder tries to reach them.
     pub(crate) has_tenants: bool,
+    /// There are two such clusters, with a mirror between them.
+    pub(crate) has_sites: bool,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -228,12 +232,14 @@ impl Plan {
             tier_keep: Duration::ZERO,
             has_tier_history: false,
             has_tenants: false,
+            has_sites: false,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_MIRROR_SEED => plan.with_sites(),
             _ if seed >= FIRST_TENANT_SEED => plan.with_tenants(),
             _ if seed >= FIRST_TIER_SEED => plan.with_file_system().with_tier(),
             _ if seed >= FIRST_FILE_SYSTEM_SEED => plan.with_file_system(),
@@ -336,6 +342,37 @@ impl Plan {
         // The backup must stay valid through all faults.
         let volume_steps = vec![BackUp, BackUp, Snapshot, RollBack, KillAtUpload];
         Self { tier_keep: secs(60), duration: plan.duration / 2, volume_steps, ..plan }
+    }
+
+    /// A run with two sites. Most have one replica: they are about the line, and the workers.
+    fn with_sites(self) -> Self {
+        use Fault::*;
+        let replicas = one_of(&[1, 1, 1, 1, 3]);
+        Self {
+            has_sites: true,
+            duration: Duration::from_secs(draw(15..=40)),
+            spares_majority: false,
+            chunkservers: replicas,
+            replicas: replicas as u32,
+            metadata_servers: 1,
+            copysets: draw(1..=2),
+            level: Level::newest().get(),
+            capacity: "0",
+            shares_machines: false,
+            faults_at_once: 1,
+            fault_time_max: self.fault_time_max.min(Duration::from_secs(4)),
+            faults: mixture(&[
+                Kill,
+                Stop,
+                PowerCut,
+                Blackout,
+                Pause,
+                Isolation,
+                SlowNetwork,
+                Reset,
+            ]),
+            ..self
+        }
     }
 
     /// A run with tenants, and many clones and restores of the metadata.

@@ -44,10 +44,16 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         let (watched, seen) = (Rc::clone(&cluster), Rc::clone(&progress));
         direct(move || watch(&watched, &seen));
 
-        let disturbed = Rc::clone(&cluster);
-        let begin_faults = move || direct(move || disturb(&disturbed));
-        block_on(operator::run(Rc::clone(&cluster), progress, begin_faults));
-        check_metrics(&cluster);
+        let second = cluster.plan.has_sites.then(|| Cluster::start(cluster.plan.clone(), "b-"));
+        let all = Vec::from_iter([Rc::clone(&cluster)].into_iter().chain(second));
+        let disturbed = all.clone();
+        let begin_faults =
+            move || disturbed.into_iter().for_each(|it| direct(move || disturb(&it)));
+        match &all[..] {
+            [a, b] => block_on(operator::sites::run([a, b], progress, begin_faults)),
+            _ => block_on(operator::run(Rc::clone(&cluster), progress, begin_faults)),
+        }
+        all.iter().for_each(|cluster| check_metrics(cluster));
         check_write_order(&cluster);
         check_uploads(&cluster.plan);
 
@@ -74,7 +80,11 @@ fn set_up(seed: u64) -> Rc<Cluster> {
         sectors::halve();
     }
 
-    let cluster = Cluster::start(plan);
+    if plan.has_sites {
+        spline_trust::install(spline_trust::Trust::simulated(Default::default()));
+    }
+
+    let cluster = Cluster::start(plan, "");
     if cluster.plan.encrypts {
         let roles = [Role::Gateway, Role::FileServer, Role::Mount];
         let writers = roles.into_iter().flat_map(|role| cluster.with_role(role));

@@ -90,6 +90,7 @@ add_token             admin    403 POST /tokens {"name":"new","role":"admin"}
 remove_token          admin    403 DELETE /tokens/new
 list_tenants          viewer   200 GET /tenants
 list_public_images    viewer   200 GET /public-images
+list_mirrors          viewer   403 GET /mirrors
 add_tenant            admin    403 PUT /tenants/new {"max_bytes":1048576}
 change_tenant         admin    403 PATCH /tenants/new {"max_volumes":9}
 remove_tenant         admin    403 DELETE /tenants/new

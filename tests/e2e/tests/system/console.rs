@@ -4,6 +4,7 @@
 mod actions;
 mod faults;
 mod file_systems;
+mod mirrors;
 mod tenants;
 
 use anyhow::{Context, ensure};

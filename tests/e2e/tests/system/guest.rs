@@ -8,6 +8,7 @@ mod command;
 mod debian;
 mod faults;
 mod file_systems;
+mod mirrors;
 mod moves;
 mod nbd_client;
 mod nbd_device;

@@ -12,6 +12,7 @@ mod guest;
 mod model;
 mod shared_file;
 mod site;
+mod standby;
 mod steps;
 
 use anyhow::Context;

@@ -5,6 +5,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use spline_fault::operator::{insist, list};
 use spline_harness::cluster::nvme::Portal;
+use spline_harness::sites::SiteWorker;
 use spline_harness::{Cluster, Host, Process, binaries};
 use std::fs;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ pub(crate) struct Site {
     /// In front of the first host's gateway.
     pub(crate) portal: Portal,
     pub(crate) file_servers: [Process; 2],
-    _worker: Process,
+    pub(crate) worker: SiteWorker,
     pub(crate) cluster: Cluster,
 }
 
@@ -32,7 +33,7 @@ pub(crate) type Said = Result<Value, String>;
 impl Site {
     pub(crate) fn start() -> anyhow::Result<Self> {
         let cluster = Cluster::for_moves()?;
-        let _worker = cluster.start_worker("")?;
+        let worker = cluster.start_site_worker()?;
         cluster.add_store("local")?;
         insist(
             &cluster,
@@ -49,7 +50,7 @@ impl Site {
         let file_servers =
             [cluster.start_file_server()?.process, cluster.start_file_server()?.process];
 
-        let site = Self { hosts, portal, file_servers, _worker, cluster };
+        let site = Self { hosts, portal, file_servers, worker, cluster };
         (0..site.hosts.len()).try_for_each(|host| site.copy_key("main", host))?;
         Ok(site)
     }

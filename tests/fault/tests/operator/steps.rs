@@ -1,8 +1,9 @@
 //! What the operator does.
 
 use crate::guest::{Address, Guest, verify};
-use crate::model::{Content, Done, Model, owner_of};
+use crate::model::{Content, Disk, Done, Model, owner_of};
 use crate::site::{ROOMY, Said, Site};
+use crate::standby::{FORBIDDEN, MIRROR, Standby};
 use anyhow::{Context, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -23,7 +24,7 @@ const STORY_LINES: usize = 60;
 type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 23] = [
+const STEPS: [(u32, Step); 27] = [
     (8, Operator::create),
     (12, Operator::start_guest),
     (8, Operator::mount),
@@ -45,12 +46,19 @@ const STEPS: [(u32, Step); 23] = [
     (2, Operator::restore_backup),
     (1, Operator::rotate),
     (2, Operator::change_tenant),
+    (4, Operator::add_mirror),
+    (3, Operator::use_standby),
+    (1, Operator::change_sites),
+    (1, Operator::remove_mirror),
     (5, Operator::kill),
     (2, Operator::restore_old_metadata),
 ];
 
 pub(crate) struct Operator {
     guests: Vec<Guest>,
+    standby: Standby,
+    /// The disk that is mirrored.
+    mirrored: Option<Disk>,
     site: Site,
     model: Model,
     random: StdRng,
@@ -65,7 +73,8 @@ impl Operator {
     pub(crate) fn start(seed: u64) -> anyhow::Result<Self> {
         let (guests, model, story, successes) = Default::default();
         let (site, random) = (Site::start()?, StdRng::seed_from_u64(seed));
-        Ok(Self { guests, site, model, random, count: 0, story, successes })
+        let (standby, mirrored) = (Standby::start(&site)?, None);
+        Ok(Self { guests, standby, mirrored, site, model, random, count: 0, story, successes })
     }
 
     pub(crate) fn step(&mut self) -> anyhow::Result<()> {
@@ -89,6 +98,7 @@ impl Operator {
         while !self.guests.is_empty() {
             self.stop_guest()?;
         }
+        self.remove_mirror()?;
         self.must(0, &format!("tenant set t {ROOMY}"))?;
         for (id, volume) in self.model.trash.clone() {
             self.must(0, &format!("trash restore --id {id} --as {}trashed-{id}", volume.owner))?;
@@ -538,6 +548,88 @@ impl Operator {
         }
     }
 
+    fn add_mirror(&mut self) -> anyhow::Result<()> {
+        let name = self.name();
+        let volume = self.model.volumes.get(&name).filter(|_| self.mirrored.is_none()).cloned();
+        let Some(volume) = volume else { return Ok(()) };
+        if let Some(key) = self.site.look(&format!("volume info {name}"))?["key"]
+            .as_str()
+            .filter(|it| !it.is_empty())
+        {
+            self.standby.take_key(&self.site, key)?;
+        }
+
+        if self.run(0, &format!("mirror add {MIRROR} {name} --to b --every 2s"))?.is_ok() {
+            ensure!(!volume.has_moved, "the stale copy of {name} is mirrored");
+            self.mirrored = Some(volume.disk);
+        }
+        ensure!(self.mirrored.is_some() || self.site.cluster.mirror(MIRROR).is_err(), "no standby");
+        Ok(())
+    }
+
+    /// Tries what a standby must refuse or bear, and then checks its point.
+    fn use_standby(&mut self) -> anyhow::Result<()> {
+        let Some(disk) = self.mirrored.clone() else { return Ok(()) };
+        let name = self.standby.volume()?;
+        let line = self.pick(&FORBIDDEN).replace('_', &name);
+        self.story.push(format!("site b: spline {line}, a rename and a drill"));
+        ensure!(self.standby.run(&line).is_err(), "the standby has done it");
+        self.standby.rename(&name)?;
+        if self.random.random_bool(0.3) {
+            self.standby.worker.process.restart()?;
+        }
+
+        *self.successes.entry("mirror test".into()).or_default() += 1;
+        self.check_standby(&disk)
+    }
+
+    /// A mount does not wait for the commit of its writes, so it ends first.
+    fn check_standby(&mut self, disk: &Disk) -> anyhow::Result<()> {
+        if disk.lock().is_file_system {
+            self.end_guests_of(disk)?;
+        }
+        self.standby.check_point(&disk.lock())
+    }
+
+    fn end_guests_of(&mut self, disk: &Disk) -> anyhow::Result<()> {
+        let its = Vec::from_iter(self.guests.extract_if(.., |guest| guest.disk.is(disk)));
+        its.into_iter().try_for_each(|guest| self.end(guest))
+    }
+
+    /// Promotes the standby, lets it grow, and fails back.
+    fn change_sites(&mut self) -> anyhow::Result<()> {
+        let Some(disk) = self.mirrored.clone() else { return Ok(()) };
+        self.end_guests_of(&disk)?;
+        self.standby.cluster.wait_for_point(MIRROR)?;
+        self.story.push("site b: spline mirror promote".to_owned());
+        // A gateway that was killed may have left its session.
+        if self.standby.run(&format!("mirror promote {MIRROR}")).is_err() {
+            return self
+                .site
+                .cluster
+                .wait_for_mirror(MIRROR, |it| it["role"] == "primary")
+                .map(drop);
+        }
+
+        let (name, content) = (self.standby.volume()?, *disk.lock());
+        self.standby.check(&name, &content)?;
+        let size = self.standby.run(&format!("volume info {name}"))?["size_bytes"].as_u64();
+        self.standby
+            .run(&format!("volume resize {name} {}", size.context("no size")? + (1 << 20)))?;
+        self.must(0, &format!("tenant set t {ROOMY}"))?;
+        self.must(0, &format!("mirror promote {MIRROR}"))
+    }
+
+    fn remove_mirror(&mut self) -> anyhow::Result<()> {
+        let Some(disk) = self.mirrored.take() else { return Ok(()) };
+        self.check_standby(&disk)?;
+        self.must(0, &format!("mirror rm {MIRROR}"))?;
+
+        let name = self.standby.volume()?;
+        self.standby.run(&format!("mirror rm {MIRROR}"))?;
+        self.standby.rename(&name)
+    }
+
     /// Restores a backup of the metadata from during a move that has ended since.
     fn restore_old_metadata(&mut self) -> anyhow::Result<()> {
         let plain = self.guests.iter().filter(|it| it.address.is_socket());
@@ -574,6 +666,9 @@ impl Operator {
 
         self.story.push("the metadata is restored".to_owned());
         restore_metadata(&mut self.site.cluster, &backup)?;
+        if self.mirrored.is_some() {
+            self.must(0, &format!("mirror resume {MIRROR}"))?;
+        }
         if is_stopped {
             let content = *disk.lock();
             self.verify(to.unwrap_or(&name), content)?;

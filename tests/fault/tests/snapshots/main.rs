@@ -1,4 +1,5 @@
-//! Snapshots, clones, backups, pools and the trash, with real processes. One file for each aspect.
+//! Snapshots, clones, backups, mirrors, pools and the trash, with real processes. One file for each
+//! aspect.
 
 mod backup_fixture;
 mod backups;
@@ -8,6 +9,7 @@ mod encryption;
 mod exports;
 mod history;
 mod lost_cluster;
+mod mirrors;
 mod old_metadata;
 mod pools;
 mod replicas;

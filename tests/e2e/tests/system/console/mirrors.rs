@@ -1,0 +1,35 @@
+//! The page of mirrors shows the age of a point, and why it grows.
+
+use super::Console;
+use spline_harness::line::Line;
+use spline_harness::{Cluster, Shape};
+use std::time::Duration;
+
+#[test]
+fn a_mirror_shows_its_point_and_a_split_brain() -> anyhow::Result<()> {
+    let shape = Shape {
+        copysets: Some(1),
+        chunkservers: Some(1),
+        mds_config: "replicas = 1\n",
+        ..Shape::default()
+    };
+    let start = || Cluster::start_as(&shape)?.upgraded();
+    let (console, other) = (Console::open(start()?)?, start()?);
+    let (here, there) = (console.cluster.start_site_worker()?, other.start_site_worker()?);
+    console.go("Mirrors")?;
+    console.reads("No mirrors")?;
+
+    let line = Line::new(Duration::ZERO);
+    console.cluster.add_site("berlin", (&other, &there), &line)?;
+    other.add_site("paris", (&console.cluster, &here), &line)?;
+    console.spline("volume create db 64M")?;
+    console.spline("mirror add shop db --to berlin")?;
+    for text in ["berlin", "mirroring", "s ago"] {
+        console.reads(text)?;
+    }
+
+    other.spline(&["mirror", "promote", "shop", "--force"])?;
+    console.reads("both sides are primary")?;
+    console.look("mirrors")?;
+    console.log_has_only(&[])
+}

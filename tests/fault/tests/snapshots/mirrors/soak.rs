@@ -1,0 +1,228 @@
+//! What can go wrong between two sites. Each trouble shows in the status, and a guest goes on.
+
+use super::*;
+use spline_fault::file_client::{FileClient, new_inode};
+use spline_fault::operator::{restore_metadata, wait_for_warning};
+use spline_fileclient::Call;
+use spline_files::{FileType, Ino};
+use spline_harness::wait_calmly;
+
+const DB: &str = VOLUMES[0];
+const SMALL_DISK: &str = "capacity = \"256M\"\n";
+
+impl Site {
+    fn warns(&self, kind: &str, text: &str) -> Result<()> {
+        wait_calmly(text, LIMIT, || {
+            let warning = wait_for_warning(&self.cluster, kind)?.to_string();
+            ensure!(warning.contains(text), "{warning}");
+            Ok(Some(()))
+        })
+    }
+
+    /// Writes a volume until a disk is nearly full.
+    fn fill(&self) -> Result<()> {
+        self.run("volume create ballast 256M")?;
+        let mut content = Vec::new();
+        let mut guest = Guest::start(self, "ballast", &mut content)?;
+        for at in (0..256 << 20).step_by(4 << 20) {
+            if guest.write(at, 4 << 20).is_err() {
+                break;
+            }
+        }
+        guest.stop(self, "ballast")
+    }
+
+    fn hidden_snapshots(&self) -> Result<usize> {
+        Ok(list(&self.run("snapshot ls prod/db --all")?).len())
+    }
+}
+
+#[test]
+fn a_wrong_peer_and_a_new_authority_are_named() -> Result<()> {
+    let (a, b, line, mut content) = mirrored(["", ""])?;
+    let mut guest = Guest::start(&a, DB, &mut content)?;
+    let right = b.cluster.site_fingerprint()?;
+
+    a.refuses(
+        &format!("site set b --fingerprint {}", a.cluster.site_fingerprint()?),
+        "own fingerprint",
+    )?;
+    a.run(&format!("site set b --fingerprint {}", "0".repeat(32)))?;
+    a.warns("site_unreached", "another cluster")?;
+    b.warns("site_unreached", "does not accept this cluster")?;
+    guest.work()?;
+    a.run(&format!("site set b --fingerprint {right}"))?;
+    b.gets(DB, guest.content)?;
+
+    // A site that hears of the replacement follows it.
+    b.run("authority replace")?;
+    let second = b.cluster.site_fingerprint()?;
+    ensure!(second != right);
+    wait_calmly("the new authority", LIMIT, || {
+        Ok((a.run("site ls")?[0]["fingerprint"] == *second).then_some(()))
+    })?;
+    guest.work()?;
+    b.gets(DB, guest.content)?;
+
+    line.set_cut(true);
+    a.warns("site_unreached", "b")?;
+    wait_calmly("the next replacement", 3 * LIMIT, || b.run("authority replace").map(Some))?;
+    let third = b.cluster.site_fingerprint()?;
+    line.set_cut(false);
+    a.says("new authority")?;
+    guest.work()?;
+    a.run(&format!("site set b --fingerprint {third}"))?;
+    b.gets(DB, guest.content)
+}
+
+#[test]
+fn a_site_creates_standbys_only_below_its_prefix() -> Result<()> {
+    let (a, b, ..) = mirrored(["", ""])?;
+    b.run("site set a --prefix prod/")?;
+    b.run("volume create prod/own 1M")?;
+    for (name, why) in [("other", "--prefix"), ("prod/own", "a volume of this name exists")] {
+        a.run(&format!("volume create {name} 1M"))?;
+        a.refuses(&format!("mirror add more {name} --to b"), why)?;
+        a.run("mirror rm more")?;
+    }
+    ensure!(list(&b.run("mirror ls")?).len() == 1);
+    Ok(())
+}
+
+#[test]
+fn a_full_standby_keeps_its_point() -> Result<()> {
+    let (a, b, _, mut content) = mirrored(["", SMALL_DISK])?;
+    b.fill()?;
+    b.cluster.wait_for_heartbeats()?;
+    let mut guest = Guest::start(&a, DB, &mut content)?;
+    guest.work()?;
+    a.warns("mirror_behind", "full")?;
+    guest.work()?;
+
+    b.run("volume rm ballast --yes --purge")?;
+    b.gets(DB, guest.content)
+}
+
+#[test]
+fn a_primary_that_is_nearly_full_gives_up_its_snapshots_and_then_compares() -> Result<()> {
+    let (a, b, line, mut content) = mirrored([SMALL_DISK, ""])?;
+    line.set_cut(true);
+    work(&a, DB, &mut content)?;
+    a.fill()?;
+    wait_calmly("no snapshot", LIMIT, || Ok((a.hidden_snapshots()? == 0).then_some(())))?;
+
+    a.run("volume rm ballast --yes --purge")?;
+    line.set_cut(false);
+    b.gets(DB, &content)?;
+    ensure!(b.snapshots(DB, "")?.is_empty(), "it has compared everything");
+    Ok(())
+}
+
+#[test]
+fn a_round_on_a_slow_line_shows_its_progress_and_outlives_the_workers() -> Result<()> {
+    const BYTES: usize = 6 << 20;
+    let (mut a, mut b, line, mut content) = mirrored(["", ""])?;
+    line.set_rate(1_000_000 / 8);
+    let mut guest = Guest::start(&a, DB, &mut content)?;
+    let before = line.bytes();
+    (0..BYTES).step_by(1 << 20).try_for_each(|at| guest.write(at, 1 << 20))?;
+    guest.write(8 << 20, 8 << 20)?;
+
+    b.cluster.wait_for_mirror(MIRROR, |it| it["unsent_bytes"].as_u64() > Some(0))?;
+    a.says("the rounds take long")?;
+    guest.work()?;
+    a.worker.process.restart()?;
+    b.worker.process.restart()?;
+    line.set_rate(0);
+    b.gets(DB, guest.content)?;
+
+    let sent = (line.bytes() - before) as usize;
+    ensure!(sent < 18 << 20, "the round has begun anew: sent={sent}");
+    Ok(())
+}
+
+#[test]
+fn an_open_volume_keeps_the_role_and_an_idle_one_makes_no_rounds() -> Result<()> {
+    let (a, b, _, mut content) = mirrored(["", ""])?;
+    let mut guest = Guest::start(&a, DB, &mut content)?;
+    guest.work()?;
+    b.gets(DB, guest.content)?;
+
+    let eras =
+        |site: &Site| anyhow::Ok(list(&site.run("snapshot ls prod/db --all")?).last().cloned());
+    let before = eras(&a)?;
+    b.refuses("mirror promote shop", "in use there")?;
+    ensure!(eras(&a)? == before && before.is_some());
+    b.cluster.wait_for_point(MIRROR)?;
+    guest.work()
+}
+
+#[test]
+fn a_rollback_and_restored_metadata_are_followed() -> Result<()> {
+    let (mut a, mut b, _, mut content) = mirrored(["", ""])?;
+    a.run("snapshot create prod/db@old")?;
+    let old = content.clone();
+    work(&a, DB, &mut content)?;
+    b.gets(DB, &content)?;
+    a.run("snapshot rollback prod/db@old --yes")?;
+    b.gets(DB, &old)?;
+
+    content = old;
+    for is_primary in [true, false] {
+        let backup = a.cluster.dir().join(format!("metadata-{is_primary}"));
+        (if is_primary { &a } else { &b }).run(&format!("mds backup {}", backup.display()))?;
+        work(&a, DB, &mut content)?;
+        b.gets(DB, &content)?;
+
+        let site = if is_primary { &mut a } else { &mut b };
+        restore_metadata(&mut site.cluster, &backup)?;
+        site.warns("mirror_behind", "spline mirror resume shop")?;
+        site.run("mirror resume shop")?;
+        work(&a, DB, &mut content)?;
+        b.gets(DB, &content)?;
+    }
+    ensure!(
+        b.snapshots(DB, "before-resync-")?.len() == 1 && b.snapshots(DB, "resumed-")?.len() == 1
+    );
+    Ok(())
+}
+
+#[test]
+fn a_standby_is_backed_up_from_its_point() -> Result<()> {
+    let (_a, b, _, content) = mirrored(["", ""])?;
+    b.cluster.add_store("local")?;
+    let made = b.run("backup create prod/db")?;
+    let id = made["backup"]["id"].as_str().or(made["id"].as_str()).context("no id")?;
+    b.run(&format!("backup restore {id} restored"))?;
+    ensure!(b.content("restored")? == content);
+    Ok(())
+}
+
+#[test]
+fn a_file_system_is_mirrored_unless_it_has_a_tier() -> Result<()> {
+    let (a, b) = (Site::start("")?, Site::start("")?);
+    let _servers = [a.cluster.start_file_server()?, b.cluster.start_file_server()?];
+    pair(&a, &b)?;
+    a.cluster.add_store("local")?;
+    for name in ["files", "tiered"] {
+        a.run(&format!("fs create {name} 1G"))?;
+        a.run(&format!("fs info {name}"))?;
+    }
+    a.run("fs tier tiered --store local")?;
+    a.refuses("mirror add shop tiered --to b", "with a tier")?;
+
+    a.run("mirror add shop files --to b --every 2s")?;
+    a.refuses("fs tier files --store local", "is mirrored")?;
+    let create = || Call::CreateAndOpen(new_inode(Ino::ROOT, "file", FileType::Regular));
+    let mut mount = FileClient::mount(a.cluster.mds_address(), "files")?;
+    mount.create(create())?;
+    mount.unmount()?;
+
+    b.cluster.wait_for_point(MIRROR)?;
+    b.refuses("fs check files", "standby")?;
+    wait_calmly("the hand-over", 3 * LIMIT, || b.run("mirror promote shop").map(Some))?;
+    b.run("fs check files")?;
+    let again = FileClient::mount(b.cluster.mds_address(), "files")?.create(create());
+    ensure!(again.is_err(), "the file is missing");
+    Ok(())
+}

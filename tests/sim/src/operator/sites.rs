@@ -1,0 +1,383 @@
+//! Two sites with a mirror of two volumes, a line that fails, and an operator who changes the
+//! roles.
+//!
+//! The guest makes one write after the other, so the volumes have a sequence of states. Each point
+//! must be one of them.
+
+mod volumes;
+
+use super::Progress;
+use super::calls::Calls;
+use super::servers::Servers;
+use crate::cluster::{Cluster, Role};
+use crate::plan::{chance, one_of, up_to};
+use crate::{coverage, faults, trace};
+use anyhow::{Context, ensure};
+use spline_admin::mirrors::{Mirror, SiteChanges};
+use spline_types::ByteSize;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+use volumes::{Access, Model, NAMES, State};
+
+const MIRROR: &str = "m";
+const EVERY: Duration = Duration::from_secs(2);
+const SITE_PORT: u16 = 6721;
+/// Longest work of the guest at a time: a few rounds.
+const WORK_MAX: Duration = Duration::from_secs(5);
+/// Longest time for which the line works or fails. A connection gives up after 15 s.
+const LINE_TIMES: [Duration; 3] =
+    [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Step {
+    Write,
+    Drill,
+    CatchUp,
+    HandOver,
+    Force,
+    RollBack,
+    Grow,
+    Verify,
+    RestorePrimary,
+    RestoreStandby,
+}
+
+/// Each as often as its weight.
+pub(crate) const STEPS: [Step; 16] = {
+    use Step::*;
+    [
+        Write,
+        Write,
+        Write,
+        Write,
+        Drill,
+        Drill,
+        CatchUp,
+        HandOver,
+        HandOver,
+        Force,
+        Force,
+        RollBack,
+        Grow,
+        Verify,
+        RestorePrimary,
+        RestoreStandby,
+    ]
+};
+
+struct Site {
+    calls: Rc<Calls>,
+    servers: Servers,
+    access: Access,
+}
+
+struct Operator {
+    sites: [Site; 2],
+    /// The index of the primary.
+    primary: Cell<usize>,
+    model: Model,
+}
+
+/// Sets the mirror up, calls `begin_faults`, works until both sites are calm, and then checks.
+pub(crate) async fn run(
+    clusters: [&Rc<Cluster>; 2],
+    progress: Rc<Progress>,
+    begin_faults: impl FnOnce(),
+) {
+    let sites =
+        [Site::connect(clusters[0], &progress).await, Site::connect(clusters[1], &progress).await];
+    let operator = Operator { sites, primary: Cell::new(0), model: Model::default() };
+    operator.set_up().await;
+    begin_faults();
+
+    let is_calm = || clusters.iter().all(|cluster| cluster.calm_since.get().is_some());
+    let steps = async {
+        operator.catch_up().await;
+        while !is_calm() {
+            let step = one_of(&STEPS);
+            trace::event(format_args!("STEP {step:?} with primary {}", operator.primary.get()));
+            operator.take(step).await;
+            coverage::add(&format!("mirror.{step:?}"), 1);
+        }
+    };
+    let line = async {
+        while !is_calm() {
+            tokio::time::sleep(up_to(2 * one_of(&LINE_TIMES))).await;
+            fail_line(clusters).await;
+        }
+    };
+    tokio::join!(steps, line);
+
+    trace::event("final checks");
+    operator.catch_up().await;
+    operator.check_idle().await;
+}
+
+async fn fail_line([a, b]: [&Rc<Cluster>; 2]) {
+    let ways =
+        a.with_role(Role::Worker).flat_map(|a| b.with_role(Role::Worker).map(|b| (a.host, b.host)));
+    let (forth, back) = one_of(&[(true, true), (true, false), (false, true)]);
+    let ways = ways.flat_map(|(a, b)| [forth.then_some((a, b)), back.then_some((b, a))]);
+
+    trace::event(format_args!("FAULT the line fails: forth={forth} back={back}"));
+    let heal = faults::cut(ways.flatten().collect());
+    tokio::time::sleep(up_to(one_of(&LINE_TIMES))).await;
+    heal();
+    coverage::add("fault.line", 1);
+}
+
+impl Site {
+    async fn connect(cluster: &Rc<Cluster>, progress: &Rc<Progress>) -> Self {
+        let calls = Rc::new(Calls::connect(Rc::clone(cluster), Rc::clone(progress)).await);
+        let servers = Servers::new(&calls);
+        servers.wait_until_healthy().await;
+        if cluster.plan.encrypts {
+            super::add_key(&calls).await;
+        }
+        Self { access: Access::new(&calls), calls, servers }
+    }
+
+    async fn mirror(&self) -> anyhow::Result<Mirror> {
+        self.calls.mds.mirrors().await?.pop().context("no mirror")
+    }
+
+    async fn until(&self, what: &str, holds: impl Fn(&Mirror) -> bool) -> Mirror {
+        let look = async || {
+            let mirror = self.mirror().await?;
+            ensure!(
+                holds(&mirror),
+                "role={} state={} {}",
+                mirror.role,
+                mirror.state,
+                mirror.problem
+            );
+            Ok(mirror)
+        };
+        self.calls.persist(what, look).await
+    }
+
+    /// What its point has. Each attempt has names of its own, because an answer may be lost.
+    async fn point(&self) -> State {
+        let clone = async || self.calls.mds.test_mirror(MIRROR, &self.calls.unique("drill")).await;
+        let clones = self.calls.persist("clone the point", clone).await;
+        self.access.read([&clones[0], &clones[1]]).await
+    }
+}
+
+impl Operator {
+    fn primary(&self) -> &Site {
+        &self.sites[self.primary.get()]
+    }
+
+    fn standby(&self) -> &Site {
+        &self.sites[1 - self.primary.get()]
+    }
+
+    async fn set_up(&self) {
+        for (site, other) in self.sites.iter().zip(self.sites.iter().rev()) {
+            let workers = other.calls.cluster.with_role(Role::Worker);
+            let settings = SiteChanges {
+                addresses: workers.map(|it| format!("{}:{SITE_PORT}", it.address().ip())).collect(),
+                fingerprint: Some("0".repeat(32)),
+                prefix: Some(String::new()),
+                // So that some rounds last long enough to be interrupted.
+                rate: chance(0.5).then_some(64 << 10),
+                pool: None,
+            };
+            site.calls
+                .persist("add the site", async || site.calls.mds.add_site("other", &settings).await)
+                .await;
+        }
+
+        let Site { calls, access, .. } = self.primary();
+        let volumes = access.create().await;
+        self.write().await;
+        let add = async || calls.mds.add_mirror(MIRROR, &volumes, "other", Some(EVERY)).await;
+        calls.persist("add the mirror", add).await;
+    }
+
+    async fn take(&self, step: Step) {
+        match step {
+            Step::Write => self.write().await,
+            Step::Drill => self.drill().await,
+            Step::CatchUp => self.catch_up().await,
+            Step::HandOver => self.hand_over().await,
+            Step::Force => self.force().await,
+            Step::RollBack => self.roll_back().await,
+            Step::Grow => self.grow().await,
+            Step::Verify => self.verify().await,
+            Step::RestorePrimary => self.restore(self.primary()).await,
+            Step::RestoreStandby => self.restore(self.standby()).await,
+        }
+    }
+
+    async fn write(&self) {
+        if !self.primary().access.work(&self.model, up_to(WORK_MAX)).await {
+            trace::violation("availability", "the primary refuses a guest");
+        }
+    }
+
+    async fn drill(&self) {
+        let standby = self.standby();
+        if standby.until("look at the standby", |_| true).await.point_age_ms.is_none() {
+            trace::violation("standby_has_a_point", "the standby has lost its point");
+        }
+        self.model.check_point(&standby.point().await);
+    }
+
+    /// Waits until the standby says that it has all, and checks that.
+    async fn catch_up(&self) {
+        let present = self.model.present();
+        let has_all = async || {
+            let mirror = self.standby().mirror().await?;
+            let is_new = mirror.point_age_ms.is_some_and(|age| age < 2 * EVERY.as_millis() as u64);
+            ensure!(is_new && mirror.state == "mirroring", "{} {}", mirror.state, mirror.problem);
+
+            let point = self.standby().point().await;
+            self.model.check_point(&point);
+            ensure!(point == present, "the point is older");
+            Ok(())
+        };
+        tokio::time::sleep(EVERY).await;
+        self.primary().calls.persist("see the standby catch up", has_all).await;
+    }
+
+    /// A guest keeps trying the old primary meanwhile.
+    async fn hand_over(&self) {
+        let (old, new) = (self.primary(), self.standby());
+        let promote = async || {
+            let mirror =
+                new.calls.mds.promote_mirror(MIRROR, false).await?.mirror.context("no mirror")?;
+            ensure!(mirror.role == "primary", "{} {}", mirror.peer_role, mirror.problem);
+            Ok(())
+        };
+        let guest = async {
+            for _ in 0..2 {
+                old.access.work(&self.model, up_to(EVERY / 2)).await;
+                tokio::time::sleep(up_to(EVERY)).await;
+            }
+        };
+        tokio::join!(new.calls.persist("promote the standby", promote), guest);
+
+        if old.access.work(&self.model, Duration::ZERO).await {
+            trace::violation("one_primary", "both sides take a guest");
+        }
+        if new.access.read(NAMES).await != self.model.present() {
+            trace::violation("planned_loses_nothing", "the new primary has other data");
+        }
+        self.primary.update(|at| 1 - at);
+        self.write().await;
+        old.until("see the old primary as the standby", |it| it.role == "standby").await;
+    }
+
+    /// Promotes the standby while the guest writes, and ends the split brain at either site.
+    async fn force(&self) {
+        let (old, new) = (self.primary(), self.standby());
+        let promote = async {
+            tokio::time::sleep(up_to(WORK_MAX)).await;
+            new.calls
+                .persist("force the standby", async || {
+                    new.calls.mds.promote_mirror(MIRROR, true).await
+                })
+                .await
+        };
+        tokio::join!(promote, old.access.work(&self.model, up_to(WORK_MAX)));
+
+        let (at_old, point) = (self.model.present(), new.access.read(NAMES).await);
+        self.model.check_point(&point);
+        self.model.go_to(point);
+        new.access.work(&self.model, up_to(EVERY)).await;
+
+        let (loser, lost) = if chance(0.8) {
+            self.primary.update(|at| 1 - at);
+            (old, at_old)
+        } else {
+            (new, self.model.go_to(at_old))
+        };
+        for site in &self.sites {
+            site.until("see the split brain", |it| it.state == "split_brain").await;
+        }
+        self.discard(loser, &lost).await;
+        self.primary().until("see the split brain end", |it| it.state != "split_brain").await;
+    }
+
+    async fn discard(&self, site: &Site, content: &State) {
+        let Site { calls, access, .. } = site;
+        calls.persist("demote", async || calls.mds.demote_mirror(MIRROR, true).await).await;
+
+        let mut kept = Vec::new();
+        for name in NAMES {
+            let name = name.parse().expect("a name");
+            let all = calls
+                .persist("list snapshots", async || calls.mds.snapshots(Some(&name), false).await)
+                .await;
+            kept.extend(all.last().map(|snapshot| format!("{name}@{}", snapshot.name)));
+        }
+        let [first, second] = &kept[..] else {
+            trace::violation("discard_keeps_a_snapshot", "there is no snapshot");
+        };
+        if access.read([first, second]).await != *content {
+            trace::violation("discard_keeps_a_snapshot", format!("{first} has other data"));
+        }
+        coverage::add("check.split_snapshot", 1);
+    }
+
+    async fn roll_back(&self) {
+        let Site { calls, access, .. } = self.primary();
+        let (snapshot, [then, _]) = (access.snapshot().await, self.model.present());
+        self.write().await;
+
+        self.model.go_to([then, self.model.present()[1]]);
+        calls.persist("roll back", async || calls.mds.roll_back(&snapshot, true).await).await;
+    }
+
+    async fn grow(&self) {
+        let (calls, name) = (&self.primary().calls, one_of(&NAMES).parse().expect("a name"));
+        let grow = async || {
+            let size = calls.mds.get(&name).await?.size_bytes;
+            calls.mds.resize(&name, ByteSize(size + (1 << 20) + 4096)).await
+        };
+        calls.persist("grow a volume", grow).await;
+    }
+
+    async fn verify(&self) {
+        let site = self.primary();
+        site.calls.persist("verify", async || site.calls.mds.verify_mirror(MIRROR).await).await;
+        let mirror = site.until("end the verification", |it| !it.verifying).await;
+        if mirror.differing_bytes > 0 {
+            trace::violation("point_is_a_cut", format!("{} bytes differ", mirror.differing_bytes));
+        }
+    }
+
+    async fn restore(&self, site: &Site) {
+        site.servers.restore_metadata_after(self.write()).await;
+        let mirror = site.until("see the restored mirror", |_| true).await;
+        if mirror.state != "restored" && mirror.state != "rolling_back" {
+            trace::violation("one_primary", format!("an old role counts: state={}", mirror.state));
+        }
+
+        site.calls.persist("resume", async || site.calls.mds.resume_mirror(MIRROR).await).await;
+        self.write().await;
+        self.catch_up().await;
+    }
+
+    /// An idle mirror cuts nothing, and its point stays young.
+    async fn check_idle(&self) {
+        let calls = &self.primary().calls;
+        let newest = async || {
+            anyhow::Ok(calls.mds.snapshots(None, true).await?.iter().map(|it| it.era).sum::<u64>())
+        };
+        let is_idle = async || {
+            let before = newest().await?;
+            tokio::time::sleep(2 * EVERY).await;
+            let age = self.standby().mirror().await?.point_age_ms;
+            ensure!(
+                newest().await? == before && age < Some(2 * EVERY.as_millis() as u64),
+                "age={age:?}"
+            );
+            Ok(())
+        };
+        calls.persist("see an idle mirror", is_idle).await;
+    }
+}
