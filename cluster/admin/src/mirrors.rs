@@ -168,7 +168,7 @@ impl MdsClient {
         asked.await.map(Into::into)
     }
 
-    /// Asks the primary to hand over. With `force`, does without it.
+    /// Asks the primary to step down. With `force`, does without it.
     pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
         let asked = self
             .ensure(pb::MirrorRequest { name: name.to_owned(), force }, |to, request| async {

@@ -3,13 +3,13 @@
 //!
 //! One worker of each site calls the other site (`caller`), with a connection for heartbeats and
 //! one for each mirror. Any worker answers (`answerer`). A round passes `sender` → `plan` →
-//! `blocks` → `link` → `receiver`. `site` has what all connections of a site share, `mds_calls` the
-//! calls to this cluster's metadata server.
+//! `blocks` → `connection` → `receiver`. `site` has what all connections of a site share,
+//! `mds_calls` the calls to this cluster's metadata server.
 
 mod answerer;
 mod blocks;
 mod caller;
-mod link;
+mod connection;
 mod mds_calls;
 mod plan;
 mod receiver;

@@ -8,7 +8,7 @@ use spline_admin::mirrors::Mirror;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long the other site gets to answer. A request to hand over is void after 10 s.
+/// How long the other site gets to answer. A request to step down is void after 10 s.
 const ANSWER_LIMIT: Duration = Duration::from_secs(13);
 /// How long a problem may last during long work.
 const PROBLEM_LIMIT: Duration = Duration::from_secs(30);
@@ -104,9 +104,11 @@ pub(super) async fn until_primary(
                     .to_owned(),
             ),
             "primary" => {}
-            _ if has_begun && watch.is_stuck() => break Err(format!(
-                "site {site} has begun to hand over, so neither side is primary until that ends: \
-                 {problem}; to go back, run there: spline mirror promote {name} --force"
+            _ if has_begun && mirror.peer_role == "primary" && watch.begun.elapsed() > ANSWER_LIMIT => break Err(format!("site {site} was promoted again meanwhile")),
+_ if has_begun && watch.is_stuck() => break Err(format!(
+                "site {site} has begun to step down, so neither side is primary until that ends: \
+                 {problem}; to go back, run spline mirror pause {name} here, and if this side is \
+                 still the standby then, run there: spline mirror promote {name} --force"
             )),
             _ if has_begun => watch.show(&mut progress),
             _ if is_late && !volume.is_empty() => break Err(format!(
@@ -114,7 +116,7 @@ pub(super) async fn until_primary(
                  and mounts, and try again: volume={volume}"
             )),
             _ if is_late => break Err(format!(
-                "site {site} has not handed over: {problem}; only if that site is lost, add --force"
+                "site {site} has not stepped down: {problem}; only if that site is lost, add --force"
             )),
             _ => {}
         }
@@ -136,9 +138,14 @@ pub(super) async fn until_verified(
         let mirror = watch.look().await?;
         if mirror.role != "primary" {
             break Err("the verification has ended, because the roles have changed".to_owned());
+        } else if !mirror.verifying && mirror.verified_unix_ms.is_none() {
+            break Err(format!(
+                "the verification has not ended: {}",
+                problem_of(&watch.look().await?)
+            ));
         } else if !mirror.verifying {
             break Ok(mirror);
-        } else if watch.is_stuck() || mirror.state == "paused" {
+        } else if watch.is_stuck() {
             break Err(format!("the verification waits: {}", problem_of(&mirror)));
         }
         watch.show(&mut progress);

@@ -17,7 +17,7 @@ use crate::state::access::Operation;
 use crate::state::command::Command;
 use crate::state::command::mirrors::{MirrorChange, MirrorCommand};
 use crate::state::mirrors::MIRROR_VOLUMES_MAX;
-use crate::state::record::mirrors::{Content, Mirror, MirrorId, Role, ShortName};
+use crate::state::record::mirrors::{Mirror, MirrorId, Role, ShortName};
 use crate::state::refusal::Refusal;
 use spline_types::{PoolName, TenantName, VolumeName};
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ pub(crate) async fn remove(context: &Context, name: &ShortName) -> Result<Change
     if is_unfilled {
         warnings.push("the first copy had not ended, so this side's volumes are deleted".into());
     } else {
-        warnings.extend(doubt(&mirror));
+        warnings.extend(doubt(context, &mirror));
     }
     Ok(Changed { is_change: true, warnings })
 }
@@ -102,13 +102,21 @@ pub(crate) async fn remove(context: &Context, name: &ShortName) -> Result<Change
 /// # Errors
 /// `NotFound`; `InUse` for a restored standby that guests use.
 pub(crate) async fn set_paused(
-    context: &Context,
+    leadership: &Leadership,
     name: &ShortName,
     is_paused: bool,
 ) -> Result<Changed, Refusal> {
+    let context = &leadership.context;
     let mirror = find(context, name).await?;
     if mirror.pause.is_some() == is_paused {
         return Ok(false.into());
+    }
+
+    // Its next round begins with a rollback.
+    for id in mirror.volumes.iter().filter(|_| mirror.is_restored() && mirror.role == Role::Standby)
+    {
+        let volume = leadership.volumes.get_by_id(*id).await?.volume;
+        leadership.snapshots.prepare_rollback(&volume, true).await?;
     }
     let asked = if is_paused { MirrorChange::Pause } else { MirrorChange::Resume };
     change(context, mirror.id, asked).await.map(|()| true.into())
@@ -152,7 +160,7 @@ pub(crate) async fn test(
     Ok(names)
 }
 
-/// Asks the primary to hand over. With `force`, makes this side the primary at once.
+/// Asks the primary to step down. With `force`, makes this side the primary at once.
 ///
 /// # Errors
 /// `NotFound`; `Precondition` during the first copy, and without `force` during a pause.
@@ -168,11 +176,11 @@ pub(crate) async fn promote(
     if force {
         change(context, mirror.id, MirrorChange::Promote).await?;
         tracing::warn!(mirror = %name, "this side is the primary by force, as an operator has asked");
-        return Ok(Changed { is_change: true, warnings: Vec::from_iter(doubt(&mirror)) });
+        return Ok(Changed { is_change: true, warnings: Vec::from_iter(doubt(context, &mirror)) });
     }
 
     let why_not = if mirror.role == Role::Demoting {
-        "this side is handing over to the other"
+        "this side is stepping down"
     } else if mirror.pause.is_some() {
         "the mirror is paused"
     } else if context.meta_log.peek(|state| state.is_unfilled(&mirror)) {
@@ -249,12 +257,12 @@ fn pool_among(state: &MetaState, mirror: &Mirror, pools: &[PoolName]) -> Option<
     own.find(|pool| pools.contains(pool)).cloned()
 }
 
-/// The warning for whoever begins to use a standby that may have half of a round.
-fn doubt(mirror: &Mirror) -> Option<String> {
-    let is_doubtful = mirror.point.as_ref().is_some_and(|it| it.content == Content::Doubtful);
-    (mirror.role == Role::Standby && (mirror.is_restored() || is_doubtful)).then(|| {
-        "the metadata was restored, so the volumes may have half of a round; check them, and if need \
-         be roll each back to its newest snapshot that is named found-… or old-point-…"
+/// The warning for whoever begins to use a standby without a whole point.
+fn doubt(context: &Context, mirror: &Mirror) -> Option<String> {
+    let is_whole = context.meta_log.peek(|state| state.whole_point(mirror).is_some());
+    (mirror.role == Role::Standby && !is_whole).then(|| {
+        "after a restore of the metadata, a salvage or a demotion, this side had no recovery point; \
+         check the volumes, and see spline snapshot ls for older points"
             .to_owned()
     })
 }

@@ -47,7 +47,7 @@ impl pb::mirror_work_server::MirrorWork for Service {
                 unsent_bytes: asked.unsent_bytes,
                 problem: asked.problem.map(legible),
             };
-            if_found(rounds::meet(context, &at, &news).await)?;
+            if_found(rounds::meet(&leadership, &at, &news).await)?;
 
             context.meta_log.peek(|state| {
                 let mirror = if_found(at.find(state))?;
@@ -69,7 +69,7 @@ impl pb::mirror_work_server::MirrorWork for Service {
     async fn verified(&self, request: Request<pb::VerifiedRequest>) -> Reply<pb::MirrorDone> {
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("mirror_work.verified", async {
-            let (at, point) = (mirror_ref(asked.mirror)?, some_point(asked.point)?);
+            let (at, point) = (mirror_ref(asked.mirror)?, point(asked.point));
             rounds::verified(&leadership.context, &at, point, asked.differing_bytes).await?;
             Ok(pb::MirrorDone {})
         })
@@ -231,6 +231,7 @@ fn meet_reply(
         own: Some(own),
         volumes: volumes(state, mirror),
         pending,
+        verifying: mirror.verification.is_due,
         step,
         waits_to_cut: due == Some(Step::Wait),
     }

@@ -56,7 +56,7 @@ impl pb::mirrors_server::Mirrors for Service {
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("mirrors.pause", async {
             let name = parsed(&asked.name)?;
-            let changed = mirrors::set_paused(&leadership.context, &name, true).await?;
+            let changed = mirrors::set_paused(&leadership, &name, true).await?;
             Ok(reply(&leadership.context, &name, changed))
         })
         .await
@@ -66,7 +66,7 @@ impl pb::mirrors_server::Mirrors for Service {
         let (asked, leadership) = (request.into_inner(), self.leadership().await?);
         self.serve("mirrors.resume", async {
             let name = parsed(&asked.name)?;
-            let changed = mirrors::set_paused(&leadership.context, &name, false).await?;
+            let changed = mirrors::set_paused(&leadership, &name, false).await?;
             Ok(reply(&leadership.context, &name, changed))
         })
         .await

@@ -78,9 +78,9 @@ pub(crate) enum State {
     Unformatted,
     /// It is on either side of a mirror.
     Mirrored,
-    /// That side is a standby, or hands over.
+    /// That side is a standby, or steps down.
     Standby,
-    /// That side is the older primary of a split brain.
+    /// That side is the older primary of a split brain, or may be: its metadata was restored.
     Superseded,
     /// A gateway has it open, or waits for it.
     Open,
@@ -321,7 +321,7 @@ fn refusal_of_mirror(
     operation: Operation,
 ) -> Option<Refusal> {
     let (Mirror { name: title, site, role, .. }, done) = (mirror, operation.done());
-    // A side that hands over cuts its last round.
+    // A side that steps down cuts its last round.
     let is_cut = operation == Operation::Snapshot && *role == Role::Demoting;
     match state {
         State::Mirrored if operation == Operation::Mirror => Some(Refusal::exists(format!(
@@ -338,6 +338,11 @@ fn refusal_of_mirror(
         State::Superseded if mirror.is_superseded() => Some(Refusal::invalid(format!(
             "site {site} was promoted after this one, so the volume can not be {done}; spline \
              mirror ls tells how to end the split brain: name={name} mirror={title}"
+        ))),
+        State::Superseded if mirror.is_restored() => Some(Refusal::invalid(format!(
+            "the metadata was restored, and site {site} may have been promoted since the backup, so \
+             the volume can not be {done}; spline mirror ls tells how to go on: name={name} \
+             mirror={title}"
         ))),
         _ => None,
     }

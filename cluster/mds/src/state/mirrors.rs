@@ -13,7 +13,9 @@ use super::MetaState;
 use super::access::Operation;
 use super::command::mirrors::{MirrorChange, MirrorCommand};
 use super::record::Volume;
-use super::record::mirrors::{Mirror, MirrorId, Pause, Point, Role, ShortName, Side, Site};
+use super::record::mirrors::{
+    Content, Mirror, MirrorId, Pause, Point, Role, ShortName, Side, Site,
+};
 use super::record::snapshots::SnapshotId;
 use super::refusal::Refusal;
 use super::row_key::Key;
@@ -165,6 +167,15 @@ impl MetaState {
         }
     }
 
+    /// The point of a mirror, if the standby is known to have that as one cut of a primary.
+    pub fn whole_point<'a>(&self, mirror: &'a Mirror) -> Option<&'a Point> {
+        let is_whole = |point: &&Point| {
+            point.content == Content::Whole
+                && (mirror.role != Role::Standby || self.is_intact(mirror, point))
+        };
+        mirror.point.as_ref().filter(is_whole).filter(|_| !mirror.is_restored())
+    }
+
     /// Whether no salvage has hit a point since its cut.
     pub fn is_intact(&self, mirror: &Mirror, point: &Point) -> bool {
         mirror.snapshots(point).all(|id| id.era >= self.oldest_base(id.volume))
@@ -208,16 +219,19 @@ impl MetaState {
                 self.remove_mirror(mirror, now_ms);
                 return Ok(());
             }
-            MirrorChange::Pause => _ = row.pause.get_or_insert(Pause::Asked),
+            MirrorChange::Pause => {
+                (row.pause, row.verification.is_due) = (row.pause.or(Some(Pause::Asked)), false);
+            }
             MirrorChange::Resume => self.resume_mirror(row, now_ms)?,
             MirrorChange::Meet(peer) => self.meet(row, &peer),
-            MirrorChange::HandOver(generation) => self.hand_over(row, generation)?,
+            MirrorChange::StepDown(generation) => self.step_down(row, generation)?,
             MirrorChange::Promote => self.promote(row, now_ms)?,
             MirrorChange::Demote(ref epochs) => self.demote(row, epochs, now_ms)?,
             MirrorChange::Cut(generation, ref point) => self.begin_round(row, generation, point)?,
             MirrorChange::GiveUp => row.give_up_snapshots(),
             MirrorChange::Verify => row.ask_for_verification()?,
             MirrorChange::Verified(point, bytes) => row.end_verification(point, bytes, now_ms),
+            MirrorChange::StopVerifying => row.verification.is_due = false,
             MirrorChange::AddVolume(at, ref new) => self.add_standby(row, at, new)?,
             MirrorChange::Grow(at, size) => self.grow_standby(row, at, size)?,
             MirrorChange::Receive(round) => self.receive(row, &round, now_ms)?,

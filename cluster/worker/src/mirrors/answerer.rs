@@ -2,13 +2,14 @@
 //! certificate it has shown.
 
 use super::Services;
-use super::link::{Link, out_of_turn};
+use super::connection::{Connection, out_of_turn};
 use super::receiver::{PointReader, Receiver};
 use super::site::Site;
 use anyhow::{Context, Result};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::site_message::Kind;
 use spline_trust::SiteStream;
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,29 +20,37 @@ use tokio::time::{sleep, timeout};
 
 /// Most connections at once: twice the mirrors of a cluster, and the handshakes.
 const CONNECTIONS_MAX: usize = 1024;
-/// Most of them whose caller has not proved itself. Strangers can not take the others' place.
-const HANDSHAKES_MAX: usize = 256;
+/// Most handshakes at once with one address, so that a stranger does not take all connections.
+const HANDSHAKES_MAX: usize = 16;
+/// Longest time for one message. Without it, a cluster that hangs would look like a slow line.
+const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, most likely because no file descriptor is left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped.
 pub(super) async fn run(services: Arc<Services>, listener: TcpListener) {
-    let (mut connections, handshakes) = (JoinSet::new(), Arc::new(Semaphore::new(HANDSHAKES_MAX)));
+    let (mut connections, mut handshakes) = (JoinSet::new(), HashMap::<_, Arc<Semaphore>>::new());
     loop {
         let accepted = tokio::select! {
             Some(_) = connections.join_next() => continue,
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
         };
-        match (accepted, Arc::clone(&handshakes).try_acquire_owned()) {
-            (Ok((tcp, _)), Ok(permit)) => {
-                _ = connections.spawn(serve(Arc::clone(&services), tcp, permit))
-            }
-            (Ok(_), Err(_)) => _ = services.shared.metrics.site_refusals.inc(),
-            (Err(error), _) => {
+        let (tcp, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
                 tracing::warn!(%error, "could not accept a connection");
                 sleep(ACCEPT_PAUSE).await;
+                continue;
             }
+        };
+
+        handshakes.retain(|_, permits| Arc::strong_count(permits) > 1);
+        let permits =
+            handshakes.entry(from.ip()).or_insert_with(|| Semaphore::new(HANDSHAKES_MAX).into());
+        match Arc::clone(permits).try_acquire_owned() {
+            Ok(permit) => _ = connections.spawn(serve(Arc::clone(&services), tcp, permit)),
+            Err(_) => _ = services.shared.metrics.site_refusals.inc(),
         }
     }
 }
@@ -59,8 +68,8 @@ async fn serve(services: Arc<Services>, tcp: TcpStream, handshake: OwnedSemaphor
     };
     drop(handshake);
 
-    let mut link = Link::new(&services, &site, stream, 1);
-    let mut end = link.end();
+    let mut connection = Connection::new(&services, &site, stream, 1);
+    let mut end = connection.end();
     let mut answerer = Answerer {
         services: &services,
         site: &site,
@@ -69,7 +78,7 @@ async fn serve(services: Arc<Services>, tcp: TcpStream, handshake: OwnedSemaphor
         receiver: None,
     };
     let error = tokio::select! {
-        Err(error) = answerer.answer(&mut link) => error,
+        Err(error) = answerer.answer(&mut connection) => error,
         error = end.wait() => error,
     };
 
@@ -78,7 +87,7 @@ async fn serve(services: Arc<Services>, tcp: TcpStream, handshake: OwnedSemaphor
         services.shared.metrics.mirror_rounds.count("receive", "failed");
         drop(receiver);
     }
-    tokio::join!(link.refuse(&error), answerer.point.close());
+    tokio::join!(connection.refuse(&error), answerer.point.close());
 }
 
 async fn identify(services: &Services, tcp: TcpStream) -> Result<(Arc<Site>, SiteStream)> {
@@ -100,61 +109,70 @@ struct Answerer<'a> {
 }
 
 impl Answerer<'_> {
-    async fn answer(&mut self, link: &mut Link) -> Result<Infallible> {
+    async fn answer(&mut self, connection: &mut Connection) -> Result<Infallible> {
         while self.mirror.id == 0 {
-            self.mirror.id = link.receive_hello().await?;
-            link.send_hello(self.mirror.id).await?;
+            self.mirror.id = connection.receive_hello().await?;
+            connection.send_hello(self.mirror.id).await?;
         }
 
         loop {
-            match link.receive().await? {
-                Kind::Side(side) if self.receiver.is_none() => {
-                    let pb::MeetReply { own, volumes, .. } = self.meet(Some(side)).await?;
-                    let own = own.unwrap_or_default();
-                    // Only a standby tells what it has.
-                    self.point
-                        .turn_to(if own.role == "standby" { volumes } else { Vec::new() })
-                        .await;
-                    link.send(Kind::Side(own)).await?;
-                }
-                Kind::Offer(offer) => {
-                    let (mirror, offer) = (Some(self.mirror.clone()), Some(offer));
-                    self.services.mds.accept(pb::AcceptRequest { mirror, offer }).await?;
-                }
-                Kind::Begin(round) if self.receiver.is_none() => {
-                    let begun = Receiver::begin(self.services, self.site, &self.mirror, round);
-                    let (receiver, position) = begun.await?;
-                    self.point.turn_to(receiver.volumes().to_vec()).await;
-                    self.receiver = Some(receiver);
-                    link.send(Kind::Resume(position)).await?;
-                }
-                Kind::ListFilled(volume) => {
-                    for part in self.point.filled(self.services, volume).await? {
-                        link.send(Kind::Filled(part)).await?;
-                    }
-                    link.send(Kind::Filled(Vec::new())).await?;
-                }
-                Kind::Hash(asked) => {
-                    link.send(Kind::Hashes(self.point.hashes(self.services, asked).await?)).await?;
-                }
-                Kind::Blocks(blocks) => {
-                    self.receiver.as_mut().ok_or_else(out_of_turn)?.write(blocks).await?;
-                }
-                Kind::Mark(pb::MirrorMark { side, position }) => {
-                    self.meet(side).await?;
-                    if let Some((receiver, position)) = self.receiver.as_mut().zip(position) {
-                        receiver.mark(position).await?;
-                    }
-                }
-                Kind::Commit(done) => {
-                    self.receiver.as_mut().ok_or_else(out_of_turn)?.commit().await?;
-                    self.receiver = None;
-                    self.services.shared.metrics.mirror_rounds.count("receive", "done");
-                    link.send(Kind::Commit(done)).await?;
-                }
-                _ => return Err(out_of_turn()),
-            }
+            let message = connection.receive().await?;
+            let answered = timeout(ANSWER_LIMIT, self.answer_one(connection, message)).await;
+            answered
+                .ok()
+                .context("the standby's cluster does not answer, see spline status there")??;
         }
+    }
+
+    async fn answer_one(&mut self, connection: &mut Connection, message: Kind) -> Result<()> {
+        match message {
+            Kind::Side(side) if self.receiver.is_none() => {
+                let pb::MeetReply { own, volumes, .. } = self.meet(Some(side)).await?;
+                let own = own.unwrap_or_default();
+                // Only a standby tells what it has.
+                self.point.turn_to(if own.role == "standby" { volumes } else { Vec::new() }).await;
+                connection.send(Kind::Side(own)).await?;
+            }
+            Kind::Offer(offer) => {
+                let (mirror, offer) = (Some(self.mirror.clone()), Some(offer));
+                self.services.mds.accept(pb::AcceptRequest { mirror, offer }).await?;
+            }
+            Kind::Begin(round) if self.receiver.is_none() => {
+                let begun = Receiver::begin(self.services, self.site, &self.mirror, round);
+                let (receiver, position) = begun.await?;
+                self.point.turn_to(receiver.volumes().to_vec()).await;
+                self.receiver = Some(receiver);
+                connection.send(Kind::Resume(position)).await?;
+            }
+            Kind::ListFilled(volume) => {
+                for part in self.point.filled(self.services, volume).await? {
+                    connection.send(Kind::Filled(part)).await?;
+                }
+                connection.send(Kind::Filled(Vec::new())).await?;
+            }
+            Kind::Hash(asked) => {
+                connection
+                    .send(Kind::Hashes(self.point.hashes(self.services, asked).await?))
+                    .await?;
+            }
+            Kind::Blocks(blocks) => {
+                self.receiver.as_mut().ok_or_else(out_of_turn)?.write(blocks).await?;
+            }
+            Kind::Mark(pb::MirrorMark { side, position }) => {
+                self.meet(side).await?;
+                if let Some((receiver, position)) = self.receiver.as_mut().zip(position) {
+                    receiver.mark(position).await?;
+                }
+            }
+            Kind::Commit(done) => {
+                self.receiver.as_mut().ok_or_else(out_of_turn)?.commit().await?;
+                self.receiver = None;
+                self.services.shared.metrics.mirror_rounds.count("receive", "done");
+                connection.send(Kind::Commit(done)).await?;
+            }
+            _ => return Err(out_of_turn()),
+        }
+        Ok(())
     }
 
     async fn meet(&self, peer: Option<pb::MirrorSide>) -> Result<pb::MeetReply> {

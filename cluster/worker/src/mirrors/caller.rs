@@ -1,6 +1,6 @@
 //! Calls another site: for heartbeats, which carry the trust policies, and for each mirror.
 
-use super::link::{Link, out_of_turn};
+use super::connection::{Connection, out_of_turn};
 use super::sender::{self, Sender};
 use super::site::Site;
 use super::{BEAT, Services};
@@ -32,24 +32,24 @@ pub(super) async fn keep_calling(services: Arc<Services>, site: Arc<Site>) {
 }
 
 async fn send_heartbeats(services: &Arc<Services>, site: &Arc<Site>) -> Result<Infallible> {
-    let mut link = connect(services, site, 0).await?;
+    let mut connection = connect(services, site, 0).await?;
     if site.note_problem(String::new()) {
         tracing::info!(site = site.name, "a site is reached");
     }
     loop {
         sleep(BEAT).await;
-        link.send_hello(0).await?;
-        link.receive_hello().await?;
+        connection.send_hello(0).await?;
+        connection.receive_hello().await?;
     }
 }
 
 /// Tries the addresses in turn.
-async fn connect(services: &Arc<Services>, site: &Arc<Site>, mirror: u64) -> Result<Link> {
+async fn connect(services: &Arc<Services>, site: &Arc<Site>, mirror: u64) -> Result<Connection> {
     let mut errors = Vec::new();
     for address in &site.addresses {
         let connected = timeout(CONNECT_LIMIT, connect_to(services, site, address, mirror)).await;
         match connected.unwrap_or_else(|_| Err(anyhow!("no answer within {CONNECT_LIMIT:?}"))) {
-            Ok(link) => return Ok(link),
+            Ok(connection) => return Ok(connection),
             Err(error) => errors.push(format!("{address}: {error:#}")),
         }
     }
@@ -61,7 +61,7 @@ async fn connect_to(
     site: &Arc<Site>,
     address: &str,
     mirror: u64,
-) -> Result<Link> {
+) -> Result<Connection> {
     let tcp = TcpStream::connect(address)
         .await
         .context("its worker listens only after spline site add there")?;
@@ -76,12 +76,12 @@ async fn connect_to(
         _ => anyhow!("no TLS, is that the site_listen of a worker? {error}"),
     })?;
 
-    let mut link = Link::new(services, site, stream, sender::UNREAD_MAX);
-    link.send_hello(mirror).await?;
-    link.receive_hello().await.context(
+    let mut connection = Connection::new(services, site, stream, sender::UNREAD_MAX);
+    connection.send_hello(mirror).await?;
+    connection.receive_hello().await.context(
         "it does not accept this cluster; compare spline site ls there with spline site show here",
     )?;
-    Ok(link)
+    Ok(connection)
 }
 
 /// Lets the two sides of a mirror meet, and does what is due.
@@ -112,13 +112,15 @@ async fn meet(
     site: &Arc<Site>,
     mirror: &pb::MirrorRef,
 ) -> Result<Infallible> {
-    let mut link = connect(services, site, mirror.id).await?;
+    let mut connection = connect(services, site, mirror.id).await?;
     let about = pb::MeetRequest { mirror: Some(mirror.clone()), ..Default::default() };
     let mut news = about.clone();
 
     loop {
         let own = services.mds.meet(news).await?.own.unwrap_or_default();
-        let Kind::Side(peer) = link.ask(Kind::Side(own)).await? else { return Err(out_of_turn()) };
+        let Kind::Side(peer) = connection.ask(Kind::Side(own)).await? else {
+            return Err(out_of_turn());
+        };
         let reply =
             services.mds.meet(pb::MeetRequest { peer: Some(peer), ..about.clone() }).await?;
 
@@ -128,13 +130,15 @@ async fn meet(
                 sleep(BEAT).await;
                 !reply.waits_to_cut
             }
-            Some(Step::Offer(offer)) => link.send(Kind::Offer(offer)).await.map(|()| false)?,
+            Some(Step::Offer(offer)) => {
+                connection.send(Kind::Offer(offer)).await.map(|()| false)?
+            }
             Some(Step::Cut(_)) => services.mds.cut(mirror.clone()).await.map(|_| false)?,
             Some(Step::Round(round)) => {
-                let sender = Sender::new(services, site, mirror, &mut link, reply);
+                let sender = Sender::new(services, site, mirror, &mut connection, reply);
                 sender.send_round(round).await.map(|()| true)?
             }
-            Some(Step::Verify(_)) => Sender::new(services, site, mirror, &mut link, reply)
+            Some(Step::Verify(_)) => Sender::new(services, site, mirror, &mut connection, reply)
                 .verify()
                 .await
                 .map(|()| true)?,

@@ -1,7 +1,7 @@
 //! The primary's end of a round or a verification: reads a snapshot of each volume, and sends the
 //! blocks that the standby lacks, in ascending order.
 
-use super::link::{Link, out_of_turn};
+use super::connection::{Connection, out_of_turn};
 use super::plan::{self, Batch, Treatment};
 use super::site::Site;
 use super::{BEAT, Services, blocks, spawn};
@@ -15,6 +15,7 @@ use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, VOLUME_BYTES_MAX};
 use spline_types::{ByteRange, ChunkChanges, ChunkIndex, Era, VolumeId};
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -24,6 +25,8 @@ const BATCHES_AHEAD: usize = 16;
 pub(super) const UNREAD_MAX: usize = BATCHES_AHEAD + 1;
 /// Reads of one batch at a time.
 const READS_AT_ONCE: usize = 4;
+/// An attempt that has got on for so long is past what has stopped the one before.
+const SOLVED_AFTER: Duration = Duration::from_secs(15);
 /// The most chunks of a volume.
 const CHUNKS_MAX: usize = (VOLUME_BYTES_MAX / CHUNK_BYTES as u64) as usize;
 
@@ -48,7 +51,7 @@ pub(super) struct Sender<'a> {
     services: &'a Services,
     site: &'a Site,
     mirror: &'a pb::MirrorRef,
-    link: &'a mut Link,
+    connection: &'a mut Connection,
     volumes: Vec<pb::MirrorVolume>,
     purpose: Purpose,
     /// All before it has been sent.
@@ -57,6 +60,7 @@ pub(super) struct Sender<'a> {
     unsent_bytes: u64,
     differing_bytes: u64,
     reported: Instant,
+    begun: Instant,
 }
 
 impl<'a> Sender<'a> {
@@ -64,20 +68,21 @@ impl<'a> Sender<'a> {
         services: &'a Services,
         site: &'a Site,
         mirror: &'a pb::MirrorRef,
-        link: &'a mut Link,
+        connection: &'a mut Connection,
         meeting: pb::MeetReply,
     ) -> Self {
         Self {
             services,
             site,
             mirror,
-            link,
+            connection,
             purpose: Purpose::Verification(meeting.own.map_or(0, |own| own.point)),
             volumes: meeting.volumes,
             position: pb::MirrorPosition::default(),
             unsent_bytes: 0,
             differing_bytes: 0,
             reported: Instant::now(),
+            begun: Instant::now(),
         }
     }
 
@@ -90,9 +95,10 @@ impl<'a> Sender<'a> {
 
     async fn try_round(&mut self, mut round: pb::MirrorRound) -> Result<()> {
         let (has_base, asked) = (round.has_base, Instant::now());
-        let _permit = self.site.sending.acquire().await?;
+        let _permit =
+            if has_base { &self.site.sending } else { &self.site.copying }.acquire().await?;
         round.age_ms = round.age_ms.saturating_add(asked.elapsed().as_millis() as u64);
-        let Kind::Resume(position) = self.link.ask(Kind::Begin(round)).await? else {
+        let Kind::Resume(position) = self.connection.ask(Kind::Begin(round)).await? else {
             return Err(out_of_turn());
         };
         self.position = position;
@@ -100,18 +106,24 @@ impl<'a> Sender<'a> {
 
         // A salvage meanwhile may have let it read wrong data.
         self.report().await?;
-        let answer = self.link.ask(Kind::Commit(pb::MirrorDone {})).await?;
+        let answer = self.connection.ask(Kind::Commit(pb::MirrorDone {})).await?;
         matches!(answer, Kind::Commit(_)).then_some(()).ok_or_else(out_of_turn)
     }
 
     /// Compares all of the point with the standby's, and tells the metadata server the result.
     pub(super) async fn verify(mut self) -> Result<()> {
         let outcome = self.try_verification().await;
+        if outcome.is_err() {
+            // Another attempt would begin anew, and the rounds would wait for ever.
+            let failed =
+                pb::VerifiedRequest { mirror: Some(self.mirror.clone()), ..Default::default() };
+            _ = self.services.mds.verified(failed).await;
+        }
         self.count("verify", outcome)
     }
 
     async fn try_verification(&mut self) -> Result<()> {
-        let _permit = self.site.sending.acquire().await?;
+        let _permit = self.site.copying.acquire().await?;
         self.walk(false).await?;
 
         let (Purpose::Verification(point) | Purpose::Round(point)) = self.purpose;
@@ -129,7 +141,7 @@ impl<'a> Sender<'a> {
     /// Goes through the volumes from the position on. Gives up when the connection ends, also while
     /// this cluster does not answer.
     async fn walk(&mut self, has_base: bool) -> Result<()> {
-        let (mut readers, mut end) = (Vec::new(), self.link.end());
+        let (mut readers, mut end) = (Vec::new(), self.connection.end());
         let outcome = tokio::select! {
             outcome = self.walk_with(has_base, &mut readers) => outcome,
             error = end.wait() => Err(error),
@@ -216,9 +228,11 @@ impl<'a> Sender<'a> {
 
     async fn send_eighths(&mut self, reader: &SnapshotReader, ours: &[ChunkChanges]) -> Result<()> {
         let mut theirs = Vec::new();
-        self.link.send(Kind::ListFilled(self.position.volume)).await?;
+        self.connection.send(Kind::ListFilled(self.position.volume)).await?;
         loop {
-            let Kind::Filled(part) = self.link.receive().await? else { return Err(out_of_turn()) };
+            let Kind::Filled(part) = self.connection.receive().await? else {
+                return Err(out_of_turn());
+            };
             if part.is_empty() {
                 break;
             }
@@ -245,7 +259,9 @@ impl<'a> Sender<'a> {
             if batch.treatment == Treatment::Compare {
                 let (volume, length) = (self.position.volume, batch.bytes() as u32);
                 let offset = batch.end() - batch.bytes();
-                self.link.send(Kind::Hash(pb::HashRequest { volume, offset, length })).await?;
+                self.connection
+                    .send(Kind::Hash(pb::HashRequest { volume, offset, length }))
+                    .await?;
             }
             ahead.push_back((spawn(read(reader.clone(), batch.clone())), batch));
 
@@ -268,7 +284,7 @@ impl<'a> Sender<'a> {
         data: AbortOnDropHandle<Result<Vec<Bytes>>>,
     ) -> Result<()> {
         let theirs = match batch.treatment {
-            Treatment::Compare => match self.link.receive().await? {
+            Treatment::Compare => match self.connection.receive().await? {
                 Kind::Hashes(hashes) => hashes,
                 _ => return Err(out_of_turn()),
             },
@@ -280,7 +296,7 @@ impl<'a> Sender<'a> {
         self.differing_bytes += changed_bytes;
         if changed_bytes > 0 && matches!(self.purpose, Purpose::Round(_)) {
             let message = pb::MirrorBlocks { volume: self.position.volume, ..message };
-            self.link.send(Kind::Blocks(blocks::compress(message))).await?;
+            self.connection.send(Kind::Blocks(blocks::compress(message))).await?;
         }
 
         self.position.offset = batch.end();
@@ -293,19 +309,19 @@ impl<'a> Sender<'a> {
         let meeting = self.services.mds.meet(pb::MeetRequest {
             mirror: Some(self.mirror.clone()),
             unsent_bytes: Some(self.unsent_bytes),
-            problem: Some(String::new()),
+            problem: (self.begun.elapsed() >= SOLVED_AFTER).then(String::new),
             peer: None,
         });
-        let pb::MeetReply { own, pending, .. } = meeting.await?;
+        let pb::MeetReply { own, pending, verifying, .. } = meeting.await?;
         let (is_wanted, position) = match self.purpose {
             Purpose::Round(id) => (pending == id, Some(self.position)),
             Purpose::Verification(id) => {
-                (own.as_ref().is_some_and(|own| own.point == id && !own.paused), None)
+                (own.as_ref().is_some_and(|own| own.point == id) && verifying, None)
             }
         };
         ensure!(is_wanted, "the round was stopped, because the mirror has changed");
 
-        self.link.send(Kind::Mark(pb::MirrorMark { side: own, position })).await?;
+        self.connection.send(Kind::Mark(pb::MirrorMark { side: own, position })).await?;
         self.reported = Instant::now();
         Ok(())
     }

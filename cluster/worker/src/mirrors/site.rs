@@ -8,8 +8,10 @@ use spline_types::ByteSize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
-/// Most rounds at once, to a site and from it. Each has some dozen MiB under way.
-const ROUNDS_MAX: usize = 16;
+/// Most usual rounds to a site at once. Each has some dozen MiB under way.
+const ROUNDS_MAX: usize = 12;
+/// The same for first copies, full comparisons and verifications, which may take hours.
+const COPIES_MAX: usize = 4;
 
 /// Another cluster. Any change of its settings makes a new one.
 pub(super) struct Site {
@@ -18,6 +20,7 @@ pub(super) struct Site {
     rate: u64,
     pub(super) rate_limiter: RateLimiter,
     pub(super) sending: Semaphore,
+    pub(super) copying: Semaphore,
     pub(super) receiving: Semaphore,
     known: Mutex<Known>,
 }
@@ -81,8 +84,9 @@ impl Site {
             rate: order.rate_bytes,
             rate_limiter: RateLimiter::new(ByteSize(order.rate_bytes)),
             sending: Semaphore::new(ROUNDS_MAX),
+            copying: Semaphore::new(COPIES_MAX),
             // Twice, for attempts whose connections have broken unnoticed.
-            receiving: Semaphore::new(2 * ROUNDS_MAX),
+            receiving: Semaphore::new(2 * (ROUNDS_MAX + COPIES_MAX)),
             known: Mutex::new(Known { pin, told: None, problem: None, is_replaced: false }),
         }
     }

@@ -34,7 +34,7 @@ pub(crate) enum Step {
     Write,
     Drill,
     CatchUp,
-    HandOver,
+    SwitchOver,
     Force,
     RollBack,
     Grow,
@@ -54,8 +54,8 @@ pub(crate) const STEPS: [Step; 16] = {
         Drill,
         Drill,
         CatchUp,
-        HandOver,
-        HandOver,
+        SwitchOver,
+        SwitchOver,
         Force,
         Force,
         RollBack,
@@ -202,7 +202,7 @@ impl Operator {
             Step::Write => self.write().await,
             Step::Drill => self.drill().await,
             Step::CatchUp => self.catch_up().await,
-            Step::HandOver => self.hand_over().await,
+            Step::SwitchOver => self.switch_over().await,
             Step::Force => self.force().await,
             Step::RollBack => self.roll_back().await,
             Step::Grow => self.grow().await,
@@ -244,7 +244,7 @@ impl Operator {
     }
 
     /// A guest keeps trying the old primary meanwhile.
-    async fn hand_over(&self) {
+    async fn switch_over(&self) {
         let (old, new) = (self.primary(), self.standby());
         let promote = async || {
             let mirror =

@@ -65,7 +65,8 @@ impl MirrorInfo {
             let older = if self.row.is_superseded() { ", and this is the older one" } else { "" };
             return Some(format!(
                 "both sides are primary{older}, so nothing is copied; at the site whose changes are \
-                 to go to snapshots, stop the guests, and run spline mirror demote {name} --discard"
+                 to go to snapshots, stop the guests, and run spline mirror demote {name} --discard; \
+                 if site {site} is gone for good, run spline mirror rm {name} instead"
             ));
         }
         self.row.is_restored().then(|| {
@@ -117,7 +118,9 @@ impl MirrorInfo {
         self.point_age.filter(|age| *age > LATE_MIN.max(self.every * LATE_INTERVALS))?;
         Some(match pause {
             Some(_) => format!("it is paused; to go on, run spline mirror resume {name}"),
-            None if verification.is_due => "the rounds wait for a verification".to_owned(),
+            None if verification.is_due => {
+                format!("the rounds wait for a verification, which spline mirror pause {name} ends")
+            }
             None => "the rounds take long; compare the line and the rate in spline site ls with \
                      what the guests write"
                 .to_owned(),

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 const EVERY: Duration = Duration::from_secs(10);
 /// The same while the volumes are open on several gateways, whose guests each cut holds.
 const EVERY_ON_SEVERAL: Duration = Duration::from_secs(30);
-/// Pause after a cut that has failed, during a hand-over. No guest runs then.
-const HAND_OVER_PAUSE: Duration = Duration::from_secs(1);
+/// Pause after a cut that has failed, during a switchover. No guest runs then.
+const SWITCHOVER_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for the rollback before a round. Workers wait for 15 s.
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -91,7 +91,12 @@ pub(crate) struct Offered {
 ///
 /// # Errors
 /// As [`MirrorRef::find`].
-pub(crate) async fn meet(context: &Context, at: &MirrorRef, news: &News) -> Result<(), Refusal> {
+pub(crate) async fn meet(
+    leadership: &Leadership,
+    at: &MirrorRef,
+    news: &News,
+) -> Result<(), Refusal> {
+    let context = &leadership.context;
     let mirror = at.row(context).await?;
     note(context, &mirror, news);
     let Some((report, peer)) = news.peer.as_ref().and_then(|it| Some((it, it.side?))) else {
@@ -104,15 +109,40 @@ pub(crate) async fn meet(context: &Context, at: &MirrorRef, news: &News) -> Resu
     }
     if next.role != mirror.role {
         context.mirrors().of(at.id).asked = None;
-        tracing::info!(mirror = %next.name, role = next.role.name(), "a hand-over has ended");
+        tracing::info!(mirror = %next.name, role = next.role.name(), "a switchover has ended");
     }
 
     let is_asked = report.wants_primary
         && (next.role, peer.role) == (Role::Primary, Role::Standby)
         && peer.generation == next.generation;
-    if is_asked && context.meta_log.peek(|state| state.may_hand_over(&next)).is_ok() {
-        change(context, at.id, MirrorChange::HandOver(next.generation)).await?;
-        tracing::info!(mirror = %next.name, site = %next.site, "the primary hands over");
+    if !is_asked || context.meta_log.peek(|state| state.may_step_down(&next)).is_err() {
+        return Ok(());
+    }
+    if let Err(refusal) = context.meta_log.peek(|state| ensure_can_finish(leadership, state, &next))
+    {
+        context.mirrors().of(at.id).obstacle = Some((refusal.message, Instant::now()));
+        return Ok(());
+    }
+
+    change(context, at.id, MirrorChange::StepDown(next.generation)).await?;
+    tracing::info!(mirror = %next.name, site = %next.site, "the primary steps down");
+    Ok(())
+}
+
+/// Nobody is primary from the start of a switchover to its end, so its last cut must be possible.
+fn ensure_can_finish(
+    leadership: &Leadership,
+    state: &MetaState,
+    mirror: &Mirror,
+) -> Result<(), Refusal> {
+    for volume in state.volumes_in(mirror) {
+        leadership.snapshots.ensure_can_cut(state, volume)?;
+        if leadership.context.waiters().of(volume, Instant::now()).next().is_some() {
+            return Err(Refusal::in_use(format!(
+                "the destination of a migration waits for a volume: name={}",
+                volume.name
+            )));
+        }
     }
     Ok(())
 }
@@ -169,7 +199,7 @@ pub(crate) fn next_step(
     }
 
     let (is_due, pause) = if mirror.role == Role::Demoting {
-        (!has_base || own.last_round != own.point, HAND_OVER_PAUSE)
+        (!has_base || own.last_round != own.point, SWITCHOVER_PAUSE)
     } else {
         let (age, every) = (registry.point_age(state, mirror, unix_ms()), every(state, mirror));
         (!has_base || mirror.verification.is_due || age.is_none_or(|age| age >= every), every)
@@ -209,21 +239,22 @@ pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), R
     Ok(())
 }
 
-/// Ends a verification.
+/// Ends a verification. One without a point has failed.
 ///
 /// # Errors
 /// As [`MirrorRef::find`].
 pub(crate) async fn verified(
     context: &Context,
     at: &MirrorRef,
-    point: PointId,
+    point: Option<PointId>,
     differing_bytes: u64,
 ) -> Result<(), Refusal> {
     let mirror = at.row(context).await?;
     if differing_bytes > 0 {
         tracing::error!(mirror = %mirror.name, differing_bytes, "the standby differs from its point");
     }
-    change(context, at.id, MirrorChange::Verified(point, differing_bytes)).await
+    let end = point.map(|point| MirrorChange::Verified(point, differing_bytes));
+    change(context, at.id, end.unwrap_or(MirrorChange::StopVerifying)).await
 }
 
 /// Creates a standby, or the volumes that it still lacks.

@@ -12,6 +12,7 @@ use crate::ops::file_systems;
 use crate::ops::volume::no_such_volume;
 use crate::state::command::snapshots as commands;
 use crate::state::command::snapshots::{Part, SnapshotCommand};
+use crate::state::record::Volume;
 use crate::state::record::mirrors::Role;
 use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::{Refusal, RefusalKind};
@@ -251,6 +252,14 @@ impl Snapshots {
             cut: commands::Cut { parts, scheduled: origin == Origin::Schedule, now_ms: unix_ms() },
             open,
         })
+    }
+
+    /// Checks what a cut without force needs of a closed volume.
+    ///
+    /// # Errors
+    /// `NoSpace`, `InUse`.
+    pub(crate) fn ensure_can_cut(&self, state: &MetaState, volume: &Volume) -> Result<(), Refusal> {
+        self.require_room(state).and_then(|()| require_heard(state, volume, false))
     }
 
     fn require_room(&self, state: &MetaState) -> Result<(), Refusal> {

@@ -3,7 +3,7 @@
 
 use crate::state::MetaState;
 use crate::state::record::Volume;
-use crate::state::record::mirrors::{Content, Mirror, MirrorId, PointId, Role, ShortName, Side};
+use crate::state::record::mirrors::{Mirror, MirrorId, PointId, Role, ShortName, Side};
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const WORKER_SILENCE: Duration = Duration::from_secs(5);
 /// After so long, the other side of a mirror counts as not heard. A slow line delays its reports.
 const PEER_SILENCE: Duration = Duration::from_secs(30);
-/// For how long a standby asks the primary to hand over. A request that stayed would take effect
+/// For how long a standby asks the primary to step down. A request that stayed would take effect
 /// at the next reboot of a guest.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 /// Most workers that are remembered.
@@ -29,7 +29,7 @@ pub(crate) struct SideReport {
     pub unsent_bytes: u64,
     /// Why its worker fails.
     pub problem: String,
-    /// A volume that keeps it from handing over.
+    /// A volume that keeps it from stepping down.
     pub in_use: String,
 }
 
@@ -79,8 +79,10 @@ pub(crate) struct Observed {
     /// Why this site's worker fails.
     pub problem: String,
     pub unsent_bytes: u64,
-    /// When an operator has asked for a hand-over.
+    /// When an operator has asked for a switchover.
     pub asked: Option<Instant>,
+    /// Why this side has last refused one, and when.
+    pub obstacle: Option<(String, Instant)>,
     /// When the last cut was attempted.
     pub attempted: Option<Instant>,
     /// The last cut.
@@ -197,13 +199,14 @@ impl MirrorRegistry {
         let point_age = self.point_age(state, mirror, now_ms);
         let in_use = state.volume_in_use(mirror).map(|volume| volume.name.to_string());
         let observed = self.of(mirror.id);
+        let obstacle = observed.obstacle.as_ref().filter(|(_, at)| now < *at + REQUEST_TIME);
         SideReport {
             side: Some(state.side_of(mirror)),
             is_paused: mirror.pause.is_some(),
             wants_primary: observed.asked.is_some_and(|at| now < at + REQUEST_TIME),
             point_age,
             unsent_bytes: observed.unsent_bytes,
-            problem: observed.problem.clone(),
+            problem: obstacle.map_or(&observed.problem, |(why, _)| why).clone(),
             in_use: in_use.unwrap_or_default(),
         }
     }
@@ -215,21 +218,22 @@ impl MirrorRegistry {
         mirror: &Mirror,
         now_ms: u64,
     ) -> Option<Duration> {
-        let point = mirror.point.as_ref().filter(|point| point.content == Content::Whole)?;
+        let point = state.whole_point(mirror)?;
         if let Some(current) = point.id.zip(self.unchanged_until(state, mirror, now_ms)) {
             self.of(mirror.id).current = Some(current);
         }
 
         let current = self.of(mirror.id).current.filter(|(id, _)| Some(*id) == point.id);
         let since_ms = current.map_or(0, |(_, ms)| ms).max(point.cut_ms);
-        (!mirror.is_restored()).then(|| Duration::from_millis(now_ms.saturating_sub(since_ms)))
+        Some(Duration::from_millis(now_ms.saturating_sub(since_ms)))
     }
 
     /// Until when a primary is known to have been equal to its point.
     fn unchanged_until(&self, state: &MetaState, mirror: &Mirror, now_ms: u64) -> Option<u64> {
         let point = mirror.point.as_ref().filter(|_| mirror.role != Role::Standby)?;
-        let (id, outlines) = self.mirrors.get(&mirror.id)?.cut.as_ref()?;
-        if Some(*id) != point.id || !state.is_intact(mirror, point) {
+        let Observed { cut, peer, .. } = self.mirrors.get(&mirror.id)?;
+        let ((id, outlines), theirs) = (cut.as_ref()?, peer.as_ref()?.0.side?.point);
+        if Some(*id) != point.id || theirs != point.id || !state.is_intact(mirror, point) {
             return None;
         }
 

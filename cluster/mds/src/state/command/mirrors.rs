@@ -31,14 +31,14 @@ pub enum MirrorCommand {
 pub enum MirrorChange {
     /// Removes it.
     Remove,
-    /// Stops its rounds.
+    /// Stops its rounds, and ends a verification.
     Pause,
     /// Lets them go on.
     Resume,
     /// Draws the conclusions from the other side's state.
     Meet(Side),
-    /// The primary of this generation begins to hand over.
-    HandOver(u64),
+    /// The primary of this generation begins to step down.
+    StepDown(u64),
     /// Makes this side the primary, without the other.
     Promote,
     /// Makes a side in a split brain the standby, if its volumes still have these epochs.
@@ -52,6 +52,8 @@ pub enum MirrorChange {
     Verify,
     /// So many bytes of this point differ at the standby.
     Verified(PointId, u64),
+    /// The verification has failed. Rounds go on.
+    StopVerifying,
 
     /// Creates the standby's volume with this index.
     AddVolume(usize, Box<NewVolume>),

@@ -20,7 +20,9 @@ impl MetaState {
         let peer_has_all = own.last_round.is_some() && own.last_round == peer.point;
         let own_has_all = peer.last_round.is_some() && peer.last_round == own.point;
         match (own.role, peer.role) {
-            (Role::Standby, Role::Demoting) if own_has_all && peer.generation >= own.generation => {
+            (Role::Standby, Role::Demoting)
+                if own_has_all && peer.generation >= own.generation && next.pause.is_none() =>
+            {
                 (next.role, next.generation) = (Role::Primary, peer.generation.saturating_add(1));
             }
             (Role::Standby, _) => next.generation = own.generation.max(peer.generation),

@@ -69,7 +69,7 @@ impl Mirror {
     pub(super) fn ask_for_verification(&mut self) -> Result<(), Refusal> {
         self.ensure_sends()?;
         self.ensure_running()?;
-        self.verification.is_due = true;
+        self.verification = Verification { is_due: true, ..Verification::default() };
         Ok(())
     }
 

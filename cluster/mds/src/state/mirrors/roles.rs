@@ -10,7 +10,7 @@ use crate::state::refusal::Refusal;
 use spline_types::Epoch;
 
 impl MetaState {
-    /// A volume that keeps a primary from handing over.
+    /// A volume that keeps a primary from stepping down.
     pub fn volume_in_use<'a>(&'a self, mirror: &'a Mirror) -> Option<&'a Volume> {
         self.volumes_in(mirror).find(|volume| {
             volume.session.as_ref().is_some_and(|session| !session.gateway.is_receiver())
@@ -30,11 +30,11 @@ impl MetaState {
             && mirror.point.as_ref().is_none_or(|point| point.content == Content::Empty)
     }
 
-    /// Checks that a primary can begin to hand over.
+    /// Checks that a primary can begin to step down.
     ///
     /// # Errors
     /// `Precondition`, `InUse`.
-    pub fn may_hand_over(&self, mirror: &Mirror) -> Result<(), Refusal> {
+    pub fn may_step_down(&self, mirror: &Mirror) -> Result<(), Refusal> {
         self.may_send(mirror)?;
         if self.volume_in_use(mirror).is_some() || self.is_rolling_back(mirror) {
             return Err(Refusal::in_use(format!("a volume is in use: mirror={}", mirror.name)));
@@ -42,8 +42,8 @@ impl MetaState {
         Ok(())
     }
 
-    pub(super) fn hand_over(&self, mirror: &mut Mirror, generation: u64) -> Result<(), Refusal> {
-        self.may_hand_over(mirror)?;
+    pub(super) fn step_down(&self, mirror: &mut Mirror, generation: u64) -> Result<(), Refusal> {
+        self.may_step_down(mirror)?;
         if mirror.role == Role::Primary && mirror.generation == generation {
             mirror.role = Role::Demoting;
             mirror.verification.is_due = false;
@@ -78,7 +78,7 @@ impl MetaState {
         epochs: &[Epoch],
         now_ms: u64,
     ) -> Result<(), Refusal> {
-        let Some(other) = mirror.split else {
+        let Some(other) = mirror.split.filter(|_| epochs.len() == mirror.volumes.len()) else {
             return Err(Refusal::precondition(format!(
                 "this side knows of no other primary, so it stays one; to change the roles, run at \
                  site {}: spline mirror promote {}",
@@ -89,7 +89,7 @@ impl MetaState {
             self.permit(self.at_epoch(*id, *epoch)?, Operation::Demote)?;
         }
 
-        let discarded = self.cut_all(mirror, Content::Whole, now_ms)?;
+        let discarded = self.cut_all(mirror, Content::Doubtful, now_ms)?;
         mirror.snapshots(&discarded).for_each(|id| self.list_as(id, "split", now_ms));
 
         let is_common = self.side_of(mirror).point.is_some();

@@ -80,8 +80,8 @@ impl MetaState {
     /// # Errors
     /// `Precondition` without a point.
     pub fn point_of(&self, mirror: &Mirror) -> Result<Vec<SnapshotId>, Refusal> {
-        let is_usable = |it: &&Point| it.content == Content::Whole && !it.is_given_up;
-        let point = mirror.point.as_ref().filter(|it| is_usable(it) && !mirror.is_restored());
+        let point =
+            self.whole_point(mirror).filter(|it| !it.is_given_up && self.is_intact(mirror, it));
         point.map(|point| mirror.snapshots(point).collect()).ok_or_else(|| {
             Refusal::precondition(format!(
                 "this side has no whole point yet, see spline mirror ls: mirror={}",

@@ -172,12 +172,12 @@ fn a_round_goes_on_where_it_ended_and_any_other_begins_with_a_rollback() {
 }
 
 #[test]
-fn a_hand_over_ends_only_with_its_last_round_whatever_arrives_late() {
+fn a_switchover_ends_only_with_its_last_round_whatever_arrives_late() {
     let (mut a, mut b) = pair();
     let open = a.open("prod/db");
-    assert_eq!(a.change(MirrorChange::HandOver(1)), Err(RefusalKind::InUse));
+    assert_eq!(a.change(MirrorChange::StepDown(1)), Err(RefusalKind::InUse));
     a.must(Command::CloseSession { volume: open.id, epoch: open.epoch });
-    a.change(MirrorChange::HandOver(1)).expect("begun");
+    a.change(MirrorChange::StepDown(1)).expect("begun");
     assert_eq!(a.try_open("g"), Err(RefusalKind::Invalid));
 
     b.meet(a.side());
@@ -203,6 +203,7 @@ fn a_split_brain_ends_only_by_a_command_that_keeps_a_snapshot() {
 
     b.change(MirrorChange::Promote).expect("promoted");
     a.meet(b.side());
+    assert_eq!(a.change(MirrorChange::Demote(Vec::new())), Err(RefusalKind::Precondition));
     b.meet(a.side());
     a.meet(standby);
     assert_eq!([a.mirror().is_superseded(), b.mirror().is_superseded()], [true, false]);
@@ -257,4 +258,44 @@ fn a_restored_standby_is_never_rolled_back_to_its_old_point() {
         let expected = if change == MirrorChange::Resume { 2 } else { 1 };
         assert_eq!(b.kept(), ["old-point", "resumed"][..expected]);
     }
+}
+
+#[test]
+fn only_a_cut_of_the_primary_counts_as_a_recovery_point() {
+    let (mut a, mut b) = pair();
+    assert!(b.0.whole_point(b.mirror()).is_some());
+    let Volume { id, lineage, .. } = b.row("prod/db");
+    let loss = Loss { era: lineage.era, accepted: true, ..Default::default() };
+    b.0.change_volume(id, |row| row.loss = Some(Box::new(loss)));
+    assert!(b.0.whole_point(b.mirror()).is_none());
+
+    a.change(MirrorChange::GiveUp).expect("given up");
+    b.change(MirrorChange::Promote).expect("promoted");
+    a.meet(b.side());
+    a.change(MirrorChange::Demote(vec![a.row("prod/db").epoch])).expect("demoted");
+    assert!(a.0.whole_point(a.mirror()).is_none());
+}
+
+#[test]
+fn a_restored_primary_takes_no_new_guest_until_it_is_resumed() {
+    let (mut a, _) = pair();
+    a.restore();
+    assert!(a.0.permit(&a.row("prod/db"), Operation::Open).is_err());
+    a.change(MirrorChange::Resume).expect("resumed");
+    assert!(a.0.permit(&a.row("prod/db"), Operation::Open).is_ok());
+}
+
+#[test]
+fn a_pause_ends_a_verification_and_keeps_a_standby_from_taking_over() {
+    let (mut a, mut b) = pair();
+    for change in [MirrorChange::Verify, MirrorChange::Pause, MirrorChange::Resume] {
+        a.change(change).expect("applied");
+    }
+    assert!(!a.mirror().verification.is_due);
+
+    a.change(MirrorChange::StepDown(1)).expect("begun");
+    send(&mut a, &mut b, 2);
+    b.change(MirrorChange::Pause).expect("paused");
+    b.meet(a.side());
+    assert_eq!(b.side().role, Role::Standby);
 }

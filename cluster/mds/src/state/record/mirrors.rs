@@ -163,7 +163,7 @@ pub struct Point {
     /// Its snapshots were given up, for a disk that is nearly full.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_given_up: bool,
-    /// It was cut for a hand-over, and nothing was written afterwards.
+    /// It was cut for a switchover, and nothing was written afterwards.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_last: bool,
 }
@@ -174,7 +174,8 @@ pub struct Point {
 pub enum Content {
     /// Zeros: the first copy has not ended.
     Empty,
-    /// What the volumes had after a restore of the metadata, which may be half of a round.
+    /// What the volumes had at a demotion without a common point, or after a restore of the
+    /// metadata. That may be half of a round.
     Doubtful,
     /// One cut of a primary.
     Whole,
@@ -224,7 +225,7 @@ pub struct Side {
     pub generation: u64,
     /// Its point, unless a salvage has hit that.
     pub point: Option<PointId>,
-    /// The last round of its hand-over.
+    /// The last round of its switchover.
     pub last_round: Option<PointId>,
     /// How many volumes it has.
     pub volumes: usize,

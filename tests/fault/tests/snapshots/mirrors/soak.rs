@@ -220,7 +220,7 @@ fn a_file_system_is_mirrored_unless_it_has_a_tier() -> Result<()> {
 
     b.cluster.wait_for_point(MIRROR)?;
     b.refuses("fs check files", "standby")?;
-    wait_calmly("the hand-over", 3 * LIMIT, || b.run("mirror promote shop").map(Some))?;
+    wait_calmly("the switchover", 3 * LIMIT, || b.run("mirror promote shop").map(Some))?;
     b.run("fs check files")?;
     let again = FileClient::mount(b.cluster.mds_address(), "files")?.create(create());
     ensure!(again.is_err(), "the file is missing");

@@ -1,4 +1,4 @@
-//! A connection to another site, which carries the messages of `site_link.proto`.
+//! A connection to another site, which carries the messages of `site_messages.proto`.
 //!
 //! No message has a time limit, because a line may be slow. Instead each end sends something every
 //! few seconds, and gives up when no byte arrives.
@@ -35,12 +35,12 @@ const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
 type Io = Box<dyn SiteIo>;
 
 /// Dropping it closes the connection.
-pub(super) struct Link {
+pub(super) struct Connection {
     site: Arc<Site>,
     peer: SitePeer,
     outbox: mpsc::Sender<Vec<u8>>,
     inbox: mpsc::Receiver<Kind>,
-    end: LinkEnd,
+    end: ConnectionEnd,
     /// The revision of this cluster's policy that the other end has got.
     told_revision: Option<u64>,
     _task: AbortOnDropHandle<()>,
@@ -48,9 +48,9 @@ pub(super) struct Link {
 
 /// Says why a connection has ended.
 #[derive(Clone)]
-pub(super) struct LinkEnd(watch::Receiver<Option<String>>);
+pub(super) struct ConnectionEnd(watch::Receiver<Option<String>>);
 
-impl LinkEnd {
+impl ConnectionEnd {
     pub(super) async fn wait(&mut self) -> Error {
         let why = self.0.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
         anyhow!(why.unwrap_or_else(|| "the connection has ended".to_owned()))
@@ -70,8 +70,8 @@ pub(super) fn out_of_turn() -> Error {
     anyhow!("the other site has sent a message out of turn")
 }
 
-impl Link {
-    /// At most `unread` messages are taken before [`Link::receive`] asks for them.
+impl Connection {
+    /// At most `unread` messages are taken before [`Connection::receive`] asks for them.
     pub(super) fn new(
         services: &Arc<Services>,
         site: &Arc<Site>,
@@ -90,11 +90,11 @@ impl Link {
             };
             ended.send_replace(Some(format!("{error:#}")));
         });
-        let (site, end) = (Arc::clone(site), LinkEnd(end));
+        let (site, end) = (Arc::clone(site), ConnectionEnd(end));
         Self { site, peer, outbox, inbox, end, told_revision: None, _task }
     }
 
-    pub(super) fn end(&self) -> LinkEnd {
+    pub(super) fn end(&self) -> ConnectionEnd {
         self.end.clone()
     }
 
