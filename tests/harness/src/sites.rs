@@ -1,9 +1,10 @@
 //! A cluster as one of two sites, with the worker that speaks for it.
 
 use crate::line::Line;
-use crate::{Cluster, Process, ports, tool, wait_calmly};
+use crate::{Cluster, Process, ports, wait_calmly};
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use std::fs;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,21 +21,30 @@ pub struct SiteWorker {
 }
 
 impl Cluster {
-    /// Starts such a worker, on a host of its own. The cluster must have the newest level.
+    /// Gives the host its certificate, which a cluster on loopback otherwise lacks. Servers that
+    /// are configured afterwards show it.
+    ///
+    /// # Errors
+    /// If the metadata server makes none.
+    pub fn with_certificate(mut self) -> anyhow::Result<Self> {
+        let (config, keys) = (self.dir().join("mds.toml"), self.dir().join("trust"));
+        fs::write(&config, format!("trust_dir = {keys:?}\n{}", fs::read_to_string(&config)?))?;
+        self.mds.restart()?;
+        wait_calmly("a certificate", LIMIT, || Ok(keys.join("host.pem").exists().then_some(())))?;
+        self.wait_until_led()?;
+        Ok(self)
+    }
+
+    /// Starts such a worker. The cluster must have the newest level, and a certificate.
     ///
     /// # Errors
     /// If it does not start.
     pub fn start_site_worker(&self) -> anyhow::Result<SiteWorker> {
         let address = ports::free(1)?[0];
-        let (host, mds) = (format!("site-{}", address.port()), self.mds_address().to_string());
-        let keys = self.dir().join(&host);
-        let add = || self.spline(&["host", "add", &host, "--only", "gateway,worker"]).map(Some);
-        let invited = wait_calmly("an invitation", LIMIT, add)?;
-        let token = invited[0]["token"].as_str().context("no token")?;
-        tool::run(self.command(&["join", &mds, token])?.env("SPLINE_TRUST_DIR", &keys))?;
-
-        let config = format!("trust_dir = {keys:?}\nsite_listen = \"{address}\"\n");
-        Ok(SiteWorker { process: self.start_worker(&config)?, address })
+        Ok(SiteWorker {
+            process: self.start_worker(&format!("site_listen = \"{address}\"\n"))?,
+            address,
+        })
     }
 
     /// The fingerprint that `spline site show` prints.

@@ -32,7 +32,7 @@ pub(crate) type Said = Result<Value, String>;
 
 impl Site {
     pub(crate) fn start() -> anyhow::Result<Self> {
-        let cluster = Cluster::for_moves()?;
+        let cluster = Cluster::for_moves()?.with_certificate()?;
         let worker = cluster.start_site_worker()?;
         cluster.add_store("local")?;
         insist(

@@ -33,7 +33,7 @@ pub(crate) struct Standby {
 
 impl Standby {
     pub(crate) fn start(first: &Site) -> anyhow::Result<Self> {
-        let cluster = Cluster::for_moves()?;
+        let cluster = Cluster::for_moves()?.with_certificate()?;
         let (worker, _file_server) =
             (cluster.start_site_worker()?, cluster.start_file_server()?.process);
         let line = Line::new(Duration::ZERO);

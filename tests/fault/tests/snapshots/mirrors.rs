@@ -39,7 +39,7 @@ impl Site {
             chunkserver_config,
             ..Shape::default()
         };
-        let cluster = Cluster::start_as(&shape)?.with_key_dir()?.upgraded()?;
+        let cluster = Cluster::start_as(&shape)?.with_key_dir()?.upgraded()?.with_certificate()?;
         Ok(Self { worker: cluster.start_site_worker()?, cluster })
     }
 

@@ -13,7 +13,7 @@ fn a_mirror_shows_its_point_and_a_split_brain() -> anyhow::Result<()> {
         mds_config: "replicas = 1\n",
         ..Shape::default()
     };
-    let start = || Cluster::start_as(&shape)?.upgraded();
+    let start = || Cluster::start_as(&shape)?.upgraded()?.with_certificate();
     let (console, other) = (Console::open(start()?)?, start()?);
     let (here, there) = (console.cluster.start_site_worker()?, other.start_site_worker()?);
     console.go("Mirrors")?;

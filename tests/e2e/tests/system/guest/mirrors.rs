@@ -36,7 +36,7 @@ impl Site {
             mds_config,
             ..Shape::default()
         };
-        let cluster = Cluster::start_as(&shape)?.upgraded()?;
+        let cluster = Cluster::start_as(&shape)?.upgraded()?.with_certificate()?;
         Ok(Self { worker: cluster.start_site_worker()?, cluster })
     }
 
