@@ -66,12 +66,15 @@ fn a_wrong_peer_and_a_new_authority_are_named() -> Result<()> {
 
     line.set_cut(true);
     a.warns("site_unreached", "b")?;
-    wait_calmly("the next replacement", 3 * LIMIT, || b.run("authority replace").map(Some))?;
-    let third = b.cluster.site_fingerprint()?;
+    // A replacement is refused until the worker has a certificate from the one before.
+    for _ in 0..2 {
+        wait_calmly("the next replacement", 3 * LIMIT, || b.run("authority replace").map(Some))?;
+    }
+    let newest = b.cluster.site_fingerprint()?;
     line.set_cut(false);
     a.says("new authority")?;
     guest.work()?;
-    a.run(&format!("site set b --fingerprint {third}"))?;
+    a.run(&format!("site set b --fingerprint {newest}"))?;
     b.gets(DB, guest.content)
 }
 
@@ -120,24 +123,27 @@ fn a_primary_that_is_nearly_full_gives_up_its_snapshots_and_then_compares() -> R
 
 #[test]
 fn a_round_on_a_slow_line_shows_its_progress_and_outlives_the_workers() -> Result<()> {
-    const BYTES: usize = 6 << 20;
+    const BYTES: usize = 18 << 20;
+    const SENT_BEFORE: u64 = 15 << 20;
+
     let (mut a, mut b, line, mut content) = mirrored(["", ""])?;
     line.set_rate(1_000_000 / 8);
     let mut guest = Guest::start(&a, DB, &mut content)?;
     let before = line.bytes();
     (0..BYTES).step_by(1 << 20).try_for_each(|at| guest.write(at, 1 << 20))?;
-    guest.write(8 << 20, 8 << 20)?;
 
     b.cluster.wait_for_mirror(MIRROR, |it| it["unsent_bytes"].as_u64() > Some(0))?;
     a.says("the rounds take long")?;
     guest.work()?;
+    line.set_rate(1_000_000);
+    wait_calmly("most of it", LIMIT, || Ok((line.bytes() - before > SENT_BEFORE).then_some(())))?;
     a.worker.process.restart()?;
     b.worker.process.restart()?;
     line.set_rate(0);
     b.gets(DB, guest.content)?;
 
-    let sent = (line.bytes() - before) as usize;
-    ensure!(sent < 18 << 20, "the round has begun anew: sent={sent}");
+    let sent = line.bytes() - before;
+    ensure!(sent < SENT_BEFORE + BYTES as u64, "the round has begun anew: sent={sent}");
     Ok(())
 }
 
