@@ -166,6 +166,12 @@ fn an_intruder_reaches_nothing_also_after_a_restore() {
     reach_with(12_884_901_889..12_884_901_893, &["check.foreign_chunk", "check.found_tenant"]);
 }
 
+/// These seeds have found no bug.
+#[test]
+fn a_mirror_keeps_its_point_through_a_split_brain() {
+    reach_with(17_179_869_185..17_179_869_189, &["check.point", "check.split_snapshot"]);
+}
+
 mod soak {
     use super::*;
 

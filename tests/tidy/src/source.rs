@@ -38,6 +38,8 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/chunkserver/src/control/recovery/transport.rs",
     "cluster/mds/src/node/peer_client.rs",
     "cluster/mds/src/ops/hosts/key_client.rs",
+    // It relays the messages of two sites' metadata servers.
+    "cluster/worker/src/mirrors",
     // Tests that act as the other side of the control plane.
     "cluster/chunkserver/tests/",
     "tests/fault/tests/files/system/mount_role.rs",

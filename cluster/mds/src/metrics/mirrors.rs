@@ -37,14 +37,15 @@ impl MirrorMetrics {
     /// Registers them.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let registry = registry.sub_registry_with_prefix("spline_mds_mirror");
-        for (name, help, family) in [
-            ("point_age_seconds", "Age of a mirror's recovery point", &metrics.point_age),
-            ("interval_seconds", "Time between a mirror's rounds", &metrics.interval),
-            ("unsent_bytes", "What the running round has yet to send", &metrics.unsent),
-        ] {
-            registry.register(name, help, family.clone());
-        }
+        let registry = registry.sub_registry_with_prefix("spline_mds");
+        let Self { point_age, interval, unsent, .. } = metrics.clone();
+        registry.register(
+            "mirror_point_age_seconds",
+            "Age of a mirror's recovery point",
+            point_age,
+        );
+        registry.register("mirror_interval_seconds", "Time between a mirror's rounds", interval);
+        registry.register("mirror_unsent_bytes", "What the running round has yet to send", unsent);
         metrics
     }
 

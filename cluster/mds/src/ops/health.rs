@@ -18,6 +18,7 @@ mod copyset_warnings;
 mod file_system_warnings;
 mod gateway_warnings;
 mod loss_warnings;
+pub(crate) mod mirror_info;
 mod mirror_warnings;
 mod nvme_warnings;
 mod phrases;

@@ -1,9 +1,8 @@
 //! Operations on mirrors for operators.
 //!
 //! Called by [`crate::service`]. [`crate::state::mirrors`] has the rules. Parts: [`rounds`] serves
-//! the workers, [`condition`] says how a mirror is. Must never know: generated types.
+//! the workers. Must never know: generated types.
 
-pub(crate) mod condition;
 pub(crate) mod rounds;
 
 use crate::clock::unix_ms;

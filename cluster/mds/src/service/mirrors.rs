@@ -3,7 +3,7 @@
 use super::{Service, millis, name, parsed};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
-use crate::ops::mirrors::condition::MirrorInfo;
+use crate::ops::health::mirror_info::MirrorInfo;
 use crate::ops::mirrors::{self, Changed};
 use crate::state::MetaState;
 use crate::state::record::mirrors::{Mirror, MirrorId, Role, ShortName};

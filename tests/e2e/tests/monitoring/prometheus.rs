@@ -160,7 +160,9 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     let metrics: BTreeSet<String> =
         texts(&rules, "query").into_iter().flat_map(selectors).collect();
     ensure!(metrics.len() > 20, "{metrics:?}");
-    metrics.iter().try_for_each(|metric| prometheus.finds(metric))?;
+    // These need a second site. The tests of mirrors look for them.
+    let is_of_one_site = |metric: &&String| !metric.starts_with("spline_mds_mirror_");
+    metrics.iter().filter(is_of_one_site).try_for_each(|metric| prometheus.finds(metric))?;
     prometheus.finds(r#"spline_gateway_volume_data_bytes_total{volume="disk",op="write"} > 0"#)?;
     prometheus.finds(
         "count(0 < spline_chunkserver_used_bytes < spline_chunkserver_capacity_bytes) == 3",

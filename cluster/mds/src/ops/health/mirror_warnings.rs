@@ -1,9 +1,9 @@
 //! Warnings about sites that are not reached, and mirrors that are behind.
 
 use super::Scene;
+use super::mirror_info::MirrorInfo;
 use super::phrases::LINES_MAX;
 use crate::condition::Condition;
-use crate::ops::mirrors::condition::MirrorInfo;
 use crate::ops::soft_state::mirror_registry::MirrorRegistry;
 
 impl Condition {

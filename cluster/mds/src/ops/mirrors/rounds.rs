@@ -19,13 +19,8 @@ use crate::state::record::mirrors::{
 use crate::state::refusal::Refusal;
 use spline_keys::WrappedKey;
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// The usual time between rounds.
-const EVERY: Duration = Duration::from_secs(10);
-/// The same while the volumes are open on several gateways, whose guests each cut holds.
-const EVERY_ON_SEVERAL: Duration = Duration::from_secs(30);
 /// Pause after a cut that has failed, during a switchover. No guest runs then.
 const SWITCHOVER_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for the rollback before a round. Workers wait for 15 s.
@@ -165,16 +160,6 @@ fn note(context: &Context, mirror: &Mirror, news: &News) {
     }
 }
 
-/// The time between the rounds of a mirror.
-pub(crate) fn every(state: &MetaState, mirror: &Mirror) -> Duration {
-    let sessions = state.volumes_in(mirror).filter_map(|volume| volume.session.as_ref());
-    match (mirror.every_ms, BTreeSet::from_iter(sessions.map(|it| &it.gateway.id)).len()) {
-        (0, ..=1) => EVERY,
-        (0, _) => EVERY_ON_SEVERAL,
-        (every_ms, _) => Duration::from_millis(every_ms),
-    }
-}
-
 /// What is due, after a meeting with this peer.
 pub(crate) fn next_step(
     context: &Context,
@@ -201,7 +186,8 @@ pub(crate) fn next_step(
     let (is_due, pause) = if mirror.role == Role::Demoting {
         (!has_base || own.last_round != own.point, SWITCHOVER_PAUSE)
     } else {
-        let (age, every) = (registry.point_age(state, mirror, unix_ms()), every(state, mirror));
+        let (age, every) =
+            (registry.point_age(state, mirror, unix_ms()), state.interval_of(mirror));
         (!has_base || mirror.verification.is_due || age.is_none_or(|age| age >= every), every)
     };
     // Each attempt may hold guests.

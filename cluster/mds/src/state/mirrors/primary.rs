@@ -5,8 +5,25 @@ use crate::state::MetaState;
 use crate::state::access::Operation;
 use crate::state::record::mirrors::{Mirror, Point, PointId, Role, Verification};
 use crate::state::refusal::Refusal;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The usual time between rounds.
+const EVERY: Duration = Duration::from_secs(10);
+/// The same while the volumes are open on several gateways, whose guests each cut holds.
+const EVERY_ON_SEVERAL: Duration = Duration::from_secs(30);
 
 impl MetaState {
+    /// The time between the rounds of a mirror.
+    pub fn interval_of(&self, mirror: &Mirror) -> Duration {
+        let sessions = self.volumes_in(mirror).filter_map(|volume| volume.session.as_ref());
+        match (mirror.every_ms, BTreeSet::from_iter(sessions.map(|it| &it.gateway.id)).len()) {
+            (0, ..=1) => EVERY,
+            (0, _) => EVERY_ON_SEVERAL,
+            (every_ms, _) => Duration::from_millis(every_ms),
+        }
+    }
+
     /// The round that a mirror may send.
     pub fn sendable<'a>(&self, mirror: &'a Mirror) -> Option<&'a Point> {
         let pending = mirror.pending.as_ref().filter(|_| self.may_send(mirror).is_ok())?;

@@ -5,7 +5,7 @@ use spline_fault::file_client::{FileClient, new_inode};
 use spline_fault::operator::{restore_metadata, wait_for_warning};
 use spline_fileclient::Call;
 use spline_files::{FileType, Ino};
-use spline_harness::wait_calmly;
+use spline_harness::{metrics, ports, wait_calmly};
 
 const DB: &str = VOLUMES[0];
 const SMALL_DISK: &str = "capacity = \"256M\"\n";
@@ -191,6 +191,22 @@ fn a_rollback_and_restored_metadata_are_followed() -> Result<()> {
         b.snapshots(DB, "before-resync-")?.len() == 1 && b.snapshots(DB, "resumed-")?.len() == 1
     );
     Ok(())
+}
+
+#[test]
+fn the_age_of_the_point_is_a_metric() -> Result<()> {
+    let (_a, mut b, line, _) = mirrored(["", ""])?;
+    let page = ports::free(1)?[0];
+    b.cluster.mds.add_arguments(&["--metrics-listen", &page.to_string()]);
+    b.cluster.mds.restart()?;
+    line.set_cut(true);
+
+    wait_calmly("a point that is late", LIMIT, || {
+        let age = metrics::sum(page, "spline_mds_mirror_point_age_seconds")?;
+        let interval = metrics::sum(page, "spline_mds_mirror_interval_seconds")?;
+        ensure!(interval > 0.0 && age > 3.0 * interval, "age={age} interval={interval}");
+        Ok(Some(()))
+    })
 }
 
 #[test]

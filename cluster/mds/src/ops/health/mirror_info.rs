@@ -1,6 +1,5 @@
 //! How a mirror is, for the list, the warnings and the metrics. Has no side effects.
 
-use super::rounds::every;
 use crate::ops::soft_state::mirror_registry::{MirrorRegistry, SideReport};
 use crate::state::MetaState;
 use crate::state::record::mirrors::{Mirror, Pause, Role};
@@ -39,7 +38,7 @@ impl MirrorInfo {
         let sender = if mirror.role == Role::Standby { peer.as_ref() } else { Some(&own) };
         let mut info = Self {
             volumes: state.volumes_in(mirror).map(|volume| volume.name.clone()).collect(),
-            every: every(state, mirror),
+            every: state.interval_of(mirror),
             state: state_of(state, mirror),
             point_age: own.point_age,
             unsent_bytes: sender.map_or(0, |it| it.unsent_bytes),
