@@ -23,14 +23,21 @@ pub(crate) struct MirrorLevels {
     pub unsent_bytes: u64,
 }
 
+/// What decides which series a mirror has.
+#[derive(Debug, PartialEq, Eq)]
+struct Series {
+    name: String,
+    role: &'static str,
+    has_point: bool,
+}
+
 /// The metrics. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MirrorMetrics {
     point_age: ByMirror,
     interval: ByMirror,
     unsent: ByMirror,
-    /// What decides which series there are.
-    shown: Arc<Mutex<Vec<(String, &'static str, bool)>>>,
+    shown: Arc<Mutex<Vec<Series>>>,
 }
 
 impl MirrorMetrics {
@@ -51,7 +58,11 @@ impl MirrorMetrics {
 
     /// A mirror that is missing loses its series.
     pub(crate) fn set(&self, mirrors: &[MirrorLevels]) {
-        let series = mirrors.iter().map(|it| (it.name.clone(), it.role, it.point_age.is_some()));
+        let series = mirrors.iter().map(|it| Series {
+            name: it.name.clone(),
+            role: it.role,
+            has_point: it.point_age.is_some(),
+        });
         let series = Vec::from_iter(series);
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         if *shown != series {

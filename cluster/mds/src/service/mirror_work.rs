@@ -288,7 +288,7 @@ fn offered(told: &pb::OfferedVolume) -> Result<Offered, Refusal> {
         block_size: block_size.ok_or_else(|| Refusal::invalid("the block size is unknown"))?,
         on_unavailable: parsed(&told.on_unavailable)?,
         limits: parsed(&told.limits)?,
-        key: key.transpose().map_err(|why| Refusal::invalid(format!("{why}")))?,
+        key: key.transpose().map_err(Refusal::invalid)?,
         kind: if told.is_file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
     })
 }
