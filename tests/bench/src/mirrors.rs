@@ -7,13 +7,14 @@ use crate::report::median;
 use anyhow::{Context, Result};
 use spline_harness::line::Line;
 use spline_harness::sites::SiteWorker;
-use spline_harness::{Cluster, Export, Shape, Tool};
+use spline_harness::{Cluster, Export, Shape, Tool, wait_calmly};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const ROUND_TRIP: Duration = Duration::from_millis(50);
 /// A gigabit in a second.
 const LINE_BYTES: u64 = 125_000_000;
+const SLOW_LINE_BYTES: u64 = 1 << 20;
 const VOLUME_BYTES: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 4096;
 const WRITES_PER_SECOND: u64 = 1000;
@@ -84,6 +85,7 @@ fn random_writes(export: &Export, more: &[&str]) -> Result<()> {
 
 impl Bench {
     fn row(&mut self, what: &str, result: &str) {
+        eprintln!("{what}: {result}");
         self.rows.push(format!("| {what} | {result} |\n"));
     }
 
@@ -177,9 +179,10 @@ impl Bench {
             random_writes(&export, &[&hundredth, "--randrepeat=0", seed])?;
             export.nebd.terminate(IDLE).map(drop)
         };
-        self.line.set_rate(1 << 20);
+        let under_way = self.line.bytes() + 3 * SLOW_LINE_BYTES;
+        self.line.set_rate(SLOW_LINE_BYTES);
         change(&self.a, "--randseed=1")?;
-        self.b.cluster.wait_for_mirror("shop", |it| it["unsent_bytes"].as_u64() > Some(0))?;
+        wait_calmly("a round", 3 * IDLE, || Ok((self.line.bytes() > under_way).then_some(())))?;
         self.line.set_cut(true);
 
         let begun = Instant::now();

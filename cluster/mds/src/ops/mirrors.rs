@@ -118,7 +118,11 @@ pub(crate) async fn set_paused(
         leadership.snapshots.prepare_rollback(&volume, true).await?;
     }
     let asked = if is_paused { MirrorChange::Pause } else { MirrorChange::Resume };
-    change(context, mirror.id, asked).await.map(|()| true.into())
+    change(context, mirror.id, asked).await?;
+    context.mirrors().of(mirror.id).asked = None;
+
+    let warning = doubt(context, &mirror).filter(|_| mirror.role == Role::Primary);
+    Ok(Changed { is_change: true, warnings: Vec::from_iter(warning) })
 }
 
 /// Has the next free moment of a primary used for a verification.
@@ -162,13 +166,21 @@ pub(crate) async fn test(
 /// Asks the primary to step down. With `force`, makes this side the primary at once.
 ///
 /// # Errors
-/// `NotFound`; `Precondition` during the first copy, and without `force` during a pause.
+/// `NotFound`; `Precondition` during the first copy and at a restored primary. Without `force`, also
+/// whatever would stop the last round.
 pub(crate) async fn promote(
     context: &Context,
     name: &ShortName,
     force: bool,
 ) -> Result<Changed, Refusal> {
     let mirror = find(context, name).await?;
+    if mirror.role == Role::Primary && mirror.is_restored() {
+        return Err(Refusal::precondition(format!(
+            "this side is the primary of a backup of the metadata, and takes no new guests; if no \
+             guest runs at site {}, run spline mirror resume {name}",
+            mirror.site
+        )));
+    }
     if mirror.role == Role::Primary {
         return Ok(false.into());
     }
@@ -185,10 +197,20 @@ pub(crate) async fn promote(
     } else if context.meta_log.peek(|state| state.is_unfilled(&mirror)) {
         "the first copy has not ended"
     } else {
+        ensure_can_receive(context, &mirror)?;
         context.mirrors().of(mirror.id).asked = Some(Instant::now());
         return Ok(true.into());
     };
     Err(Refusal::precondition(format!("{why_not}, see spline mirror ls: mirror={name}")))
+}
+
+/// Nobody is primary from the start of a switchover to its end, so its last round must be possible.
+fn ensure_can_receive(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
+    rounds::ensure_room(context, mirror)?;
+    context.meta_log.peek(|state| {
+        let mut volumes = state.volumes_in(mirror);
+        volumes.try_for_each(|volume| state.permit(volume, Operation::Transfer))
+    })
 }
 
 /// Makes a side in a split brain the standby. For `force` see [`super::volume::Volumes::permit`].
@@ -256,8 +278,16 @@ fn pool_among(state: &MetaState, mirror: &Mirror, pools: &[PoolName]) -> Option<
     own.find(|pool| pools.contains(pool)).cloned()
 }
 
-/// The warning for whoever begins to use a standby without a whole point.
+/// The warning for whoever begins to use a side that may have no whole point.
 fn doubt(context: &Context, mirror: &Mirror) -> Option<String> {
+    if mirror.role == Role::Primary && mirror.is_restored() {
+        return Some(format!(
+            "if site {} has been promoted since the backup of the metadata, the volumes may have \
+             half a round; then check them, and see spline snapshot ls for older points",
+            mirror.site
+        ));
+    }
+
     let is_whole = context.meta_log.peek(|state| state.whole_point(mirror).is_some());
     (mirror.role == Role::Standby && !is_whole).then(|| {
         "after a restore of the metadata, a salvage or a demotion, this side had no recovery point; \

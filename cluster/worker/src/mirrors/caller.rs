@@ -112,6 +112,7 @@ async fn meet(
     site: &Arc<Site>,
     mirror: &pb::MirrorRef,
 ) -> Result<Infallible> {
+    site.pace().await;
     let mut connection = connect(services, site, mirror.id).await?;
     let about = pb::MeetRequest { mirror: Some(mirror.clone()), ..Default::default() };
     let mut news = about.clone();

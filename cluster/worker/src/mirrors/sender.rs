@@ -15,8 +15,10 @@ use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, VOLUME_BYTES_MAX};
 use spline_types::{ByteRange, ChunkChanges, ChunkIndex, Era, VolumeId};
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::pin::pin;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Batches that are read, and whose hashes are asked for, before the first of them is sent.
@@ -27,6 +29,7 @@ pub(super) const UNREAD_MAX: usize = BATCHES_AHEAD + 1;
 const READS_AT_ONCE: usize = 4;
 /// An attempt that has got on for so long is past what has stopped the one before.
 const SOLVED_AFTER: Duration = Duration::from_secs(15);
+const WAITS: &str = "it waits for its turn behind other mirrors to this site";
 /// The most chunks of a volume.
 const CHUNKS_MAX: usize = (VOLUME_BYTES_MAX / CHUNK_BYTES as u64) as usize;
 
@@ -54,6 +57,7 @@ pub(super) struct Sender<'a> {
     connection: &'a mut Connection,
     volumes: Vec<pb::MirrorVolume>,
     purpose: Purpose,
+    steps_down: bool,
     /// All before it has been sent.
     position: pb::MirrorPosition,
     /// Of what has been listed so far.
@@ -76,6 +80,7 @@ impl<'a> Sender<'a> {
             site,
             mirror,
             connection,
+            steps_down: meeting.own.as_ref().is_some_and(|own| own.last_round != 0),
             purpose: Purpose::Verification(meeting.own.map_or(0, |own| own.point)),
             volumes: meeting.volumes,
             position: pb::MirrorPosition::default(),
@@ -95,8 +100,10 @@ impl<'a> Sender<'a> {
 
     async fn try_round(&mut self, mut round: pb::MirrorRound) -> Result<()> {
         let (has_base, asked) = (round.has_base, Instant::now());
+        // Nobody is primary until the last round of a switchover has ended.
+        let Site { sending, copying, .. } = self.site;
         let _permit =
-            if has_base { &self.site.sending } else { &self.site.copying }.acquire().await?;
+            self.await_permit(if has_base || self.steps_down { sending } else { copying }).await?;
         round.age_ms = round.age_ms.saturating_add(asked.elapsed().as_millis() as u64);
         let Kind::Resume(position) = self.connection.ask(Kind::Begin(round)).await? else {
             return Err(out_of_turn());
@@ -123,13 +130,25 @@ impl<'a> Sender<'a> {
     }
 
     async fn try_verification(&mut self) -> Result<()> {
-        let _permit = self.site.copying.acquire().await?;
+        let _permit = self.await_permit(&self.site.copying).await?;
         self.walk(false).await?;
 
         let (Purpose::Verification(point) | Purpose::Round(point)) = self.purpose;
         let (mirror, differing_bytes) = (Some(self.mirror.clone()), self.differing_bytes);
         self.services.mds.verified(pb::VerifiedRequest { mirror, point, differing_bytes }).await?;
         Ok(())
+    }
+
+    /// Waits for its turn, for as long as the work is wanted.
+    async fn await_permit(&self, permits: &'a Semaphore) -> Result<SemaphorePermit<'a>> {
+        let mut permit = pin!(permits.acquire());
+        loop {
+            if let Ok(permit) = timeout(BEAT, &mut permit).await {
+                return Ok(permit?);
+            }
+            let problem = (self.begun.elapsed() >= SOLVED_AFTER).then(|| WAITS.to_owned());
+            self.ensure_wanted(problem).await?;
+        }
     }
 
     fn count(&self, kind: &'static str, outcome: Result<()>) -> Result<()> {
@@ -306,24 +325,33 @@ impl<'a> Sender<'a> {
 
     /// Tells both metadata servers how far it is. Fails if the work is not wanted any more.
     async fn report(&mut self) -> Result<()> {
+        let solved = (self.begun.elapsed() >= SOLVED_AFTER).then(String::new);
+        let side = self.ensure_wanted(solved).await?;
+
+        let position = matches!(self.purpose, Purpose::Round(_)).then_some(self.position);
+        self.connection.send(Kind::Mark(pb::MirrorMark { side, position })).await?;
+        self.reported = Instant::now();
+        Ok(())
+    }
+
+    /// Reports to this cluster's metadata server, and returns this side.
+    async fn ensure_wanted(&self, problem: Option<String>) -> Result<Option<pb::MirrorSide>> {
         let meeting = self.services.mds.meet(pb::MeetRequest {
             mirror: Some(self.mirror.clone()),
             unsent_bytes: Some(self.unsent_bytes),
-            problem: (self.begun.elapsed() >= SOLVED_AFTER).then(String::new),
+            problem,
             peer: None,
         });
         let pb::MeetReply { own, pending, verifying, .. } = meeting.await?;
-        let (is_wanted, position) = match self.purpose {
-            Purpose::Round(id) => (pending == id, Some(self.position)),
+
+        let is_wanted = match self.purpose {
+            Purpose::Round(id) => pending == id,
             Purpose::Verification(id) => {
-                (own.as_ref().is_some_and(|own| own.point == id) && verifying, None)
+                own.as_ref().is_some_and(|own| own.point == id) && verifying
             }
         };
         ensure!(is_wanted, "the round was stopped, because the mirror has changed");
-
-        self.connection.send(Kind::Mark(pb::MirrorMark { side: own, position })).await?;
-        self.reported = Instant::now();
-        Ok(())
+        Ok(own)
     }
 }
 

@@ -6,12 +6,15 @@ use spline_rpc::mds as pb;
 use spline_trust::{Policy, SitePeer, SitePin};
 use spline_types::ByteSize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// Most usual rounds to a site at once. Each has some dozen MiB under way.
 const ROUNDS_MAX: usize = 12;
 /// The same for first copies, full comparisons and verifications, which may take hours.
 const COPIES_MAX: usize = 4;
+/// The other site takes only a few handshakes from one address at once.
+const CONNECT_EVERY: Duration = Duration::from_millis(25);
 
 /// Another cluster. Any change of its settings makes a new one.
 pub(super) struct Site {
@@ -22,6 +25,7 @@ pub(super) struct Site {
     pub(super) sending: Semaphore,
     pub(super) copying: Semaphore,
     pub(super) receiving: Semaphore,
+    connecting: tokio::sync::Mutex<()>,
     known: Mutex<Known>,
 }
 
@@ -87,6 +91,7 @@ impl Site {
             copying: Semaphore::new(COPIES_MAX),
             // Twice, for attempts whose connections have broken unnoticed.
             receiving: Semaphore::new(2 * (ROUNDS_MAX + COPIES_MAX)),
+            connecting: tokio::sync::Mutex::default(),
             known: Mutex::new(Known { pin, told: None, problem: None, is_replaced: false }),
         }
     }
@@ -111,6 +116,12 @@ impl Site {
             problem: known.problem.clone(),
             policy: news.map(Policy::encode).unwrap_or_default(),
         }
+    }
+
+    /// Waits until the next connection may begin.
+    pub(super) async fn pace(&self) {
+        let _turn = self.connecting.lock().await;
+        tokio::time::sleep(CONNECT_EVERY).await;
     }
 
     pub(super) fn pin(&self) -> SitePin {

@@ -201,7 +201,7 @@ impl Operator {
         match step {
             Step::Write => self.write().await,
             Step::Drill => self.drill().await,
-            Step::CatchUp => self.catch_up().await,
+            Step::CatchUp => self.write_and_stay(self.catch_up()).await,
             Step::SwitchOver => self.switch_over().await,
             Step::Force => self.force().await,
             Step::RollBack => self.roll_back().await,
@@ -213,7 +213,11 @@ impl Operator {
     }
 
     async fn write(&self) {
-        if !self.primary().access.work(&self.model, up_to(WORK_MAX)).await {
+        self.write_and_stay(async {}).await;
+    }
+
+    async fn write_and_stay(&self, idle: impl Future<Output = ()>) {
+        if !self.primary().access.work_and_stay(&self.model, up_to(WORK_MAX), idle).await {
             trace::violation("availability", "the primary refuses a guest");
         }
     }

@@ -114,6 +114,13 @@ impl MirrorInfo {
             return Some("a verification has found differences, which this round repairs".into());
         }
 
+        if self.point_age.is_none() && self.row.role == Role::Standby && self.state != "first_copy"
+        {
+            return Some(
+                "its volumes are no cut of the primary until the next round has ended".into(),
+            );
+        }
+
         self.point_age.filter(|age| *age > LATE_MIN.max(self.every * LATE_INTERVALS))?;
         Some(match pause {
             Some(_) => format!("it is paused; to go on, run spline mirror resume {name}"),

@@ -108,6 +108,7 @@ pub(crate) async fn meet(
     }
 
     let is_asked = report.wants_primary
+        && !report.is_paused
         && (next.role, peer.role) == (Role::Primary, Role::Standby)
         && peer.generation == next.generation;
     if !is_asked || context.meta_log.peek(|state| state.may_step_down(&next)).is_err() {
@@ -130,8 +131,15 @@ fn ensure_can_finish(
     state: &MetaState,
     mirror: &Mirror,
 ) -> Result<(), Refusal> {
+    if !leadership.context.mirrors().is_connected(&mirror.site) {
+        return Err(Refusal::unavailable(
+            "it does not reach the standby; see spline site ls there",
+        ));
+    }
+
     for volume in state.volumes_in(mirror) {
         leadership.snapshots.ensure_can_cut(state, volume)?;
+        state.may_cut_closed(volume)?;
         if leadership.context.waiters().of(volume, Instant::now()).next().is_some() {
             return Err(Refusal::in_use(format!(
                 "the destination of a migration waits for a volume: name={}",
@@ -355,7 +363,7 @@ pub(crate) async fn advance(
 }
 
 /// A standby leaves the last of the space to the guests of its own cluster.
-fn ensure_room(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
+pub(super) fn ensure_room(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
     let full = context.meta_log.peek(|state| {
         pool_among(state, mirror, &nearly_full_pools(state, &context.topology(), Instant::now()))
     });

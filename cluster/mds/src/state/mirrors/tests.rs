@@ -3,6 +3,7 @@
 use super::*;
 use crate::state::command::Command;
 use crate::state::command::mirrors::Round;
+use crate::state::command::nvme::NvmeCommand;
 use crate::state::command::snapshots::{NewVolume, SnapshotCommand};
 use crate::state::moves::lab::{Lab, SIZE};
 use crate::state::record::Gateway;
@@ -281,8 +282,19 @@ fn a_restored_primary_takes_no_new_guest_until_it_is_resumed() {
     let (mut a, _) = pair();
     a.restore();
     assert!(a.0.permit(&a.row("prod/db"), Operation::Open).is_err());
+    assert!(a.0.permit(&a.row("prod/db"), Operation::OpenAsOwner).is_err());
     a.change(MirrorChange::Resume).expect("resumed");
     assert!(a.0.permit(&a.row("prod/db"), Operation::Open).is_ok());
+}
+
+#[test]
+fn the_nvme_export_of_a_restored_primary_can_change_its_portal() {
+    let (mut a, _) = pair();
+    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
+    let export = NvmeCommand::Export { portals, replaces: true, hosts: Default::default() };
+    a.must(Command::Nvme(a.row("prod/db").id, export));
+    a.restore();
+    assert!(a.0.permit(&a.row("prod/db"), Operation::OpenAsOwner).is_ok());
 }
 
 #[test]

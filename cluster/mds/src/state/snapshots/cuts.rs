@@ -181,7 +181,7 @@ impl MetaState {
     }
 
     /// Checks that [`Self::cut_closed`] may cut a volume.
-    pub(in crate::state) fn may_cut_closed(&self, volume: &Volume) -> Result<(), Refusal> {
+    pub(crate) fn may_cut_closed(&self, volume: &Volume) -> Result<(), Refusal> {
         self.require_no_rollback(volume.id).map_err(Refusal::unavailable)?;
         self.may_cut(volume, volume.lineage.era)
     }

@@ -100,6 +100,7 @@ fn a_full_standby_keeps_its_point() -> Result<()> {
     let mut guest = Guest::start(&a, DB, &mut content)?;
     guest.work()?;
     a.warns("mirror_behind", "full")?;
+    b.refuses("mirror promote shop", "nearly full")?;
     guest.work()?;
 
     b.run("volume rm ballast --yes --purge")?;
@@ -148,6 +149,29 @@ fn a_round_on_a_slow_line_shows_its_progress_and_outlives_the_workers() -> Resul
 }
 
 #[test]
+fn a_mirror_that_waits_behind_first_copies_says_so_and_can_be_paused() -> Result<()> {
+    const COPIES_AT_ONCE: usize = 4;
+
+    let (a, b, line, mut content) = mirrored(["", ""])?;
+    line.set_rate(1_000_000 / 8);
+    for name in (0..COPIES_AT_ONCE).map(|at| format!("large{at}")) {
+        a.run(&format!("volume create {name} 16M"))?;
+        let mut content = Vec::new();
+        let mut guest = Guest::start(&a, &name, &mut content)?;
+        guest.write(0, 16 << 20)?;
+        guest.stop(&a, &name)?;
+        a.run(&format!("mirror add {name} {name} --to b"))?;
+        a.cluster.wait_for_mirror(&name, |it| it["unsent_bytes"].as_u64() > Some(0))?;
+    }
+
+    a.refuses("mirror verify shop", "waits for its turn")?;
+    a.run("mirror pause shop")?;
+    a.run("mirror resume shop")?;
+    work(&a, DB, &mut content)?;
+    b.gets(DB, &content)
+}
+
+#[test]
 fn an_open_volume_keeps_the_role_and_an_idle_one_makes_no_rounds() -> Result<()> {
     let (a, b, _, mut content) = mirrored(["", ""])?;
     let mut guest = Guest::start(&a, DB, &mut content)?;
@@ -183,6 +207,9 @@ fn a_rollback_and_restored_metadata_are_followed() -> Result<()> {
         let site = if is_primary { &mut a } else { &mut b };
         restore_metadata(&mut site.cluster, &backup)?;
         site.warns("mirror_behind", "spline mirror resume shop")?;
+        if is_primary {
+            site.refuses("mirror promote shop --force", "spline mirror resume shop")?;
+        }
         site.run("mirror resume shop")?;
         work(&a, DB, &mut content)?;
         b.gets(DB, &content)?;

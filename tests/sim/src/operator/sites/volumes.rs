@@ -121,6 +121,16 @@ impl Access {
 
     /// Writes for a while. Returns false if the site takes no guest.
     pub(super) async fn work(&self, model: &Model, time: Duration) -> bool {
+        self.work_and_stay(model, time, async {}).await
+    }
+
+    /// As [`Self::work`], but the volumes stay open until `idle` has ended.
+    pub(super) async fn work_and_stay(
+        &self,
+        model: &Model,
+        time: Duration,
+        idle: impl Future<Output = ()>,
+    ) -> bool {
         let mut writers = Vec::new();
         for name in NAMES {
             writers.extend(self.open(name).await);
@@ -146,6 +156,7 @@ impl Access {
             tokio::time::sleep(up_to(PAUSE_MAX)).await;
         }
 
+        idle.await;
         for writer in &writers {
             self.close(writer).await;
         }
