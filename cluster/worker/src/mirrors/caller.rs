@@ -62,9 +62,12 @@ async fn connect_to(
     address: &str,
     mirror: u64,
 ) -> Result<Connection> {
-    let tcp = TcpStream::connect(address)
-        .await
-        .context("its worker listens only after spline site add there")?;
+    let tcp = TcpStream::connect(address).await.map_err(|error| match error.kind() {
+        ErrorKind::ConnectionRefused => {
+            anyhow!("{error}; a worker listens only after spline site add there")
+        }
+        _ => error.into(),
+    })?;
     tcp.set_nodelay(true)?;
     let stream = spline_trust::current().secure_to_site(tcp, &site.pin()).await;
     let stream = stream.map_err(|error| match error.kind() {

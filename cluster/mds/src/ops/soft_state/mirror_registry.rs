@@ -232,7 +232,8 @@ impl MirrorRegistry {
     fn unchanged_until(&self, state: &MetaState, mirror: &Mirror, now_ms: u64) -> Option<u64> {
         let point = mirror.point.as_ref().filter(|_| mirror.role != Role::Standby)?;
         let Observed { cut, peer, .. } = self.mirrors.get(&mirror.id)?;
-        let ((id, outlines), theirs) = (cut.as_ref()?, peer.as_ref()?.0.side?.point);
+        let standby = peer.as_ref()?.0.side.filter(|side| side.role == Role::Standby)?;
+        let ((id, outlines), theirs) = (cut.as_ref()?, standby.point);
         if Some(*id) != point.id || theirs != point.id || !state.is_intact(mirror, point) {
             return None;
         }
