@@ -166,8 +166,8 @@ pub(crate) async fn test(
 /// Asks the primary to step down. With `force`, makes this side the primary at once.
 ///
 /// # Errors
-/// `NotFound`; `Precondition` during the first copy and at a restored primary. Without `force`, also
-/// whatever would stop the last round.
+/// `NotFound`; `Precondition` during the first copy and at a restored primary. Without `force`,
+/// also whatever would stop the last round.
 pub(crate) async fn promote(
     context: &Context,
     name: &ShortName,

@@ -201,7 +201,6 @@ fn json_fields_stay() -> Result<()> {
         ("fs info", "f"),
         ("fs check", "f"),
         ("fs ls", ""),
-        ("fs adopt", "f"),
         ("snapshot create", "b@one"),
         ("snapshot rename", "b@one two"),
         ("clone", "b@two c"),
@@ -247,6 +246,13 @@ fn json_fields_stay() -> Result<()> {
         let words = Vec::from_iter(command.split(' ').chain(arguments.split_whitespace()));
         add_fields(command, &dev.spline(&words).with_context(|| command.to_owned())?, &mut names);
     }
+
+    // A file server soon closes a file system that has no mounts, and its session goes.
+    let adopted = wait_until("a session", START_LIMIT, || {
+        dev.spline(&["fs", "info", "f"])?;
+        Ok(Some(dev.spline(&["fs", "adopt", "f"])?).filter(|volume| volume["session"].is_object()))
+    })?;
+    add_fields("fs adopt", &adopted, &mut names);
     ensure_pinned("json.txt", &names)
 }
 
