@@ -39,7 +39,7 @@ impl Site {
 
 #[test]
 fn a_wrong_peer_and_a_new_authority_are_named() -> Result<()> {
-    let (a, b, line, mut content) = mirrored(["", ""])?;
+    let (a, mut b, line, mut content) = mirrored(["", ""])?;
     let mut guest = Guest::start(&a, DB, &mut content)?;
     let right = b.cluster.site_fingerprint()?;
 
@@ -55,7 +55,7 @@ fn a_wrong_peer_and_a_new_authority_are_named() -> Result<()> {
     b.gets(DB, guest.content)?;
 
     // A site that hears of the replacement follows it.
-    b.run("authority replace")?;
+    b.run("authority replace --wait 1min")?;
     let second = b.cluster.site_fingerprint()?;
     ensure!(second != right);
     wait_calmly("the new authority", LIMIT, || {
@@ -66,11 +66,11 @@ fn a_wrong_peer_and_a_new_authority_are_named() -> Result<()> {
 
     line.set_cut(true);
     a.warns("site_unreached", "b")?;
-    // A replacement is refused until the worker has a certificate from the one before.
-    for _ in 0..2 {
-        wait_calmly("the next replacement", 3 * LIMIT, || b.run("authority replace").map(Some))?;
-    }
+    b.run("authority replace --wait 1min")?;
+    // For a while the worker would show its old certificate, and so tell of the new authority.
+    b.worker.process.restart()?;
     let newest = b.cluster.site_fingerprint()?;
+    ensure!(newest != second);
     line.set_cut(false);
     a.says("new authority")?;
     guest.work()?;
