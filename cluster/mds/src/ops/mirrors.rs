@@ -176,8 +176,8 @@ pub(crate) async fn promote(
     let mirror = find(context, name).await?;
     if mirror.role == Role::Primary && mirror.is_restored() {
         return Err(Refusal::precondition(format!(
-            "this side is the primary of a backup of the metadata, and takes no new guests; if no \
-             guest runs at site {}, run spline mirror resume {name}",
+            "this side is the primary of a backup of the metadata, and takes no new guests; only if \
+             site {} has not been promoted since that backup, run spline mirror resume {name}",
             mirror.site
         )));
     }
@@ -209,7 +209,10 @@ fn ensure_can_receive(context: &Context, mirror: &Mirror) -> Result<(), Refusal>
     rounds::ensure_room(context, mirror)?;
     context.meta_log.peek(|state| {
         let mut volumes = state.volumes_in(mirror);
-        volumes.try_for_each(|volume| state.permit(volume, Operation::Transfer))
+        volumes.try_for_each(|volume| {
+            state.permit(volume, Operation::Transfer)?;
+            state.may_cut_closed(volume)
+        })
     })
 }
 

@@ -296,12 +296,6 @@ impl MetaState {
                      run spline fs info {name} first: name={name}"
                 ))
             }),
-            // The hosts of an export are guests that run, and another portal may have to take over.
-            State::Superseded
-                if operation == Operation::OpenAsOwner && self.nvme.get(*id).is_some() =>
-            {
-                None
-            }
             State::Mirrored | State::Standby | State::Superseded => {
                 refusal_of_mirror(state, self.mirrors.of_volume(*id)?, name, operation)
             }

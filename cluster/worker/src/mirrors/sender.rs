@@ -57,7 +57,6 @@ pub(super) struct Sender<'a> {
     connection: &'a mut Connection,
     volumes: Vec<pb::MirrorVolume>,
     purpose: Purpose,
-    steps_down: bool,
     /// All before it has been sent.
     position: pb::MirrorPosition,
     /// Of what has been listed so far.
@@ -80,7 +79,6 @@ impl<'a> Sender<'a> {
             site,
             mirror,
             connection,
-            steps_down: meeting.own.as_ref().is_some_and(|own| own.last_round != 0),
             purpose: Purpose::Verification(meeting.own.map_or(0, |own| own.point)),
             volumes: meeting.volumes,
             position: pb::MirrorPosition::default(),
@@ -100,10 +98,8 @@ impl<'a> Sender<'a> {
 
     async fn try_round(&mut self, mut round: pb::MirrorRound) -> Result<()> {
         let (has_base, asked) = (round.has_base, Instant::now());
-        // Nobody is primary until the last round of a switchover has ended.
         let Site { sending, copying, .. } = self.site;
-        let _permit =
-            self.await_permit(if has_base || self.steps_down { sending } else { copying }).await?;
+        let _permit = self.await_permit(if has_base { sending } else { copying }).await?;
         round.age_ms = round.age_ms.saturating_add(asked.elapsed().as_millis() as u64);
         let Kind::Resume(position) = self.connection.ask(Kind::Begin(round)).await? else {
             return Err(out_of_turn());

@@ -14,7 +14,7 @@ use crate::state::MetaState;
 use crate::state::command::mirrors::{MirrorChange, MirrorCommand, Round};
 use crate::state::command::snapshots::NewVolume;
 use crate::state::record::mirrors::{
-    Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName,
+    Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName, Side,
 };
 use crate::state::refusal::Refusal;
 use spline_keys::WrappedKey;
@@ -114,7 +114,8 @@ pub(crate) async fn meet(
     if !is_asked || context.meta_log.peek(|state| state.may_step_down(&next)).is_err() {
         return Ok(());
     }
-    if let Err(refusal) = context.meta_log.peek(|state| ensure_can_finish(leadership, state, &next))
+    if let Err(refusal) =
+        context.meta_log.peek(|state| ensure_can_finish(leadership, state, &next, &peer))
     {
         context.mirrors().of(at.id).obstacle = Some((refusal.message, Instant::now()));
         return Ok(());
@@ -130,7 +131,15 @@ fn ensure_can_finish(
     leadership: &Leadership,
     state: &MetaState,
     mirror: &Mirror,
+    standby: &Side,
 ) -> Result<(), Refusal> {
+    if state.side_of(mirror).point.is_none() || standby.point.is_none() {
+        return Err(Refusal::unavailable("all data is being compared; try again after that round"));
+    }
+    let problem = leadership.context.mirrors().of(mirror.id).problem.clone();
+    if !problem.is_empty() {
+        return Err(Refusal::unavailable(problem));
+    }
     if !leadership.context.mirrors().is_connected(&mirror.site) {
         return Err(Refusal::unavailable(
             "it does not reach the standby; see spline site ls there",

@@ -287,14 +287,15 @@ fn a_restored_primary_takes_no_new_guest_until_it_is_resumed() {
     assert!(a.0.permit(&a.row("prod/db"), Operation::Open).is_ok());
 }
 
+/// The backup may have an export that was ended for a switchover.
 #[test]
-fn the_nvme_export_of_a_restored_primary_can_change_its_portal() {
+fn the_nvme_export_of_a_restored_primary_opens_nothing() {
     let (mut a, _) = pair();
     let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
     let export = NvmeCommand::Export { portals, replaces: true, hosts: Default::default() };
     a.must(Command::Nvme(a.row("prod/db").id, export));
     a.restore();
-    assert!(a.0.permit(&a.row("prod/db"), Operation::OpenAsOwner).is_ok());
+    assert!(a.0.permit(&a.row("prod/db"), Operation::OpenAsOwner).is_err());
 }
 
 #[test]

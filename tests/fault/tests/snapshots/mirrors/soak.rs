@@ -108,6 +108,18 @@ fn a_full_standby_keeps_its_point() -> Result<()> {
 }
 
 #[test]
+fn no_switchover_begins_while_rounds_fail() -> Result<()> {
+    let (a, b, ..) = mirrored(["", ""])?;
+    b.run("quota set prod/ --size 30M")?;
+    a.run("volume resize prod/db 40M")?;
+    a.says("quota")?;
+
+    b.refuses("mirror promote shop", "has not stepped down")?;
+    ensure!(a.cluster.mirror(MIRROR)?["role"] == "primary");
+    Ok(())
+}
+
+#[test]
 fn a_primary_that_is_nearly_full_gives_up_its_snapshots_and_then_compares() -> Result<()> {
     let (a, b, line, mut content) = mirrored([SMALL_DISK, ""])?;
     line.set_cut(true);
