@@ -20,7 +20,7 @@ const ERRORS: [(&str, &str); 10] = [
 ];
 
 /// Each placeholder of a path, its meaning, and whether it is a number.
-const TARGETS: [(&str, &str, bool); 11] = [
+const TARGETS: [(&str, &str, bool); 12] = [
     ("volume", "The volume's name", false),
     ("snapshot", "`VOLUME@SNAPSHOT`", false),
     ("id", "The id that the volume has in the trash", true),
@@ -32,6 +32,7 @@ const TARGETS: [(&str, &str, bool); 11] = [
     ("disks", "A chunkserver's id, a host, or `zone=NAME`", false),
     ("host", "The host's name", false),
     ("token", "The token's name", false),
+    ("tenant", "The tenant's name", false),
 ];
 
 #[derive(OpenApi)]
@@ -97,6 +98,15 @@ fn complete(path: &str, operation: &mut Value) {
 #[cfg(test)]
 mod tests {
     use crate::routes;
+
+    #[test]
+    fn each_placeholder_of_a_path_is_described() {
+        for path in routes::guarded().get_openapi().paths.paths.keys() {
+            for name in path.split('/').filter_map(|it| it.strip_prefix('{')?.strip_suffix('}')) {
+                assert!(super::TARGETS.iter().any(|(known, ..)| *known == name), "{path}");
+            }
+        }
+    }
 
     #[test]
     fn the_committed_description_is_current() {
