@@ -175,9 +175,12 @@ fn a_mirror_keeps_its_point_through_a_split_brain() {
 mod soak {
     use super::*;
 
-    /// This seed has found no bug. It has the steps that the others lack.
+    /// These seeds have found no bug. They have the steps that the others lack.
     #[test]
     fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
-        reach(413, &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"]);
+        reach_with(
+            [440, 425, 435, 421, 415],
+            &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"],
+        );
     }
 }
