@@ -98,12 +98,17 @@ fn complete(path: &str, operation: &mut Value) {
 #[cfg(test)]
 mod tests {
     use crate::routes;
+    use serde_json::Value;
 
     #[test]
     fn each_placeholder_of_a_path_is_described() {
-        for path in routes::guarded().get_openapi().paths.paths.keys() {
-            for name in path.split('/').filter_map(|it| it.strip_prefix('{')?.strip_suffix('}')) {
-                assert!(super::TARGETS.iter().any(|(known, ..)| *known == name), "{path}");
+        let all = super::of(routes::open().get_openapi(), routes::guarded().get_openapi());
+        let all: Value = serde_json::from_str(&all).expect("is JSON");
+        for (path, methods) in all["paths"].as_object().expect("paths") {
+            for operation in methods.as_object().expect("methods").values() {
+                let parameters = operation["parameters"].as_array().into_iter().flatten();
+                let described = parameters.filter(|it| it["in"] == "path").count();
+                assert_eq!(described, path.matches('{').count(), "{path}");
             }
         }
     }
