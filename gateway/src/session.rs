@@ -12,8 +12,8 @@ pub(crate) mod aliases;
 pub(crate) mod frozen_link;
 mod lifecycle;
 mod loans;
-pub(crate) mod mirror;
 pub(crate) mod registry;
+pub(crate) mod repeater;
 pub(crate) mod throttle;
 
 use crate::engine::{Content, Engine, EngineAnswer, EngineStatus, OpenMode, OpenOptions};
@@ -271,7 +271,7 @@ impl Session {
 
     /// Whether nebds may borrow the volume's file now.
     pub(crate) fn lends(&self) -> bool {
-        self.engine.lends() && self.lifecycle.mirror().is_none()
+        self.engine.lends() && self.lifecycle.repeater().is_none()
     }
 
     /// Ends the links that could borrow the file, so that their nebds reconnect and get it.
@@ -362,8 +362,8 @@ impl Session {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         request.fua |= self.lifecycle.writes_through() && request.op.modifies();
-        if let Some(mirror) = self.lifecycle.mirror() {
-            return Box::pin(mirror.execute(request, payload));
+        if let Some(repeater) = self.lifecycle.repeater() {
+            return Box::pin(repeater.execute(request, payload));
         }
 
         let waits = self.engine.waits();

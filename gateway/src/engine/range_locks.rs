@@ -4,7 +4,7 @@
 //! (`no_late_duplicate`). And the page cache works with whole pages: a small buffered write that
 //! ran beside a direct write of the same page could restore the page's old bytes.
 //!
-//! Called by the file engine, and by the mirror of a move, whose two copies need the same order.
+//! Called by the file engine, and by the repeater of a move, whose two copies need the same order.
 //! Requests that do not overlap do not wait for each other.
 
 #[cfg(test)]

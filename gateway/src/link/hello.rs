@@ -216,8 +216,8 @@ async fn lend(
         ))
     };
     if let Some(shown) = shown {
-        if let Some(mirror) = session.lifecycle.mirror().filter(|_| access.writes) {
-            mirror.bypassed();
+        if let Some(repeater) = session.lifecycle.repeater().filter(|_| access.writes) {
+            repeater.bypassed();
         }
         if membership.has_alias() && access.writes {
             tracing::error!(
@@ -255,8 +255,8 @@ async fn lend(
     if !session.loans.begin(hello.instance, watch) {
         return Err(too_many());
     }
-    // A move sets its mirror and then waits for the loans, so one of the two sees the other.
-    if session.lifecycle.mirror().is_some() {
+    // A move sets its repeater and then waits for the loans, so one of the two sees the other.
+    if session.lifecycle.repeater().is_some() {
         session.loans.returned(hello.instance);
         return Err(later("a move of the file has just begun; try again".to_owned()));
     }

@@ -12,7 +12,7 @@ pub(crate) struct MoveMetrics {
     pub(crate) running: Gauge,
     pub(crate) ended: Family<OutcomeLabel, Counter>,
     pub(crate) copied: Counter,
-    pub(crate) mirrored: Counter,
+    pub(crate) repeated: Counter,
     pub(crate) pause: Histogram,
 }
 
@@ -22,7 +22,7 @@ impl MoveMetrics {
             running: Gauge::default(),
             ended: Family::default(),
             copied: Counter::default(),
-            mirrored: Counter::default(),
+            repeated: Counter::default(),
             pause: latency_histogram(),
         };
 
@@ -30,7 +30,7 @@ impl MoveMetrics {
         registry.register("moves_ended", "Moves that have ended, by outcome", all.ended.clone());
         for (name, help, bytes) in [
             ("move_copied", "Data that moves have copied", &all.copied),
-            ("move_mirrored", "Writes of guests that moves have repeated", &all.mirrored),
+            ("move_mirrored", "Writes of guests that moves have repeated", &all.repeated),
         ] {
             registry.register_with_unit(name, help, Unit::Bytes, bytes.clone());
         }

@@ -3,7 +3,7 @@
 
 use super::report::Report;
 use crate::engine::EngineAnswer;
-use crate::session::mirror::{CopyError, Mirror, request};
+use crate::session::repeater::{CopyError, Repeater, request};
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use spline_types::limits::CHUNK_PART_BYTES;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 /// Bytes of one request, and how many run at once.
 const PIECE_BYTES: u64 = 1 << 20;
 const DEPTH: usize = 16;
-/// Bytes whose allocation is asked for at once. Guests' writes are mirrored that far ahead of the
+/// Bytes whose allocation is asked for at once. Guests' writes are repeated that far ahead of the
 /// copy, so the window only grows over holes.
 const WINDOW_MIN: u64 = 32 << 20;
 const WINDOW_MAX: u64 = 4 << 30;
@@ -71,11 +71,11 @@ fn head(range: Range<u64>, most: u64) -> Option<ByteRange> {
 
 /// The first ranges of the destination within `rest` that may have data. Shortens `rest`.
 pub(super) async fn next_data(
-    mirror: &Mirror,
+    repeater: &Repeater,
     rest: &mut Range<u64>,
 ) -> Result<Vec<ByteRange>, CopyError> {
     while let Some(window) = head(rest.clone(), WINDOW_MAX / 4) {
-        let answer = mirror.at_destination(BlockOp::Status, window, Bytes::new()).await?;
+        let answer = repeater.at_destination(BlockOp::Status, window, Bytes::new()).await?;
         let found =
             Allocation::of(window, answer).ok_or(CopyError::Destination(Fault::Internal))?;
         rest.start = found.end;
@@ -88,18 +88,18 @@ pub(super) async fn next_data(
 
 /// Copies the source to a destination that reads as zeros.
 pub(super) async fn copy(
-    mirror: &Arc<Mirror>,
+    repeater: &Arc<Repeater>,
     report: &watch::Sender<Report>,
     copied: &Counter,
 ) -> Result<(), CopyError> {
     let size = report.borrow().size_bytes;
-    let mut pieces = Pieces { mirror, running: JoinSet::new(), batch_bytes: 0 };
+    let mut pieces = Pieces { repeater, running: JoinSet::new(), batch_bytes: 0 };
     let (mut at, mut window_bytes) = (0, WINDOW_MIN);
     let mut paid_until = Instant::now();
 
     while let Some(window) = head(at..size, window_bytes) {
-        mirror.advance(window.end());
-        let answer = mirror.source.execute(request(BlockOp::Status, window), Bytes::new()).await;
+        repeater.advance(window.end());
+        let answer = repeater.source.execute(request(BlockOp::Status, window), Bytes::new()).await;
         let found = answer.and_then(|it| Allocation::of(window, it).ok_or(Fault::Internal));
         let Allocation { data, end } = found.map_err(CopyError::Source)?;
         window_bytes = if data.is_empty() { WINDOW_MAX.min(2 * window_bytes) } else { WINDOW_MIN };
@@ -138,7 +138,7 @@ async fn pay(report: &watch::Sender<Report>, paid_until: Instant, bytes: u64) ->
 
 /// The pieces that are being copied.
 struct Pieces<'a> {
-    mirror: &'a Arc<Mirror>,
+    repeater: &'a Arc<Repeater>,
     running: JoinSet<Result<(), CopyError>>,
     batch_bytes: u64,
 }
@@ -148,7 +148,7 @@ impl Pieces<'_> {
     async fn begin(&mut self, piece: ByteRange) -> Result<(), CopyError> {
         if self.batch_bytes >= BATCH_BYTES {
             self.batch_bytes = 0;
-            if self.mirror.take_use() {
+            if self.repeater.take_use() {
                 let begun = Instant::now();
                 self.until_at_most(0).await?;
                 sleep(begun.elapsed().min(REST_MAX)).await;
@@ -157,9 +157,9 @@ impl Pieces<'_> {
         self.batch_bytes += piece.length();
         self.until_at_most(DEPTH - 1).await?;
 
-        let mirror = Arc::clone(self.mirror);
+        let repeater = Arc::clone(self.repeater);
         self.running.spawn(async move {
-            mirror.copy(piece).await.inspect_err(|error| mirror.fail(*error))
+            repeater.copy(piece).await.inspect_err(|error| repeater.fail(*error))
         });
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! What an operator sees of a move.
 
 use crate::engine::OpenError;
-use crate::session::mirror::CopyError;
+use crate::session::repeater::CopyError;
 use spline_link::Identity;
 use spline_types::{Fault, VolumeName};
 use std::time::Duration;

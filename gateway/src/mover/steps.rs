@@ -3,7 +3,7 @@
 //! | step | stores | valid |
 //! |---|---|---|
 //! | prepare | in the destination: it is incomplete | source |
-//! | copy, and mirror new writes | | source |
+//! | copy, and repeat new writes | | source |
 //! | pause the guests, and flush the destination | | source |
 //! | switch | in the source: where it has gone | destination |
 //! | end the links, which reconnect | in the destination: it is complete | destination |
@@ -17,8 +17,10 @@ use super::report::{Report, State, Stop};
 use crate::engine::{Content, OpenError, OpenOptions, path_of};
 use crate::link::Links;
 use crate::session::admission::Permit;
-use crate::session::mirror::{CopyError, DESTINATION_LIMIT, Mirror, STALL_LIMIT, ZERO, request};
 use crate::session::registry::{HeldSession, ensure_content};
+use crate::session::repeater::{
+    CopyError, DESTINATION_LIMIT, Repeater, STALL_LIMIT, ZERO, request,
+};
 use crate::session::{Order, Session};
 use bytes::Bytes;
 use spline_types::{BlockOp, ByteRange, DiskTraits, MoveId, MoveRecord, Origin, Redirect};
@@ -43,7 +45,7 @@ struct Steps<'a> {
     id: MoveId,
     source: Arc<Session>,
     destination: Arc<Session>,
-    mirror: Arc<Mirror>,
+    repeater: Arc<Repeater>,
 }
 
 /// Both volumes are equal and durable, and stay so while this exists.
@@ -88,7 +90,7 @@ pub(super) async fn run(
         () = cancelled.cancelled() => Err(Stop::Cancelled),
         stop = source.stopped() => Err(stop),
         stop = destination.stopped() => Err(stop),
-        error = steps.mirror.failure() => Err(error.into()),
+        error = steps.repeater.failure() => Err(error.into()),
         paused = steps.until_equal() => paused,
     };
 
@@ -155,18 +157,18 @@ impl<'a> Steps<'a> {
         destination: Arc<Session>,
     ) -> Self {
         let (from, to) = (Arc::clone(&source.engine), Arc::clone(&destination.engine));
-        let mirror = Arc::new(Mirror::new(from, to, links.metrics.moves.mirrored.clone()));
-        Self { links, report, id: MoveId(rand::random()), source, destination, mirror }
+        let repeater = Arc::new(Repeater::new(from, to, links.metrics.moves.repeated.clone()));
+        Self { links, report, id: MoveId(rand::random()), source, destination, repeater }
     }
 
     /// All steps that can be given up.
     async fn until_equal(&self) -> Result<Pause, Stop> {
         self.claim_destination().await?;
         self.clear_destination().await?;
-        self.begin_mirror().await?;
+        self.begin_repeating().await?;
 
         self.report.send_modify(|report| report.state = State::Copying);
-        copy(&self.mirror, self.report, &self.links.metrics.moves.copied).await?;
+        copy(&self.repeater, self.report, &self.links.metrics.moves.copied).await?;
 
         self.report.send_modify(|report| report.state = State::Switching);
         self.pause().await
@@ -198,7 +200,7 @@ impl<'a> Steps<'a> {
         let record = engine.move_record();
         if record.incomplete_from() != Some(&self.source.name) {
             let mut all = 0..engine.geometry().size;
-            if record.origin.is_some() || !next_data(&self.mirror, &mut all).await?.is_empty() {
+            if record.origin.is_some() || !next_data(&self.repeater, &mut all).await?.is_empty() {
                 return Err(refused("has data"));
             }
         }
@@ -214,17 +216,17 @@ impl<'a> Steps<'a> {
     async fn clear_destination(&self) -> Result<(), Stop> {
         let mut rest = 0..self.ensure_equal_sizes()?;
         while !rest.is_empty() {
-            for range in next_data(&self.mirror, &mut rest).await? {
-                self.mirror.at_destination(ZERO, range, Bytes::new()).await?;
+            for range in next_data(&self.repeater, &mut rest).await? {
+                self.repeater.at_destination(ZERO, range, Bytes::new()).await?;
             }
         }
         Ok(())
     }
 
-    /// Returns when every change of the source passes the mirror.
-    async fn begin_mirror(&self) -> Result<(), Stop> {
+    /// Returns when every change of the source passes the repeater.
+    async fn begin_repeating(&self) -> Result<(), Stop> {
         let source = &self.source;
-        source.lifecycle.begin_move(Arc::clone(&self.mirror));
+        source.lifecycle.begin_move(Arc::clone(&self.repeater));
         drop(source.admission.acquire_all(STALL_LIMIT).await.ok_or(CopyError::Stalled)?);
 
         for link in source.links_orders() {
@@ -246,8 +248,8 @@ impl<'a> Steps<'a> {
     }
 
     async fn flush_destination(&self) -> Result<(), CopyError> {
-        self.mirror.catch_up().await;
-        self.mirror.at_destination(BlockOp::Flush, ByteRange::EMPTY, Bytes::new()).await.map(drop)
+        self.repeater.catch_up().await;
+        self.repeater.at_destination(BlockOp::Flush, ByteRange::EMPTY, Bytes::new()).await.map(drop)
     }
 
     async fn pause(&self) -> Result<Pause, Stop> {
@@ -263,9 +265,9 @@ impl<'a> Steps<'a> {
         let since = Instant::now();
         let requests = self.source.admission.acquire_all(STALL_LIMIT).await;
         let requests = requests.ok_or(CopyError::Stalled)?;
-        let flushed = self.mirror.for_guest(self.flush_destination()).await;
+        let flushed = self.repeater.for_guest(self.flush_destination()).await;
 
-        self.mirror.ensure_intact()?;
+        self.repeater.ensure_intact()?;
         flushed.transpose()?;
         ensure_same_file(&self.source).await?;
         ensure_same_file(&self.destination).await?;
@@ -360,7 +362,7 @@ impl<'a> Steps<'a> {
 
     /// Leaves the source as it was before the move.
     fn give_up(&self) {
-        self.mirror.fail(CopyError::Over);
+        self.repeater.fail(CopyError::Over);
         if self.source.lifecycle.abort_move() {
             self.source.lend_again();
         }

@@ -5,32 +5,33 @@
 //!
 //! | state | upgrade commits | upgrade fails | move | change while waiting | takeover |
 //! |---|---|---|---|---|---|
-//! | `Open` | `HandedOver` | in doubt | mirrored | `Due` | `Replaced` |
-//! | `Open`, mirrored or in doubt | `HandedOver` | in doubt | mirrored | - | - |
-//! | `HandedOver` | stays | in doubt | mirrored | - | - |
+//! | `Open` | `HandedOver` | in doubt | moving | `Due` | `Replaced` |
+//! | `Open`, moving or in doubt | `HandedOver` | in doubt | moving | - | - |
+//! | `HandedOver` | stays | in doubt | moving | - | - |
 //! | `Due` | - | - | - | stays | `Replaced` |
 //! | `Replaced` | - | - | - | stays, and is due | stays |
 //!
 //! A dash can not occur: only a session that waits for its volume is taken over, and such a session
-//! is neither offered to the next process nor joined by the mover. A handover keeps the mirror and
-//! the doubt, because the mover learns of it later, and a rollback hands over a session in doubt.
+//! is neither offered to the next process nor joined by the mover. A handover keeps the repeater
+//! and the doubt, because the mover learns of it later, and a rollback hands over a session in
+//! doubt.
 //!
 //! In any state the session may be *leaving*: its links must end. That is a cancellation token and
 //! no state, because the gateway's shutdown cancels it through its parent, without an event.
 
-use super::mirror::Mirror;
+use super::repeater::Repeater;
 use arc_swap::ArcSwap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio_util::sync::CancellationToken;
 
-/// Where a session is in its life cycle. `M` is the mirror, which tests replace.
+/// Where a session is in its life cycle. `R` is the repeater, which tests replace.
 #[derive(Clone)]
-enum State<M = Arc<Mirror>> {
+enum State<R = Arc<Repeater>> {
     /// The session serves its volume, or waits for it.
-    Open(Ongoing<M>),
+    Open(Ongoing<R>),
     /// It goes to the next process, or to its reopened successor.
-    HandedOver(Ongoing<M>),
+    HandedOver(Ongoing<R>),
     /// It waits for its volume, and a request wants to change it.
     Due,
     /// It waited, and a takeover has replaced it.
@@ -39,40 +40,40 @@ enum State<M = Arc<Mirror>> {
 
 /// What may go on beside the requests of a session that has its volume.
 #[derive(Clone)]
-struct Ongoing<M> {
+struct Ongoing<R> {
     /// Set while the volume is the source of a move, and after the switch.
-    mirror: Option<M>,
+    repeater: Option<R>,
     /// An upgrade failed after the new process may have opened the volume. Which session of this
     /// gateway is the newest is unknown until the volume is reopened.
     in_doubt: bool,
 }
 
 /// What can happen to a session. See the methods of [`Lifecycle`] with these names.
-enum Event<M = Arc<Mirror>> {
+enum Event<R = Arc<Repeater>> {
     HandOver,
     BeginDoubt,
     EndDoubt,
-    BeginMove(M),
+    BeginMove(R),
     AbortMove,
     RequestTakeover,
     Replace,
     Close,
 }
 
-impl<M> Event<M> {
+impl<R> Event<R> {
     /// A handover does not end the links, because they are frozen first.
     fn ends_links(&self) -> bool {
         matches!(self, Self::RequestTakeover | Self::Replace | Self::Close)
     }
 }
 
-impl<M: Clone> State<M> {
+impl<R: Clone> State<R> {
     fn initial() -> Self {
-        Self::Open(Ongoing { mirror: None, in_doubt: false })
+        Self::Open(Ongoing { repeater: None, in_doubt: false })
     }
 
     /// The state after an event, or `None` if the event can not occur in this state.
-    fn after(&self, event: &Event<M>) -> Option<Self> {
+    fn after(&self, event: &Event<R>) -> Option<Self> {
         let mut next = self.clone();
         match (&mut next, event) {
             (_, Event::Close) => {}
@@ -82,15 +83,15 @@ impl<M: Clone> State<M> {
             }
             (Self::Open(it) | Self::HandedOver(it), Event::BeginDoubt) => it.in_doubt = true,
             (Self::Open(it) | Self::HandedOver(it), Event::EndDoubt) => it.in_doubt = false,
-            (Self::Open(it) | Self::HandedOver(it), Event::BeginMove(mirror)) => {
-                it.mirror = Some(mirror.clone());
+            (Self::Open(it) | Self::HandedOver(it), Event::BeginMove(repeater)) => {
+                it.repeater = Some(repeater.clone());
             }
-            (Self::Open(it) | Self::HandedOver(it), Event::AbortMove) => it.mirror = None,
+            (Self::Open(it) | Self::HandedOver(it), Event::AbortMove) => it.repeater = None,
 
-            (Self::Open(Ongoing { mirror: None, in_doubt: false }), Event::RequestTakeover) => {
+            (Self::Open(Ongoing { repeater: None, in_doubt: false }), Event::RequestTakeover) => {
                 return Some(Self::Due);
             }
-            (Self::Open(Ongoing { mirror: None, in_doubt: false }), Event::Replace) => {
+            (Self::Open(Ongoing { repeater: None, in_doubt: false }), Event::Replace) => {
                 return Some(Self::Replaced { is_due: false });
             }
             (Self::Open(_) | Self::HandedOver(_), Event::RequestTakeover | Event::Replace) => {
@@ -110,15 +111,15 @@ impl<M: Clone> State<M> {
         Some(next)
     }
 
-    fn ongoing(&self) -> Option<&Ongoing<M>> {
+    fn ongoing(&self) -> Option<&Ongoing<R>> {
         match self {
             Self::Open(ongoing) | Self::HandedOver(ongoing) => Some(ongoing),
             Self::Due | Self::Replaced { .. } => None,
         }
     }
 
-    fn mirror(&self) -> Option<&M> {
-        self.ongoing()?.mirror.as_ref()
+    fn repeater(&self) -> Option<&R> {
+        self.ongoing()?.repeater.as_ref()
     }
 
     fn is_in_doubt(&self) -> bool {
@@ -184,14 +185,14 @@ impl Lifecycle {
         self.apply(&Event::EndDoubt).is_in_doubt()
     }
 
-    /// The volume becomes the source of a move. Requests pass this mirror from now on.
-    pub(crate) fn begin_move(&self, mirror: Arc<Mirror>) {
-        self.apply(&Event::BeginMove(mirror));
+    /// The volume becomes the source of a move. Requests pass this repeater from now on.
+    pub(crate) fn begin_move(&self, repeater: Arc<Repeater>) {
+        self.apply(&Event::BeginMove(repeater));
     }
 
-    /// A move of the volume is given up. Returns whether requests passed its mirror.
+    /// A move of the volume is given up. Returns whether requests passed its repeater.
     pub(crate) fn abort_move(&self) -> bool {
-        self.apply(&Event::AbortMove).mirror().is_some()
+        self.apply(&Event::AbortMove).repeater().is_some()
     }
 
     /// A request wants to change the volume that the session waits for. Ends the links.
@@ -228,9 +229,9 @@ impl Lifecycle {
         matches!(**self.state.load(), State::Due | State::Replaced { is_due: true })
     }
 
-    /// The mirror, if the volume is the source of a move.
-    pub(crate) fn mirror(&self) -> Option<Arc<Mirror>> {
-        self.state.load().mirror().cloned()
+    /// The repeater, if the volume is the source of a move.
+    pub(crate) fn repeater(&self) -> Option<Arc<Repeater>> {
+        self.state.load().repeater().cloned()
     }
 
     /// Waits until the links must end.

@@ -1,8 +1,8 @@
-//! The copy and the mirror between two volumes in memory, whose requests take random times.
+//! The copy and the repeater between two volumes in memory, whose requests take random times.
 
 use super::*;
 use crate::engine::{Engine, EngineStatus, EngineTraits, OpenError};
-use crate::session::mirror::{STALL_LIMIT, ZERO};
+use crate::session::repeater::{STALL_LIMIT, ZERO};
 use futures_util::future::{BoxFuture, join_all};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -89,23 +89,23 @@ impl Engine for Memory {
     }
 }
 
-fn mirror(source: &Memory, destination: &Memory) -> Arc<Mirror> {
-    Arc::new(Mirror::new(
+fn repeater(source: &Memory, destination: &Memory) -> Arc<Repeater> {
+    Arc::new(Repeater::new(
         Arc::new(source.clone()),
         Arc::new(destination.clone()),
         Counter::default(),
     ))
 }
 
-async fn copy_at(mirror: &Arc<Mirror>, rate: u64) -> Report {
+async fn copy_at(repeater: &Arc<Repeater>, rate: u64) -> Report {
     let [from, to] = ["a", "b"].map(|name| name.parse().expect("a name"));
     let report = watch::Sender::new(Report { size_bytes: SIZE, ..Report::new(from, to, rate) });
-    copy(mirror, &report, &Counter::default()).await.expect("copies");
+    copy(repeater, &report, &Counter::default()).await.expect("copies");
     report.borrow().clone()
 }
 
 /// Changes that overlap one another, and the end of the first window.
-async fn guest(mirror: &Arc<Mirror>, seed: u64, changes: usize) {
+async fn guest(repeater: &Arc<Repeater>, seed: u64, changes: usize) {
     let mut random = SmallRng::seed_from_u64(seed);
     for _ in 0..changes {
         let offset = WINDOW_MIN - PIECE_BYTES + random.random_range(0..2 * PIECE_BYTES);
@@ -114,7 +114,7 @@ async fn guest(mirror: &Arc<Mirror>, seed: u64, changes: usize) {
             [BlockOp::Write, BlockOp::Write, BlockOp::Discard, ZERO][random.random_range(0..4)];
         let length = if op == BlockOp::Write { range.length() as usize } else { 0 };
         let payload = vec![random.random(); length].into();
-        Arc::clone(mirror).execute(request(op, range), payload).await.expect("succeeds");
+        Arc::clone(repeater).execute(request(op, range), payload).await.expect("succeeds");
     }
 }
 
@@ -122,14 +122,14 @@ async fn guest(mirror: &Arc<Mirror>, seed: u64, changes: usize) {
 async fn both_volumes_end_equal_whatever_guests_do_meanwhile() {
     for seed in 0..40 {
         let (source, destination) = (Memory::new(seed), Memory::new(seed + 100));
-        let mirror = mirror(&source, &destination);
-        guest(&mirror, seed, 6).await;
+        let repeater = repeater(&source, &destination);
+        guest(&repeater, seed, 6).await;
 
-        let guests = join_all((1..=4).map(|at| guest(&mirror, seed + 100 * at, 8)));
-        tokio::join!(copy_at(&mirror, 0), guests);
-        mirror.catch_up().await;
+        let guests = join_all((1..=4).map(|at| guest(&repeater, seed + 100 * at, 8)));
+        tokio::join!(copy_at(&repeater, 0), guests);
+        repeater.catch_up().await;
 
-        assert_eq!(mirror.ensure_intact(), Ok(()));
+        assert_eq!(repeater.ensure_intact(), Ok(()));
         let [from, to] = [&source, &destination].map(|it| it.state.lock().expect("locks"));
         assert!(from.0 == to.0, "seed={seed}");
     }
@@ -140,7 +140,7 @@ async fn only_data_counts_against_the_rate() {
     let source = Memory::new(1);
     source.state.lock().expect("locks").0[1..4 * PIECE_BYTES as usize].fill(1);
     let begun = Instant::now();
-    let report = copy_at(&mirror(&source, &Memory::new(2)), PIECE_BYTES / 10).await;
+    let report = copy_at(&repeater(&source, &Memory::new(2)), PIECE_BYTES / 10).await;
 
     assert_eq!((report.copied_bytes, report.done_bytes), (4 * PIECE_BYTES, SIZE));
     assert_eq!(begun.elapsed().as_secs_f64().round(), 40.0, "in simulated time");
@@ -153,11 +153,11 @@ async fn a_destination_that_fails_or_hangs_ends_the_move_and_not_the_guest() {
     for (destination, error) in
         [(full, CopyError::Destination(Fault::NoSpace)), (hanging, CopyError::Stalled)]
     {
-        let (mirror, begun) = (mirror(&Memory::new(1), &destination), Instant::now());
-        mirror.advance(SIZE);
-        guest(&mirror, 3, 100).await;
+        let (repeater, begun) = (repeater(&Memory::new(1), &destination), Instant::now());
+        repeater.advance(SIZE);
+        guest(&repeater, 3, 100).await;
 
-        assert_eq!(mirror.ensure_intact(), Err(error));
+        assert_eq!(repeater.ensure_intact(), Err(error));
         assert!(begun.elapsed() < 2 * STALL_LIMIT, "in simulated time");
     }
 }

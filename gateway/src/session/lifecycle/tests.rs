@@ -5,7 +5,7 @@ use futures_util::FutureExt;
 use std::collections::BTreeSet;
 use tokio_util::sync::CancellationToken;
 
-/// The state after each event. `+m` is mirrored, `+d` in doubt, `+due` due; `-` can not occur.
+/// The state after each event. `+m` is moving, `+d` in doubt, `+due` due; `-` can not occur.
 const TABLE: &str = "
     state     hand_over  doubt     end_doubt move      abort    request   replace   close
     open      over       open+d    open      open+m    open     due       repl      open
@@ -23,12 +23,12 @@ const TABLE: &str = "
 
 /// Defines `EVENTS` and `column` from one list, so that a missing event does not compile.
 macro_rules! events {
-    ($($variant:ident $(($mirror:tt))? => $column:literal,)*) => {
-        const EVENTS: &[Event<()>] = &[$(Event::$variant $(($mirror))?),*];
+    ($($variant:ident $(($repeater:tt))? => $column:literal,)*) => {
+        const EVENTS: &[Event<()>] = &[$(Event::$variant $(($repeater))?),*];
 
         fn column(event: &Event<()>) -> &'static str {
             match event {
-                $(Event::$variant $(($mirror))? => $column,)*
+                $(Event::$variant $(($repeater))? => $column,)*
             }
         }
     };
@@ -53,9 +53,9 @@ fn row(state: &State<()>) -> String {
         State::Replaced { is_due: false } => "repl",
         State::Replaced { is_due: true } => "repl+due",
     };
-    let mirrored = if state.mirror().is_some() { "+m" } else { "" };
+    let moving = if state.repeater().is_some() { "+m" } else { "" };
     let in_doubt = if state.is_in_doubt() { "+d" } else { "" };
-    format!("{name}{mirrored}{in_doubt}")
+    format!("{name}{moving}{in_doubt}")
 }
 
 fn expected(row: &str, column: &str) -> Option<&'static str> {

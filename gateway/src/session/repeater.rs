@@ -46,8 +46,8 @@ pub(crate) enum CopyError {
     Over,
 }
 
-/// The two volumes of a move.
-pub(crate) struct Mirror {
+/// Repeats guests' changes of a move's source at its destination.
+pub(crate) struct Repeater {
     pub(crate) source: Arc<dyn Engine>,
     destination: Arc<dyn Engine>,
     /// Bytes from the start of the volume.
@@ -60,7 +60,7 @@ pub(crate) struct Mirror {
     is_used: AtomicBool,
     error: OnceLock<CopyError>,
     failed: CancellationToken,
-    mirrored_bytes: Counter,
+    repeated_bytes: Counter,
 }
 
 /// A request of the gateway itself.
@@ -68,11 +68,11 @@ pub(crate) const fn request(op: BlockOp, range: ByteRange) -> BlockRequest {
     BlockRequest { id: RequestId::new(0), op, range, fua: false }
 }
 
-impl Mirror {
+impl Repeater {
     pub(crate) fn new(
         source: Arc<dyn Engine>,
         destination: Arc<dyn Engine>,
-        mirrored_bytes: Counter,
+        repeated_bytes: Counter,
     ) -> Self {
         Self {
             source,
@@ -84,7 +84,7 @@ impl Mirror {
             is_used: AtomicBool::new(false),
             error: OnceLock::new(),
             failed: CancellationToken::new(),
-            mirrored_bytes,
+            repeated_bytes,
         }
     }
 
@@ -131,14 +131,14 @@ impl Mirror {
         let Some(range) = ByteRange::new(offset, length).filter(|_| length > 0) else { return };
         let op = if request.op == BlockOp::Write { BlockOp::Write } else { ZERO };
         payload.truncate(length as usize);
-        self.mirrored_bytes.inc_by(payload.len() as u64);
+        self.repeated_bytes.inc_by(payload.len() as u64);
 
-        let mirror = Arc::clone(self);
+        let repeater = Arc::clone(self);
         let repeated = async move {
             let _turn = turn;
-            let done = mirror.at_destination(op, range, payload);
-            if let Some(Err(error)) = mirror.failed.run_until_cancelled(done).await {
-                mirror.fail(error);
+            let done = repeater.at_destination(op, range, payload);
+            if let Some(Err(error)) = repeater.failed.run_until_cancelled(done).await {
+                repeater.fail(error);
             }
         };
         if self.behind.is_closed() {
@@ -167,7 +167,7 @@ impl Mirror {
             .map_err(CopyError::Destination)
     }
 
-    /// Mirrors changes up to this offset. Only then may the copy ask what is allocated there.
+    /// Repeats changes up to this offset. Only then may the copy ask what is allocated there.
     pub(crate) fn advance(&self, cursor: u64) {
         self.cursor.fetch_max(cursor, SeqCst);
     }
