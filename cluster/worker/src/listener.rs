@@ -7,7 +7,7 @@
 use crate::Shared;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use spline_trust::{Role, Stream};
+use spline_trust::{ACCEPT_PAUSE, Role, Stream};
 use spline_types::{Access, ChunkOp, Fault, Invalid, Level, TenantId, Unavailable};
 use spline_wire::chunk_messages::{Reply, decode_request};
 use spline_wire::tenant_budget::{Charge, TenantBudgets};
@@ -25,8 +25,6 @@ const CONNECTIONS: usize = 4096;
 const REQUESTS: usize = 16_384;
 /// How long a new connection may take to greet.
 const GREETING: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, most likely because no file descriptor is left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {

@@ -1,19 +1,19 @@
 //! Speaks with other sites. The metadata servers decide everything about a mirror; a worker carries
 //! their messages and copies blocks, so any worker may be killed at any time.
 //!
-//! One worker of each site calls the other site (`caller`), with a connection for heartbeats and
-//! one for each mirror. Any worker answers (`answerer`). A round passes `sender` → `plan` →
+//! One worker of each site calls the other site (`client`), with a connection for heartbeats and
+//! one for each mirror. Any worker answers (`server`). A round passes `sender` → `plan` →
 //! `blocks` → `connection` → `receiver`. `site` has what all connections of a site share,
 //! `mds_calls` the calls to this cluster's metadata server.
 
-mod answerer;
 mod blocks;
-mod caller;
+mod client;
 mod connection;
 mod mds_calls;
 mod plan;
 mod receiver;
 mod sender;
+mod server;
 mod site;
 
 use crate::Shared;
@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The usual port.
 pub(crate) const PORT: u16 = 6721;
-/// Time between two polls, heartbeats, meetings or reports of progress.
+/// Time between two polls, heartbeats, state exchanges or reports of progress.
 const BEAT: Duration = Duration::from_secs(1);
 
 /// What all parts use.
@@ -74,7 +74,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listen: SocketAddr, own_ip: IpAddr)
             listener = None;
         } else if listener.is_none() {
             match TcpListener::bind(listen).await {
-                Ok(socket) => listener = Some(spawn(answerer::run(Arc::clone(&services), socket))),
+                Ok(socket) => listener = Some(spawn(server::run(Arc::clone(&services), socket))),
                 Err(error) => problem = format!("can not listen there, see site_listen: {error}"),
             }
         }
@@ -89,14 +89,16 @@ fn follow(services: &Arc<Services>, calls: &mut HashMap<String, Calls>, orders: 
     for (site, order) in sites.into_iter().filter(|(_, order)| order.calls) {
         let running = before.remove(&order.name).filter(|it| Arc::ptr_eq(&it.site, &site));
         let mut running = running.unwrap_or_else(|| Calls {
-            _heartbeats: spawn(caller::keep_calling(Arc::clone(services), Arc::clone(&site))),
+            _heartbeats: spawn(client::keep_calling(Arc::clone(services), Arc::clone(&site))),
             site: Arc::clone(&site),
             mirrors: HashMap::new(),
         });
 
         running.mirrors.retain(|id, _| order.mirrors.contains(id));
         for id in &order.mirrors {
-            let run = || spawn(caller::keep_meeting(Arc::clone(services), Arc::clone(&site), *id));
+            let run = || {
+                spawn(client::keep_exchanging_state(Arc::clone(services), Arc::clone(&site), *id))
+            };
             running.mirrors.entry(*id).or_insert_with(run);
         }
         calls.insert(order.name.clone(), running);

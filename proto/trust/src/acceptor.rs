@@ -30,7 +30,7 @@ const BACKLOG: i32 = 4096;
 /// Then accepting waits for those.
 const LEAVING_MAX: usize = 64;
 /// Pause after a failed accept. Most likely no descriptor is left, and the loop must not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the list of this host's addresses is kept. Getting it for each connection of a flood
 /// would cost more than the connection.
 const ADDRESSES_AGE: Duration = Duration::from_secs(1);

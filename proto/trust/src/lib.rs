@@ -43,7 +43,7 @@ mod tls;
 mod trust;
 mod volume_prefix;
 
-pub use acceptor::{Acceptor, ConnectionLimits};
+pub use acceptor::{ACCEPT_PAUSE, Acceptor, ConnectionLimits};
 pub use address_range::Network;
 pub use api_token::{ApiToken, TokenHash, TokenRole};
 pub use authority::Authority;

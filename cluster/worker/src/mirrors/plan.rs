@@ -5,7 +5,7 @@ use spline_types::{ChunkChanges, ChunkDiff};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Most bytes that one message has, or has the hashes of.
+/// Most bytes that one message covers, as data or as hashes.
 pub(super) const BATCH_BYTES: u64 = 1 << 20;
 /// Most ranges of a batch.
 const BATCH_RANGES: usize = 256;

@@ -27,7 +27,7 @@ const BATCHES_AHEAD: usize = 16;
 pub(super) const UNREAD_MAX: usize = BATCHES_AHEAD + 1;
 /// Reads of one batch at a time.
 const READS_AT_ONCE: usize = 4;
-/// An attempt that has got on for so long is past what has stopped the one before.
+/// After an attempt has run for this long, the problem of the previous one counts as solved.
 const SOLVED_AFTER: Duration = Duration::from_secs(15);
 const WAITS: &str = "it waits for its turn behind other mirrors to this site";
 /// The most chunks of a volume.
@@ -72,15 +72,15 @@ impl<'a> Sender<'a> {
         site: &'a Site,
         mirror: &'a pb::MirrorRef,
         connection: &'a mut Connection,
-        meeting: pb::MeetReply,
+        reply: pb::MeetReply,
     ) -> Self {
         Self {
             services,
             site,
             mirror,
             connection,
-            purpose: Purpose::Verification(meeting.own.map_or(0, |own| own.point)),
-            volumes: meeting.volumes,
+            purpose: Purpose::Verification(reply.own.map_or(0, |own| own.point)),
+            volumes: reply.volumes,
             position: pb::MirrorPosition::default(),
             unsent_bytes: 0,
             differing_bytes: 0,
@@ -332,13 +332,13 @@ impl<'a> Sender<'a> {
 
     /// Reports to this cluster's metadata server, and returns this side.
     async fn ensure_wanted(&self, problem: Option<String>) -> Result<Option<pb::MirrorSide>> {
-        let meeting = self.services.mds.meet(pb::MeetRequest {
+        let reply = self.services.mds.meet(pb::MeetRequest {
             mirror: Some(self.mirror.clone()),
             unsent_bytes: Some(self.unsent_bytes),
             problem,
             peer: None,
         });
-        let pb::MeetReply { own, pending, verifying, .. } = meeting.await?;
+        let pb::MeetReply { own, pending, verifying, .. } = reply.await?;
 
         let is_wanted = match self.purpose {
             Purpose::Round(id) => pending == id,

@@ -8,7 +8,7 @@ use super::site::Site;
 use anyhow::{Context, Result};
 use spline_rpc::mds as pb;
 use spline_rpc::mds::site_message::Kind;
-use spline_trust::SiteStream;
+use spline_trust::{ACCEPT_PAUSE, SiteStream};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ const HANDSHAKES_MAX: usize = 16;
 /// Longest time for one message. Without it, a cluster that hangs would look like a slow line.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, most likely because no file descriptor is left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The `role` in the [`pb::MirrorSide`] of a standby.
+const STANDBY_ROLE: &str = "standby";
 
-/// Serves until it is dropped.
+/// Serves until it is dropped. [`spline_trust::Acceptor`] does not fit: it knows no other sites.
 pub(super) async fn run(services: Arc<Services>, listener: TcpListener) {
     let (mut connections, mut handshakes) = (JoinSet::new(), HashMap::<_, Arc<Semaphore>>::new());
     loop {
@@ -70,7 +70,7 @@ async fn serve(services: Arc<Services>, tcp: TcpStream, handshake: OwnedSemaphor
 
     let mut connection = Connection::new(&services, &site, stream, 1);
     let mut end = connection.end();
-    let mut answerer = Answerer {
+    let mut server = Server {
         services: &services,
         site: &site,
         mirror: pb::MirrorRef { site: site.name.clone(), id: 0 },
@@ -78,16 +78,16 @@ async fn serve(services: Arc<Services>, tcp: TcpStream, handshake: OwnedSemaphor
         receiver: None,
     };
     let error = tokio::select! {
-        Err(error) = answerer.answer(&mut connection) => error,
+        Err(error) = server.answer(&mut connection) => error,
         error = end.wait() => error,
     };
 
     tracing::debug!(site = site.name, "a connection ends: {error:#}");
-    if let Some(receiver) = answerer.receiver {
+    if let Some(receiver) = server.receiver {
         services.shared.metrics.mirror_rounds.count("receive", "failed");
         drop(receiver);
     }
-    tokio::join!(connection.refuse(&error), answerer.point.close());
+    tokio::join!(connection.refuse(&error), server.point.close());
 }
 
 async fn identify(services: &Services, tcp: TcpStream) -> Result<(Arc<Site>, SiteStream)> {
@@ -99,8 +99,8 @@ async fn identify(services: &Services, tcp: TcpStream) -> Result<(Arc<Site>, Sit
     Ok((site.context("it is no worker, or was revoked")?, stream))
 }
 
-/// One connection.
-struct Answerer<'a> {
+/// The server's end of one connection.
+struct Server<'a> {
     services: &'a Services,
     site: &'a Site,
     mirror: pb::MirrorRef,
@@ -108,7 +108,7 @@ struct Answerer<'a> {
     receiver: Option<Receiver<'a>>,
 }
 
-impl Answerer<'_> {
+impl Server<'_> {
     async fn answer(&mut self, connection: &mut Connection) -> Result<Infallible> {
         while self.mirror.id == 0 {
             self.mirror.id = connection.receive_hello().await?;
@@ -127,10 +127,12 @@ impl Answerer<'_> {
     async fn answer_one(&mut self, connection: &mut Connection, message: Kind) -> Result<()> {
         match message {
             Kind::Side(side) if self.receiver.is_none() => {
-                let pb::MeetReply { own, volumes, .. } = self.meet(Some(side)).await?;
+                let pb::MeetReply { own, volumes, .. } = self.exchange_state(Some(side)).await?;
                 let own = own.unwrap_or_default();
                 // Only a standby tells what it has.
-                self.point.turn_to(if own.role == "standby" { volumes } else { Vec::new() }).await;
+                self.point
+                    .turn_to(if own.role == STANDBY_ROLE { volumes } else { Vec::new() })
+                    .await;
                 connection.send(Kind::Side(own)).await?;
             }
             Kind::Offer(offer) => {
@@ -159,7 +161,7 @@ impl Answerer<'_> {
                 self.receiver.as_mut().ok_or_else(out_of_turn)?.write(blocks).await?;
             }
             Kind::Mark(pb::MirrorMark { side, position }) => {
-                self.meet(side).await?;
+                self.exchange_state(side).await?;
                 if let Some((receiver, position)) = self.receiver.as_mut().zip(position) {
                     receiver.mark(position).await?;
                 }
@@ -175,7 +177,7 @@ impl Answerer<'_> {
         Ok(())
     }
 
-    async fn meet(&self, peer: Option<pb::MirrorSide>) -> Result<pb::MeetReply> {
+    async fn exchange_state(&self, peer: Option<pb::MirrorSide>) -> Result<pb::MeetReply> {
         let mirror = Some(self.mirror.clone());
         self.services.mds.meet(pb::MeetRequest { mirror, peer, ..Default::default() }).await
     }

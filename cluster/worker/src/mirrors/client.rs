@@ -87,12 +87,12 @@ async fn connect_to(
     Ok(connection)
 }
 
-/// Lets the two sides of a mirror meet, and does what is due.
-pub(super) async fn keep_meeting(services: Arc<Services>, site: Arc<Site>, id: u64) {
+/// Repeats the state exchange between the two sides of a mirror, and does what is due.
+pub(super) async fn keep_exchanging_state(services: Arc<Services>, site: Arc<Site>, id: u64) {
     let mirror = pb::MirrorRef { site: site.name.clone(), id };
     let mut logged = String::new();
     loop {
-        let Err(error) = meet(&services, &site, &mirror).await;
+        let Err(error) = exchange_state(&services, &site, &mirror).await;
         let problem = format!("{error:#}");
         if logged != problem {
             tracing::warn!(
@@ -110,7 +110,7 @@ pub(super) async fn keep_meeting(services: Arc<Services>, site: Arc<Site>, id: u
     }
 }
 
-async fn meet(
+async fn exchange_state(
     services: &Arc<Services>,
     site: &Arc<Site>,
     mirror: &pb::MirrorRef,
