@@ -1,4 +1,4 @@
-//! Waits for what the workers of two sites do after a command. All of it goes on after Ctrl-C.
+//! Waits for what the workers of two sites do after a command. Their work continues after Ctrl-C.
 
 use crate::ui::output::Output;
 use crate::ui::progress::{Progress, ProgressFlags, Unit};
@@ -18,7 +18,7 @@ struct Watch<'a> {
     client: &'a MdsClient,
     name: &'a str,
     begun: Instant,
-    /// When it last had no problem, or got on.
+    /// When it last had no problem, or made progress.
     well_at: Instant,
     unsent_bytes: u64,
     unsent_max: u64,
@@ -43,12 +43,39 @@ impl<'a> Watch<'a> {
         Ok(mirror)
     }
 
-    fn show(&self, progress: &mut Progress) {
-        progress.show(self.unsent_max - self.unsent_bytes, Some(self.unsent_max));
-    }
-
     fn is_stuck(&self) -> bool {
         self.well_at.elapsed() > PROBLEM_LIMIT
+    }
+}
+
+/// Watches one mirror during long work, and shows the progress.
+struct LongWait<'a> {
+    watch: Watch<'a>,
+    progress: Progress,
+}
+
+impl<'a> LongWait<'a> {
+    fn new(
+        client: &'a MdsClient,
+        name: &'a str,
+        activity: &str,
+        flags: ProgressFlags,
+        output: Output,
+    ) -> Self {
+        Self {
+            watch: Watch::new(client, name),
+            progress: Progress::new(format!("{activity} {name}"), Unit::Bytes, flags, output),
+        }
+    }
+
+    fn show(&mut self) {
+        let Watch { unsent_bytes, unsent_max, .. } = self.watch;
+        self.progress.show(unsent_max - unsent_bytes, Some(unsent_max));
+    }
+
+    fn finish(self, outcome: Result<Mirror, String>) -> Result<Mirror> {
+        self.progress.clear();
+        outcome.map_err(anyhow::Error::msg)
     }
 }
 
@@ -87,13 +114,13 @@ pub(super) async fn until_primary(
     flags: ProgressFlags,
     output: Output,
 ) -> Result<Mirror> {
-    let mut watch = Watch::new(client, name);
-    let mut progress = Progress::new(format!("promoting {name}"), Unit::Bytes, flags, output);
+    let mut wait = LongWait::new(client, name, "promoting", flags, output);
     let mut has_begun = false;
+
     let outcome = loop {
-        let mirror = watch.look().await?;
+        let mirror = wait.watch.look().await?;
         let (Mirror { site, peer_in_use: volume, .. }, problem) = (&mirror, problem_of(&mirror));
-        let is_late = watch.begun.elapsed() > ANSWER_LIMIT;
+        let is_late = wait.watch.begun.elapsed() > ANSWER_LIMIT;
         has_begun |= mirror.peer_role == "demoting";
 
         match mirror.role.as_str() {
@@ -104,13 +131,18 @@ pub(super) async fn until_primary(
                     .to_owned(),
             ),
             "primary" => {}
-            _ if has_begun && mirror.peer_role == "primary" && watch.begun.elapsed() > ANSWER_LIMIT => break Err(format!("site {site} was promoted again meanwhile")),
-_ if has_begun && watch.is_stuck() => break Err(format!(
+            _ if has_begun
+                && mirror.peer_role == "primary"
+                && wait.watch.begun.elapsed() > ANSWER_LIMIT =>
+            {
+                break Err(format!("site {site} was promoted again meanwhile"));
+            }
+            _ if has_begun && wait.watch.is_stuck() => break Err(format!(
                 "site {site} has begun to step down, so neither side is primary until that ends: \
                  {problem}; to go back, run spline mirror pause {name} here, and if this side is \
                  still the standby then, run there: spline mirror promote {name} --force"
             )),
-            _ if has_begun => watch.show(&mut progress),
+            _ if has_begun => wait.show(),
             _ if is_late && !volume.is_empty() => break Err(format!(
                 "site {site} stays the primary, because a volume is in use there; end its exports \
                  and mounts, and try again: volume={volume}"
@@ -121,8 +153,8 @@ _ if has_begun && watch.is_stuck() => break Err(format!(
             _ => {}
         }
     };
-    progress.clear();
-    outcome.map_err(anyhow::Error::msg)
+
+    wait.finish(outcome)
 }
 
 /// Waits for the end of a verification.
@@ -132,24 +164,24 @@ pub(super) async fn until_verified(
     flags: ProgressFlags,
     output: Output,
 ) -> Result<Mirror> {
-    let mut watch = Watch::new(client, name);
-    let mut progress = Progress::new(format!("verifying {name}"), Unit::Bytes, flags, output);
+    let mut wait = LongWait::new(client, name, "verifying", flags, output);
+
     let outcome = loop {
-        let mirror = watch.look().await?;
+        let mirror = wait.watch.look().await?;
         if mirror.role != "primary" {
             break Err("the verification has ended, because the roles have changed".to_owned());
         } else if !mirror.verifying && mirror.verified_unix_ms.is_none() {
             break Err(format!(
                 "the verification has not ended: {}",
-                problem_of(&watch.look().await?)
+                problem_of(&wait.watch.look().await?)
             ));
         } else if !mirror.verifying {
             break Ok(mirror);
-        } else if watch.is_stuck() {
+        } else if wait.watch.is_stuck() {
             break Err(format!("the verification waits: {}", problem_of(&mirror)));
         }
-        watch.show(&mut progress);
+        wait.show();
     };
-    progress.clear();
-    outcome.map_err(anyhow::Error::msg)
+
+    wait.finish(outcome)
 }
