@@ -155,13 +155,27 @@ fn wait_by_rows(engine: &Engine, job: Job) -> TierResult<Option<Duration>> {
     }
 }
 
-/// The time until any job is due. A job counts as due while it runs.
-fn next_work(engine: &Engine, now: Moment) -> Duration {
-    let of = |job| {
-        let wait = wait(engine, job, now).unwrap_or(Some(Duration::ZERO))?;
-        Some(if engine.tier.has_failed(job) { wait.max(CLOSED_FAILURE_PAUSE) } else { wait })
+/// A job that has something to do.
+struct PendingJob {
+    job: Job,
+    due_in: Duration,
+}
+
+/// A job counts as due while it runs.
+fn pending_jobs(engine: &Engine, now: Moment) -> Vec<PendingJob> {
+    let pending = |job| {
+        let due_in = wait(engine, job, now).unwrap_or(Some(Duration::ZERO))?;
+        Some(PendingJob { job, due_in })
     };
-    MOVES.into_iter().chain(DELETION).filter_map(of).min().unwrap_or(Duration::MAX)
+    MOVES.into_iter().chain(DELETION).filter_map(pending).collect()
+}
+
+/// The time until any job is due.
+fn next_work(engine: &Engine, pending: &[PendingJob]) -> Duration {
+    let of = |&PendingJob { job, due_in }: &PendingJob| {
+        if engine.tier.has_failed(job) { due_in.max(CLOSED_FAILURE_PAUSE) } else { due_in }
+    };
+    pending.iter().map(of).min().unwrap_or(Duration::MAX)
 }
 
 /// Whether the file system may be closed, as far as its tier goes.
@@ -169,7 +183,7 @@ pub(in crate::file_system) fn is_idle(engine: &Engine) -> bool {
     !engine.tier.exists()
         || engine.opening.is_snapshot
         || engine.tier.orders.must_close_soon
-        || !next_work(engine, Moment::now()).is_zero()
+        || !next_work(engine, &pending_jobs(engine, Moment::now())).is_zero()
 }
 
 /// `None` if the file system has no tier.
@@ -177,17 +191,19 @@ pub(in crate::file_system) fn status(engine: &Engine, now: Moment) -> Option<Tie
     if !engine.tier.exists() {
         return None;
     }
+
+    let pending = pending_jobs(engine, now);
     Some(TierStatus {
         usage: look(engine, |tier| tier.usage()).ok().flatten(),
-        obstacle: obstacle(engine, now),
-        next_work: next_work(engine, now),
+        obstacle: obstacle(engine, &pending),
+        next_work: next_work(engine, &pending),
         revision: engine.tier.order().map_or(0, |order| order.revision),
     })
 }
 
-fn obstacle(engine: &Engine, now: Moment) -> Option<String> {
+fn obstacle(engine: &Engine, pending: &[PendingJob]) -> Option<String> {
     let Engine { tier, .. } = engine;
-    let is_wanted = |job| !matches!(wait(engine, job, now), Ok(None));
+    let is_wanted = |job| pending.iter().any(|it| it.job == job);
     let mut failures = tier.last_runs.iter().filter(|(job, _)| is_wanted(**job));
     let of_job = failures.find_map(|(_, last)| last.failure.clone());
 
