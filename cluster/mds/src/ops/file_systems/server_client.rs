@@ -47,7 +47,9 @@ pub(crate) async fn walk(
     walk: Walk,
 ) -> Result<WalkStep, Refusal> {
     let path = walk.path.to_string();
-    let step = async { connect_any(context, name, true).await?.walk(walk).await.map_err(failed) };
+    let step = async {
+        connect_any(context, name, Snapshots::Allowed).await?.walk(walk).await.map_err(failed)
+    };
     in_time(name, step).await?.map_err(|error| {
         let (kind, why) = match error {
             WalkError::NotFound => (RefusalKind::NotFound, "no such directory or file".to_owned()),
@@ -141,19 +143,26 @@ pub(crate) async fn set_quota(
     })
 }
 
+/// Whether a request may name a snapshot of a file system.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Snapshots {
+    Allowed,
+    Refused,
+}
+
 async fn connect(context: &Context, name: &VolumeName) -> Result<Admin, Refusal> {
-    connect_any(context, name, false).await
+    connect_any(context, name, Snapshots::Refused).await
 }
 
 async fn connect_any(
     context: &Context,
     name: &VolumeName,
-    takes_snapshot: bool,
+    snapshots: Snapshots,
 ) -> Result<Admin, Refusal> {
     let deadline = Instant::now() + CONNECT_LIMIT;
     let cluster = context.meta_log.peek(|state| state.cluster().to_owned());
     loop {
-        let found = if takes_snapshot && name.snapshot().is_some() {
+        let found = if snapshots == Snapshots::Allowed && name.snapshot().is_some() {
             locate_snapshot(context, &SnapshotTarget::Named(name.clone()), 0).await?
         } else {
             locate(context, &Target::Named(name.clone()), None).await?
