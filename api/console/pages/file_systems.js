@@ -1,26 +1,19 @@
 // Shared file systems: the list of all, and the boxes on a volume's page.
 
 import { useContext } from "../vendor/hooks.js";
-import { change, make, path, usePages, usePoll } from "../api.js";
+import { change, path, usePages, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
-import { bytes, command, count, duration, flag, parseLabels, parseSize } from "../format.js";
-import { Badge, Card, Code, Empty, Facts, Page, Table, TokenContext, VolumeLink, html, none, volumeHash } from "../widgets.js";
-import { newVolumeFields } from "./volume_actions.js";
+import { bytes, command, count, duration } from "../format.js";
+import { Badge, Card, Code, Empty, Facts, Page, Table, TokenContext, VolumeLink, html, none } from "../widgets.js";
+import { createAction } from "./volume_actions.js";
 
 const TONES = { serving: "good", grace: "warn", opening: "warn", waiting: "bad" };
 
-const create = async (prefix) => ({
+const create = (prefix) => createAction(prefix, {
   title: "Create a file system",
   text: "Many hosts can mount it at once. It needs 1 GiB or more, and takes space only where it is written.",
-  fields: await newVolumeFields(prefix),
-  command: ({ name, size, pool, labels, encrypt }) =>
-    command("fs create", name || "NAME", size.replaceAll(" ", "") || "SIZE", flag("--pool", pool), flag("--label", labels),
-      encrypt ? ["--encrypt"] : []),
-  async run({ name, size, pool, labels, encrypt }) {
-    const body = { size_bytes: parseSize(size), pool: pool || null, labels: parseLabels(labels), encrypt };
-    await make("PUT", path`/file-systems/${name}`, body);
-    return { go: volumeHash(name) };
-  },
+  subcommand: "fs create",
+  route: (name) => path`/file-systems/${name}`,
 });
 
 function evict(name, host, mounts) {

@@ -19,23 +19,29 @@ const storeField = () => choice("store", "Store", "/stores");
 
 const patch = (volume, body) => change("PATCH", path`/volumes/${volume.name}`, body);
 
-export const newVolumeFields = async (prefix) => [
-  { name: "name", label: "Name", value: prefix }, { name: "size", label: "Size", placeholder: "20G" }, await poolField(), LABELS,
-  { name: "encrypt", label: "Encrypt it, also if its pool does not", checkbox: true, value: false },
-];
-
-export const create = async (prefix) => ({
-  title: "Create a volume",
-  text: "It takes space only where it is written.",
-  fields: await newVolumeFields(prefix),
+// A file system is a volume too, so one dialog creates both.
+export const createAction = async (prefix, { title, text, subcommand, route }) => ({
+  title,
+  text,
+  fields: [
+    { name: "name", label: "Name", value: prefix }, { name: "size", label: "Size", placeholder: "20G" }, await poolField(), LABELS,
+    { name: "encrypt", label: "Encrypt it, also if its pool does not", checkbox: true, value: false },
+  ],
   command: ({ name, size, pool, labels, encrypt }) =>
-    command("volume create", name || "NAME", size.replaceAll(" ", "") || "SIZE", flag("--pool", pool), flag("--label", labels),
+    command(subcommand, name || "NAME", size.replaceAll(" ", "") || "SIZE", flag("--pool", pool), flag("--label", labels),
       encrypt ? ["--encrypt"] : []),
   async run({ name, size, pool, labels, encrypt }) {
     const body = { size_bytes: parseSize(size), pool: pool || null, labels: parseLabels(labels), encrypt };
-    await make("PUT", path`/volumes/${name}`, body);
+    await make("PUT", route(name), body);
     return { go: volumeHash(name) };
   },
+});
+
+export const create = (prefix) => createAction(prefix, {
+  title: "Create a volume",
+  text: "It takes space only where it is written.",
+  subcommand: "volume create",
+  route: (name) => path`/volumes/${name}`,
 });
 
 export const grow = (volume) => ({
