@@ -58,6 +58,10 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
         machine.run("test", &["-s", &format!("/usr/share/{file}")])?;
     }
 
+    ensure!(machine.run("stat", &["-c", "%a", "/etc/spline/worker.toml"])?.trim() == "600");
+    let conffiles = machine.run("dpkg-query", &["-W", "-f", "${Conffiles}", PACKAGE])?;
+    ensure!(!conffiles.contains(".toml "), "an upgrade would ask about these: {conffiles}");
+
     host::add_a_guest(&machine, "")?;
     let mut loads = host::loads(&machine)?;
 
