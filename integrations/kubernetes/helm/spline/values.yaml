@@ -61,8 +61,9 @@ nodes:
   # RollingUpdate replaces the data pods node by node. With OnDelete you choose the time.
   dataUpdateStrategy: RollingUpdate
   # Set no memory limit: volumes pause while a data pod that was killed starts again.
+  # The request covers the gateway's cache of 256 MiB.
   dataResources:
-    requests: {cpu: 100m, memory: 128Mi}
+    requests: {cpu: 100m, memory: 384Mi}
   pluginResources:
     requests: {cpu: 10m, memory: 32Mi}
   holderResources:
