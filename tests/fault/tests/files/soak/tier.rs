@@ -106,6 +106,9 @@ impl Tiered {
 
 #[test]
 fn fsx_and_a_tree_survive_a_faulty_s3_store_and_kills_in_each_step() -> Result<()> {
+    /// On a busy machine, the loads need longer to leave something to compact.
+    const EXTRA_ROUNDS_MAX: usize = 10;
+
     let (mut tiered, seed) = (Tiered::start()?, seed()?);
     println!("SPLINE_SEED={seed}");
     tiered.proxy.begin_faults(seed);
@@ -114,7 +117,10 @@ fn fsx_and_a_tree_survive_a_faulty_s3_store_and_kills_in_each_step() -> Result<(
     let steps =
         [("PUT", DATA), ("GET", DATA), ("DELETE", DATA), ("GET", "/owner"), ("GET", "range:")];
     let (mut kills, mut read_bytes, mut compactions) = (0, 0.0, 0.0);
-    for round in 0..2 * rounds(2) {
+    for round in 0..2 * rounds(2) + EXTRA_ROUNDS_MAX {
+        if round >= 2 * rounds(2) && compactions > 0.0 {
+            break;
+        }
         for (method, pattern) in steps.into_iter().filter(|_| !loads.iter().any(Load::has_failed)) {
             let count = |name| {
                 metrics::sum(
