@@ -133,7 +133,8 @@ pub(crate) enum ClusterCommand {
                             servers and gateways are restarted or reloaded:\n  \
                             spline cluster upgrade")]
     Upgrade {
-        /// Upgrade even if gateways that no longer exist have not given their volumes back
+        /// Upgrade even if gateways that no longer exist have not given their volumes back, or
+        /// workers run an old build. Those workers get no more tasks
         #[arg(long)]
         force: bool,
     },

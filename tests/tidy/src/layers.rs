@@ -65,8 +65,8 @@ const NEVER: &[(&str, &[&str], &str)] = &[
     ("spline-nvme", &["spline-client", "spline-raft", "spline-nebd"], "it only starts nebds"),
     ("spline-csi", &["spline-client", "spline-gateway", "spline-mds"], "it only starts servers"),
     ("spline-admin", &["clap*", "comfy-table", "spline-mds"], "programs other than spline use it"),
-    ("spline-gateway", &["spline-backup", "object_store"], "only workers talk to backup stores"),
-    ("spline-mds", &["spline-backup", "object_store"], "only workers talk to backup stores"),
+    ("spline-gateway", &["spline-backup", "object_store"], "it talks to no object store"),
+    ("spline-mds", &["spline-backup", "object_store"], "it talks to no object store"),
     ("spline-chunkserver", &["spline-mds", "spline-gateway", "spline-nebd"], "they talk by rpc"),
     ("spline-mds", &["spline-chunkserver", "spline-gateway", "spline-nebd"], "they talk by rpc"),
 ];

@@ -56,9 +56,8 @@ impl NamedMove<'_> {
         let old_copy = match before.snapshots {
             0 => "its old copy is deleted, by way of the trash if that is on".to_owned(),
             count => format!(
-                "its old copy stays in pool {} until its snapshots ({count}) are deleted; they can \
-                 be cloned, but not rolled back to",
-                before.pool
+                "its snapshots ({count}) stay in the pool in which they were taken, and keep an old \
+                 copy there until they are deleted; they can be cloned, but not rolled back to"
             ),
         };
         let now = place(&after.pool, !after.key.is_empty());
