@@ -181,6 +181,14 @@ pub(crate) async fn promote(
             mirror.site
         )));
     }
+    if mirror.role == Role::Primary && mirror.is_superseded() {
+        return Err(Refusal::precondition(format!(
+            "this side is primary already, but takes no new guests because site {0} is too; to keep \
+             the data of this side, run at site {0}: spline mirror demote {name} --discard; only if \
+             that site is gone for good, run here: spline mirror rm {name}",
+            mirror.site
+        )));
+    }
     if mirror.role == Role::Primary {
         return Ok(false.into());
     }

@@ -336,7 +336,7 @@ fn refusal_of_mirror(
              spline mirror test and spline mirror promote: name={name} mirror={title}"
         ))),
         State::Superseded if mirror.is_superseded() => Some(Refusal::invalid(format!(
-            "site {site} was promoted after this one, so the volume can not be {done}; spline \
+            "site {site} has been promoted too, so the volume can not be {done}; spline \
              mirror ls tells how to end the split brain: name={name} mirror={title}"
         ))),
         State::Superseded if mirror.is_restored() => Some(Refusal::invalid(format!(

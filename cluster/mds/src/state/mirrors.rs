@@ -1,13 +1,13 @@
 //! Sites and mirrors in the state. Every decision about a mirror is made here; workers only carry
 //! messages and blocks.
 //!
-//! Parts: `meeting` draws conclusions from the other side's state, `roles` has what operators
-//! order, `primary` and `standby` have the two ends of a round.
+//! Parts: `state_exchange` draws conclusions from the other side's state, `roles` has what
+//! operators order, `primary` and `standby` have the two ends of a round.
 
-mod meeting;
 mod primary;
 mod roles;
 mod standby;
+mod state_exchange;
 
 use super::MetaState;
 use super::access::Operation;
@@ -125,9 +125,10 @@ impl Mirror {
         self.pause == Some(Pause::Restored)
     }
 
-    /// Whether it is the older side of a split brain.
+    /// Whether it is in a split brain, and not known to be the side that was promoted last. With
+    /// equal generations that holds for both.
     pub fn is_superseded(&self) -> bool {
-        self.split.is_some_and(|other| other > self.generation)
+        self.split.is_some_and(|other| other >= self.generation)
     }
 
     fn ensure_running(&self) -> Result<(), Refusal> {
@@ -150,6 +151,16 @@ impl MetaState {
     /// The volumes of a mirror.
     pub fn volumes_in<'a>(&'a self, mirror: &'a Mirror) -> impl Iterator<Item = &'a Volume> {
         mirror.volumes.iter().filter_map(|id| self.volume(*id))
+    }
+
+    /// Whether a volume of a mirror is larger than at its point. That is not known after the
+    /// point's snapshots were given up.
+    pub fn has_grown(&self, mirror: &Mirror) -> bool {
+        let mut snapshots = mirror.point.iter().flat_map(|point| mirror.snapshots(point));
+        snapshots.any(|id| {
+            let rows = self.snapshots.get(id).zip(self.volume(id.volume));
+            rows.is_some_and(|(snapshot, volume)| snapshot.size < volume.size)
+        })
     }
 
     /// What a mirror tells the other side.

@@ -154,11 +154,18 @@ fn work(site: &Site, volume: &str, content: &mut Vec<u8>) -> Result<()> {
 
 /// Two sites with a mirror of `prod/db`, which has some data.
 fn mirrored(config: [&'static str; 2]) -> Result<(Site, Site, Arc<Line>, Vec<u8>)> {
+    mirrored_every("2s", config)
+}
+
+fn mirrored_every(
+    interval: &str,
+    config: [&'static str; 2],
+) -> Result<(Site, Site, Arc<Line>, Vec<u8>)> {
     let (a, b, mut content) = (Site::start(config[0])?, Site::start(config[1])?, Vec::new());
     let line = pair(&a, &b)?;
     a.run(&format!("volume create prod/db {VOLUME_BYTES}"))?;
     work(&a, VOLUMES[0], &mut content)?;
-    a.run("mirror add shop prod/db --to b --every 2s")?;
+    a.run(&format!("mirror add shop prod/db --to b --every {interval}"))?;
     b.gets(VOLUMES[0], &content)?;
     Ok((a, b, line, content))
 }
@@ -202,6 +209,7 @@ fn a_group_fails_over_and_back_and_nothing_is_lost() -> Result<()> {
     ensure!(
         Export::refused(b.cluster.dir(), &b.cluster.gateway_socket(), db)?.contains("split brain")
     );
+    b.refuses("mirror promote shop --force", "takes no new guests")?;
     b.run("mirror demote shop --discard")?;
     ensure!(b.content(&b.snapshots(db, "split-")?.concat())? == at_b);
     b.gets(db, &of_db)?;

@@ -61,9 +61,10 @@ impl MirrorInfo {
     fn of_roles(&self) -> Option<String> {
         let Mirror { name, site, role, .. } = &self.row;
         if self.row.split.is_some() {
-            let older = if self.row.is_superseded() { ", and this is the older one" } else { "" };
+            let closed =
+                if self.row.is_superseded() { ", and this one takes no new guests" } else { "" };
             return Some(format!(
-                "both sides are primary{older}, so nothing is copied; at the site whose changes are \
+                "both sides are primary, so nothing is copied{closed}; at the site whose changes are \
                  to go to snapshots, stop the guests, and run spline mirror demote {name} --discard; \
                  if site {site} is gone for good, run spline mirror rm {name} instead"
             ));
@@ -99,11 +100,12 @@ impl MirrorInfo {
                 "site {site} has no such mirror any more; if that is meant, run spline mirror rm \
                  {name} here too"
             )),
+            // A restored side is paused, and may be the primary although it says standby.
+            _ if peer.is_paused => Some(format!("it is paused at site {site}")),
             Some(side) if (side.role, *role) == (Role::Standby, Role::Standby) => Some(format!(
                 "both sides are standby; at the one with the newer data, run spline mirror promote \
-                 {name} --force"
+                 {name} --force; what a demoted side had written is only in its snapshots split-DATE"
             )),
-            _ if peer.is_paused => Some(format!("it is paused at site {site}")),
             _ => (!peer.problem.is_empty()).then(|| format!("site {site} says: {}", peer.problem)),
         }
     }

@@ -1,4 +1,4 @@
-//! What workers ask for: the meetings of the two sides of a mirror, and the steps of a round.
+//! What workers ask for: the state exchange of a mirror's two sides, and the steps of a round.
 //!
 //! Each call names the site for which the worker speaks, and reaches only that site's mirrors.
 
@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 
 /// Pause after a cut that has failed, during a switchover. No guest runs then.
 const SWITCHOVER_PAUSE: Duration = Duration::from_secs(1);
+/// Longest pause after another cut that has failed, however long the interval is.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Longest wait for the rollback before a round. Workers wait for 15 s.
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -51,7 +53,7 @@ impl MirrorRef {
     }
 }
 
-/// What a worker tells at a meeting.
+/// What a worker tells in a state exchange.
 pub(crate) struct News {
     pub peer: Option<SideReport>,
     pub unsent_bytes: Option<u64>,
@@ -98,7 +100,7 @@ pub(crate) async fn meet(
         return Ok(());
     };
 
-    let next = context.meta_log.peek(|state| state.after_meeting(&mirror, &peer));
+    let next = context.meta_log.peek(|state| state.after_exchange(&mirror, &peer));
     if next != mirror {
         change(context, at.id, MirrorChange::Meet(peer)).await?;
     }
@@ -140,6 +142,9 @@ fn ensure_can_finish(
     if !problem.is_empty() {
         return Err(Refusal::unavailable(problem));
     }
+    if state.has_grown(mirror) {
+        return Err(Refusal::unavailable("a volume has grown; try again after the next round"));
+    }
     if !leadership.context.mirrors().is_connected(&mirror.site) {
         return Err(Refusal::unavailable(
             "it does not reach the standby; see spline site ls there",
@@ -177,7 +182,7 @@ fn note(context: &Context, mirror: &Mirror, news: &News) {
     }
 }
 
-/// What is due, after a meeting with this peer.
+/// What is due, after a state exchange with this peer.
 pub(crate) fn next_step(
     context: &Context,
     state: &MetaState,
@@ -202,10 +207,15 @@ pub(crate) fn next_step(
 
     let (is_due, pause) = if mirror.role == Role::Demoting {
         (!has_base || own.last_round != own.point, SWITCHOVER_PAUSE)
+    } else if report.wants_primary && state.has_grown(mirror) && state.may_step_down(mirror).is_ok()
+    {
+        // The standby may refuse the new size. That must show while this side is still primary.
+        (true, SWITCHOVER_PAUSE)
     } else {
         let (age, every) =
             (registry.point_age(state, mirror, unix_ms()), state.interval_of(mirror));
-        (!has_base || mirror.verification.is_due || age.is_none_or(|age| age >= every), every)
+        let is_due = !has_base || mirror.verification.is_due || age.is_none_or(|age| age >= every);
+        (is_due, every.min(RETRY_PAUSE_MAX))
     };
     // Each attempt may hold guests.
     let may_try = registry.of(mirror.id).attempted.is_none_or(|at| at.elapsed() >= pause);

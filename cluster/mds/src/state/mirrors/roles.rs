@@ -1,12 +1,12 @@
 //! What operators order: a change of roles, the end of a pause, a removal. None of it discards what
 //! a guest has written, unless a snapshot keeps that (`discard_keeps_a_snapshot`).
 
-use crate::state::MetaState;
 use crate::state::access::Operation;
 use crate::state::command::snapshots::SnapshotDisposal;
 use crate::state::record::Volume;
 use crate::state::record::mirrors::{Content, Mirror, Receiving, Role};
 use crate::state::refusal::Refusal;
+use crate::state::{MetaState, RESTORE_GAP};
 use spline_types::Epoch;
 
 impl MetaState {
@@ -64,6 +64,8 @@ impl MetaState {
 
         if mirror.is_restored() {
             self.forget_restored_point(mirror, now_ms);
+            // The other side may have been promoted any number of times since the backup.
+            mirror.generation = mirror.generation.saturating_add(RESTORE_GAP);
         }
         self.return_to_point(mirror);
         mirror.point.iter_mut().chain(&mut mirror.pending).for_each(|it| it.is_last = false);

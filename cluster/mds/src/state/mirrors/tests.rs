@@ -217,6 +217,35 @@ fn a_split_brain_ends_only_by_a_command_that_keeps_a_snapshot() {
 }
 
 #[test]
+fn of_two_primaries_of_one_generation_neither_takes_a_guest() {
+    let (mut a, mut b) = pair();
+    a.change(MirrorChange::StepDown(1)).expect("begun");
+    send(&mut a, &mut b, 2);
+    b.meet(a.side());
+    a.change(MirrorChange::Promote).expect("promoted");
+    assert_eq!(a.side().generation, b.side().generation);
+
+    a.meet(b.side());
+    b.meet(a.side());
+    let opens = |it: &Lab| it.0.permit(&it.row("prod/db"), Operation::Open).is_ok();
+    assert_eq!([opens(&a), opens(&b)], [false, false]);
+
+    a.change(MirrorChange::Demote(vec![a.row("prod/db").epoch])).expect("demoted");
+    b.meet(a.side());
+    assert!(opens(&b));
+}
+
+#[test]
+fn a_side_that_is_promoted_after_a_restore_supersedes_promotions_that_it_has_forgotten() {
+    let (a, mut b) = pair();
+    b.restore();
+    b.change(MirrorChange::Promote).expect("promoted");
+
+    b.meet(Side { generation: 3, ..a.side() });
+    assert!(b.mirror().split.is_some() && !b.mirror().is_superseded());
+}
+
+#[test]
 fn snapshots_that_were_given_up_still_name_the_base() {
     let (mut a, mut b) = pair();
     send(&mut a, &mut b, 2);

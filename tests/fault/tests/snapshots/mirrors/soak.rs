@@ -109,14 +109,14 @@ fn a_full_standby_keeps_its_point() -> Result<()> {
 
 #[test]
 fn no_switchover_begins_while_rounds_fail() -> Result<()> {
-    let (a, b, ..) = mirrored(["", ""])?;
+    // No round meets the quota before the request does.
+    let (a, b, ..) = mirrored_every("1h", ["", ""])?;
     b.run("quota set prod/ --size 30M")?;
     a.run("volume resize prod/db 40M")?;
-    a.says("quota")?;
 
     b.refuses("mirror promote shop", "has not stepped down")?;
     ensure!(a.cluster.mirror(MIRROR)?["role"] == "primary");
-    Ok(())
+    a.says("quota")
 }
 
 #[test]

@@ -5,8 +5,8 @@ use crate::state::MetaState;
 use crate::state::record::mirrors::{Mirror, Receiving, Role, Side};
 
 impl MetaState {
-    /// The row after a meeting. Most change nothing, and are not logged.
-    pub fn after_meeting(&self, mirror: &Mirror, peer: &Side) -> Mirror {
+    /// The row after a state exchange. Most change nothing, and are not logged.
+    pub fn after_exchange(&self, mirror: &Mirror, peer: &Side) -> Mirror {
         let mut next = mirror.clone();
         next.is_paired |= peer.volumes == mirror.volumes.len();
 
@@ -44,7 +44,7 @@ impl MetaState {
 
     pub(super) fn meet(&mut self, mirror: &mut Mirror, peer: &Side) {
         let before = mirror.role;
-        *mirror = self.after_meeting(mirror, peer);
+        *mirror = self.after_exchange(mirror, peer);
         if mirror.role == before {
             return;
         }
