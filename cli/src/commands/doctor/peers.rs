@@ -4,7 +4,7 @@ use super::findings::{Finding, Findings};
 use super::network;
 use crate::flags::Global;
 use crate::mds_connection;
-use crate::ui::output::{list, unix_ms};
+use crate::ui::output::unix_ms;
 use anyhow::Context;
 use futures_util::{StreamExt, stream};
 use spline_admin::MdsClient;
@@ -158,7 +158,7 @@ fn versions(servers: &[Server], gateway: Option<String>) -> Finding {
         return Finding::ok(format!("all that report a version have {VERSION}"));
     }
     Finding::warning(
-        format!("this program has {VERSION}, but {}", list(&Vec::from_iter(others))),
+        format!("this program has {VERSION}, but {}", Vec::from_iter(others).join(", ")),
         "finish the upgrade, see /usr/share/doc/spline/install/upgrade.md",
     )
 }
@@ -186,5 +186,6 @@ mod tests {
         assert_eq!(versions(&of(""), Some(VERSION.into())).verdict, Verdict::Ok);
         assert!(versions(&of("9"), None).text.ends_with("a has 9"));
         assert!(versions(&of(VERSION), Some("9".into())).text.ends_with("gateway has 9"));
+        assert!(versions(&of("9"), Some("9".into())).text.contains("a has 9, this host's"));
     }
 }

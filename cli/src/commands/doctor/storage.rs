@@ -8,6 +8,7 @@ use crate::setup::program::{self, LOOK_LIMIT};
 use crate::setup::services::MdsConfig;
 use anyhow::Context;
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use spline_chunkserver::data_dir::{self, copy_on_write};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -141,9 +142,28 @@ async fn sync_time(dir: &Path) -> anyhow::Result<Finding> {
         return Ok(Finding::problem(text, remedy));
     };
 
-    let time = measured?.with_context(|| format!("can not write to {shown}, which needs sudo"))?;
+    let time = match measured? {
+        Ok(time) => time,
+        Err(error) => return unwritable(dir, error),
+    };
     let text = format!("{shown} syncs a write in {time:.1?}");
     Ok(if time < SYNC_SLOW { Finding::ok(text) } else { Finding::warning(text, remedy) })
+}
+
+/// Only the errors of a broken disk are a problem. The others say why the check was not made.
+fn unwritable(dir: &Path, error: std::io::Error) -> anyhow::Result<Finding> {
+    let text = format!("can not write to {}", dir.display());
+    match Errno::from_io_error(&error) {
+        Some(Errno::IO | Errno::ROFS) => Ok(Finding::problem(
+            format!("{text}: {error}"),
+            "see dmesg; if the disk is broken, replace it as \
+             /usr/share/doc/spline/operations/lost-disks.md says",
+        )),
+        Some(Errno::ACCESS | Errno::PERM) => {
+            Err(error).context(format!("{text}, which needs sudo"))
+        }
+        _ => Err(error).context(text),
+    }
 }
 
 /// The file has no name, so nothing of it stays.
@@ -158,4 +178,22 @@ fn median_sync(dir: &Path) -> std::io::Result<Duration> {
     }
     times.sort();
     Ok(times[SYNCS / 2])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::findings::Verdict;
+    use super::*;
+
+    #[test]
+    fn a_broken_disk_is_a_problem_and_only_a_lack_of_rights_needs_sudo() {
+        let found = |errno: Errno| unwritable(Path::new("/disk0"), errno.into());
+        for errno in [Errno::IO, Errno::ROFS] {
+            assert_eq!(found(errno).expect("a finding").verdict, Verdict::Problem);
+        }
+        for (errno, needs_sudo) in [(Errno::ACCESS, true), (Errno::NOENT, false)] {
+            let said = found(errno).expect_err("no finding").to_string();
+            assert_eq!(said.contains("sudo"), needs_sudo, "{said}");
+        }
+    }
 }
