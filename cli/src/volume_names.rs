@@ -29,8 +29,10 @@ pub(crate) fn sibling(name: &VolumeName, text: &str) -> Result<SnapshotName, Wro
 
 /// Says that a name chooses no pool, if a new volume is the first whose name looks as if it did.
 pub(crate) async fn warn_of_pool(client: &MdsClient, volume: &Volume, output: Output) {
-    let Volume { name, pool, .. } = volume;
-    let Some((prefix, _)) = name.split_once('/').filter(|(prefix, _)| prefix != pool) else {
+    let Volume { name, pool, tenant, .. } = volume;
+    // The names of a tenant's volumes must begin with its own.
+    let is_chosen = |prefix: &str| prefix != pool.as_str() && prefix != tenant.as_str();
+    let Some((prefix, _)) = name.split_once('/').filter(|(prefix, _)| is_chosen(prefix)) else {
         return;
     };
     // The volume is there, so a failure to list others only repeats the warning.

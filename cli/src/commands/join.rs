@@ -67,7 +67,7 @@ pub(crate) async fn run(args: Join, trust_dir: &Path, output: Output) -> anyhow:
             "this host has joined cluster {} as {} ({})",
             joined.cluster,
             host.name,
-            list(&Vec::from_iter(&host.roles))
+            list(&Vec::from_iter(host.roles.iter().map(|role| role.title())))
         )
     })
 }
@@ -158,7 +158,7 @@ async fn join_and_start(
     }
     services::start_clients(Some(host), &mut steps).await?;
 
-    let roles = list(&Vec::from_iter(&host.roles));
+    let roles = list(&Vec::from_iter(host.roles.iter().map(|role| role.title())));
     let mut text =
         format!("this host has joined as {} ({roles}), and its services run\n", host.name);
     if host.has(Role::Chunkserver) {

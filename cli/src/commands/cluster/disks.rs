@@ -139,7 +139,9 @@ pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> any
             disks.chunkservers.iter_mut().for_each(|disk| {
                 (disk.state, disk.draining, disk.maintenance_left_ms) = ("removed".into(), false, 0)
             });
-            (disks, "removed for good; stop and disable what still runs".into())
+            let verdict = "removed for good; if a chunkserver still runs with such an id, stop and \
+                           disable it. A new disk in its place has another id, and must stay";
+            (disks, verdict.into())
         }
         Command::Maintain { which: DiskSelector { what }, seconds, wait } => (
             maintain(&client, &what, seconds, wait).await?,

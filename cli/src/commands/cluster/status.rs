@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 const ASK_EVERY: Duration = Duration::from_millis(200);
 /// Most copysets that are listed unasked. More would push the warnings off the screen.
 const LISTED_MAX: usize = 12;
+/// Most warnings in the one line with which a wait fails.
+const TOLD_MAX: usize = 3;
 
 /// Prints the status, after waiting at most `wait` seconds for all copysets to be healthy.
 pub(super) async fn run(
@@ -95,9 +97,13 @@ fn missing(status: &ClusterStatus) -> Option<String> {
     // Copysets are created once enough chunkservers have registered.
     let lacks = total == 0 || healthy < total || is_settling;
     lacks.then(|| {
-        let why: String =
-            status.warnings.iter().map(|warning| format!("; {}", warning.text)).collect();
-        format!("chunkservers_up={up} copysets={total} healthy={healthy}{why}")
+        let told = status.warnings.iter().take(TOLD_MAX);
+        let why: String = told.map(|warning| format!("; {}", warning.text)).collect();
+        let rest = match status.warnings.len().saturating_sub(TOLD_MAX) {
+            0 => String::new(),
+            more => format!("; spline status shows {more} more"),
+        };
+        format!("chunkservers_up={up} copysets={total} healthy={healthy}{why}{rest}")
     })
 }
 
@@ -374,6 +380,12 @@ mod tests {
             severity: "critical".into(),
         }];
         assert!(missing(&status).is_some_and(|missing| missing.ends_with("volume a has waited")));
+
+        let warning =
+            |_| Warning { kind: "guest_waits".into(), text: "w".into(), severity: String::new() };
+        status.warnings = (0..5).map(warning).collect();
+        let said = missing(&status).expect("guests wait");
+        assert!(said.ends_with("healthy=1; w; w; w; spline status shows 2 more"), "{said}");
     }
 
     #[test]

@@ -92,6 +92,8 @@ async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result
     )
 }
 
+/// Most copysets that are named to people. `--json` has all.
+const COPYSETS_MAX: usize = 12;
 const ACCEPTED: &str = "the loss is accepted, volumes open again; spline status names the next step if copysets \
      are unavailable";
 
@@ -100,8 +102,12 @@ fn describe(loss: &Loss) -> String {
         let all: Vec<_> = items.iter().map(ToString::to_string).collect();
         if all.is_empty() { "-".to_owned() } else { all.join(", ") }
     }
+    let copysets = match loss.copysets.len() {
+        ..=COPYSETS_MAX => list(&loss.copysets),
+        all => format!("{} and {} more", list(&loss.copysets[..COPYSETS_MAX]), all - COPYSETS_MAX),
+    };
     let rows = pairs(&[
-        ("silent copysets", list(&loss.copysets)),
+        ("silent copysets", copysets),
         ("silent chunkservers", list(&loss.chunkservers)),
         ("volumes with data there", list(&loss.hurt)),
         ("volumes that may lose writes", list(&loss.at_risk)),
