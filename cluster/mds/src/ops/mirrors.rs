@@ -85,7 +85,7 @@ pub(crate) async fn remove(context: &Context, name: &ShortName) -> Result<Change
     change(context, mirror.id, MirrorChange::Remove).await?;
 
     let mut warnings = vec![format!(
-        "site {} keeps its side until spline mirror rm {name} is run there",
+        "if site {} has this mirror, it keeps its side until spline mirror rm {name} is run there",
         mirror.site
     )];
     if is_unfilled {

@@ -74,10 +74,16 @@ impl Planner<'_> {
         if server.gone || silent_for >= SILENCE_MIN {
             return Ok(());
         }
+        let why = if self.topology.server(id).is_some() {
+            "was heard within a minute"
+        } else {
+            "may have run within a minute, before this metadata server began to lead"
+        };
+        let seconds = silent_for.as_secs();
         Err(Refusal::precondition(format!(
-            "chunkserver {id} was heard within a minute, so its data may not be lost: if it is, \
-             try again when it has been silent for a minute: silent_for={}s",
-            silent_for.as_secs()
+            "chunkserver {id} {why}, so its data may not be lost: if it is, try again in {} s: \
+             silent_for={seconds}s",
+            SILENCE_MIN.as_secs() - seconds
         )))
     }
 

@@ -47,13 +47,17 @@ impl MetaState {
                 .tenants()
                 .owning(prefix)
                 .is_some_and(|it| it.tenant.name.volume_prefix() == *prefix);
-            let command = if is_of_tenant { "spline tenant set" } else { "spline quota set" };
+            let raise = if is_of_tenant {
+                "have the cluster's admin raise it with spline tenant set"
+            } else {
+                "raise it with spline quota set"
+            };
 
             if let Some(max) = quota.max_volumes.filter(|max| counted.is_none() && volumes >= *max)
             {
                 return Err(Refusal::no_space(format!(
-                    "the quota of {prefix} allows no more volumes; delete one, or raise it with \
-                     {command}: name={name} volumes={volumes} limit={max}"
+                    "the quota of {prefix} allows no more volumes; delete one, or {raise}: \
+                     name={name} volumes={volumes} limit={max}"
                 )));
             }
             if let Some(max) =
@@ -61,7 +65,7 @@ impl MetaState {
             {
                 return Err(Refusal::no_space(format!(
                     "the quota of {prefix} has {} of {} left, and {} are needed; delete volumes, or \
-                     raise it with {command}: name={name}",
+                     {raise}: name={name}",
                     ByteSize(max.saturating_sub(bytes)),
                     ByteSize(max),
                     ByteSize(more)

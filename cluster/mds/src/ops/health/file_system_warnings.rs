@@ -59,8 +59,10 @@ fn waiting_mounts(name: &VolumeName, status: &FileSystemStatus) -> Option<String
     let late = status.waiting.iter().filter(|mount| mount.waited >= WAIT_MIN);
     let longest = late.clone().max_by_key(|mount| mount.waited)?;
     let remedy = match &status.server {
-        Some(server) => format!("check that their hosts reach {server}"),
-        None => "see spline fs ls".to_owned(),
+        Some(server) if status.obstacle.is_none() => {
+            format!("unless copysets are unavailable, check that their hosts reach {server}")
+        }
+        _ => "see spline fs ls".to_owned(),
     };
     Some(format!(
         "mounts of file system {name} have waited {} for a file server; {remedy}: {}",

@@ -196,7 +196,12 @@ impl Condition {
             self.warn_about(kind, subject.to_string(), text);
         }
         if let Some((subject, text)) = lines.next() {
-            self.warn_about(kind, subject.to_string(), and_more(&text, lines.count()));
+            // The text may end in a command, of which the count must not seem a part.
+            let text = match lines.count() {
+                0 => text,
+                more => format!("{text} (and {more} more like this)"),
+            };
+            self.warn_about(kind, subject.to_string(), text);
         }
     }
 }

@@ -152,7 +152,11 @@ impl MirrorRegistry {
             return None;
         }
         Some(self.workers.values().next().map_or_else(
-            || "no worker reports; start spline-worker on a host with the role gateway".to_owned(),
+            || {
+                "no worker reports; start spline-worker on a host with the role gateway, or wait \
+                 some seconds if the cluster has just started"
+                    .to_owned()
+            },
             |worker| format!("the worker at {} {}", worker.address, worker.problem),
         ))
     }

@@ -109,7 +109,7 @@ impl Recovery {
         let Missing { copysets, servers } =
             (round.number != 0).then(|| round.inventory.missing(state))?;
         let effect = match round.only.len() + round.next.len() {
-            0 => "open volumes go on, everything else waits".to_owned(),
+            0 => "open volumes go on where they have a quorum, everything else waits".to_owned(),
             count => format!("the first opening of {count} of the volumes waits"),
         };
         let awaited = match (copysets.is_empty(), servers.is_empty()) {

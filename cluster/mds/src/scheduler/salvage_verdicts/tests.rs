@@ -237,6 +237,7 @@ fn a_plan_waits_for_whoever_might_return() {
     assert!(refusal.message.contains("chunkserver 3 does not run"), "{refusal}");
     let refusal = lab.plan(1, 9, &[1, 2]).expect_err("1 is up");
     assert!(refusal.message.contains("chunkserver 1 was heard"), "{refusal}");
+    assert!(refusal.message.contains("try again in "), "{refusal}");
     assert_eq!(lab.plan(1, 9, &[]), Ok(Plan::new()));
 }
 

@@ -166,7 +166,8 @@ impl<T: Single> Field for T {
 
 impl<T: Single> Field for Vec<T> {
     fn add_to(&self, details: &mut Details, plural: &str) {
-        self.iter().for_each(|item| item.add_to(details, plural.trim_end_matches('s')));
+        let key = if plural == "addresses" { "address" } else { plural.trim_end_matches('s') };
+        self.iter().for_each(|item| item.add_to(details, key));
     }
 }
 
