@@ -438,7 +438,8 @@ impl ClusterSession {
         warn!(
             volume = %self.name,
             epoch = %self.epoch(),
-            "session is lost: another gateway has opened the volume, or it was deleted"
+            "session is lost: another gateway has opened the volume, it was deleted, or a salvage \
+             may have cost it data"
         );
         self.lose();
     }

@@ -424,7 +424,10 @@ impl Registry {
         if lost {
             self.metrics.sessions_lost.inc();
             // The engine has warned, unless the guest has migrated.
-            info!(volume = %session.name, "session was lost to another gateway and is closed");
+            info!(
+                volume = %session.name,
+                "session was lost to another gateway or a salvage, and is closed"
+            );
         } else {
             info!(volume = %session.name, "session is closed");
         }

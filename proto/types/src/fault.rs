@@ -120,7 +120,8 @@ impl Fault {
                  df the disk of a file"
             }
             Self::Fenced => {
-                "end the volume's exports on the other host, then reconnect the clients of this one"
+                "end its exports on the other host, then reconnect here; after a salvage, see \
+                 spline volume losses"
             }
             Self::Corrupt => {
                 "start the chunkservers that are down, one may have a good copy; else restore a \
