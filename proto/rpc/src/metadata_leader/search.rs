@@ -147,13 +147,33 @@ impl<'a> Search<'a> {
 }
 
 fn unreachable(tried: &BTreeMap<String, String>) -> Failure {
+    // Servers often give the same long answer, which is told once.
+    let mut reasons: Vec<(String, &str)> = Vec::new();
+    for (address, why) in tried {
+        match reasons.iter().position(|(_, other)| *other == why.as_str()) {
+            Some(at) => reasons[at].0.extend([", ", address.as_str()]),
+            None => reasons.push((address.clone(), why.as_str())),
+        }
+    }
     let each: Vec<String> =
-        tried.iter().map(|(address, why)| format!("{address}: {why}")).collect();
+        reasons.iter().map(|(addresses, why)| format!("{addresses}: {why}")).collect();
     Failure::Unreachable {
         tried: if each.is_empty() {
             "no address is configured, set mds".into()
         } else {
             each.join("; ")
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_is_told_once() {
+        let tried = [("a", "no leader"), ("b", "refused"), ("c", "no leader")];
+        let tried = BTreeMap::from(tried.map(|(at, why)| (at.to_owned(), why.to_owned())));
+        assert_eq!(unreachable(&tried).to_string(), "a, c: no leader; b: refused");
     }
 }
