@@ -15,6 +15,8 @@ export const events = new EventTarget();
 
 const polls = new Set();
 let changes = 0;
+// It outlasts the polls of a page, until the cluster answers again.
+let lastTrouble = null;
 
 // A template whose values are each one segment of a path.
 export const path = (texts, ...values) => String.raw(texts, ...values.map(encodeURIComponent));
@@ -36,9 +38,10 @@ async function request(method, wanted, query, body) {
     response = await fetch(`api/v1${route}${search}`, options);
     answer = response.status === 204 ? null : await response.json();
   } catch {
-    throw new Error("spline-api does not answer; check that it runs, and the network");
+    throw Object.assign(new Error("spline-api does not answer; check that it runs, and the network"), { code: "unavailable" });
   }
 
+  if (response.status < 500) lastTrouble = null;
   if (response.status === 401 && route !== "/session") events.dispatchEvent(new Event("logout"));
   if (!response.ok) throw Object.assign(new Error(answer.detail), { code: answer.code });
   return { answer, isNew: response.status === 201, at: Date.now() - 1000 * Number(response.headers.get("Age")) };
@@ -72,13 +75,15 @@ export async function make(method, route, body, complaint = () => NAME_EXISTS) {
   if (!isNew && answer.existed !== false) throw new Error(complaint(answer));
 }
 
+export const isOutage = (error) => ["unavailable", "outcome_unknown"].includes(error.code);
+
 // Why the figures on the page do not change any more, if they do not.
 export function trouble(now) {
   for (const { begun, error, hasData, patience } of polls) {
-    if (hasData && error && error.code !== "not_found") return error.message;
-    if (begun && now - begun > patience) return "the metadata servers do not answer";
+    if (error && (hasData ? error.code !== "not_found" : isOutage(error))) return (lastTrouble = error.message);
+    if (begun && now - begun > patience) lastTrouble ??= "the metadata servers do not answer";
   }
-  return null;
+  return lastTrouble;
 }
 
 // Calls `load` again and again while the tab is visible, and anew if `key` changes. It returns

@@ -4,7 +4,7 @@ import { render } from "./vendor/preact.js";
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { change, events, get, trouble, usePoll } from "./api.js";
 import { Dialogs } from "./dialog.js";
-import { Empty, Page, TokenContext, VolumeHealth, VolumeLink, hasRole, html, isCritical, isEndangered, useNow } from "./widgets.js";
+import { Empty, Page, TokenContext, VolumeHealth, VolumeLink, hasRole, html, isCritical, isEndangered, prose, useNow } from "./widgets.js";
 import { Audit } from "./pages/audit.js";
 import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
@@ -53,8 +53,8 @@ function Trouble() {
   const why = trouble(useNow());
   return why && html`
     <p class="notice bad" role="alert">
-      <strong>No news from the cluster.</strong> The figures below are the last known ones, and the
-      page recovers by itself. <span class="why">${why}</span>
+      <strong>No news from the cluster.</strong> The page recovers by itself.
+      <span class="why">${prose(why)}</span>
     </p>`;
 }
 

@@ -9,7 +9,7 @@
 //   run          does it. It may return { show } for what must be seen, or { go } for another page
 
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
-import { Code, html, useRole } from "./widgets.js";
+import { Code, html, prose, useRole } from "./widgets.js";
 
 const opener = new EventTarget();
 
@@ -85,7 +85,7 @@ function Dialog({ action, onClose }) {
       <${Field} field=${field} value=${typed[field.name]}
         set=${(value) => setTyped((old) => ({ ...old, [field.name]: value }))} />`)}
     <div><small>The same on the command line</small><${Code} text=${action.command(values)} /></div>
-    ${state.error && html`<p class="notice bad" role="alert">${state.error.message}</p>`}
+    ${state.error && html`<p class="notice bad" role="alert">${prose(state.error.message)}</p>`}
     <div class="actions">
       <button type="button" disabled=${state.isBusy} onClick=${close}>Close</button>
       <button type="submit" class=${confirm ? "destroy" : "primary"} disabled=${!isReady}>

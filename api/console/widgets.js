@@ -3,9 +3,13 @@
 import htm from "./vendor/htm.js";
 import { createContext, h } from "./vendor/preact.js";
 import { useContext, useEffect, useState } from "./vendor/hooks.js";
+import { isOutage } from "./api.js";
 import { duration, time } from "./format.js";
 
 export const html = htm.bind(h);
+
+// A message of a server, which may have commands between backticks.
+export const prose = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 
 export const TokenContext = createContext(null);
 
@@ -50,8 +54,9 @@ export function Card({ title, poll, actions, children }) {
   let content = html`<div class="skeleton" role="status" aria-label="Loading"><i /><i /><i /></div>`;
   if (poll.data && !isGone) content = children(poll.data);
   else if (poll.error) {
+    const why = isOutage(poll.error) ? "The notice at the top says why." : prose(poll.error.message);
     content = html`<div class="empty failed" role="alert">
-      <strong>${isGone ? "Not found" : "This can not be shown"}</strong><p>${poll.error.message}</p>
+      <strong>${isGone ? "Not found" : "This can not be shown"}</strong><p>${why}</p>
     </div>`;
   }
 

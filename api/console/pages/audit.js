@@ -3,7 +3,7 @@
 import { useState } from "../vendor/hooks.js";
 import { usePages } from "../api.js";
 import { time } from "../format.js";
-import { Badge, Card, Empty, Page, Search, Table, html, none } from "../widgets.js";
+import { Badge, Card, Empty, Page, Search, Table, html, none, prose } from "../widgets.js";
 
 const TONES = { ok: "good", failed: "bad", unknown: "warn" };
 
@@ -11,7 +11,7 @@ const COLUMNS = [
   ["Time", (row) => time(row.time_unix_ms), "tight"],
   ["Who", (row) => [row.user, row.host].filter(Boolean).join("@") || row.address || none],
   ["Action", (row) => html`<strong>${row.action}</strong>`, "tight"],
-  ["Details", (row) => html`<code>${row.details}</code>${row.error && html`<small>${row.error}</small>`}`],
+  ["Details", (row) => html`<code>${row.details}</code>${row.error && html`<small>${prose(row.error)}</small>`}`],
   ["Outcome", (row) => html`<${Badge} tone=${TONES[row.outcome]}>${row.outcome}<//>`],
 ];
 

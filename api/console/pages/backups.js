@@ -3,7 +3,7 @@
 import { change, make, path, usePages, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, command, flag, time } from "../format.js";
-import { Badge, Card, Empty, Page, Table, html, none, volumeHash } from "../widgets.js";
+import { Badge, Card, Empty, Page, Table, html, none, prose, volumeHash } from "../widgets.js";
 import { poolField } from "./volume_actions.js";
 
 // Each poll reads the stores, which S3 charges for.
@@ -75,7 +75,7 @@ function StoredBackups({ title, volume }) {
   const poll = usePages("/backups", { volume }, volume ? VOLUME_POLL_MS : POLL_MS);
   return html`
     <${Card} title=${title} poll=${poll}>${({ items, failures }) => html`
-      ${failures.map((text) => html`<p class="notice warn">${text}</p>`)}
+      ${failures.map((text) => html`<p class="notice warn">${prose(text)}</p>`)}
       <${Table} columns=${BACKUPS} rows=${items} id=${(row) => row.id + row.store}
         empty=${html`<${Empty} title="No backups yet">Make one with “Back up” on a volume's page.<//>`} />`}
     <//>`;

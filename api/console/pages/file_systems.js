@@ -4,7 +4,7 @@ import { useContext } from "../vendor/hooks.js";
 import { change, path, usePages, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, command, count, duration } from "../format.js";
-import { Badge, Card, Code, Empty, Facts, Page, Table, TokenContext, VolumeLink, html, none } from "../widgets.js";
+import { Badge, Card, Code, Empty, Facts, Page, Table, TokenContext, VolumeLink, html, none, prose } from "../widgets.js";
 import { createAction } from "./volume_actions.js";
 
 const TONES = { serving: "good", grace: "warn", opening: "warn", waiting: "bad" };
@@ -28,7 +28,7 @@ function evict(name, host, mounts) {
 }
 
 const State = ({ state, obstacle }) => html`
-  <${Badge} tone=${TONES[state]}>${state}<//>${obstacle && html`<p class="notice warn">${obstacle}</p>`}`;
+  <${Badge} tone=${TONES[state]}>${state}<//>${obstacle && html`<p class="notice warn">${prose(obstacle)}</p>`}`;
 
 const used = ({ usage }) => (usage ? `${bytes(usage.used_bytes)} in ${count(usage.files)} files` : none);
 
@@ -37,7 +37,7 @@ const MODES = { leaving: "ending: its data comes back", off: "off: the volume ha
 const tierRows = ({ store, mode, after_seconds, foreign, usage, obstacle }) => [
   ["Tier", html`${store}, ${MODES[mode] ?? `after ${duration(after_seconds)}`}
     ${foreign && html`<p class="notice warn">Its objects belong to the original, which may delete them.</p>`}
-    ${obstacle && html`<p class="notice warn">${obstacle}</p>`}`],
+    ${obstacle && html`<p class="notice warn">${prose(obstacle)}</p>`}`],
   usage && ["Hot", bytes(usage.hot_bytes)],
   usage && ["Cold", bytes(usage.cold_bytes)],
   usage && ["Dead", `${bytes(usage.dead_bytes)} of ${bytes(usage.stored_bytes)} in the store`],

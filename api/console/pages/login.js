@@ -1,6 +1,6 @@
 // The page for a browser without a token.
 
-import { Code, html } from "../widgets.js";
+import { Code, html, prose } from "../widgets.js";
 
 export function Login({ error, logIn }) {
   function submit(event) {
@@ -12,7 +12,7 @@ export function Login({ error, logIn }) {
     <main class="login">
       <form class="card" onSubmit=${submit}>
         <h1 class="brand"><img src="icon.svg" alt="" />Log in to Spline</h1>
-        ${error && html`<p class="notice bad" role="alert">${error.message}</p>`}
+        ${error && html`<p class="notice bad" role="alert">${prose(error.message)}</p>`}
         <p>Run this on a host of the cluster, and open the link that it prints:</p>
         <${Code} text="sudo spline console" />
         <label>

@@ -3,7 +3,7 @@
 import { change, path, usePages } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, command } from "../format.js";
-import { Ago, Badge, Card, Empty, Meter, Page, Table, html, none } from "../widgets.js";
+import { Ago, Badge, Card, Empty, Meter, Page, Table, html, none, prose } from "../widgets.js";
 
 const TONES = { running: "info", done: "good", failed: "bad" };
 
@@ -23,7 +23,7 @@ function progress({ state, progress }) {
 
 const COLUMNS = [
   ["Id", (row) => row.id, "number"],
-  ["Task", (row) => html`${row.kind} <strong>${row.target}</strong>${row.error && html`<small>${row.error}</small>`}`],
+  ["Task", (row) => html`${row.kind} <strong>${row.target}</strong>${row.error && html`<small>${prose(row.error)}</small>`}`],
   ["Store", (row) => row.store || none],
   ["State", (row) => html`<${Badge} tone=${row.stalled ? "warn" : TONES[row.state]}>${row.stalled ? "stalled" : row.state}<//>`],
   ["Data", progress],

@@ -49,6 +49,10 @@ fn an_open_page_tells_of_faults_and_recovers() -> anyhow::Result<()> {
         "//section[@aria-label='Status'][.//*[@class='age stale']][contains(., 'disks up')]",
     )?;
     console.look("outage")?;
+    console.go("Trash")?;
+    console.reads("The notice at the top says why")?;
+    console.reads("No news from the cluster")?;
+    console.go("Overview")?;
 
     [leader, second].into_iter().try_for_each(|at| console.cluster.metadata_server(at).start())?;
     console.browser.see_no("//*[@role='alert' or @class='age stale']")?;
