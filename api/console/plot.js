@@ -16,6 +16,8 @@ const SERIES = [
   ["Latency", (load) => load.latency_us, latency],
 ];
 
+export const isWaiting = ({ waiting_ms }) => waiting_ms >= 1000;
+
 function Plot({ name, samples, value, format }) {
   const last = samples.at(-1);
   const known = samples.filter(({ load }) => value(load) !== null);
@@ -23,6 +25,8 @@ function Plot({ name, samples, value, format }) {
   const span = Math.max(FIRST_MS, last.at - samples[0].at);
   const x = ({ at }) => WIDTH * (1 - (last.at - at) / span);
   const y = ({ load }) => HEIGHT - 1 - (HEIGHT - 6) * (value(load) / peak || 0);
+
+  const calm = last.load.volumes.some(isWaiting) ? "guests wait" : "idle";
 
   const runs = [];
   known.forEach((sample, at) => {
@@ -39,7 +43,7 @@ function Plot({ name, samples, value, format }) {
         <path class="area" d=${runs.map(area).join("")} />
         <path class="line" d=${runs.map(line).join("")} />
       </svg>
-      <small><span>last ${duration(span / 1000)}</span><span>${peak ? `peak ${format(peak)}` : "idle"}</span></small>
+      <small><span>last ${duration(span / 1000)}</span><span>${peak ? `peak ${format(peak)}` : calm}</span></small>
     </figure>`;
 }
 

@@ -3,7 +3,7 @@
 import { change, get, path, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, command, count, duration, left, parseCount } from "../format.js";
-import { Badge, Card, Code, Empty, Meter, Page, Table, html, none } from "../widgets.js";
+import { Badge, Card, Code, Empty, Meter, Page, Table, html, none, prose } from "../widgets.js";
 
 // The status warns of a disk that is fuller.
 const NEARLY_FULL = 0.85;
@@ -83,14 +83,14 @@ function condition(disk) {
 function Disk({ disk }) {
   const [state, tone] = condition(disk);
   const share = disk.used_bytes / disk.capacity_bytes || 0;
-  const used = `${Math.round(100 * share)} % of ${bytes(disk.capacity_bytes)}`;
+  const used = disk.capacity_bytes ? `${Math.round(100 * share)} % of ${bytes(disk.capacity_bytes)}` : "capacity not known";
   return html`
     <div class="disk ${tone}" role="group" aria-label="disk ${disk.id}" title=${disk.address}>
       <div class="split">
         <span><strong>Disk ${disk.id}</strong> <span class="muted">${[disk.class, disk.pool].filter(Boolean).join(", ")}</span></span>
         <${Badge} tone=${tone}>${state}<//>
       </div>
-      <${Meter} label="${used} used" parts=${[[share, share > NEARLY_FULL ? "full" : "volumes"]]} />
+      ${disk.capacity_bytes > 0 && html`<${Meter} label="${used} used" parts=${[[share, share > NEARLY_FULL ? "full" : "volumes"]]} />`}
       <div class="split"><span>${used}</span><span>leads ${count(disk.leaders)} of ${count(disk.copysets)}</span></div>
       ${disk.drain && disk.copysets > 0 && html`<small>${left(disk.drain)}</small>`}
       ${disk.maintenance_left_ms > 0 && html`<small>${duration(disk.maintenance_left_ms / 1000)} of maintenance left</small>`}
@@ -153,7 +153,7 @@ export function Disks() {
             empty=${html`<${Empty} title="No host has joined">Servers on one machine need no certificates.<//>`} />`}
         <//>
         <${Card} title="Metadata servers" poll=${group}>${({ members, warnings }) => html`
-          ${warnings.map((text) => html`<p class="notice warn">${text}</p>`)}
+          ${warnings.map((text) => html`<p class="notice warn">${prose(text)}</p>`)}
           <${Table} columns=${METADATA_SERVERS} rows=${members} id=${(row) => row.id} />`}
         <//>
       </div>

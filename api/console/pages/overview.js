@@ -2,8 +2,8 @@
 
 import { usePoll } from "../api.js";
 import { bytes, count, duration, latency, left, plural, rate } from "../format.js";
-import { LoadCard } from "../plot.js";
-import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isCritical, isStale, none, useNow } from "../widgets.js";
+import { LoadCard, isWaiting } from "../plot.js";
+import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isCritical, isStale, none, prose, useNow } from "../widgets.js";
 import { isShown } from "./disks.js";
 
 const WRITES = {
@@ -18,6 +18,7 @@ function Health({ status, poll }) {
   const isAtRisk = status.warnings.some(isCritical) || status.healthy_copysets < status.copyset_count;
   const servers = status.chunkservers.filter(isShown);
   const up = servers.filter((server) => server.state === "up" && server.health !== "hanging_disk").length;
+  const warnings = [...status.warnings].sort((one, other) => isCritical(other) - isCritical(one));
   const figure = (value, name) => html`<div><strong>${value}</strong>${name}</div>`;
 
   return html`
@@ -31,12 +32,12 @@ function Health({ status, poll }) {
       </div>
     </div>
     ${status.rebuild && html`<p class="notice info"><${Badge} tone="info">rebuild<//>${left(status.rebuild)}</p>`}
-    ${status.warnings.map((warning) => html`<${Warning} warning=${warning} />`)}`;
+    ${warnings.map((warning) => html`<${Warning} warning=${warning} />`)}`;
 }
 
 function Warning({ warning }) {
   const tone = isCritical(warning) ? "bad" : "warn";
-  return html`<p class="notice ${tone}"><${Badge} tone=${tone}>${warning.kind.replaceAll("_", " ")}<//>${warning.text}</p>`;
+  return html`<p class="notice ${tone}"><${Badge} tone=${tone}>${warning.kind.replaceAll("_", " ")}<//>${prose(warning.text)}</p>`;
 }
 
 function Pool({ pool }) {
@@ -45,15 +46,15 @@ function Pool({ pool }) {
   const snapshots = Math.max(0, Math.min(pool.snapshot_bytes, pool.used_bytes - pool.trash_bytes));
   const volumes = Math.max(0, pool.used_bytes - pool.trash_bytes - snapshots);
   const parts = [[volumes, "volumes"], [snapshots, "snapshots"], [pool.trash_bytes, "trash"]];
-  const used = `${bytes(pool.used_bytes)} of ${bytes(pool.usable_bytes)}`;
+  const used = `${bytes(pool.used_bytes)}${pool.usable_bytes ? ` of ${bytes(pool.usable_bytes)}` : ", capacity not known"}`;
 
   return html`
     <div class="pool">
       <div class="split">
-        <span><strong>${pool.name}</strong> <span class="muted">${pool.class}, ${plural(pool.replicas, "replica")}</span></span>
+        <span><strong>${pool.name}</strong> <span class="muted">${plural(pool.replicas, "replica")} on ${pool.class} disks</span></span>
         <span>${used}</span>
       </div>
-      <${Meter} label="${used} used" parts=${parts.map(([part, kind]) => [share(part), kind])} />
+      ${pool.usable_bytes > 0 && html`<${Meter} label="${used} used" parts=${parts.map(([part, kind]) => [share(part), kind])} />`}
       <div class="legend">
         ${parts.map(([part, kind]) => html`<span><i class=${kind} />${kind} ${bytes(part)}</span>`)}
         <span>promised ${bytes(pool.promised_bytes)}</span>
@@ -61,9 +62,9 @@ function Pool({ pool }) {
     </div>`;
 }
 
-function response({ waiting_ms, latency_us }) {
-  if (waiting_ms >= 1000) return html`<${Badge} tone="bad">waits ${duration(waiting_ms / 1000)}<//>`;
-  return latency_us === null ? none : latency(latency_us);
+function response(row) {
+  if (isWaiting(row)) return html`<${Badge} tone="bad">waits ${duration(row.waiting_ms / 1000)}<//>`;
+  return row.latency_us === null ? none : latency(row.latency_us);
 }
 
 const BUSIEST = [
