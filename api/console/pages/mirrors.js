@@ -2,7 +2,7 @@
 
 import { usePages } from "../api.js";
 import { bytes, duration } from "../format.js";
-import { Badge, Card, Empty, Page, Table, html, none, volumeHash } from "../widgets.js";
+import { Badge, Card, Empty, Page, Table, html, none, prose, volumeHash } from "../widgets.js";
 
 function State({ mirror: { state, problem } }) {
   const text = state === "mirroring" && problem ? "behind" : state.replace("_", " ");
@@ -17,7 +17,7 @@ const COLUMNS = [
   ["Other site", (row) => row.site],
   ["Recovery point", (row) => (row.point_age_ms === null ? none : `${duration(Math.ceil(row.point_age_ms / 1000))} ago`), "number"],
   ["Unsent", (row) => bytes(row.unsent_bytes), "number"],
-  ["Volumes", (row) => row.volumes.map((name) => html`<a href=${volumeHash(name)}>${name}</a> `)],
+  ["Volumes", (row) => row.volumes.map((name, at) => html`${at > 0 && ", "}<a href=${volumeHash(name)}>${name}</a>`)],
 ];
 
 export function Mirrors() {
@@ -26,7 +26,7 @@ export function Mirrors() {
   return html`
     <${Page} title="Mirrors">
       <${Card} title="All mirrors" poll=${poll}>${({ items }) => html`
-        ${items.filter((row) => row.problem).map((row) => html`<p class="notice ${row.state === "split_brain" ? "bad" : "warn"}">${row.name}: ${row.problem}</p>`)}
+        ${items.filter((row) => row.problem).map((row) => html`<p class="notice ${row.state === "split_brain" ? "bad" : "warn"}">${row.name}: ${prose(row.problem)}</p>`)}
         <${Table} columns=${COLUMNS} rows=${items} id=${(row) => row.name} empty=${empty} />`}
       <//>
     <//>`;

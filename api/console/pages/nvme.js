@@ -3,7 +3,7 @@
 import { change, path, usePages, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { command, flag } from "../format.js";
-import { Badge, Card, Code, Empty, Facts, Page, Table, VolumeLink, html, none } from "../widgets.js";
+import { Badge, Card, Code, Empty, Facts, Page, Table, VolumeLink, html, none, prose } from "../widgets.js";
 
 const TONES = { serving: "good", waiting: "warn", down: "bad" };
 
@@ -58,7 +58,7 @@ function remove({ volume, hosts }) {
 
 const Portals = ({ portals }) => html`
   <span class="labels">${portals.map((it) => html`<${Badge} tone=${TONES[it.state]}>${it.address} ${it.state}<//>`)}</span>
-  ${portals.map((it) => it.obstacle && html`<p class="notice warn">${it.address}: ${it.obstacle}</p>`)}`;
+  ${portals.map((it) => it.obstacle && html`<p class="notice warn">${it.address}: ${prose(it.obstacle)}</p>`)}`;
 
 function connectLine(address, nqn) {
   const [, ip, port] = address.match(/^\[?(.*?)\]?:(\d+)$/);
@@ -88,7 +88,7 @@ function Details({ volume, nqn, uuid, portals, hosts, one_gateway }) {
     </div>`;
 }
 
-export function NvmeCard({ volume }) {
+export function NvmeCard({ volume, isStandby }) {
   const poll = usePoll("/nvme", { volume }, 4000);
   const found = poll.data?.items[0];
   const buttons = found
@@ -96,7 +96,7 @@ export function NvmeCard({ volume }) {
       <${Action} label="Allow host" of=${() => allow(volume)} />
       <${Action} label="Set portals" of=${() => put(volume, found.portals)} />
       <${Action} label="End export" kind="danger" of=${() => remove(found)} />`
-    : poll.data && html`<${Action} label="Export" of=${() => put(volume)} />`;
+    : poll.data && !isStandby && html`<${Action} label="Export" of=${() => put(volume)} />`;
 
   return html`
     <${Card} title="NVMe/TCP" poll=${poll} actions=${buttons}>

@@ -1,11 +1,11 @@
 // One volume: its load, its snapshots and clones, its backups and schedules.
 
-import { useState } from "../vendor/hooks.js";
+import { useContext, useRef, useState } from "../vendor/hooks.js";
 import { get, path, useLoader, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, count, rate, time } from "../format.js";
 import { LoadCard } from "../plot.js";
-import { Ago, Badge, Card, Empty, Facts, Labels, Page, VolumeHealth, VolumeLink, html, none, useRole } from "../widgets.js";
+import { Ago, Badge, Card, Empty, Facts, Labels, Page, TokenContext, VolumeHealth, VolumeLink, html, none, prose, useRole } from "../widgets.js";
 import { BackupList } from "./backups.js";
 import { FileSystemCards } from "./file_systems.js";
 import { NvmeCard } from "./nvme.js";
@@ -57,7 +57,7 @@ async function loadTree(name) {
   return { answer: { snapshots, others }, at };
 }
 
-function Tree({ volume, tree }) {
+function Tree({ volume, tree, isStandby }) {
   const [showsAll, setShowsAll] = useState(false);
   const clone = (name) => html`<li key=${name}><div><span><${VolumeLink} name=${name} /> <span class="muted">clone</span></span></div></li>`;
   const branch = (snapshot) => {
@@ -72,7 +72,7 @@ function Tree({ volume, tree }) {
           <span class="actions small">
             <${Action} label="Clone" of=${() => actions.clone(name, volume)} />
             <${Action} label="Back up" of=${() => actions.backUp(name)} />
-            <${Action} label="Roll back" of=${() => actions.rollBack(name, volume)} />
+            ${!isStandby && html`<${Action} label="Roll back" of=${() => actions.rollBack(name, volume)} />`}
             <${Action} label="Delete" kind="danger" of=${() => actions.removeSnapshot(name)} />
           </span>
         </div>
@@ -96,7 +96,7 @@ function Schedules({ volume }) {
   const poll = usePoll("/schedules", { volume: volume.name }, 10000);
   const row = ({ store, rule, next_unix_ms, error }) => [
     store ? `Backups to ${store}` : "Snapshots",
-    html`${rule}<small>next ${time(next_unix_ms)}</small>${error && html`<p class="notice warn">${error}</p>`}`,
+    html`${rule}<small>next ${time(next_unix_ms)}</small>${error && html`<p class="notice warn">${prose(error)}</p>`}`,
   ];
   const buttons = html`
     <${Action} label="Schedule snapshots" of=${() => actions.scheduleSnapshots(volume, poll.data?.items ?? [])} />
@@ -110,31 +110,53 @@ function Schedules({ volume }) {
     <//>`;
 }
 
-function Sections({ volume, details }) {
+function Sections({ volume, details, isStandby }) {
   const load = usePoll("/load", { volume: volume.name });
   const tree = useLoader(() => loadTree(volume.name), volume.name, 6000);
   return html`
     <${LoadCard} poll=${load} />
     <div class="columns">${details}<${Schedules} volume=${volume} /></div>
     ${isFileSystem(volume) && html`<${FileSystemCards} name=${volume.name} />`}
-    <${Card} title="Snapshots and clones" poll=${tree}>${(data) => html`<${Tree} volume=${volume} tree=${data} />`}<//>
-    ${!isFileSystem(volume) && html`<${NvmeCard} volume=${volume.name} />`}
+    <${Card} title="Snapshots and clones" poll=${tree}>${(data) => html`<${Tree} volume=${volume} tree=${data} isStandby=${isStandby} />`}<//>
+    ${!isFileSystem(volume) && html`<${NvmeCard} volume=${volume.name} isStandby=${isStandby} />`}
     ${useRole("operator") && html`<${BackupList} title="Backups" volume=${volume.name} />`}`;
 }
+
+// The volume's mirror, as last known. A token with a prefix may not list mirrors, and an older
+// metadata server can not.
+function useMirror(name) {
+  const { prefix } = useContext(TokenContext);
+  const last = useRef({});
+  async function load() {
+    if (!prefix) last.current = await get("/mirrors", { limit: 1000 }).catch(() => last.current);
+    return last.current;
+  }
+  return useLoader(load, name, 6000).data?.items.find(({ volumes }) => volumes.includes(name));
+}
+
+const MirrorNotice = ({ mirror, isStandby }) => html`
+  <p class="notice ${mirror.problem ? "warn" : "info"}">
+    This volume is in the mirror <a href="#/mirrors">${mirror.name}</a> with site ${mirror.site}. ${isStandby
+      ? "It is the standby, so it can not be opened, grown, moved or deleted."
+      : "It can not be moved or deleted."}
+    ${mirror.problem && html`<span class="why">${prose(mirror.problem)}</span>`}
+  </p>`;
 
 export function Volume({ name }) {
   const poll = usePoll(path`/volumes/${name}`);
   const volume = poll.error?.code === "not_found" ? null : poll.data;
+  const mirror = useMirror(name);
+  const isStandby = Boolean(mirror) && mirror.role !== "primary";
 
   const buttons = volume && html`
-    <${Action} label="Snapshot" kind="primary" of=${() => actions.snapshot(volume)} />
+    ${!isStandby && html`<${Action} label="Snapshot" kind="primary" of=${() => actions.snapshot(volume)} />`}
     <${Action} label="Clone" of=${() => actions.clone(name, volume)} />
     <${Action} label="Back up" of=${() => actions.backUp(name)} />
-    <${Action} label="Grow" of=${() => actions.grow(volume)} />
-    ${!isFileSystem(volume) && html`<${Action} label="Move" of=${() => actions.move(volume)} />`}
+    ${!isStandby && html`<${Action} label="Grow" of=${() => actions.grow(volume)} />`}
+    ${!mirror && !isFileSystem(volume) && html`<${Action} label="Move" of=${() => actions.move(volume)} />`}
     ${volume.moving && html`<${Action} label="Cancel move" of=${() => actions.cancelMove(volume)} />`}
     ${volume.parent && html`<${Action} label="Flatten" of=${() => actions.flatten(volume)} />`}
-    <${Action} label="Delete" kind="danger" of=${() => actions.remove(volume)} />`;
+    ${!mirror && html`<${Action} label="Delete" kind="danger" of=${() => actions.remove(volume)} />`}`;
   const settings = volume && html`
     ${!isFileSystem(volume) && html`<${Action} label="Set limits" of=${() => actions.limit(volume)} />`}
     <${Action} label="Set labels" of=${() => actions.label(volume)} />`;
@@ -142,6 +164,7 @@ export function Volume({ name }) {
 
   return html`
     <${Page} title=${name} parent=${html`<a href="#/volumes">Volumes</a>`} actions=${buttons}>
-      ${volume ? html`<${Sections} volume=${volume} details=${details} />` : details}
+      ${mirror && html`<${MirrorNotice} mirror=${mirror} isStandby=${isStandby} />`}
+      ${volume ? html`<${Sections} volume=${volume} details=${details} isStandby=${isStandby} />` : details}
     <//>`;
 }

@@ -28,6 +28,12 @@ fn a_mirror_shows_its_point_and_a_split_brain() -> anyhow::Result<()> {
         console.reads(text)?;
     }
 
+    console.browser.click("//td/a[.='db']")?;
+    console.reads("is in the mirror shop with site berlin")?;
+    console.browser.see("//button[.='Grow']")?;
+    console.browser.see_no("//button[.='Move' or .='Delete']")?;
+    console.go("Mirrors")?;
+
     other.spline(&["mirror", "promote", "shop", "--force"])?;
     console.reads("both sides are primary")?;
     console.look("mirrors")?;
