@@ -67,5 +67,12 @@ start() {
 }
 start containerd --config containerd.toml --log-level warn
 timeout 120 sh -c 'until [ -S /run/containerd/containerd.sock ]; do sleep 0.2; done'
-start kubelet --config kubelet.yaml --kubeconfig kubeconfig --node-ip "192.0.2.1$number" \
-	--housekeeping-interval 1m
+
+# containerd listens before it is ready, and a kubelet that comes too early exits.
+for _ in $(seq 120); do
+	start kubelet --config kubelet.yaml --kubeconfig kubeconfig --node-ip "192.0.2.1$number" \
+		--housekeeping-interval 1m
+	wait $! || true
+	tail -n 1 /var/log/kubelet.log | grep -q 'server is not initialized yet' || break
+	sleep 1
+done &
