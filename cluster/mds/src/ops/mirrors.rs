@@ -183,9 +183,9 @@ pub(crate) async fn promote(
     }
     if mirror.role == Role::Primary && mirror.is_superseded() {
         return Err(Refusal::precondition(format!(
-            "this side is primary already, but takes no new guests because site {0} is too; to keep \
-             the data of this side, run at site {0}: spline mirror demote {name} --discard; only if \
-             that site is gone for good, run here: spline mirror rm {name}",
+            "this side is primary already, but takes no new guests because site {0} is too; at the \
+             site whose changes are to go to snapshots, stop the guests, and run spline mirror demote \
+             {name} --discard; only if site {0} is gone for good, run spline mirror rm {name} here",
             mirror.site
         )));
     }

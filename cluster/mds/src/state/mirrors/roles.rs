@@ -64,8 +64,9 @@ impl MetaState {
 
         if mirror.is_restored() {
             self.forget_restored_point(mirror, now_ms);
-            // The other side may have been promoted any number of times since the backup.
-            mirror.generation = mirror.generation.saturating_add(RESTORE_GAP);
+            // The other side may have been promoted any number of times since the backup. The
+            // time also passes the promotions after an earlier restore of the same backup.
+            mirror.generation = mirror.generation.saturating_add(RESTORE_GAP).max(now_ms);
         }
         self.return_to_point(mirror);
         mirror.point.iter_mut().chain(&mut mirror.pending).for_each(|it| it.is_last = false);

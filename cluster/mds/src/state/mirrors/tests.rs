@@ -237,12 +237,19 @@ fn of_two_primaries_of_one_generation_neither_takes_a_guest() {
 
 #[test]
 fn a_side_that_is_promoted_after_a_restore_supersedes_promotions_that_it_has_forgotten() {
-    let (a, mut b) = pair();
-    b.restore();
-    b.change(MirrorChange::Promote).expect("promoted");
+    const NOW_MS: u64 = 1_800_000_000_000;
 
-    b.meet(Side { generation: 3, ..a.side() });
-    assert!(b.mirror().split.is_some() && !b.mirror().is_superseded());
+    // The second restore is of the same backup, after a switchover.
+    let mut generation = 3;
+    for now_ms in [NOW_MS, NOW_MS + 60_000] {
+        let (a, mut b) = pair();
+        b.restore();
+        b.must(Command::Mirrors(MirrorCommand::Change(ID, MirrorChange::Promote, now_ms)));
+
+        b.meet(Side { generation, ..a.side() });
+        assert!(b.mirror().split.is_some() && !b.mirror().is_superseded());
+        generation = b.side().generation + 1;
+    }
 }
 
 #[test]
