@@ -146,7 +146,7 @@ pub(crate) async fn tidy(leadership: &Leadership) {
         let all = state.old_copies().filter(|_| !state.is_recovering());
         let unneeded = all.filter(|it| state.snapshots().listed_of(it.id).next().is_none());
         // Restored metadata may lack a rename that has made it a volume of its own.
-        let unneeded = unneeded.filter(|it| !state.predates_restore(it));
+        let unneeded = unneeded.filter(|it| !state.is_unopened_since_restore(it));
         Vec::from_iter(unneeded.map(|it| it.name.clone()))
     });
 

@@ -120,7 +120,7 @@ impl MetaState {
                 && it.trashed.map(|it| it.deleted_ms) == volume.trashed.map(|it| it.deleted_ms)
                 && self.snapshots.listed_of(it.id).next().is_some()
                 // Restored metadata may lack a rename of either.
-                && !self.predates_restore(it)
+                && !self.is_unopened_since_restore(it)
         };
         match volume.trashed {
             None => {
@@ -168,12 +168,12 @@ impl MetaState {
         let has_not_switched = (destination.attributes.replacement.as_ref())
             .and_then(|it| self.volume(it.source))
             .is_some_and(|source| source.name == *from && self.was_used_since_restore(source));
-        (destination.attributes.move_in_doubt || self.predates_restore(destination))
+        (destination.attributes.move_in_doubt || self.is_unopened_since_restore(destination))
             && !has_not_switched
     }
 
     fn was_used_since_restore(&self, volume: &Volume) -> bool {
-        volume.writer == Some(Writer::Heard) || !self.predates_restore(volume)
+        volume.writer == Some(Writer::Heard) || !self.is_unopened_since_restore(volume)
     }
 
     /// Whether all processes know moves that keep the name.

@@ -11,6 +11,7 @@ mod layers;
 use super::record::file_systems::FileSystem;
 use super::record::keys::Encryption;
 use super::record::pools::Attributes;
+use super::record::salvage::Loss;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::row_key::Key;
 use super::task_table::IDS_PER_MS;
@@ -100,11 +101,19 @@ impl MetaState {
         }
     }
 
-    /// Whether a volume was not opened since the last restore.
+    /// Whether a volume has had no new epoch since the last restore.
     pub fn predates_restore(&self, volume: &Volume) -> bool {
         self.restored().is_some_and(|restored| {
             restored.recovering || volume.epoch.get() <= self.counters.epoch_floor
         })
+    }
+
+    /// As [`Self::predates_restore`], but the epoch of a salvage does not count: it tells nothing
+    /// about what happened after the backup.
+    pub(crate) fn is_unopened_since_restore(&self, volume: &Volume) -> bool {
+        let is_by_salvage = |loss: &Loss| loss.unopened_epoch == volume.epoch.get();
+        self.predates_restore(volume)
+            || volume.loss.as_deref().filter(|it| it.unopened_epoch != 0).is_some_and(is_by_salvage)
     }
 
     /// Whether a renewal of this session tells something new.

@@ -196,13 +196,15 @@ impl MetaState {
         let Some(mut volume) = self.owner(*id).cloned() else { return };
         let mut all = volume.unaccepted_loss().cloned().unwrap_or_default();
         all.add(loss);
-        volume.loss = Some(Box::new(Loss { era: volume.lineage.era, ..all }));
+
+        let epoch = volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1);
+        let unopened_epoch = if self.is_unopened_since_restore(&volume) { epoch } else { 0 };
+        volume.loss = Some(Box::new(Loss { era: volume.lineage.era, unopened_epoch, ..all }));
 
         // Without a run no session can be resumed. A guest that went on would have cached what its
         // disk no longer has.
         volume.run = None;
         volume.lineage.taken |= volume.session.take().is_some();
-        let epoch = volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1);
         volume.epoch = Epoch::new(epoch);
         volume.raise_generation(volume.epoch);
         self.put_volume(volume);

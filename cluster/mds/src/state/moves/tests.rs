@@ -6,8 +6,10 @@ use crate::state::command::Command;
 use crate::state::command::nvme::NvmeCommand;
 use crate::state::command::pools::AttributeCommand;
 use crate::state::command::recovery::{Claim, Step};
+use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
 use crate::state::command::snapshots::{SnapshotCommand, SnapshotDisposal};
 use crate::state::command::tasks::TaskCommand;
+use crate::state::record::salvage::Loss;
 use crate::state::refusal::RefusalKind;
 use spline_types::{BlockSize, Era, OnUnavailable};
 
@@ -178,6 +180,28 @@ fn after_a_restore_neither_copy_is_wiped_or_served_until_somebody_knows() {
     assert_eq!(lab.row("db").id, copy);
     assert_eq!(lab.row("db.old-1").attributes.former_name, None, "nothing deletes it");
     assert_eq!(lab.0.doubted_destinations().count(), 0);
+}
+
+#[test]
+fn a_salvage_leaves_a_move_in_doubt() {
+    for hit in ["db", "db.new-2"] {
+        let mut lab = Lab::at(Level::SALVAGE);
+        let copy = lab.copying().copy;
+        lab.restore();
+
+        let volume = lab.row(hit).id;
+        for _ in 0..2 {
+            let loss = VolumeLoss { volume, loss: Loss::default() };
+            lab.must(Command::Salvage(SalvageCommand::RecordLosses(vec![loss])));
+            lab.must(Command::Salvage(SalvageCommand::AcceptLoss(volume)));
+        }
+
+        let refused = lab.0.permit(&lab.row("db"), Operation::Open).expect_err(hit);
+        assert!(refused.message.contains("--complete db.new-2"), "{refused}");
+        assert!(lab.0.apply(&Command::Moves(MoveCommand::Cancel(copy))).is_err(), "{hit}");
+        lab.must(Command::Moves(MoveCommand::Complete(copy)));
+        assert_eq!(lab.row("db").id, copy);
+    }
 }
 
 #[test]

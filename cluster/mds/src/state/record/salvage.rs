@@ -93,6 +93,9 @@ pub struct Loss {
     /// An operator has let it be written again.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub accepted: bool,
+    /// The epoch that it gave a volume which was not opened since a restore; otherwise 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub unopened_epoch: u64,
 }
 
 impl Loss {

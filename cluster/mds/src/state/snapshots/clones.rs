@@ -126,7 +126,7 @@ impl MetaState {
             self.put_segment(id, index, segment.clone());
         }
         if let Some(loss) = self.owner(clone.layer.id.volume).and_then(Volume::unaccepted_loss) {
-            let loss = Box::new(Loss { era: Era::FIRST, ..loss.clone() });
+            let loss = Box::new(Loss { era: Era::FIRST, unopened_epoch: 0, ..loss.clone() });
             self.change_volume(id, |volume| volume.loss = Some(loss));
         }
         self.flatten_if_deep(id, now_ms);
