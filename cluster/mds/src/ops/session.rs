@@ -249,15 +249,18 @@ impl Sessions {
     /// Refuses a caller whom the state of the volume does not admit.
     pub(crate) fn admit(&self, name: &VolumeName, caller: Caller) -> Result<(), Refusal> {
         self.context.meta_log.peek(|state| {
+            // The open asks this too, but the recovery may have ended by then.
+            state.require_recovered()?;
+
             let renamed = match caller {
                 Caller::Resumes { known, .. } => restored::under_other_name(state, name, known),
                 _ => None,
             };
-            let volume = renamed.or_else(|| state.volume_named(name));
-            let Some(volume) = volume.filter(|_| !state.is_recovering()) else { return Ok(()) };
+            let Some(volume) = renamed.or_else(|| state.volume_named(name)) else { return Ok(()) };
 
             match caller {
-                Caller::Forgets | Caller::FileServer | Caller::Receiver => Ok(()),
+                Caller::FileServer | Caller::Receiver => Ok(()),
+                Caller::Forgets => state.permit_forgetting(volume),
                 Caller::Resumes { epoch, .. } => restored::may_resume(state, volume, epoch),
                 Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
                     // Its source has led it here, so the move has switched.

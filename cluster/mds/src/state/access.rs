@@ -180,6 +180,16 @@ impl MetaState {
         self.ensure_in_none(operation.refused_in(), volume, operation)
     }
 
+    /// Refuses the session in which a gateway would forget the volume's move. On a volume without
+    /// such a record, the session would only make restored metadata take the volume for current.
+    pub(crate) fn permit_forgetting(&self, volume: &Volume) -> Result<(), Refusal> {
+        let has_record = volume.attributes.move_record.ensure_valid(&volume.name).is_err();
+        if !has_record {
+            self.permit(volume, Operation::OpenAsOwner)?;
+        }
+        self.ensure_in_none(&[State::Lost], volume, Operation::OpenAsOwner)
+    }
+
     /// As [`Self::permit`], for `apply`.
     pub(super) fn permit_logged(
         &self,

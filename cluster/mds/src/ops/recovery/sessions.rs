@@ -77,11 +77,16 @@ pub(crate) fn may_resume(
     volume: &Volume,
     resumed: Epoch,
 ) -> Result<(), Refusal> {
-    if resumed <= volume.epoch || !state.predates_restore(volume) {
+    // The epoch of a salvage is above those of both copies, so it does not tell them apart.
+    let has_old_epoch = state.predates_restore(volume);
+    if has_old_epoch && resumed <= volume.epoch {
         return Ok(());
     }
     if let Some(copy) = state.move_of(volume.id).and(state.move_in_doubt(volume)) {
         return Err(Refusal::unavailable(state.doubt(copy)));
+    }
+    if !has_old_epoch {
+        return Ok(());
     }
 
     // Where the volume's next session would have begun. A larger lead comes from another restore.

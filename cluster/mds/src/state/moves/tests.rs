@@ -2,6 +2,7 @@
 
 use super::lab::{Lab, SIZE};
 use super::*;
+use crate::ops::recovery::sessions::may_resume;
 use crate::state::command::Command;
 use crate::state::command::nvme::NvmeCommand;
 use crate::state::command::pools::AttributeCommand;
@@ -111,8 +112,6 @@ fn snapshots_from_before_a_move_share_the_fate_of_the_volume() {
 
 #[test]
 fn a_guest_of_the_new_copy_is_told_apart_also_after_an_earlier_restore() {
-    use crate::ops::recovery::sessions::may_resume;
-
     let mut lab = Lab::at(Level::SALVAGE);
     lab.open("db");
     lab.restore();
@@ -202,6 +201,35 @@ fn a_salvage_leaves_a_move_in_doubt() {
         lab.must(Command::Moves(MoveCommand::Complete(copy)));
         assert_eq!(lab.row("db").id, copy);
     }
+}
+
+#[test]
+fn only_the_destination_of_a_move_in_doubt_forgets_it() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let volume = lab.copying().copy;
+    lab.restore();
+    let refusal =
+        |lab: &Lab, name| lab.0.permit_forgetting(&lab.row(name)).expect_err(name).message;
+    assert!(refusal(&lab, "db").contains("--forget db.new-2"));
+
+    let loss = VolumeLoss { volume, loss: Loss::default() };
+    lab.must(Command::Salvage(SalvageCommand::RecordLosses(vec![loss])));
+    assert!(refusal(&lab, "db.new-2").contains("spline volume losses db.new-2"));
+
+    lab.must(Command::Salvage(SalvageCommand::AcceptLoss(volume)));
+    assert_eq!(lab.0.permit_forgetting(&lab.row("db.new-2")), Ok(()));
+}
+
+#[test]
+fn a_guest_of_the_new_copy_waits_although_a_salvage_has_hit_the_source() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let resumed = lab.copying().copy_epoch;
+    lab.restore();
+    let loss = VolumeLoss { volume: lab.row("db").id, loss: Loss::default() };
+    lab.must(Command::Salvage(SalvageCommand::RecordLosses(vec![loss])));
+
+    let refused = may_resume(&lab.0, &lab.row("db"), resumed).expect_err("is in doubt");
+    assert_eq!(refused.kind, RefusalKind::Unavailable);
 }
 
 #[test]
