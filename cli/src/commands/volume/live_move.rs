@@ -170,9 +170,14 @@ async fn with_one_name(flags: &MoveFlags, mds: &[String], output: Output) -> any
         client => client?,
     };
     if flags.complete {
+        let is_in_doubt = client.get(name).await?.move_in_doubt;
         let volume = client.complete_move(name).await?;
         return output.print(&volume, |it| {
-            format!("{} is the valid copy now; check its settings and schedules", it.name)
+            if is_in_doubt {
+                format!("{} is the valid copy now; check its settings and schedules", it.name)
+            } else {
+                format!("no move to {name} is in doubt; nothing was changed")
+            }
         });
     }
 

@@ -98,6 +98,7 @@ fn a_destination_that_may_be_the_valid_copy_is_never_wiped() -> anyhow::Result<(
         let (cluster, _, mut history) = restored_after(line, false)?;
         let advice = format!("spline volume move --complete {destination}");
         ensure!(wait_for_warning(&cluster, "move_in_doubt")?.to_string().contains(&advice));
+        refused(&cluster, "volume move --forget --yes db", &advice)?;
         for name in ["db", destination] {
             let log = Export::refused(cluster.dir(), &cluster.gateway_socket(), name)?;
             ensure!(log.contains(&advice), "{log}");
@@ -110,6 +111,20 @@ fn a_destination_that_may_be_the_valid_copy_is_never_wiped() -> anyhow::Result<(
         workload::verify(&cluster.export("db", false)?.socket, "db", &mut history)?;
     }
     Ok(())
+}
+
+#[test]
+fn forgetting_a_move_in_doubt_keeps_both_copies() -> anyhow::Result<()> {
+    let (cluster, _, mut history) = restored_after("db --pool cold", false)?;
+    spline(&cluster, "volume move --forget --yes db.new-2")?;
+
+    let mut complete = std::process::Command::new(binaries::find("spline")?);
+    complete.args(["volume", "move", "--complete", "db", "--mds"]);
+    let said = tool::run(complete.arg(cluster.mds_address().to_string()))?;
+    ensure!(said.contains("nothing was changed"), "the stale copy is called valid: {said}");
+
+    cluster.export("db", false)?;
+    workload::verify(&cluster.export("db.new-2", false)?.socket, "db.new-2", &mut history)
 }
 
 #[test]
