@@ -35,9 +35,15 @@ pub(crate) fn judge(
     plan: &Plan,
     answers: &Answers,
 ) -> BTreeMap<VolumeId, Option<Loss>> {
-    let unheard_pools = unheard_pools(state, plan);
+    let unheard_pools = pools_given_up(state, plan, |_| true);
+    let pools_without_quorum =
+        pools_given_up(state, plan, |planned| planned.complete_before <= state.restored_at());
     let loss_of = |volume: &Volume| {
-        if unheard_pools.contains(&volume.attributes.pool) && may_lack_segments(state, volume) {
+        // An open finds no chunks in those copysets. But once they have had a quorum again, the
+        // loss of such chunks lies in the past of a volume that is in use.
+        let is_unopened = state.predates_restore(volume);
+        let pools = if is_unopened { &unheard_pools } else { &pools_without_quorum };
+        if pools.contains(&volume.attributes.pool) && may_lack_segments(state, volume) {
             let ranges = vec![LostRange { offset: 0, length: volume.size }];
             return Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }));
         }
@@ -56,10 +62,14 @@ pub(crate) fn judge(
 }
 
 /// The pools with copysets of the plan whose leaders have never told restored metadata what they
-/// stored.
-fn unheard_pools(state: &MetaState, plan: &Plan) -> BTreeSet<PoolId> {
+/// stored, and which `counts` accepts.
+fn pools_given_up(
+    state: &MetaState,
+    plan: &Plan,
+    counts: impl Fn(&PlannedRestart) -> bool,
+) -> BTreeSet<PoolId> {
     let given_up = state.restored().into_iter().flat_map(|restored| &restored.given_up);
-    let planned = given_up.filter(|id| plan.contains_key(id));
+    let planned = given_up.filter(|id| plan.get(id).is_some_and(&counts));
     planned.filter_map(|id| Some(state.copyset(*id)?.pool)).collect()
 }
 
@@ -67,8 +77,8 @@ fn unheard_pools(state: &MetaState, plan: &Plan) -> BTreeSet<PoolId> {
 fn may_lack_segments(state: &MetaState, volume: &Volume) -> bool {
     let is_older =
         state.restored().is_some_and(|restored| volume.id.number() <= restored.last_volume)
-            || state.segment_count(volume.id) > 0;
-    is_older && state.predates_restore(volume) && volume.writer != Some(Writer::Heard)
+            || (state.is_missing_in_backup(volume.id) && state.segment_count(volume.id) > 0);
+    is_older && volume.writer != Some(Writer::Heard)
 }
 
 /// `None` if the volume has no segment in those copysets.

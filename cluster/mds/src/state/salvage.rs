@@ -87,13 +87,18 @@ impl MetaState {
 
     /// Whether a volume was deleted for good, with all its snapshots.
     pub fn is_purged(&self, id: VolumeId) -> bool {
-        // A restore has no rows of the volumes that were made after its backup, and continues the
-        // ids at a new multiple of the gap.
+        id.number() <= self.counters.last_volume
+            && self.owner(id).is_none()
+            && !self.is_missing_in_backup(id)
+    }
+
+    /// Whether a volume was made between the backup of the metadata and its restore.
+    pub(crate) fn is_missing_in_backup(&self, id: VolumeId) -> bool {
+        // A restore continues the ids at a new multiple of the gap.
         let (number, last) = (id.number(), self.counters.last_volume);
-        let is_forgotten = self.restored().is_some_and(|restored| {
+        self.restored().is_some_and(|restored| {
             number > restored.last_volume && number / RESTORE_GAP < last / RESTORE_GAP
-        });
-        number <= last && self.owner(id).is_none() && !is_forgotten
+        })
     }
 
     /// The other volumes whose snapshots a volume, or one of its snapshots, reads through to.

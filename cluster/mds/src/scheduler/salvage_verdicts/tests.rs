@@ -121,6 +121,21 @@ impl Lab {
         self.topology.report(ChunkserverId::new(server), heartbeat, self.now);
     }
 
+    /// The metadata is restored, and an operator accepts that the copyset does not answer.
+    fn restore_without_copyset(&mut self) {
+        self.state.begin_recovery(1);
+        let end = Step::End {
+            last_volume: 0,
+            last_copyset: 0,
+            last_number: 0,
+            replicas: None,
+            retired: Vec::new(),
+        };
+        for step in [Step::GiveUp([COPYSET].into()), end] {
+            self.apply(Command::Recover { step, now_ms: 1 });
+        }
+    }
+
     /// The schedulers run.
     fn tick(&mut self) {
         self.completeness.step(&self.state, self.revision, &self.topology, self.now);
@@ -213,6 +228,29 @@ fn a_restore_of_the_metadata_voids_the_stamps() {
     lab.tick();
     lab.apply(Command::Restore { now_ms: 1 });
     assert_eq!(lab.verdict(None), Some(Verdict::Unknown));
+}
+
+#[test]
+fn an_open_after_a_restore_does_not_hide_unreported_chunks() {
+    let mut lab = Lab::new();
+    lab.restore_without_copyset();
+    lab.open();
+
+    let loss = lab.loss(Some(with_older())).expect("a loss");
+    assert_eq!(loss.verdict, Verdict::Unknown);
+    assert_eq!(loss.ranges, [LostRange { offset: 0, length: SIZE }]);
+}
+
+#[test]
+fn a_copyset_that_had_a_quorum_after_the_restore_is_judged_as_usual() {
+    let mut lab = Lab::new();
+    lab.restore_without_copyset();
+    lab.open();
+    lab.report(1, 9);
+    lab.report(2, 9);
+    lab.tick();
+
+    assert_eq!(lab.verdict(Some(with_older())), None);
 }
 
 #[test]
