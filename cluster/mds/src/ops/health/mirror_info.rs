@@ -72,8 +72,8 @@ impl MirrorInfo {
         self.row.is_restored().then(|| {
             let other = match role {
                 Role::Standby => format!(
-                    "if it has been promoted since the backup, run spline mirror promote {name} \
-                     --force instead"
+                    "if this site has been promoted since the backup, and site {site} not after \
+                     that, run spline mirror promote {name} --force instead"
                 ),
                 _ => format!("do that only if site {site} has not been promoted since the backup"),
             };

@@ -64,9 +64,6 @@ impl MetaState {
 
         if mirror.is_restored() {
             self.forget_restored_point(mirror, now_ms);
-            // The other side may have been promoted any number of times since the backup. The
-            // time also passes the promotions after an earlier restore of the same backup.
-            mirror.generation = mirror.generation.saturating_add(RESTORE_GAP).max(now_ms);
         }
         self.return_to_point(mirror);
         mirror.point.iter_mut().chain(&mut mirror.pending).for_each(|it| it.is_last = false);
@@ -142,6 +139,10 @@ impl MetaState {
     fn forget_restored_point(&mut self, mirror: &mut Mirror, now_ms: u64) {
         self.keep_point(mirror, "old-point", now_ms);
         (mirror.pause, mirror.point, mirror.receiving) = (None, None, None);
+
+        // Either side may have been promoted any number of times since the backup. The time also
+        // passes the promotions after an earlier restore of the same backup.
+        mirror.generation = mirror.generation.saturating_add(RESTORE_GAP).max(now_ms);
     }
 
     pub(super) fn remove_mirror(&mut self, mut mirror: Mirror, now_ms: u64) {

@@ -253,6 +253,18 @@ fn a_side_that_is_promoted_after_a_restore_supersedes_promotions_that_it_has_for
 }
 
 #[test]
+fn a_standby_that_is_resumed_after_a_restore_ends_a_split_brain() {
+    let (mut a, mut b) = pair();
+    a.meet(Side { role: Role::Primary, generation: 2, ..b.side() });
+    assert!(a.mirror().is_superseded());
+
+    b.restore();
+    b.change(MirrorChange::Resume).expect("resumed");
+    a.meet(b.side());
+    assert_eq!(a.mirror().split, None);
+}
+
+#[test]
 fn snapshots_that_were_given_up_still_name_the_base() {
     let (mut a, mut b) = pair();
     send(&mut a, &mut b, 2);
