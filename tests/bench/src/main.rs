@@ -16,10 +16,11 @@ use spline_bench::{
 };
 use spline_harness::storage_daemon::DaemonOptions;
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon};
+use spline_harness::{Cluster, Dev, Export, Rig, StorageDaemon, binaries, tool};
 use std::fmt::Write;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 /// In the order of the page.
@@ -203,7 +204,8 @@ impl Client {
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let options = Vec::from_iter(std::env::args().skip(1));
+    let build = tool::run(Command::new(binaries::find("spline")?).arg("--version"))?;
+    let source = page::source(build.trim(), &Vec::from_iter(std::env::args().skip(1)));
     let failed = || format!("cannot update {}", args.out.display());
     let mut text = match std::fs::read_to_string(&args.out) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
@@ -213,7 +215,7 @@ fn main() -> anyhow::Result<()> {
     for part in PARTS.iter().filter(|part| args.engine.as_deref().is_none_or(|it| it == **part)) {
         let tables = measure_part(part, &args)?;
         print!("{tables}");
-        text = page::with_part(&text, part, &options, &tables);
+        text = page::with_part(&text, part, &source, &tables);
         std::fs::write(&args.out, &text).with_context(failed)?;
     }
     Ok(())

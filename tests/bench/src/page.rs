@@ -7,12 +7,17 @@ const HEAD: &str = "# Benchmarks\n\n\
 /// Begins the section of a part, and is followed by its name.
 const MARK: &str = "<!-- part ";
 
-/// The page with new `tables` for a part, which were measured with these command line options.
-pub fn with_part(page: &str, part: &str, options: &[String], tables: &str) -> String {
+/// The sentence that tells which `build` was measured, and with which command line options.
+pub fn source(build: &str, options: &[String]) -> String {
     let quoted = |it: &String| if it.contains(' ') { format!("'{it}'") } else { it.clone() };
     let options = Vec::from_iter(options.iter().map(quoted)).join(" ");
+    format!("`make bench BENCH=\"{options}\"`, {build}.")
+}
+
+/// The page with new `tables` for a part, and their [`source`].
+pub fn with_part(page: &str, part: &str, source: &str, tables: &str) -> String {
     let name = format!("{part} -->\n");
-    let new = format!("{name}{}\n\nFrom `make bench BENCH=\"{options}\"`.\n\n", tables.trim());
+    let new = format!("{name}{}\n{source}\n\n", grouped(tables.trim()));
 
     let mut sections = Vec::from_iter(page.split(MARK).skip(1));
     match sections.iter_mut().find(|section| section.starts_with(&name)) {
@@ -22,6 +27,22 @@ pub fn with_part(page: &str, part: &str, options: &[String], tables: &str) -> St
     sections.iter().fold(HEAD.to_owned(), |page, section| page + MARK + section)
 }
 
+/// Empties the leading cells that a row shares with the row above, so that groups of rows stand out.
+fn grouped(tables: &str) -> String {
+    let mut text = String::new();
+    let mut above = "";
+    for line in tables.lines() {
+        let pairs = line.split('|').zip(above.split('|'));
+        let shared = pairs.take_while(|(own, other)| own == other).count();
+        match line.splitn(shared + 1, '|').nth(shared) {
+            Some(rest) => text += &format!("{}{rest}\n", "|".repeat(shared)),
+            None => text += &format!("{line}\n"),
+        }
+        above = line;
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -29,10 +50,10 @@ mod tests {
     #[test]
     fn a_part_replaces_only_its_own_section() {
         let page = |parts: &[(&str, &str)]| {
-            let options = ["--peer".to_owned(), "a b".to_owned()];
+            let source = source("v1", &["--peer".to_owned(), "a b".to_owned()]);
             let mut page = String::new();
             for (part, tables) in parts {
-                page = with_part(&page, part, &options, tables);
+                page = with_part(&page, part, &source, tables);
             }
             page
         };
@@ -40,6 +61,12 @@ mod tests {
         let replaced =
             page(&[("idle-cluster", "one"), ("idle", "old"), ("tls", "3"), ("idle", "2")]);
         assert_eq!(replaced, page(&[("idle-cluster", "one"), ("idle", "2"), ("tls", "3")]));
-        assert!(replaced.contains("one\n\nFrom `make bench BENCH=\"--peer 'a b'\"`"), "{replaced}");
+        assert!(replaced.contains("one\n\n`make bench BENCH=\"--peer 'a b'\"`, v1."), "{replaced}");
+    }
+
+    #[test]
+    fn only_leading_cells_are_grouped() {
+        let table = "Text\n\n| read | a | 1 |\n| read | b | 1 |\n| write | b | 1 |";
+        assert_eq!(grouped(table), "Text\n\n| read | a | 1 |\n|| b | 1 |\n| write | b | 1 |\n");
     }
 }
