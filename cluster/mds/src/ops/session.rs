@@ -178,7 +178,7 @@ impl Sessions {
                 let volume = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
                 ensure_same_volume(volume, known)?;
                 check(state, volume)?;
-                let is_counted = !restored::is_unheard(state, volume)
+                let is_counted = !state.is_unheard(volume)
                     || self.context.recovery.has_counted(state, volume.id, Instant::now());
                 Ok::<_, Refusal>((volume.clone(), is_counted))
             });

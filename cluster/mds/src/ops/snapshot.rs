@@ -26,7 +26,7 @@ pub(crate) use reader_leases::Reader;
 
 use crate::ops::context::Context;
 use crate::ops::file_systems;
-use crate::ops::recovery::{self, sessions as restored};
+use crate::ops::recovery;
 use crate::ops::volume::{VolumeInfo, Volumes};
 use crate::state::MetaState;
 use crate::state::access::Operation;
@@ -172,7 +172,7 @@ impl Snapshots {
     ) -> Result<(), Refusal> {
         self.context.meta_log.peek(|state| require_heard(state, volume, force))?;
         let is_counted = |state: &MetaState| {
-            !restored::is_unheard(state, volume)
+            !state.is_unheard(volume)
                 || self.context.recovery.has_counted(state, volume.id, Instant::now())
         };
         if !self.context.meta_log.peek(is_counted) {
@@ -238,7 +238,7 @@ pub(crate) fn if_found<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refus
 /// Refuses a volume that may only seem to be closed, because its session is missing in restored
 /// metadata.
 fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), Refusal> {
-    if volume.session.is_none() && restored::is_unheard(state, volume) && !force {
+    if volume.session.is_none() && state.is_unheard(volume) && !force {
         Err(Refusal::in_use(format!(
             "the restored metadata does not know whether a gateway still writes to the volume: \
              export or mount it once; if none does, snapshot create and rollback also take \

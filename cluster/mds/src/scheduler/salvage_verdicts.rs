@@ -35,15 +35,9 @@ pub(crate) fn judge(
     plan: &Plan,
     answers: &Answers,
 ) -> BTreeMap<VolumeId, Option<Loss>> {
-    let unheard_pools = pools_given_up(state, plan, |_| true);
-    let pools_without_quorum =
-        pools_given_up(state, plan, |planned| planned.complete_before <= state.restored_at());
+    let unheard = UnheardPools::of(state, plan);
     let loss_of = |volume: &Volume| {
-        // An open finds no chunks in those copysets. But once they have had a quorum again, the
-        // loss of such chunks lies in the past of a volume that is in use.
-        let is_unopened = state.predates_restore(volume);
-        let pools = if is_unopened { &unheard_pools } else { &pools_without_quorum };
-        if pools.contains(&volume.attributes.pool) && may_lack_segments(state, volume) {
+        if unheard.may_hide_chunks_of(state, volume) {
             let ranges = vec![LostRange { offset: 0, length: volume.size }];
             return Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }));
         }
@@ -62,15 +56,33 @@ pub(crate) fn judge(
 }
 
 /// The pools with copysets of the plan whose leaders have never told restored metadata what they
-/// stored, and which `counts` accepts.
-fn pools_given_up(
-    state: &MetaState,
-    plan: &Plan,
-    counts: impl Fn(&PlannedRestart) -> bool,
-) -> BTreeSet<PoolId> {
-    let given_up = state.restored().into_iter().flat_map(|restored| &restored.given_up);
-    let planned = given_up.filter(|id| plan.get(id).is_some_and(&counts));
-    planned.filter_map(|id| Some(state.copyset(*id)?.pool)).collect()
+/// stored.
+#[derive(Default)]
+struct UnheardPools {
+    all: BTreeSet<PoolId>,
+    /// Those with such a copyset that is not known to have had a quorum since the restore.
+    without_quorum: BTreeSet<PoolId>,
+}
+
+impl UnheardPools {
+    fn of(state: &MetaState, plan: &Plan) -> Self {
+        let mut pools = Self::default();
+        let given_up = state.restored().into_iter().flat_map(|restored| &restored.given_up);
+        for (planned, row) in given_up.filter_map(|id| plan.get(id).zip(state.copyset(*id))) {
+            pools.all.insert(row.pool);
+            if planned.complete_before.max(row.promoted_at) <= state.restored_at() {
+                pools.without_quorum.insert(row.pool);
+            }
+        }
+        pools
+    }
+
+    /// An open finds no chunks in those copysets. But if they have served since, this salvage is
+    /// for a later outage, and a volume in use has nothing more to lose by the restore.
+    fn may_hide_chunks_of(&self, state: &MetaState, volume: &Volume) -> bool {
+        let pools = if state.predates_restore(volume) { &self.all } else { &self.without_quorum };
+        pools.contains(&volume.attributes.pool) && may_lack_segments(state, volume)
+    }
 }
 
 /// Whether a volume may have been written after the backup, by a gateway that has not told where.
@@ -117,8 +129,8 @@ fn is_proven(
     let (copyset, complete) = (planned.restart.copyset, planned.complete_before);
     let has_flatten =
         volume.stamps.flattened < complete || volume.stamps.flattened == Stamp::default();
-    let is_unheard = state.predates_restore(volume) && volume.writer == Some(Writer::Unheard);
-    let has_older = volume.stamps.closed.max(state.restored_at()) < complete && !is_unheard;
+    let has_older =
+        volume.stamps.closed.max(state.restored_at()) < complete && !state.is_unheard(volume);
 
     has_flatten
         && match evidence {

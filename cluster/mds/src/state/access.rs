@@ -184,8 +184,12 @@ impl MetaState {
     /// such a record, the session would only make restored metadata take the volume for current.
     pub(crate) fn permit_forgetting(&self, volume: &Volume) -> Result<(), Refusal> {
         let has_record = volume.attributes.move_record.ensure_valid(&volume.name).is_err();
-        if !has_record {
+        if !has_record && self.is_unopened_since_restore(volume) {
             self.permit(volume, Operation::OpenAsOwner)?;
+            return Err(Refusal::precondition(format!(
+                "the restored metadata has no move of this volume to forget: name={}",
+                volume.name
+            )));
         }
         self.ensure_in_none(&[State::Lost], volume, Operation::OpenAsOwner)
     }

@@ -469,6 +469,16 @@ impl MetaState {
             }
         }
 
+        // The old copy has the identity of the new one. Under the volume's name, its use would
+        // pass for proof that the move has not switched.
+        if let Some(NamedMove { source, copy, .. }) = self.move_of(id)
+            && copy.identity() == told.identity
+            && copy.attributes.move_record.incomplete_from() == Some(&source.name)
+        {
+            let name = self.free_name(&source.name, "old", id.number())?;
+            self.change_volume(id, |row| row.name = name);
+        }
+
         self.change_volume(id, |row| {
             row.attributes.former_name.take_if(|former| *former != told.name);
             if row.attributes.replacement.is_none() {

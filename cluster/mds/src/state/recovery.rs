@@ -50,7 +50,7 @@ impl MetaState {
 
         for volume in self.volumes.values_mut() {
             let is_unheard = volume.writer == Some(Writer::Unheard)
-                && volume.epoch.get() <= self.counters.epoch_floor;
+                && (volume.epoch.get() <= self.counters.epoch_floor || has_unopened_epoch(volume));
             volume.writer = (is_unheard || volume.session.is_some()).then_some(Writer::Unheard);
         }
         // An import may have ended since.
@@ -111,9 +111,13 @@ impl MetaState {
     /// As [`Self::predates_restore`], but the epoch of a salvage does not count: it tells nothing
     /// about what happened after the backup.
     pub(crate) fn is_unopened_since_restore(&self, volume: &Volume) -> bool {
-        let is_by_salvage = |loss: &Loss| loss.unopened_epoch == volume.epoch.get();
-        self.predates_restore(volume)
-            || volume.loss.as_deref().filter(|it| it.unopened_epoch != 0).is_some_and(is_by_salvage)
+        self.predates_restore(volume) || has_unopened_epoch(volume)
+    }
+
+    /// Whether a gateway from before the restore may have written chunks that the rows lack, so
+    /// that the volume must be counted again before it is opened.
+    pub(crate) fn is_unheard(&self, volume: &Volume) -> bool {
+        volume.writer == Some(Writer::Unheard) && self.is_unopened_since_restore(volume)
     }
 
     /// Whether a renewal of this session tells something new.
@@ -348,7 +352,7 @@ impl MetaState {
             Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= epoch => {
                 return Ok(());
             }
-            Some(volume) if self.predates_restore(volume) => volume.clone(),
+            Some(volume) if self.is_unopened_since_restore(volume) => volume.clone(),
             None if self.is_recovering()
                 && !self.deletions.contains_key(&id)
                 && self.has_room_for(id) =>
@@ -454,6 +458,12 @@ impl MetaState {
         self.counters.restored.get_or_insert_default().recovering = false;
         Ok(())
     }
+}
+
+/// Whether only a salvage has given the volume an epoch since the last restore.
+fn has_unopened_epoch(volume: &Volume) -> bool {
+    let is_by_salvage = |loss: &Loss| loss.unopened_epoch == volume.epoch.get();
+    volume.loss.as_deref().filter(|it| it.unopened_epoch != 0).is_some_and(is_by_salvage)
 }
 
 /// The segment in which each chunk with data lies with its holder. Other chunks stay where `known`

@@ -13,11 +13,6 @@ use crate::state::{MetaState, RESTORE_GAP};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{Epoch, SegmentIndex, VolumeId, VolumeName};
 
-/// Whether a volume must be counted again before it is opened.
-pub(crate) fn is_unheard(state: &MetaState, volume: &Volume) -> bool {
-    volume.writer == Some(Writer::Unheard) && state.predates_restore(volume)
-}
-
 /// The sessions of a renewal that the rows lack.
 pub(crate) fn claims(
     state: &MetaState,
@@ -48,7 +43,7 @@ pub(crate) fn may_open(
         .volume_named(name)
         .map_or(Ok(()), |volume| state.require_loss_known(state.layers(volume)))?;
     match under_other_name(state, name, known) {
-        Some(volume) if is_unheard(state, volume) => Err(Refusal::unavailable(format!(
+        Some(volume) if state.is_unheard(volume) => Err(Refusal::unavailable(format!(
             "the restored metadata has this volume under another name; check its size, then \
                  run spline volume rename --force {} {name}",
             volume.name
@@ -70,22 +65,18 @@ pub(crate) fn under_other_name<'a>(
     state.volumes().find(|it| it.identity() == known)
 }
 
-/// Lets a guest wait whose session is one of a newer copy. A move that keeps the name keeps the
+/// Lets a guest wait whose volume may have a newer copy. A move that keeps the name keeps the
 /// identity too, so the guest would go on with stale data.
 pub(crate) fn may_resume(
     state: &MetaState,
     volume: &Volume,
     resumed: Epoch,
 ) -> Result<(), Refusal> {
-    // The epoch of a salvage is above those of both copies, so it does not tell them apart.
-    let has_old_epoch = state.predates_restore(volume);
-    if has_old_epoch && resumed <= volume.epoch {
-        return Ok(());
+    // An epoch of the source proves nothing: this export may have missed the switch.
+    if let Some(destination) = state.move_in_doubt(volume).filter(|it| it.id != volume.id) {
+        return Err(Refusal::unavailable(state.doubt(destination)));
     }
-    if let Some(copy) = state.move_of(volume.id).and(state.move_in_doubt(volume)) {
-        return Err(Refusal::unavailable(state.doubt(copy)));
-    }
-    if !has_old_epoch {
+    if resumed <= volume.epoch || !state.predates_restore(volume) {
         return Ok(());
     }
 
@@ -119,7 +110,7 @@ pub(crate) fn may_allocate(
         return state.require_recovered();
     }
     let has_grown =
-        is_unheard(state, volume) && u64::from(index.get()) * SEGMENT_BYTES >= volume.size;
+        state.is_unheard(volume) && u64::from(index.get()) * SEGMENT_BYTES >= volume.size;
     if state.may_claim(volume, epoch) || (has_grown && volume.epoch == epoch) {
         return Err(Refusal::unavailable(format!(
             "the restored metadata does not know the session or the size of this volume yet; if \

@@ -5,7 +5,6 @@
 //! (`no_late_duplicate`).
 
 use super::{OpenedSession, Sessions, on_record};
-use crate::ops::recovery::sessions as restored;
 use crate::ops::soft_state::takeover_leases::may_follow;
 use crate::state::MetaState;
 use crate::state::record::{Gateway, Volume};
@@ -113,7 +112,7 @@ fn overtaken(state: &MetaState, volume: &Volume, seen: Epoch) -> Refusal {
         "name={} waited_since_epoch={seen} epoch={} last_gateway={last}",
         volume.name, volume.epoch
     );
-    if restored::is_unheard(state, volume) {
+    if state.is_unheard(volume) {
         Refusal::unavailable(format!(
             "the restored metadata does not know yet who had the volume; if that lasts, start \
              this export again: {facts}"

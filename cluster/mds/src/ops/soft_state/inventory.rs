@@ -10,7 +10,7 @@ use crate::ops::address_book::PeerAddress;
 use crate::state::MetaState;
 use crate::state::command::Command;
 use crate::state::command::recovery::{Covers, FoundPool, Group, Past, Step, VolumeData};
-use crate::state::record::{Chunkserver, Volume, Writer};
+use crate::state::record::{Chunkserver, Volume};
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
 };
@@ -353,7 +353,7 @@ impl Inventory {
             copysets.any(|copyset| missing.copysets.binary_search(copyset).is_ok())
         };
         let is_at_risk = |volume: &&Volume| match volume.writer {
-            Some(writer) => writer == Writer::Unheard && state.predates_restore(volume),
+            Some(_) => state.is_unheard(volume),
             // Its row may come from the catalogue. If its copysets are missing, nobody tells
             // whether it was opened since the backup.
             None => only.is_empty() && (before.segment_count(volume.id) == 0 || is_hurt(volume)),

@@ -4,7 +4,7 @@ use super::*;
 use crate::scheduler::completeness::Completeness;
 use crate::scheduler::salvage_plan::Planner;
 use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology};
-use crate::state::command::recovery::{Group, Step};
+use crate::state::command::recovery::{Group, Step, VolumeData};
 use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
 use crate::state::command::{Command, LeaderReport, Members};
 use crate::state::record::Gateway;
@@ -251,6 +251,35 @@ fn a_copyset_that_had_a_quorum_after_the_restore_is_judged_as_usual() {
     lab.tick();
 
     assert_eq!(lab.verdict(Some(with_older())), None);
+}
+
+#[test]
+fn a_copyset_that_was_rebuilt_after_the_restore_is_judged_as_usual() {
+    let mut lab = Lab::new();
+    lab.restore_without_copyset();
+    lab.open();
+    lab.leader_reports(2, [2, 3, 4].map(replica).into());
+
+    let plan = lab.plan(1, 0, &[2, 3, 4]).expect("a plan");
+    let loss = judge(&lab.state, &plan, &Answers::new()).remove(&VOLUME).flatten();
+    assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Lost));
+}
+
+#[test]
+fn the_chunks_of_an_unheard_gateway_are_counted_after_a_salvage_too() {
+    let mut lab = Lab::new();
+    let epoch = lab.volume().epoch;
+    lab.restore_without_copyset();
+    let loss = VolumeLoss { volume: VOLUME, loss: Loss::default() };
+    lab.apply(Command::Salvage(SalvageCommand::RecordLosses(vec![loss])));
+    assert!(lab.state.is_unheard(lab.volume()));
+
+    let found = VolumeData { volume: VOLUME, epoch, segments: vec![(1, vec![(COPYSET.get(), 1)])] };
+    lab.apply(Command::Recover { step: Step::Found(vec![found]), now_ms: 1 });
+    assert_eq!(lab.state.segment_count(VOLUME), 2);
+
+    lab.restore_without_copyset();
+    assert!(lab.state.is_unheard(lab.volume()), "after a second restore");
 }
 
 #[test]

@@ -124,8 +124,9 @@ impl MetaState {
         if let Some(volume) = self.volume_in_use(mirror) {
             return Err(Refusal::in_use(format!(
                 "a volume is in use, so this side was promoted after the backup of the metadata; \
-                 to say so, run spline mirror promote {} --force: name={}",
-                mirror.name, volume.name
+                 if site {} was promoted later, end the exports here and repeat this; otherwise \
+                 run spline mirror promote {} --force: name={}",
+                mirror.site, mirror.name, volume.name
             )));
         }
         let present = self.cut_all(mirror, Content::Doubtful, now_ms)?;

@@ -22,6 +22,31 @@ fn name(text: &str) -> VolumeName {
     text.parse().expect("a name")
 }
 
+fn report(volume: &str, identity: VolumeId, switch: &Switch) -> RecoveryReport {
+    RecoveryReport {
+        generation: None,
+        name: name(volume),
+        size: SIZE,
+        block_size: BlockSize::B512,
+        on_unavailable: OnUnavailable::Wait,
+        limits: VolumeLimits::NONE,
+        run_since: switch.source_epoch,
+        segments: BTreeMap::new(),
+        era: Era::FIRST,
+        layers: Vec::new(),
+        key: None,
+        identity,
+        move_record: MoveRecord::default(),
+    }
+}
+
+/// A gateway reports the first session of a volume after the switch.
+fn claim(volume: VolumeId, report: RecoveryReport, switch: &Switch) -> Command {
+    let epoch = switch.copy_epoch.next().expect("is small");
+    let claim = Claim { volume, epoch, gateway: "g".into(), recovery_report: Some(report) };
+    Command::Recover { step: Step::Claims(vec![claim]), now_ms: 1 }
+}
+
 #[test]
 fn one_command_gives_the_new_copy_all_that_the_volume_had() {
     let mut lab = Lab::at(Level::SALVAGE);
@@ -233,6 +258,36 @@ fn a_guest_of_the_new_copy_waits_although_a_salvage_has_hit_the_source() {
 }
 
 #[test]
+fn an_export_that_may_have_missed_the_switch_waits() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let resumed = lab.copying().source_epoch;
+    lab.restore();
+
+    let refused = may_resume(&lab.0, &lab.row("db"), resumed).expect_err("is in doubt");
+    assert_eq!(refused.kind, RefusalKind::Unavailable);
+}
+
+#[test]
+fn a_late_report_of_the_old_copy_leaves_the_move_in_doubt() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let (old, command) = (lab.row("db").id, lab.copying());
+    lab.restore();
+    lab.must(claim(old, report("before", command.copy, &command), &command));
+
+    assert!(lab.0.apply(&Command::Moves(MoveCommand::Cancel(command.copy))).is_err());
+    lab.must(Command::Moves(MoveCommand::Complete(command.copy)));
+    assert_eq!((lab.row("db").id, lab.row("db.old-1").id), (command.copy, old));
+}
+
+#[test]
+fn a_move_that_the_backup_lacks_is_not_forgotten() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    assert_eq!(lab.0.permit_forgetting(&lab.row("db")), Ok(()));
+    lab.restore();
+    assert!(lab.0.permit_forgetting(&lab.row("db")).is_err(), "it would fence a waiting guest");
+}
+
+#[test]
 fn a_gateway_tells_restored_metadata_of_the_switch() {
     for is_copy_known in [true, false] {
         let mut lab = Lab::at(Level::SALVAGE);
@@ -250,28 +305,10 @@ fn a_gateway_tells_restored_metadata_of_the_switch() {
 
         lab.0.begin_recovery(1);
         let report = RecoveryReport {
-            generation: None,
-            name: name("db"),
-            size: SIZE,
-            block_size: BlockSize::B512,
-            on_unavailable: OnUnavailable::Wait,
-            limits: VolumeLimits::NONE,
-            run_since: command.source_epoch,
-            segments: BTreeMap::new(),
-            era: Era::FIRST,
-            layers: Vec::new(),
-            key: None,
-            identity: old,
             move_record: origin.parse().expect("a record"),
+            ..report("db", old, &command)
         };
-        let epoch = command.copy_epoch.next().expect("is small");
-        let claim = Claim {
-            volume: command.copy,
-            epoch,
-            gateway: "g".into(),
-            recovery_report: Some(report),
-        };
-        lab.must(Command::Recover { step: Step::Claims(vec![claim]), now_ms: 1 });
+        lab.must(claim(command.copy, report, &command));
         lab.end_recovery();
 
         let db = lab.row("db");

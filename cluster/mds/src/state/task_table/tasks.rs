@@ -4,7 +4,6 @@
 use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::state::MetaState;
 use crate::state::command::tasks::Ending;
-use crate::state::record::Writer;
 use crate::state::record::tasks::{
     Attempt, Backup, Cleanup, Findings, Progress, RowId, Stage, Task, Work,
 };
@@ -168,7 +167,7 @@ impl MetaState {
         }
         // The places of its empty chunks may be guesses. The gateway's word replaces them, and what
         // was copied up there is lost.
-        if clone.writer == Some(Writer::Unheard) && self.predates_restore(clone) {
+        if self.is_unheard(clone) {
             return Some(format!(
                 "the restored metadata does not know whether a gateway still writes to the \
                  volume, export it once: name={}",
