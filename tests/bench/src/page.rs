@@ -27,7 +27,7 @@ pub fn with_part(page: &str, part: &str, source: &str, tables: &str) -> String {
     sections.iter().fold(HEAD.to_owned(), |page, section| page + MARK + section)
 }
 
-/// Empties the leading cells that a row shares with the row above, so that groups of rows stand out.
+/// Empties the leading cells that a row shares with the row above, so that groups stand out.
 fn grouped(tables: &str) -> String {
     let mut text = String::new();
     let mut above = "";
