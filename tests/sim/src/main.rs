@@ -48,8 +48,8 @@ struct Flags {
     #[arg(long)]
     verbose: bool,
     /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
-    /// 8589934592 on a tier too, and those from 12884901888 on have tenants instead [default: a
-    /// random one, and all kinds]
+    /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, and those from
+    /// 17179869184 on two sites [default: a random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes
