@@ -279,6 +279,7 @@ impl pb::file_systems_server::FileSystems for Service {
             let reports = asked.reports.iter().map(|it| (VolumeId::new(it.volume_id), report(it)));
             let heartbeat = Heartbeat {
                 version: legible(asked.version),
+                is_first: asked.known_version == 0,
                 is_leaving: asked.leaving,
                 may_use_stores: origin.host.is_none_or(|host| {
                     host.may_act_as(Role::Worker, spline_trust::current().policy().as_deref())

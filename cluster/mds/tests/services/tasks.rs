@@ -239,6 +239,8 @@ async fn of_two_workers_on_one_task_only_the_later_can_end_it() {
         .poll(pb::PollWorkRequest { leaving: true, ..report(2, &[next], 0) })
         .await
         .unwrap();
+    let overtaken = lab.workers().poll(report(2, &[next], 1)).await.unwrap();
+    assert_eq!(overtaken.get_ref().orders, [], "a worker that has left takes no task");
     assert_eq!(lab.finish(next).await, "waiting");
     let (last, _) = lab.take(1).await;
     let lab = lab.restart(dir.path()).await;

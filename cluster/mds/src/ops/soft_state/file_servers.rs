@@ -79,6 +79,8 @@ pub(crate) struct Report {
 #[derive(Debug)]
 pub(crate) struct Heartbeat {
     pub version: String,
+    /// Its process has got no orders yet.
+    pub is_first: bool,
     pub is_leaving: bool,
     /// Its host has the role `worker`.
     pub may_use_stores: bool,
@@ -129,7 +131,11 @@ impl FileServers {
             )));
         }
 
-        self.servers.insert(address.to_owned(), Server { last, heard_at: now });
+        // A poll that a server gave up may arrive after the one with which it leaves.
+        let has_just_left = |it: &Server| it.last.is_leaving && now < it.heard_at + SILENCE_MAX;
+        if last.is_first || !self.servers.get(address).is_some_and(has_just_left) {
+            self.servers.insert(address.to_owned(), Server { last, heard_at: now });
+        }
         Ok(())
     }
 
@@ -165,5 +171,33 @@ impl FileServers {
 
     pub(super) fn report(&self, address: &str, volume: VolumeId) -> Option<&Report> {
         self.servers.get(address)?.last.reports.get(&volume)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn heartbeat() -> Heartbeat {
+        Heartbeat {
+            version: String::new(),
+            is_first: false,
+            is_leaving: false,
+            may_use_stores: false,
+            reports: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn a_server_that_has_left_returns_by_a_restart_and_not_by_a_late_poll() {
+        let now = Instant::now();
+        let mut servers = FileServers::new(now);
+        servers.hear("a", Heartbeat { is_leaving: true, ..heartbeat() }, now).unwrap();
+
+        servers.hear("a", heartbeat(), now).unwrap();
+        assert_eq!(servers.all().count(), 0);
+
+        servers.hear("a", Heartbeat { is_first: true, ..heartbeat() }, now).unwrap();
+        assert!(servers.is_live("a"));
     }
 }

@@ -10,7 +10,7 @@ use crate::ops::soft_state::store_query::{Addressee, Question, Reply, Sighting};
 use crate::state::record::tasks::{Attempt, Location, Progress};
 use crate::state::refusal::Refusal;
 use spline_types::ChunkserverId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -75,6 +75,8 @@ struct PendingQuestion {
 pub(crate) struct WorkerRegistry {
     began: Instant,
     members: BTreeMap<u64, Member>,
+    /// The workers that have left last. A poll that one gave up may arrive after its last call.
+    departed: VecDeque<u64>,
     attempts: BTreeMap<Attempt, (Instant, Progress)>,
     questions: BTreeMap<u64, PendingQuestion>,
     last_question: u64,
@@ -88,6 +90,7 @@ impl WorkerRegistry {
         Self {
             began,
             members: BTreeMap::new(),
+            departed: VecDeque::new(),
             attempts: BTreeMap::new(),
             questions: BTreeMap::new(),
             last_question,
@@ -101,6 +104,10 @@ impl WorkerRegistry {
         answering: &[u64],
         now: Instant,
     ) -> Result<(), Refusal> {
+        if self.departed.contains(&worker.id) {
+            return Ok(());
+        }
+
         self.members.retain(|_, member| now < member.heard + SILENCE);
         let is_free = |server_id: &ChunkserverId| {
             self.members.values().all(|member| member.server_id != *server_id)
@@ -171,6 +178,8 @@ impl WorkerRegistry {
 
     pub(in crate::ops) fn leave(&mut self, worker: u64) {
         self.members.remove(&worker);
+        self.departed.push_front(worker);
+        self.departed.truncate(WORKERS_MAX as usize);
     }
 
     pub(in crate::ops) fn has(&self, worker: u64) -> bool {

@@ -122,6 +122,11 @@ impl Tasks {
         let Some(attempt) = self.context.meta_log.peek(next) else {
             return Ok(None);
         };
+        // The worker may have left during the waits above, and given this very task back.
+        if !self.context.worker_registry().has(report.worker.id) {
+            return Ok(None);
+        }
+
         match self.log(TaskCommand::Take(attempt, report.worker.address.to_string())).await {
             Err(refusal) if refusal.kind == RefusalKind::Conflict => Ok(None),
             taken => taken.map(|_| Some(attempt)),
