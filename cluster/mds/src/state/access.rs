@@ -222,7 +222,8 @@ impl MetaState {
         };
         format!(
             "the restored metadata is from during the move to {to}, so either copy may be the \
-             valid one; {remedy}"
+             valid one; {remedy}; --forget lets waiting guests go on with the source, so end their \
+             exports first if the move may have ended"
         )
     }
 

@@ -469,14 +469,12 @@ impl MetaState {
             }
         }
 
-        // The old copy has the identity of the new one. Under the volume's name, its use would
-        // pass for proof that the move has not switched.
+        // Only the switch gives the old copy the identity of the new one.
         if let Some(NamedMove { source, copy, .. }) = self.move_of(id)
             && copy.identity() == told.identity
             && copy.attributes.move_record.incomplete_from() == Some(&source.name)
         {
-            let name = self.free_name(&source.name, "old", id.number())?;
-            self.change_volume(id, |row| row.name = name);
+            self.believe_old_copy(source.clone(), copy.id, told)?;
         }
 
         self.change_volume(id, |row| {
@@ -489,6 +487,29 @@ impl MetaState {
         if has_finished {
             self.mark_complete(id);
         }
+        Ok(())
+    }
+
+    /// Ends a move whose old copy is in use. That use must not pass for proof that the move has not
+    /// switched, or the new copy would be wiped.
+    fn believe_old_copy(
+        &mut self,
+        old: Volume,
+        new: VolumeId,
+        told: &RecoveryReport,
+    ) -> Result<(), Refusal> {
+        if told.name != old.name {
+            self.replace(old.id, new, old.name)?;
+            self.change_volume(old.id, |row| (row.run, row.limits) = (old.run, old.limits));
+            return Ok(());
+        }
+
+        // The operator has gone back to the old copy, so the new one is a volume of its own.
+        self.change_volume(old.id, |row| row.attributes.identity = told.identity);
+        self.change_volume(new, |row| {
+            (row.attributes.identity, row.attributes.replacement) = (old.identity(), None);
+            (row.attributes.move_record, row.attributes.move_in_doubt) = Default::default();
+        });
         Ok(())
     }
 

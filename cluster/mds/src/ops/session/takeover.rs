@@ -112,7 +112,8 @@ fn overtaken(state: &MetaState, volume: &Volume, seen: Epoch) -> Refusal {
         "name={} waited_since_epoch={seen} epoch={} last_gateway={last}",
         volume.name, volume.epoch
     );
-    if state.is_unheard(volume) {
+    // After a salvage, no report can tell any more.
+    if state.is_unheard(volume) && state.predates_restore(volume) {
         Refusal::unavailable(format!(
             "the restored metadata does not know yet who had the volume; if that lasts, start \
              this export again: {facts}"

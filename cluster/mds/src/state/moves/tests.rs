@@ -268,15 +268,28 @@ fn an_export_that_may_have_missed_the_switch_waits() {
 }
 
 #[test]
-fn a_late_report_of_the_old_copy_leaves_the_move_in_doubt() {
+fn a_late_report_of_the_old_copy_proves_the_switch() {
     let mut lab = Lab::at(Level::SALVAGE);
     let (old, command) = (lab.row("db").id, lab.copying());
     lab.restore();
     lab.must(claim(old, report("before", command.copy, &command), &command));
 
-    assert!(lab.0.apply(&Command::Moves(MoveCommand::Cancel(command.copy))).is_err());
-    lab.must(Command::Moves(MoveCommand::Complete(command.copy)));
-    assert_eq!((lab.row("db").id, lab.row("db.old-1").id), (command.copy, old));
+    let (db, before) = (lab.row("db"), lab.row("db.old-1"));
+    assert_eq!((db.id, db.identity(), db.is_unfinished()), (command.copy, old, false));
+    assert_eq!((before.id, before.identity()), (old, command.copy));
+    assert!(before.run.is_some() && before.attributes.former_name.is_none(), "it stays in use");
+}
+
+#[test]
+fn an_old_copy_that_has_got_its_name_back_keeps_it() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let (old, command) = (lab.row("db").id, lab.copying());
+    lab.restore();
+    lab.must(claim(old, report("db", command.copy, &command), &command));
+
+    assert_eq!((lab.row("db").id, lab.row("db").identity()), (old, command.copy));
+    let abandoned = lab.0.volume(command.copy).expect("is kept");
+    assert!(!abandoned.is_unfinished() && lab.0.move_of(old).is_none(), "no move may wipe it");
 }
 
 #[test]
