@@ -11,8 +11,11 @@ use spline_types::ChunkserverId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// A disk must be slow in reports that are so far apart: two, at the usual pace.
-const SLOW_FOR: Duration = Duration::from_millis(900);
+/// A disk must be slow in reports that are so far apart: three, at the usual pace. Peers that have
+/// slowed down with it need a second to measure that, and another to report it.
+const SLOW_FOR: Duration = Duration::from_millis(1900);
+/// A disk counts as silent in a report from this time on.
+const SILENT_FOR: Duration = Duration::from_millis(900);
 /// A disk hangs after `down_after`, but not sooner than this: a healthy one may pause for seconds.
 const HANGS_AFTER_MIN: Duration = Duration::from_secs(5);
 
@@ -94,7 +97,7 @@ impl Demotions {
                 Duration::ZERO
             };
         let was_silent = self.silent.remove(&id);
-        if report.silent_for >= SLOW_FOR {
+        if report.silent_for >= SILENT_FOR {
             self.silent.insert(id);
         }
         let cause = match report.symptom {
@@ -190,22 +193,31 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_if_it_is_far_slower_than_its_peers_and_its_past_for_seconds() {
-        let twice = |report, peers| {
+        let judged = |report, peers| {
             let mut lab = Lab::new();
             assert_eq!(lab.report(report, peers), None, "once is not enough");
+            lab.report(report, peers);
             lab.report(report, peers)
         };
-        assert_eq!(twice(busy(10, 1), [1, 1]), Some(Cause::SlowDisk));
-        assert_eq!(twice(busy(100, 8), [8, 9]), Some(Cause::SlowDisk), "among rotating disks");
-        assert_eq!(twice(busy(10, 8), [1, 1]), None, "a rotating disk among faster ones");
-        assert_eq!(twice(busy(100, 1), [90, 100]), None, "all are slow");
-        assert_eq!(twice(busy(100, 1), [1, 100]), None, "no majority is faster");
-        assert_eq!(twice(busy(1, 0), [0, 0]), None, "it is still fast");
+        assert_eq!(judged(busy(10, 1), [1, 1]), Some(Cause::SlowDisk));
+        assert_eq!(judged(busy(100, 8), [8, 9]), Some(Cause::SlowDisk), "among rotating disks");
+        assert_eq!(judged(busy(10, 8), [1, 1]), None, "a rotating disk among faster ones");
+        assert_eq!(judged(busy(100, 1), [90, 100]), None, "all are slow");
+        assert_eq!(judged(busy(100, 1), [1, 100]), None, "no majority is faster");
+        assert_eq!(judged(busy(1, 0), [0, 0]), None, "it is still fast");
         assert_eq!(
-            twice(HealthReport { is_busy: false, ..busy(100, 1) }, [1, 1]),
+            judged(HealthReport { is_busy: false, ..busy(100, 1) }, [1, 1]),
             None,
             "too few requests"
         );
+    }
+
+    #[test]
+    fn the_first_to_report_a_slowdown_of_all_disks_is_not_demoted() {
+        let mut lab = Lab::new();
+        for peers in [[1, 1], [3, 3], [100, 100]] {
+            assert_eq!(lab.report(busy(100, 1), peers), None, "peers={peers:?}");
+        }
     }
 
     #[test]

@@ -178,7 +178,7 @@ fn a_disk_is_slow_only_beside_those_of_its_pool() {
     for (peers, cause) in [(1..=2, None), (1..=5, Some(Cause::SlowDisk))] {
         let start = Instant::now();
         let mut topology = Topology::new(DOWN_AFTER, start);
-        let later = start + Duration::from_secs(1);
+        let later = start + Duration::from_secs(2);
 
         for (now, raw) in
             [start, later].into_iter().flat_map(|now| (1..=5).rev().map(move |raw| (now, raw)))
