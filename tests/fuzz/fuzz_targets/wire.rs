@@ -13,16 +13,16 @@ fuzz_target!(|bytes: &[u8]| {
         }
         let _ = frame::Head::verify(head, &bytes[frame::HEADER_BYTES..]);
     }
-    if let Ok((command, _)) = chunk_messages::decode_request_with(bytes) {
-        assert_eq!(
-            chunk_messages::decode_request(&chunk_messages::encode_request(&command, Level::NAMED))
-                .expect("own bytes decode"),
-            command
-        );
+
+    // An older level lacks fields that the decoders accept.
+    let level = Level::newest();
+    if let Ok((command, terms)) = chunk_messages::decode_request_with(bytes) {
+        let encoded = chunk_messages::encode_request_with(&command, terms, level);
+        let again = chunk_messages::decode_request_with(&encoded).expect("own bytes decode");
+        assert_eq!(again, (command, terms));
     }
     if let Ok(reply) = chunk_messages::Reply::decode(bytes) {
-        let again =
-            chunk_messages::Reply::decode(&reply.encode(Level::NAMED)).expect("own bytes decode");
+        let again = chunk_messages::Reply::decode(&reply.encode(level)).expect("own bytes decode");
         assert_eq!(format!("{again:?}"), format!("{reply:?}"));
     }
     if let Ok(extents) = chunk_messages::decode_extents(bytes) {
