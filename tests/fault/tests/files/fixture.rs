@@ -35,13 +35,13 @@ impl Fixture {
     }
 
     pub(crate) fn on(cluster: Cluster) -> Result<Self> {
-        Self::with_keys(cluster, "")
+        Self::with_server(cluster, "", "")
     }
 
-    /// `keys` are those of stores.
-    pub(crate) fn with_keys(cluster: Cluster, keys: &str) -> Result<Self> {
+    /// `config` has more lines for the file server's config. `keys` are those of stores.
+    pub(crate) fn with_server(cluster: Cluster, config: &str, keys: &str) -> Result<Self> {
         let FileServer { process: server, metrics, .. } =
-            cluster.start_file_server_with_keys(keys)?;
+            cluster.start_file_server_with(config, keys)?;
         spline(&cluster, "fs create shared 1G")?;
         let mount = |host| Mount::new(&cluster, "shared", host, &[]);
         Ok(Self { a: mount("a")?, b: mount("b")?, server, metrics, cluster })

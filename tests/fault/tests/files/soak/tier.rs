@@ -72,7 +72,7 @@ impl Tiered {
         let endpoint = format!("--endpoint http://{}", proxy.address);
         spline(&cluster, &format!("backup store add cold s3://{BUCKET}/cold {endpoint}"))?;
 
-        let fixture = Fixture::with_keys(cluster, &keys)?;
+        let fixture = Fixture::with_server(cluster, "", &keys)?;
         spline(&fixture.cluster, TURN_ON)?;
         Ok(Self { fixture, proxy, _worker: worker, _server: server })
     }

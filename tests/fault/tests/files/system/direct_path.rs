@@ -17,7 +17,8 @@ fn wait_for_count(fixture: &Fixture, name: &str, least: f64) -> Result<()> {
 
 #[test]
 fn large_data_passes_no_server_and_its_space_is_freed_behind_a_fence() -> Result<()> {
-    let fixture = Fixture::start()?;
+    // A fence may come in the middle of an overwrite, whose other space then needs a second fence.
+    let fixture = Fixture::with_server(start_cluster()?, "fence_every = \"1s\"\n", "")?;
     let dir = fixture.directory("large")?;
     dir.shell(
         "head -c 16M /dev/urandom >data
@@ -35,9 +36,8 @@ fn large_data_passes_no_server_and_its_space_is_freed_behind_a_fence() -> Result
          change $B bs=1000 seek=3000 count=9
          cmp data $A/file; cmp data $B/file",
     )?;
-    // The fence may come in the middle of the change. The other space then waits for the next one.
-    wait_for_count(&fixture, "freed_bytes", 1.0)?;
-    ensure!(count(&fixture, "fences")? == 1.0);
+    wait_for_count(&fixture, "freed_bytes", 4.0 * MIB)?;
+    ensure!(count(&fixture, "fences")? >= 1.0);
     dir.shell(
         "dd if=data of=$A/copy bs=1M
          dd if=$B/file iflag=direct bs=1M | cmp data
