@@ -75,7 +75,7 @@ struct PendingQuestion {
 pub(crate) struct WorkerRegistry {
     began: Instant,
     members: BTreeMap<u64, Member>,
-    /// The workers that have left last. A poll that one gave up may arrive after its last call.
+    /// Workers that left recently. Their delayed polls must not register them again.
     departed: VecDeque<u64>,
     attempts: BTreeMap<Attempt, (Instant, Progress)>,
     questions: BTreeMap<u64, PendingQuestion>,
