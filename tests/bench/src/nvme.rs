@@ -1,4 +1,4 @@
-//! NVMe over TCP beside NBD over TCP: one volume, loopback, the load generator, alternating rounds.
+//! NVMe over TCP beside NBD over TCP: loopback, the load generator, alternating rounds.
 
 use crate::cpu;
 use crate::fio::{self, Workload};
@@ -10,8 +10,11 @@ use spline_fault::nvme_load;
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::nvme::{Command, Queue};
-use spline_harness::{Cluster, ports, wait_until};
+use spline_harness::{Cluster, Export, Shape, ports, wait_until};
 use std::net::TcpStream;
+
+/// As many as one segment uses, so that both volumes have the same leaders.
+const COPYSETS: u32 = 3;
 
 impl Client for Queue {
     fn send(&mut self, kind: Kind, slot: usize, offset: u64, data: &[u8]) -> anyhow::Result<()> {
@@ -31,26 +34,33 @@ impl Client for Queue {
 /// # Errors
 /// If a server does not start, or a request fails.
 pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
-    let cluster = Cluster::start()?.upgraded()?;
-    cluster.create_volume("bench", &run.span.to_string())?;
-    let mut export = cluster.export("bench", false)?;
-    let fill = Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 };
-    fio::fill(&export.uri(), &fill, run.span)?;
-    grow_logs(&export, run.span)?;
-    export.nebd.terminate(START_LIMIT)?;
+    // A volume with an NVMe export refuses other writers, so each protocol has its own volume.
+    let shape = Shape { copysets: Some(COPYSETS), ..Shape::default() };
+    let cluster = Cluster::start_as(&shape)?.upgraded()?;
+    let filled = |volume| -> anyhow::Result<Export> {
+        cluster.create_volume(volume, &run.span.to_string())?;
+        let mut export = cluster.export(volume, false)?;
+        let fill = Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 };
+        fio::fill(&export.uri(), &fill, run.span)?;
+        grow_logs(&export, run.span)?;
+        export.nebd.terminate(START_LIMIT)?;
+        Ok(export)
+    };
+    filled("nvme")?;
+    let mut export = filled("nbd")?;
 
     let portal = cluster.start_portal("portal", &cluster.gateway_socket())?;
-    let mut nvme = nvme_load::optimized(&nvme_load::export(&cluster, "bench", &[portal.address])?)?;
-    let nebd = portal.nebd_of("bench")?;
+    let mut nvme = nvme_load::optimized(&nvme_load::export(&cluster, "nvme", &[portal.address])?)?;
+    let nebd = portal.nebd_of("nvme")?;
     let status = std::fs::read_to_string(format!("/proc/{nebd}/status"))?;
     let idle = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
 
     let address = ports::free(1)?[0];
-    export.nebd.add_arguments(&["--shared", "--listen-tcp", &address.to_string()]);
+    export.nebd.add_arguments(&["--listen-tcp", &address.to_string()]);
     export.nebd.start()?;
     let socket = wait_until("NBD", START_LIMIT, || Ok(Some(TcpStream::connect(address)?)))?;
     socket.set_nodelay(true)?;
-    let mut nbd = Connection::over(socket.into(), "bench", START_LIMIT)?.split()?;
+    let mut nbd = Connection::over(socket.into(), "nbd", START_LIMIT)?.split()?;
 
     let servers = cluster.chunkservers.iter().chain([&cluster.gateway, &export.nebd]);
     let pids = Vec::from_iter(servers.filter_map(|process| process.id()).chain([nebd]));
@@ -73,7 +83,7 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     Ok(format!(
         "\n\
          ## NVMe over TCP\n\n\
-         One volume of the cluster over loopback, by both protocols: {} rounds of {} s on {} MiB.\n\
+         Two volumes on the same copysets, over loopback: {} rounds of {} s on {} MiB.\n\
          {table}\n\
          With a connected and idle host, the export's nebd had {} resident.\n",
         run.rounds,
