@@ -125,3 +125,6 @@ fn overtaken(state: &MetaState, volume: &Volume, seen: Epoch) -> Refusal {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests;

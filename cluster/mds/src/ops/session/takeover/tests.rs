@@ -1,0 +1,54 @@
+//! What a waiting export is told after a restore of the metadata.
+
+use super::*;
+use crate::state::command::Command;
+use crate::state::command::recovery::Step;
+use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
+use crate::state::refusal::RefusalKind;
+use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
+
+const VOLUME: VolumeId = VolumeId::new(1);
+
+/// From a backup in which the volume was open.
+fn restored() -> MetaState {
+    let mut state = MetaState::default();
+    let create = Command::CreateVolume {
+        name: "a".parse().unwrap(),
+        size: 1 << 20,
+        block_size: BlockSize::B512,
+        on_unavailable: OnUnavailable::Wait,
+        limits: VolumeLimits::NONE,
+        attributes: Default::default(),
+        now_ms: 1,
+    };
+    state.apply(&Command::RaiseLevel { level: Level::SALVAGE, force: false }).unwrap();
+    state.apply(&create).unwrap();
+
+    let open = Command::OpenSession {
+        volume: VOLUME,
+        epoch: state.volume(VOLUME).unwrap().epoch,
+        gateway: Gateway { level: Level::SALVAGE, .."g".into() },
+        resumes: false,
+        now_ms: 1,
+    };
+    state.apply(&open).unwrap();
+
+    state.begin_recovery(1);
+    let (last_volume, last_copyset, last_number, replicas, retired) = Default::default();
+    let step = Step::End { last_volume, last_copyset, last_number, replicas, retired };
+    state.apply(&Command::Recover { step, now_ms: 1 }).unwrap();
+    state
+}
+
+#[test]
+fn an_export_waits_for_an_unheard_gateway_only_until_a_salvage() {
+    let refusal =
+        |state: &MetaState| overtaken(state, state.volume(VOLUME).unwrap(), Epoch::new(1)).kind;
+    let mut state = restored();
+    assert_eq!(refusal(&state), RefusalKind::Unavailable);
+
+    let loss = VolumeLoss { volume: VOLUME, loss: Default::default() };
+    state.apply(&Command::Salvage(SalvageCommand::RecordLosses(vec![loss]))).unwrap();
+    assert!(state.is_unheard(state.volume(VOLUME).unwrap()));
+    assert_eq!(refusal(&state), RefusalKind::Fenced);
+}
