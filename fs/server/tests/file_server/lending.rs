@@ -8,6 +8,7 @@ use spline_files::*;
 use spline_fileserver::{Lender, Volume};
 use spline_types::{ByteRange, ChunkserverId, Epoch, Era, Fault, ReplicaId, Replication};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// A volume in memory that lends its epoch.
 pub(crate) struct Lending {
@@ -92,4 +93,28 @@ async fn a_mount_hears_of_a_ban_and_maps_nothing_that_the_banned_have_logged() {
     assert_eq!(mount.next().await, None);
     let read = server.mount(2).await.query(read(ino)).await;
     assert!(matches!(&read, Ok(Value::Bytes(data)) if data.len() == 4096), "{read:?}");
+}
+
+#[tokio::test]
+async fn deletions_cause_one_fence_in_a_period_if_nobody_needs_their_space() {
+    let (server, lending) = start().await;
+    let before = lending.epoch();
+
+    // Each file is deleted by another pass of the cleaner, after the epoch was lent again.
+    let mut mount = server.mount(1).await;
+    for name in ["a", "b", "c", "d"] {
+        mount.send(&ToServer::Reserve);
+        let Some(ToMount::Granted(Some(grant))) = mount.next().await else { panic!("no grant") };
+        let ino = mount.create(name).await;
+        let span = Span { length: 4096, ..grant.span };
+        let map = Map { ino, offset: 0, clears_setuid: false, span, receipts: vec![] };
+        mount.change(Change::Map(map)).await.unwrap();
+
+        mount.change(Change::Unlink(link(name))).await.unwrap();
+        while mount.query(read(ino)).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    assert_eq!(lending.epoch().get(), before.get() + 1);
 }

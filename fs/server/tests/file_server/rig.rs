@@ -54,7 +54,8 @@ impl Server {
             origin,
             tier,
             is_snapshot: false,
-            fence_every: Duration::ZERO,
+            // Longer than any test.
+            fence_every: Duration::from_hours(1),
             metrics,
         };
         Self { file_system: FileSystem::start(front, opening).unwrap(), volume }
