@@ -10,7 +10,6 @@ use anyhow::{Context, ensure};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Process, Rig, binaries, wait_until};
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Requests in flight of the guest that writes.
@@ -151,7 +150,8 @@ impl Host {
     }
 
     fn upgrades(&mut self, rounds: u32) -> anyhow::Result<Gaps> {
-        let binaries = [copied(self.rig.dir())?, binaries::find("spline-gateway")?];
+        let copy = || binaries::trusted_copy(&binaries::find("spline-gateway")?, self.rig.dir());
+        let binaries = [copy()?, copy()?];
         self.rounds(rounds, |host, round, gaps| {
             let told = host.rig.upgrade(Some(&binaries[round as usize % binaries.len()]))?;
             let number =
@@ -200,13 +200,6 @@ impl Gaps {
         );
         text
     }
-}
-
-/// A second copy of the binary, in a directory where other users can not write.
-fn copied(dir: &Path) -> anyhow::Result<PathBuf> {
-    let copy = dir.join("spline-gateway.other");
-    std::fs::copy(binaries::find("spline-gateway")?, &copy)?;
-    Ok(copy)
 }
 
 fn milliseconds(duration: Duration) -> f64 {

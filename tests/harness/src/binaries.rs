@@ -1,6 +1,8 @@
 //! Finds the binaries under test, and builds missing ones.
 
 use anyhow::{Context, ensure};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -27,6 +29,21 @@ pub fn find(name: &str) -> anyhow::Result<PathBuf> {
     }
     ensure!(path.is_file(), "built, but not found: path={}", path.display());
     Ok(path)
+}
+
+/// A new copy of `binary` below `dir`, for `spline gateway upgrade --binary`. A gateway refuses a
+/// binary that another user can replace, as when root runs the tests in a user's checkout.
+///
+/// # Errors
+/// Those of the file system.
+pub fn trusted_copy(binary: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
+    let only_owner_writes = Permissions::from_mode(0o755);
+    let own = tempfile::Builder::new().permissions(only_owner_writes.clone()).tempdir_in(dir)?;
+    let copy = own.keep().join(binary.file_name().context("a binary has a name")?);
+
+    std::fs::copy(binary, &copy)?;
+    std::fs::set_permissions(&copy, only_owner_writes)?;
+    Ok(copy)
 }
 
 /// `target/debug` or `target/release`: the parent of `deps`, which contains the running test.

@@ -203,7 +203,7 @@ impl<'a> Rehearsal<'a> {
         maintain(&mut self.cluster, "zone=z1", &[0], |cluster| {
             ensure_too_old(&mut cluster.chunkservers[0], builds, "newer")
         })?;
-        let binary = self.old.join("spline-gateway");
+        let binary = binaries::trusted_copy(&self.old.join("spline-gateway"), self.cluster.dir())?;
         ensure_refused(
             &self.cluster,
             &["gateway", "upgrade", "--binary", &binary.to_string_lossy()],
@@ -248,7 +248,7 @@ impl<'a> Rehearsal<'a> {
     }
 
     fn reload_gateway(&mut self, build: &Path) -> anyhow::Result<()> {
-        let binary = build.join("spline-gateway");
+        let binary = binaries::trusted_copy(&build.join("spline-gateway"), self.cluster.dir())?;
         let told =
             self.cluster.spline(&["gateway", "upgrade", "--binary", &binary.to_string_lossy()])?;
         self.cluster

@@ -324,8 +324,9 @@ fn from_a_released_gateway(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result
     {
         ensure_refused(&guest.destination, &guest.export.volume, "too old to hand the image over")?;
         Process::adopt_orphans()?;
-        let binary = binaries::find("spline-gateway")?.display().to_string();
-        let told = guest.source.spline(&["gateway", "upgrade", "--binary", &binary])?;
+        let binary = binaries::trusted_copy(&binaries::find("spline-gateway")?, rig.dir())?;
+        let told =
+            guest.source.spline(&["gateway", "upgrade", "--binary", &binary.to_string_lossy()])?;
         guest
             .source
             .gateway
