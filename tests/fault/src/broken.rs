@@ -17,8 +17,7 @@ use std::path::{Path, PathBuf};
 pub fn build(dir: &Path, program: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let (path, own) = (dir.join(name), dir.join("broken_gateway"));
     if !own.exists() {
-        // Other users may write to the directory of the build.
-        std::fs::copy(program, &own)?;
+        symlink(binaries::trusted_copy(program, dir)?, &own)?;
     }
     let real = binaries::find("spline-gateway")?;
     std::fs::write(dir.join(format!("{name}.real")), real.to_str().context("a path of letters")?)?;

@@ -54,8 +54,7 @@ fn broken(rig: &Rig, name: &str) -> anyhow::Result<PathBuf> {
 /// Upgrades repeatedly under load, each time to another file.
 fn upgrade_under_load(mut rig: Rig, has_epochs: bool) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let other = rig.dir().join("spline-gateway.other");
-    std::fs::copy(binaries::find("spline-gateway")?, &other)?;
+    let other = binaries::trusted_copy(&binaries::find("spline-gateway")?, rig.dir())?;
 
     let (mut history, mut stalls) = (History::new(BLOCKS), Stalls::default());
     let (mut before, mut pid) = (epoch(&rig)?, rig.gateway().id());
