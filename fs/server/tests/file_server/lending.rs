@@ -9,6 +9,7 @@ use spline_fileserver::{Lender, Volume};
 use spline_types::{ByteRange, ChunkserverId, Epoch, Era, Fault, ReplicaId, Replication};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// A volume in memory that lends its epoch.
 pub(crate) struct Lending {
@@ -111,9 +112,12 @@ async fn deletions_cause_one_fence_in_a_period_if_nobody_needs_their_space() {
         mount.change(Change::Map(map)).await.unwrap();
 
         mount.change(Change::Unlink(link(name))).await.unwrap();
-        while mount.query(read(ino)).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let deleted = async {
+            while !matches!(mount.query(read(ino)).await, Err(Errno::Stale)) {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(PATIENCE, deleted).await.expect("is deleted");
     }
 
     assert_eq!(lending.epoch().get(), before.get() + 1);

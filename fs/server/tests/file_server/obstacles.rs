@@ -1,15 +1,13 @@
 //! What a file system tells of a volume that does not serve it.
 
 use crate::memory_volume::MemoryVolume;
-use crate::rig::{ORIGIN, Server};
+use crate::rig::{ORIGIN, PATIENCE, Server};
 use spline_fileserver::format;
 use spline_types::Fault;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::time::timeout;
 
 const SIZE: u64 = 1 << 30;
-const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_full_pool_fails_the_formatting_which_can_be_repeated() {

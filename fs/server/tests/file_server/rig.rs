@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) const ORIGIN: Origin = Origin { volume: 1, generation: 0 };
 /// A file system that is opened with this waits for no mount.
 pub(crate) const CLONE: Origin = Origin { volume: 2, generation: 0 };

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const SIZE: u64 = 1 << 30;
 
 fn data(seed: u8) -> Bytes {
