@@ -162,8 +162,9 @@ fn overlaps_and_crowds_are_refused() {
     let table = |count: u64| {
         (0..count).map(|n| (layout(n * PAGE, PAGE, n * PAGE, 0), file(PAGE))).collect()
     };
-    let full = GuestMemory::map(table(REGIONS_MAX as u64)).expect("as many as allowed");
+    // One table at a time: two need more than the usual limit of 1024 open files.
     assert!(matches!(GuestMemory::map(table(REGIONS_MAX as u64 + 1)), Err(MemoryError::TooMany)));
+    let full = GuestMemory::map(table(REGIONS_MAX as u64)).expect("as many as allowed");
     let more = full.with_region(layout(1 << 40, PAGE, 1 << 40, 0), file(PAGE));
     assert!(matches!(more, Err(MemoryError::TooMany)));
 }
