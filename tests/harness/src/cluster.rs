@@ -13,7 +13,7 @@ use crate::process::Process;
 use crate::proxy::{self, Hold};
 use crate::tool::Tool;
 use crate::vhost::{DeviceOptions, VhostExport};
-use crate::{binaries, metrics, ports, tool, wait_until};
+use crate::{binaries, metrics, ports, tempdir, tool, wait_until};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -119,7 +119,7 @@ impl Cluster {
     /// # Errors
     /// Names the process that did not start.
     pub fn start_as(shape: &Shape) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("spline-").tempdir()?;
+        let dir = tempdir()?;
         let root = dir.path();
         if let Some(archive) = &shape.data {
             Tool::new("tar").args(["-xzf".as_ref(), archive.as_os_str()]).within(root).run()?;

@@ -15,7 +15,7 @@ pub use node::{Node, NodeKind};
 pub use node_files::{IMAGE, WORKLOAD_IMAGE};
 
 use crate::network::Namespace;
-use crate::{Cluster, Shape, tool, wait_calmly};
+use crate::{Cluster, Shape, tempdir, tool, wait_calmly};
 use anyhow::Context;
 use control_plane::ControlPlane;
 use serde_json::Value;
@@ -45,7 +45,7 @@ impl Kubernetes {
     /// # Errors
     /// Those of `test`, or why the cluster does not start.
     pub fn run(test: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let dir = tempfile::Builder::new().prefix("spline-").tempdir()?;
+        let dir = tempdir()?;
         let switch = Namespace::with_switch()?;
         let control_plane = switch.within(|| ControlPlane::start(dir.path()))?;
         let mut this = Self { nodes: Vec::new(), spline: None, control_plane, switch, dir };

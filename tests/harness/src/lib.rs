@@ -12,7 +12,7 @@
 //! machine, controlled by `qmp`), [`machine`] (a host with systemd), `host` (one of several
 //! gateways), [`network`] (namespaces for them), [`migrating_guest`] (a guest that migrates),
 //! [`kubernetes`] (a control plane and nodes), `mount` (a mounted file system). They use
-//! `process`, [`binaries`] and [`ports`].
+//! `process`, `temp_dir`, [`binaries`] and [`ports`].
 //!
 //! To act and measure: [`nbd`] and [`virtio`] send requests, [`tool`] runs programs of others,
 //! [`metrics`] reads metrics, `proxy` delays or cuts connections, `partition` cuts a server
@@ -55,6 +55,7 @@ pub mod sites;
 pub mod small_disk;
 mod stalls;
 pub mod storage_daemon;
+mod temp_dir;
 pub mod throttle;
 pub mod tool;
 pub mod vhost;
@@ -79,7 +80,7 @@ pub use rig::Rig;
 pub use rounds::{rounds, seed, soak_time};
 pub use stalls::Stalls;
 pub use storage_daemon::StorageDaemon;
-pub use tempfile::tempdir;
+pub use temp_dir::tempdir;
 pub use tool::Tool;
 pub use vhost::VhostExport;
 pub use wait::{wait_calmly, wait_until};

@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, START_LIMIT, Shape, configured_gateway};
 use crate::export::Export;
 use crate::process::Process;
 use crate::vhost::{DeviceOptions, VhostExport};
-use crate::{binaries, ports, tool, wait_until};
+use crate::{binaries, ports, tempdir, tool, wait_until};
 use anyhow::Context;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -69,7 +69,7 @@ impl Rig {
     /// # Errors
     /// If it does not start.
     pub fn file_below(root: Option<&Path>, more: &str) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("spline-").tempdir()?;
+        let dir = tempdir()?;
         let socket = dir.path().join("gateway.sock");
         let (admin, people) = (ports::free(1)?[0], dir.path().join("admin.sock"));
         let text = format!(

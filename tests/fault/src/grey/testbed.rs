@@ -9,7 +9,7 @@ use serde_json::Value;
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
 use spline_harness::small_disk::SmallDisk;
-use spline_harness::{Export, binaries, rounds, tool, wait_until};
+use spline_harness::{Export, binaries, rounds, tempdir, tool, wait_until};
 use std::ops::Range;
 use std::process::Command;
 use tempfile::TempDir;
@@ -64,8 +64,7 @@ impl Testbed {
     /// # Errors
     /// Those of `play`, or what did not start.
     pub fn with<T>(plan: TestbedPlan, play: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        let (dir, switch) =
-            (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);
+        let (dir, switch) = (tempdir()?, Namespace::with_switch()?);
         let mut testbed = Self { export: None, nodes: Vec::new(), plan, switch, dir };
         testbed.start().and_then(|()| play(&mut testbed)).with_context(|| testbed.logs())
     }

@@ -9,7 +9,7 @@ use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
-use spline_harness::{Export, Process, Tool, binaries, metrics, rounds, tool, wait_until};
+use spline_harness::{Export, Process, Tool, binaries, metrics, rounds, tempdir, tool, wait_until};
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -90,8 +90,7 @@ fn flood(server: &Process, address: SocketAddr) -> Result<Vec<TcpStream>> {
 fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    let (root, storage) =
-        (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);
+    let (root, storage) = (tempdir()?, Namespace::with_switch()?);
     let (dir, guests, stranger) = (root.path(), storage.attach(2)?, storage.attach(3)?);
     let addresses = SOURCES
         .map(|source| format!("address add 192.0.2.{source}/24 dev eth0"))

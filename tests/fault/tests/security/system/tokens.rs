@@ -5,8 +5,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
-use spline_harness::{Process, binaries, tool, wait_until};
-use std::fs::{self, File, Permissions};
+use spline_harness::{Process, binaries, tempdir, tool, wait_until};
+use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
@@ -30,11 +30,7 @@ struct Host {
 
 impl Host {
     fn new(network: Namespace) -> Result<Self> {
-        let dir = tempfile::Builder::new()
-            .prefix("spline-")
-            .permissions(Permissions::from_mode(0o755))
-            .tempdir()?;
-        Ok(Self { network, servers: Vec::new(), dir })
+        Ok(Self { network, servers: Vec::new(), dir: tempdir()? })
     }
 
     /// The host of a new cluster's metadata server.

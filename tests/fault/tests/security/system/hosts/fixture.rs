@@ -7,7 +7,7 @@ use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
-use spline_harness::{Export, Process, binaries, rounds, tool, wait_until};
+use spline_harness::{Export, Process, binaries, rounds, tempdir, tool, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -60,8 +60,7 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn new() -> Result<Self> {
-        let (root, switch) =
-            (tempfile::Builder::new().prefix("spline-").tempdir()?, Namespace::with_switch()?);
+        let (root, switch) = (tempdir()?, Namespace::with_switch()?);
         let others = [switch.attach(2)?, switch.attach(3)?, switch.attach(4)?];
         let mut hosts = Vec::new();
         for (number, network) in (1..).zip([switch].into_iter().chain(others)) {
