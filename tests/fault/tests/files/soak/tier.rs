@@ -21,8 +21,14 @@ const FSX: Script = Script {
         "\nsettings='",
         env!("CARGO_MANIFEST_DIR"),
         r#"/tests/files/soak'
-        for n in 1 2 3 4; do fsx -N 300 -S $ROUND$n -P . -f $settings/fsx.toml $A/file$n & done
-        fsx -N 100 -S $ROUND -P . -f $settings/fsx-large.toml $A/file5 &
+        # A stop can cut sendfile short, and fsx would then wait for the rest for ever.
+        for name in fsx fsx-large; do grep -v ^sendfile $settings/$name.toml >$name.toml; done
+        # After a failure, a stopped fsx would keep the output of this script open.
+        trap 'pkill -KILL -P $$ -x fsx || true' EXIT
+        touch $A/file{1..5}
+
+        for n in 1 2 3 4; do fsx -N 300 -S $ROUND$n -P . -f fsx.toml $A/file$n & done
+        fsx -N 100 -S $ROUND -P . -f fsx-large.toml $A/file5 &
         all=$(jobs -p)
         set +x
         while sleep 0.3; pkill -STOP -P $$ -x fsx; do
