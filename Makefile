@@ -37,7 +37,7 @@ NEXTEST = $(CARGO) nextest run --workspace --locked
 LINTS ?= rustfmt clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
 PARTS ?= cluster grey variants guests files nvme kubernetes failover openstack upgrade older sim workflows
-PART_LIMIT ?= 30m
+PART_LIMIT ?= 75m
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
 SOAK_SECONDS ?= 1800

@@ -14,7 +14,7 @@ concurrency:
 jobs:
   nightly:
     runs-on: ubuntu-24.04
-    # GitHub's limit. make nightly stops each part after 30 minutes.
+    # GitHub's limit. make nightly has a limit for each part.
     timeout-minutes: 360
     container:
       image: rust:1.95-bookworm

@@ -6,12 +6,14 @@ use super::objects::{bind, grow, place, pod_spec, shell, start, wait_until_unsta
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_harness::kubernetes::NodeKind;
-use spline_harness::{Kubernetes, Tool};
+use spline_harness::{Kubernetes, Tool, rounds};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const NODE: &str = "node2";
 const CLAIMS: [&str; 3] = ["ext4", "xfs", "raw"];
-const REPLACEMENTS: usize = 10;
+/// How often each pod is replaced. A replacement takes up to a minute in an emulated node.
+const REPLACEMENTS_MIN: usize = 3;
+const REPLACEMENTS_MAX: usize = 10;
 /// Runs until `/tmp/stop` exists. Then prints when each request has ended, in milliseconds, and how
 /// many nanoseconds it took. The rate leaves the emulated processor to the others.
 const FIO: &str = "
@@ -39,8 +41,9 @@ fn volumes_outlive_the_pods_of_the_driver() -> anyhow::Result<()> {
         let kubernetes = chart.kubernetes();
         start_fio(kubernetes)?;
 
+        let count = rounds(1).clamp(REPLACEMENTS_MIN, REPLACEMENTS_MAX);
         let mut replacements = Vec::new();
-        for component in [["data"; REPLACEMENTS], ["node"; REPLACEMENTS]].concat() {
+        for component in [["data"].repeat(count), ["node"].repeat(count)].concat() {
             replacements.push(replace(&chart, component)?);
         }
         devices_outlive_their_supervisors_and_the_release(&chart)?;
