@@ -105,6 +105,7 @@ mod tests {
         let root = dir.path().canonicalize().expect("exists");
         let binary = root.join("gateway");
         std::fs::write(&binary, "#!/bin/true").expect("writes");
+        with_mode(&root, 0o755);
         with_mode(&binary, 0o755);
         assert_eq!(ensure_trusted(&binary), Ok(()));
         std::os::unix::fs::symlink(&binary, root.join("link")).expect("links");

@@ -2,11 +2,10 @@
 
 use crate::cluster::START_LIMIT;
 use crate::process::{self, keep_log, proc_file, tail};
-use crate::{Cluster, Tool, binaries, wait_until};
+use crate::{Cluster, Tool, binaries, tempdir, wait_until};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 const PROGRAM: &str = "spline-mount";
@@ -21,9 +20,7 @@ impl MountPoint {
     /// # Errors
     /// Those of the system.
     pub fn new() -> anyhow::Result<Self> {
-        let mut builder = tempfile::Builder::new();
-        let dir = builder.prefix("m").permissions(Permissions::from_mode(0o755)).tempdir()?;
-        Ok(Self(dir.keep().canonicalize()?))
+        Ok(Self(tempdir()?.keep().canonicalize()?))
     }
 
     /// The directory.

@@ -25,6 +25,7 @@ const FSX: Script = Script {
         for name in fsx fsx-large; do grep -v ^sendfile $settings/$name.toml >$name.toml; done
         # After a failure, a stopped fsx would keep the output of this script open.
         trap 'pkill -KILL -P $$ -x fsx || true' EXIT
+        # dd must find the files even if fsx is stopped before it has created them.
         touch $A/file{1..5}
 
         for n in 1 2 3 4; do fsx -N 300 -S $ROUND$n -P . -f fsx.toml $A/file$n & done
