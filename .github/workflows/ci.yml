@@ -20,7 +20,7 @@ jobs:
       matrix:
         job: [lint, test, system]
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     container:
       image: rust:1.95-bookworm
       # Tests use io_uring, loop devices, namespaces and /dev/shm.
