@@ -47,14 +47,19 @@ fn are_closed() -> anyhow::Result<()> {
 fn beside_half_a_message() -> anyhow::Result<()> {
     play(|fixture| {
         let doorbell = Doorbell::new()?;
-        for _ in 0..20 {
+        // Too many only together, and too many with the first byte.
+        for count in [8, 40].repeat(10) {
             let raw = Raw::connect(fixture.socket())?;
-            let fds = [doorbell.fd(); 100];
+            let fds = vec![doorbell.fd(); count];
             for byte in u32s(&[request::SET_MEM_TABLE, 1]) {
                 if raw.send(&[byte], &fds).is_err() {
                     break;
                 }
             }
+
+            // Unread descriptors must not pile up: Linux counts them for the whole user, and above
+            // the limit on open files, no other test could send any.
+            raw.closed()?;
         }
         Ok(())
     })
