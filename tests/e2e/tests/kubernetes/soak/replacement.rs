@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const NODE: &str = "node2";
 const CLAIMS: [&str; 3] = ["ext4", "xfs", "raw"];
-// Each pod is replaced `SPLINE_ROUNDS` times, within these bounds. Each time takes up to a minute.
+// Each pod is replaced `SPLINE_ROUNDS` times, within these bounds. Each time takes about a minute.
 const REPLACEMENTS_MIN: usize = 3;
 const REPLACEMENTS_MAX: usize = 10;
 /// Runs until `/tmp/stop` exists. Then prints when each request has ended, in milliseconds, and how
