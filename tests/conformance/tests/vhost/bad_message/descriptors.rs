@@ -47,7 +47,7 @@ fn are_closed() -> anyhow::Result<()> {
 fn beside_half_a_message() -> anyhow::Result<()> {
     play(|fixture| {
         let doorbell = Doorbell::new()?;
-        // Too many only together, and too many with the first byte.
+        // 8 descriptors with each byte exceed nebd's limit in sum; 40 exceed it at once.
         for count in [8, 40].repeat(10) {
             let raw = Raw::connect(fixture.socket())?;
             let fds = vec![doorbell.fd(); count];
