@@ -6,7 +6,7 @@
 //! queues of different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
-//! [`message`] → [`kernel_nbd`] with [`config_space`], [`serial_number`], [`memory`] and
+//! [`message`] → [`device`] with [`config_space`], [`serial_number`], [`memory`] and
 //! [`inflight_record`] → [`mailbox`] → [`worker`]. In the order in which a request meets them:
 //! [`worker`] → [`virtqueue`] → [`request`] → [`ring_transport`], which leads to the gateway, or a
 //! lent [`lent_file`](crate::backend::lent_file), which leads to the disk → back through

@@ -1,7 +1,7 @@
 //! The features that the device offers, and its config space (virtio 1.2, 5.2.3 and 5.2.4), derived
 //! from the export.
 //!
-//! Called by `kernel_nbd`. Must not know: messages, running queues.
+//! Called by `device`. Must not know: messages, running queues.
 
 use super::request::{RANGE_BYTES_MAX, SECTOR_BYTES};
 use super::virtqueue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT};

@@ -1,6 +1,6 @@
 //! Control: the thread of a vhost-user-blk export that speaks with its front-end.
 //!
-//! Started by `vhost`. It accepts one front-end at a time and has `kernel_nbd` check each message.
+//! Started by `vhost`. It accepts one front-end at a time and has `device` check each message.
 //! It sends the resulting orders to the workers, and the reply once they have executed them. It
 //! shares nothing with workers except mailboxes. Must not know: virtqueues, requests.
 //!

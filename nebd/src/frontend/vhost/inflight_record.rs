@@ -2,7 +2,7 @@
 //! (vhost-user specification, "Inflight I/O tracking", split virtqueues). The front-end keeps the
 //! memory while nebd is away, and gives it to the next nebd.
 //!
-//! Made by `kernel_nbd`, updated by `virtqueue`. [`tracker`] defines the order of the steps. Must
+//! Made by `device`, updated by `virtqueue`. [`tracker`] defines the order of the steps. Must
 //! not know: what the descriptors mean. `complete_once`: after a crash, exactly the heads that were
 //! fetched and not answered come back.
 //!

@@ -1,7 +1,7 @@
 //! Orders from control to workers, reports from workers to control, and the mailboxes that carry
 //! both.
 //!
-//! Used by `control`, `kernel_nbd` and `worker`. Each order is answered by exactly one
+//! Used by `control`, `device` and `worker`. Each order is answered by exactly one
 //! [`Report::Executed`].
 
 use super::memory::GuestMemory;

@@ -1,6 +1,6 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
-//! Made by `kernel_nbd`; used by `virtqueue`, `request` and the worker. [`mapping`] holds the bytes
+//! Made by `device`; used by `virtqueue`, `request` and the worker. [`mapping`] holds the bytes
 //! and is protected by [`sigbus_guard`]; [`ring`] and [`dirty_log`] are views of them. Must not
 //! know: messages, descriptors.
 //!

@@ -1,7 +1,7 @@
 //! vhost-user messages: turns the bytes of one message into a checked [`Request`] (vhost-user
 //! specification, "Message Specification" and "Front-end message types").
 //!
-//! Called by `control` between `connection` and `kernel_nbd`. [`reply`] encodes the way back. Must
+//! Called by `control` between `connection` and `device`. [`reply`] encodes the way back. Must
 //! not know: sockets, the state of the device. `guest_cannot_crash_us`: sizes, flags and numbers of
 //! descriptors are checked once, here. Descriptors that a message does not need are closed.
 //! Integers are in the machine's byte order, because both ends are on one host.

@@ -1,6 +1,6 @@
 //! What a front-end has set for one queue.
 //!
-//! Owned by `kernel_nbd`. Must not know: other queues.
+//! Owned by `device`. Must not know: other queues.
 
 use super::Refusal;
 use crate::frontend::vhost::config_space;

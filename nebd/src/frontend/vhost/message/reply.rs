@@ -1,6 +1,6 @@
 //! Messages to the front-end: replies, and the one message that the device sends unasked.
 //!
-//! Called by `kernel_nbd` and `control`. Must not know: sockets.
+//! Called by `device` and `control`. Must not know: sockets.
 
 use super::{
     FLAG_REPLY, GET_CONFIG, GET_INFLIGHT_FD, GET_VRING_BASE, HEADER_BYTES, InflightLayout,
