@@ -11,6 +11,7 @@ use crate::guest::BURST;
 use crate::kernel;
 use crate::plan::{any, chance, draw, up_to};
 use anyhow::ensure;
+use spline_admin::Error;
 use spline_admin::tiers::WalkAction;
 use spline_admin::volumes::{Attributes, SnapshotDisposal};
 use spline_types::VolumeName;
@@ -175,8 +176,13 @@ impl TieredFiles {
 
         let (name, is_lazy, plain) =
             (calls.new_name("restored"), chance(0.5), Attributes::default());
-        let restore =
-            async || calls.mds.restore_backup(&id, None, &name, is_lazy, None, &plain).await;
+        let restore = async || {
+            match calls.mds.restore_backup(&id, None, &name, is_lazy, None, &plain).await {
+                // An answer was lost, and a file server has opened the volume for its tier.
+                Err(Error::AlreadyExists(why)) if why.contains("has been opened since") => Ok(()),
+                restored => restored.map(drop),
+            }
+        };
         calls.persist(&format!("restore {id} as {name}"), restore).await;
         (self.name, self.contents) = (name, snapshot.contents);
     }
@@ -185,7 +191,7 @@ impl TieredFiles {
         self.unmount().await;
         let (mds, snapshots) = (&self.calls.mds, Some(SnapshotDisposal::Delete));
         let delete = async || match mds.delete(&self.name, true, snapshots, false).await {
-            Err(spline_admin::Error::NotFound(_)) => Ok(()),
+            Err(Error::NotFound(_)) => Ok(()),
             deleted => deleted.map(drop),
         };
         self.calls.persist(&format!("delete {}", self.name), delete).await;
