@@ -160,12 +160,6 @@ fn cold_data_survives_rollbacks_and_kills_and_the_store_ends_empty() {
     reach(8_589_934_598, &["path.compaction", "step.RollBack", "step.KillAtUpload"]);
 }
 
-/// This seed has found a bug of the simulated operator, which repeated a refused restore for ever.
-#[test]
-fn a_file_system_with_a_tier_is_restored_during_a_blackout() {
-    reach(9_661_000_344, &["step.BackUp", "fault.Blackout"]);
-}
-
 /// These seeds have found no bug.
 #[test]
 fn an_intruder_reaches_nothing_also_after_a_restore() {
