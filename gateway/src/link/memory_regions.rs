@@ -2,7 +2,7 @@
 //!
 //! Made by the link. Knows: which memory is mapped. Must not know: requests, sockets.
 //! `guest_cannot_crash_us`: each piece of a request is checked against its region before it is
-//! used; memory that could vanish is only accessed by the kernel. `bounded`: at most
+//! used; memory that vanishes fails its requests. `bounded`: at most
 //! [`REGIONS_MAX`] regions for each link, [`REGIONS_IN_ALL_MAX`] for all links.
 
 use smallvec::SmallVec;
@@ -17,9 +17,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Most regions of one link: the 509 of a guest, and as many old ones that requests still use.
 pub(crate) const REGIONS_MAX: usize = 1100;
 
-/// Most regions of all links of this process: half of the mappings that Linux allows a process by
-/// default (vm.max_map_count).
-const REGIONS_IN_ALL_MAX: usize = 32_768;
+/// Most regions of all links of this process. Each may need a SIGBUS guard.
+const REGIONS_IN_ALL_MAX: usize = spline_link::sigbus_guard::GUARDS_MAX;
 /// The current number of regions.
 static REGIONS: AtomicUsize = AtomicUsize::new(0);
 
@@ -93,7 +92,8 @@ pub(crate) fn vanished(volume: &dyn Display) -> Fault {
     tracing::warn!(
         %volume,
         fault = fault.name(),
-        "memory of a request has vanished: the process that shared it has truncated its file"
+        "memory of a request has vanished: its file was truncated, or no page was free for it; \
+         restart the guest"
     );
     fault
 }

@@ -57,6 +57,7 @@ mod mapping;
 pub mod owner_pid;
 pub mod ring;
 pub mod shared_memory;
+pub mod sigbus_guard;
 mod version;
 pub mod welcome;
 

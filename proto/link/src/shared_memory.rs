@@ -4,11 +4,11 @@
 //! the regions that nebd shares. Must not know: what the memory contains.
 //!
 //! `guest_cannot_crash_us`: if a file is truncated while it is mapped, touching a page that has
-//! vanished ends the process. So this module touches bytes only if the file is sealed against
-//! truncation ([`SharedMemory::is_sealed`]). In other files it copies them by system calls, which
-//! return an error instead.
+//! vanished raises SIGBUS. So memory has a [`sigbus_guard`](crate::sigbus_guard), unless its file is
+//! sealed against truncation. Once a page has vanished, every access to that memory fails.
 
 use crate::mapping::FileMapping;
+use crate::sigbus_guard::{GUARDS_MAX, Guard, Replace};
 use rustix::fs::{FileType, MemfdFlags, SealFlags};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -33,12 +33,15 @@ pub enum MemoryError {
     /// A socket, pipe, directory or the like.
     #[error("descriptor is not a file that can be mapped")]
     Kind,
+    /// The table of the SIGBUS guard is full.
+    #[error("too many mappings at a time: limit={GUARDS_MAX}")]
+    TooMany,
     /// The kernel refused.
     #[error("mapping failed: error={0}")]
     Io(#[from] io::Error),
 }
 
-/// The memory has vanished, because its owner truncated the file.
+/// The memory has vanished, because its owner truncated the file, or no huge page was free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("shared memory has vanished")]
 pub struct Vanished;
@@ -46,10 +49,11 @@ pub struct Vanished;
 /// A range of a file, mapped for reading and writing.
 #[derive(Debug)]
 pub struct SharedMemory {
+    /// `None` if no page can vanish. First, so that it is dropped before the mapping is removed.
+    guard: Option<Guard>,
     mapping: FileMapping,
     /// Offset in the file.
     offset: u64,
-    sealed: bool,
 }
 
 impl SharedMemory {
@@ -83,8 +87,14 @@ impl SharedMemory {
 
         let mapping = FileMapping::new(fd, offset, length)?;
         // Touching a hole in huge pages fails if no huge page is free.
-        let sealed = !mapping.is_huge() && is_sealed(mapping.fd());
-        Ok(Self { mapping, offset, sealed })
+        let guard = if mapping.is_huge() || !is_sealed(mapping.fd()) {
+            // SAFETY: the order of the fields drops the guard first.
+            let guard = unsafe { Guard::new(&mapping, Replace::Mapping, GUARDS_MAX) };
+            Some(guard.ok_or(MemoryError::TooMany)?)
+        } else {
+            None
+        };
+        Ok(Self { guard, mapping, offset })
     }
 
     /// Bytes.
@@ -104,7 +114,7 @@ impl SharedMemory {
 
     /// Whether the file is sealed, so that no page can vanish.
     pub fn is_sealed(&self) -> bool {
-        self.sealed
+        self.guard.is_none()
     }
 
     /// The address of `length` bytes at `at`, if they are in the memory. Only for system calls,
@@ -118,20 +128,7 @@ impl SharedMemory {
     /// # Errors
     /// If they are not in the memory, or have vanished.
     pub fn read(&self, at: u64, into: &mut [u8]) -> Result<(), Vanished> {
-        if self.sealed {
-            return self.mapping.read(at, into).ok_or(Vanished);
-        }
-        self.pointer(at, into.len()).ok_or(Vanished)?;
-
-        let mut have = 0;
-        while have < into.len() {
-            match rustix::io::pread(self.fd(), &mut into[have..], self.offset + at + have as u64) {
-                Ok(count) if count > 0 => have += count,
-                Err(rustix::io::Errno::INTR) => {}
-                _ => return Err(Vanished),
-            }
-        }
-        Ok(())
+        self.access(|mapping| mapping.read(at, into))
     }
 
     /// Writes `bytes` at `at`.
@@ -139,33 +136,20 @@ impl SharedMemory {
     /// # Errors
     /// If the range is not in the memory, or has vanished.
     pub fn write(&self, at: u64, bytes: &[u8]) -> Result<(), Vanished> {
-        if self.sealed {
-            return self.mapping.write(at, bytes).ok_or(Vanished);
-        }
-        self.pointer(at, bytes.len()).ok_or(Vanished)?;
+        self.access(|mapping| mapping.write(at, bytes))
+    }
 
-        // Writing past the end of a truncated file would make it longer again.
-        let stat = rustix::fs::fstat(self.fd()).map_err(|_| Vanished)?;
-        let end = self.offset + at + bytes.len() as u64;
-        if u64::try_from(stat.st_size).unwrap_or(0) < end {
-            return Err(Vanished);
-        }
-
-        let mut have = 0;
-        while have < bytes.len() {
-            match rustix::io::pwrite(self.fd(), &bytes[have..], self.offset + at + have as u64) {
-                Ok(count) if count > 0 => have += count,
-                Err(rustix::io::Errno::INTR) => {}
-                _ => return Err(Vanished),
-            }
-        }
-        Ok(())
+    fn access(&self, copy: impl FnOnce(&FileMapping) -> Option<()>) -> Result<(), Vanished> {
+        let is_damaged = || self.guard.as_ref().is_some_and(Guard::is_damaged);
+        // Also afterwards: zeros in place of a vanished page must not pass for a guest's data.
+        let is_copied = !is_damaged() && copy(&self.mapping).is_some() && !is_damaged();
+        is_copied.then_some(()).ok_or(Vanished)
     }
 
     /// The eight bytes at `8 * index`. The caller has checked that they are in the memory and that
     /// it is sealed.
     pub(crate) fn cell(&self, index: usize) -> &AtomicU64 {
-        let cell = self.mapping.atomic(8 * index as u64).filter(|_| self.sealed);
+        let cell = self.mapping.atomic(8 * index as u64).filter(|_| self.is_sealed());
         cell.expect("a ring's cells lie in its memory, which is sealed")
     }
 }
@@ -214,6 +198,19 @@ mod tests {
         assert_eq!(memory.write(4000, &[1; 200]), Err(Vanished));
         assert_eq!(memory.read(4090, &mut [0; 10]), Err(Vanished));
         assert_eq!(rustix::fs::fstat(&fd).expect("stats").st_size, 4096);
+    }
+
+    #[test]
+    fn a_read_that_meets_the_damage_fails_and_so_does_all_after_it() {
+        let fd = plain(8192);
+        let memory = SharedMemory::map(fd.try_clone().expect("clones"), 0, 8192).expect("maps");
+        rustix::fs::ftruncate(&fd, 4096).expect("truncates");
+        assert_eq!(memory.read(4096, &mut [0; 512]), Err(Vanished));
+
+        // The mapping is private by now, so it must not be used although the file is whole.
+        rustix::fs::ftruncate(&fd, 8192).expect("grows");
+        assert_eq!(memory.read(0, &mut [0; 512]), Err(Vanished));
+        assert_eq!(memory.write(4096, &[1; 512]), Err(Vanished));
     }
 
     #[test]

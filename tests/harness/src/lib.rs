@@ -23,6 +23,7 @@
 
 mod api;
 pub mod binaries;
+pub mod boot_sector;
 mod browser;
 pub mod ceph;
 pub mod cluster;

@@ -1,8 +1,7 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
-//! Made by `device`; used by `virtqueue`, `request` and the worker. [`mapping`] holds the bytes
-//! and is protected by [`sigbus_guard`]; [`ring`] and [`dirty_log`] are views of them. Must not
-//! know: messages, descriptors.
+//! Made by `device`; used by `virtqueue`, `request` and the worker. [`mapping`] holds the bytes;
+//! [`ring`] and [`dirty_log`] are views of them. Must not know: messages, descriptors.
 //!
 //! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
 //! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most
@@ -11,7 +10,6 @@
 mod dirty_log;
 mod mapping;
 mod ring;
-mod sigbus_guard;
 
 pub use dirty_log::DirtyLog;
 pub use mapping::{MapError, Mapping};

@@ -8,6 +8,7 @@ mod command;
 mod debian;
 mod faults;
 mod file_systems;
+mod memory;
 mod mirrors;
 mod moves;
 mod nbd_client;

@@ -4,14 +4,19 @@
 //! bytes are copied or accessed atomically. An access past the end reads zeros or does nothing.
 //! Must not know: addresses of the guest.
 
-use super::sigbus_guard::Guard;
 use rustix::fs::FileType;
 use spline_link::FileMapping;
+use spline_link::sigbus_guard::{Guard, Replace};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use thiserror::Error;
 use vm_memory::AtomicInteger;
+
+/// Most mappings at a time: several whole memory tables of 509 regions, or many of the few regions
+/// that guests usually have. A replaced memory table keeps its mappings until its last request has
+/// ended, so this limits those tables too (`bounded`).
+const MAPPINGS_MAX: usize = 4096;
 
 /// Why a file cannot be mapped.
 #[derive(Debug, Error)]
@@ -43,7 +48,7 @@ pub enum MapError {
     /// A socket, pipe, directory or the like.
     #[error("descriptor is not a file that can be mapped")]
     Kind,
-    /// The table of the guard is full.
+    /// There are [`MAPPINGS_MAX`] already.
     #[error("too many mappings at a time")]
     TooMany,
     /// The kernel refused.
@@ -82,8 +87,8 @@ impl Mapping {
         }
 
         let bytes = FileMapping::new(fd, offset, length)?;
-        let pages = bytes.addresses();
-        let guard = Guard::new(pages.start, pages.len(), bytes.page_bytes());
+        // SAFETY: the order of the fields drops the guard first.
+        let guard = unsafe { Guard::new(&bytes, Replace::Page, MAPPINGS_MAX) };
         Ok(Self { guard: guard.ok_or(MapError::TooMany)?, bytes })
     }
 

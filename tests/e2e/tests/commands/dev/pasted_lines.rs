@@ -3,6 +3,7 @@
 //! that needs quotes.
 
 use anyhow::{Context, ensure};
+use spline_harness::boot_sector::{self, DEBUG_EXIT, WROTE};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Dev, Tool};
 use std::fs::File;
@@ -20,29 +21,6 @@ const LAST: &str = "the next start finds the data.";
 const IMAGE: u64 = 64 << 20;
 /// Directory of the cluster.
 const DIR: &str = "it's a disk, & more";
-
-/// The smallest guest: a boot sector that writes itself to the next sector of its disk. It uses the
-/// firmware, and so virtio. Then it ends QEMU with the debug-exit device, with [`WROTE`] or another
-/// status.
-const BOOT_SECTOR: [u8; 28] = [
-    0x31, 0xc0, // xor ax, ax
-    0x8e, 0xc0, // mov es, ax
-    0xbb, 0x00, 0x7c, // mov bx, 0x7c00: where the firmware has put this sector
-    0xb8, 0x01, 0x03, // mov ax, 0x0301: write one sector
-    0xb9, 0x02, 0x00, // mov cx, 2: cylinder 0, the second sector
-    0xb6, 0x00, // mov dh, 0: head 0 of the disk that was booted
-    0xcd, 0x13, // int 0x13
-    0xb0, 0x10, // mov al, 0x10
-    0x73, 0x02, // jnc: written
-    0xb0, 0x11, // mov al, 0x11
-    0xe6, 0xf4, // out 0xf4, al
-    0xf4, // hlt
-    0xeb, 0xfd, // back to hlt
-];
-/// Exit status of QEMU after 0x10 was written to its debug-exit device: twice this number plus one.
-const WROTE: i32 = 0x21;
-/// QEMU's arguments for that device.
-const DEBUG_EXIT: &str = "-display none -no-reboot -device isa-debug-exit,iobase=0xf4,iosize=4";
 
 /// The shell in which the lines are pasted, in a directory with the image that they name.
 struct Terminal {
@@ -80,8 +58,7 @@ impl Terminal {
 fn boot_image(path: &Path) -> anyhow::Result<()> {
     let image = File::create(path)?;
     image.set_len(IMAGE)?;
-    image.write_all_at(&BOOT_SECTOR, 0)?;
-    image.write_all_at(&[0x55, 0xaa], 510)?;
+    image.write_all_at(&boot_sector::bytes(), 0)?;
     Ok(image.write_all_at(b"the end", IMAGE - 7)?)
 }
 
@@ -159,7 +136,7 @@ fn guest_wrote(socket: &Path) -> anyhow::Result<()> {
     let mut connection = Connection::open(socket, "", Duration::from_secs(20))?;
     let sectors = connection.succeed(Kind::Read, 0, 1024, &[])?;
     let (first, second) = sectors.split_at(512);
-    ensure!(first.starts_with(&BOOT_SECTOR) && first == second, "{second:?}");
+    ensure!(first == boot_sector::bytes() && first == second, "{second:?}");
     connection.close()
 }
 

@@ -1,7 +1,7 @@
 use super::*;
-use crate::frontend::vhost::memory::Mapping;
+use crate::shared_memory::{SharedMemory, Vanished};
 use rustix::fs::MemfdFlags;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 
@@ -15,13 +15,16 @@ fn file(bytes: u64) -> OwnedFd {
     fd
 }
 
+fn map(fd: &OwnedFd) -> SharedMemory {
+    SharedMemory::map(fd.try_clone().expect("clones"), 0, PAGE).expect("maps")
+}
+
 /// Dies of a SIGBUS that is none of the guard's, after it has survived one that is.
 fn die(how: &str) {
     let guarded = file(PAGE);
-    let mapping = Mapping::shared(guarded.as_fd(), 0, PAGE).expect("maps");
+    let mapping = map(&guarded);
     rustix::fs::ftruncate(&guarded, 0).expect("shrinks");
-    assert_eq!(mapping.load_u8(0, Ordering::Relaxed), 0);
-    assert!(mapping.is_damaged());
+    assert_eq!(mapping.read(0, &mut [0]), Err(Vanished));
     if how == "sent" {
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::BUS)
             .expect("sends");
@@ -46,10 +49,7 @@ fn a_sigbus_of_others_still_ends_the_process() {
     }
     for how in ["sent", "fault"] {
         let status = Command::new(std::env::current_exe().expect("this program"))
-            .args([
-                "--exact",
-                "frontend::vhost::memory::sigbus_guard::tests::a_sigbus_of_others_still_ends_the_process",
-            ])
+            .args(["--exact", "sigbus_guard::tests::a_sigbus_of_others_still_ends_the_process"])
             .env(HOW, how)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -63,9 +63,9 @@ fn a_sigbus_of_others_still_ends_the_process() {
 fn places_in_the_table_come_back() {
     let fd = file(PAGE);
     let reached = REACHED.load(Ordering::Acquire);
-    for _ in 0..ENTRIES * 2 {
-        drop(Mapping::shared(fd.as_fd(), 0, PAGE).expect("there is always a place"));
+    for _ in 0..=GUARDS_MAX {
+        drop(map(&fd));
     }
     // Other tests map at the same time.
-    assert!(REACHED.load(Ordering::Acquire) < reached + ENTRIES / 2);
+    assert!(REACHED.load(Ordering::Acquire) < reached + GUARDS_MAX / 2);
 }

@@ -1,21 +1,32 @@
 //! The SIGBUS guard. A front-end may truncate a file that it has shared while the file is mapped.
 //! Touching a page that has vanished must not end this process (`guest_cannot_crash_us`).
 //!
-//! Called by `mapping`. If a page of a guarded mapping has vanished, it is replaced by a private
-//! page of zeros, the mapping is marked as damaged, and the access continues. Any other SIGBUS ends
-//! the process, as it does by default. Must not know: what is mapped.
+//! Used by [`shared_memory`](crate::shared_memory), and by nebd for the memory of guests. If a page
+//! of a guarded mapping has vanished, the mapping is marked as damaged, private zeros take the
+//! page's place, and the access continues. Any other SIGBUS ends the process, as it does by
+//! default. Must not know: what is mapped.
 //!
 //! The signal handler takes no lock and allocates no memory: the mappings are in a static table of
 //! atomics.
 
+use crate::FileMapping;
 use std::ptr;
 use std::sync::Once;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, compiler_fence, fence};
 
-/// Most mappings that are guarded at a time: several whole memory tables of 509 regions, or many of
-/// the few regions that guests usually have. A replaced memory table keeps its entries until its
-/// last request has ended, so this limits those tables too (`bounded`).
-const ENTRIES: usize = 4096;
+/// Most mappings that are guarded at a time: half of the mappings that Linux allows a process by
+/// default (vm.max_map_count). Entries that were never used take no memory.
+pub const GUARDS_MAX: usize = 32_768;
+
+/// What zeros replace when a page has vanished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replace {
+    /// That page. The others stay shared.
+    Page,
+    /// The whole mapping. Unlike single pages, this takes no further mappings of the kernel, so
+    /// one guest can not use up those of a process that serves many.
+    Mapping,
+}
 
 struct Entry {
     taken: AtomicBool,
@@ -23,18 +34,20 @@ struct Entry {
     start: AtomicUsize,
     length: AtomicUsize,
     page: AtomicUsize,
+    replaces_all: AtomicBool,
     damaged: AtomicBool,
 }
 
-static TABLE: [Entry; ENTRIES] = [const {
+static TABLE: [Entry; GUARDS_MAX] = [const {
     Entry {
         taken: AtomicBool::new(false),
         start: AtomicUsize::new(0),
         length: AtomicUsize::new(0),
         page: AtomicUsize::new(0),
+        replaces_all: AtomicBool::new(false),
         damaged: AtomicBool::new(false),
     }
-}; ENTRIES];
+}; GUARDS_MAX];
 /// Entries from here on were never used.
 static REACHED: AtomicUsize = AtomicUsize::new(0);
 static INSTALL: Once = Once::new();
@@ -42,26 +55,38 @@ static INSTALL: Once = Once::new();
 /// An entry of the table. Dropping it ends the guard, which must happen before the mapping is
 /// removed.
 #[derive(Debug)]
-pub(super) struct Guard {
+pub struct Guard {
     entry: usize,
 }
 
 impl Guard {
-    /// Guards `length` bytes from `start` on, whose pages have `page` bytes. `None` if the table is
-    /// full.
-    pub(super) fn new(start: usize, length: usize, page: usize) -> Option<Self> {
+    /// Guards a mapping. `None` if the first `entries_max` entries of the table are taken.
+    ///
+    /// # Safety
+    /// The guard must be dropped before the mapping. Otherwise a SIGBUS could replace whatever is
+    /// mapped there next.
+    pub unsafe fn new(mapping: &FileMapping, replace: Replace, entries_max: usize) -> Option<Self> {
         INSTALL.call_once(install);
-        let entry = TABLE.iter().position(|entry| !entry.taken.swap(true, Ordering::AcqRel))?;
-        REACHED.fetch_max(entry + 1, Ordering::AcqRel);
-        TABLE[entry].damaged.store(false, Ordering::Release);
-        TABLE[entry].length.store(length, Ordering::Release);
-        TABLE[entry].page.store(page, Ordering::Release);
-        TABLE[entry].start.store(start, Ordering::Release);
-        Some(Self { entry })
+        let take = |entry: &Entry| {
+            !entry.taken.load(Ordering::Relaxed) && !entry.taken.swap(true, Ordering::AcqRel)
+        };
+        let index = TABLE.iter().take(entries_max).position(take)?;
+        REACHED.fetch_max(index + 1, Ordering::AcqRel);
+
+        let entry = &TABLE[index];
+        entry.damaged.store(false, Ordering::Release);
+        entry.length.store(mapping.addresses().len(), Ordering::Release);
+        entry.page.store(mapping.page_bytes(), Ordering::Release);
+        entry.replaces_all.store(replace == Replace::Mapping, Ordering::Release);
+        entry.start.store(mapping.addresses().start, Ordering::Release);
+        Some(Self { entry: index })
     }
 
-    /// Whether a page of it has vanished.
-    pub(super) fn is_damaged(&self) -> bool {
+    /// Whether a page of the mapping has vanished, also during the accesses before this call.
+    pub fn is_damaged(&self) -> bool {
+        // The handler, of this thread or another, may have replaced the bytes just copied.
+        compiler_fence(Ordering::SeqCst);
+        fence(Ordering::Acquire);
         TABLE[self.entry].damaged.load(Ordering::Acquire)
     }
 }
@@ -81,12 +106,8 @@ fn install() {
         ours.sa_sigaction = on_sigbus as *const () as usize;
         ours.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         libc::sigemptyset(&raw mut ours.sa_mask);
-        if libc::sigaction(libc::SIGBUS, &raw const ours, ptr::null_mut()) != 0 {
-            tracing::error!(
-                "SIGBUS cannot be handled; a front-end that truncates its memory would end this \
-                 process"
-            );
-        }
+        // It fails only for a wrong signal or pointer.
+        libc::sigaction(libc::SIGBUS, &raw const ours, ptr::null_mut());
     }
 }
 
@@ -109,7 +130,7 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
     }
 }
 
-/// Replaces the page at `address` by zeros, if it is guarded.
+/// Replaces the page at `address`, or its whole mapping, by zeros, if it is guarded.
 ///
 /// # Safety
 /// Only for an address whose access has just raised SIGBUS.
@@ -125,12 +146,16 @@ unsafe fn replace(address: usize) -> bool {
             continue;
         }
         entry.damaged.store(true, Ordering::Release);
+
         let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        let place = (address - address % page) as *mut libc::c_void;
-        // SAFETY: the page lies in a mapping of ours, which starts and ends at multiples of `page`.
-        let placed =
-            unsafe { libc::mmap(place, page, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
-        return placed != libc::MAP_FAILED;
+        let zero = |start: usize, length: usize| {
+            let access = libc::PROT_READ | libc::PROT_WRITE;
+            // SAFETY: these are whole pages of a mapping of ours.
+            unsafe { libc::mmap(start as *mut _, length, access, flags, -1, 0) != libc::MAP_FAILED }
+        };
+        // A kernel that does not overcommit memory may refuse the whole mapping.
+        return (entry.replaces_all.load(Ordering::Acquire) && zero(start, length))
+            || zero(address - address % page, page);
     }
     false
 }
