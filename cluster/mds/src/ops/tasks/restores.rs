@@ -95,21 +95,24 @@ impl Tasks {
 
     /// Refuses if an earlier restore has made this volume, and it may have other content by now.
     pub(crate) async fn require_unused(&self, id: &str, name: &VolumeName) -> Result<(), Refusal> {
-        let is_used = |state: &MetaState| {
-            state.volume_named(name).is_some_and(|volume| {
-                volume.run.is_some()
-                    && matches!(&volume.lineage.source,
-                        Some(Source::Backup(source)) if source == id)
+        let advice = |state: &MetaState| {
+            let volume = state.volume_named(name).filter(|volume| volume.run.is_some())?;
+            let is_restored =
+                matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id);
+            is_restored.then(|| match volume.attributes.tier {
+                // Its file server opens it at once, and a tier has only one owner.
+                Some(_) => {
+                    format!("use that file system; spline flatten {name} waits for its copy")
+                }
+                None => "it may have newer data, so choose another name".to_owned(),
             })
         };
-        if self.context.meta_log.read(is_used).await? {
-            Err(Refusal::exists(format!(
+        match self.context.meta_log.read(advice).await? {
+            Some(advice) => Err(Refusal::exists(format!(
                 "the volume exists, and has been opened since it was restored from this backup, \
-                 so nothing was restored; it may have newer data, so choose another name: \
-                 name={name} backup={id}"
-            )))
-        } else {
-            Ok(())
+                 so nothing was restored; {advice}: name={name} backup={id}"
+            ))),
+            None => Ok(()),
         }
     }
 
