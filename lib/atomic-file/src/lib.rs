@@ -1,4 +1,4 @@
-//! Replaces a file as a whole, and syncs directories. All calls block.
+//! Replaces a file as a whole, creates private files, and syncs directories. All calls block.
 //!
 //! Uses only std, whose calls the simulation intercepts. Must never know: what a file holds.
 
@@ -6,6 +6,9 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
+
+/// The permissions of files with secrets or with the data of guests.
+pub const OWNER_ONLY: u32 = 0o600;
 
 /// The permissions of a new file. It never has more, not even while it is written.
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +21,7 @@ pub enum Mode {
 
 impl Mode {
     /// Only for the file's owner.
-    pub const PRIVATE: Self = Self::Masked(0o600);
+    pub const PRIVATE: Self = Self::Masked(OWNER_ONLY);
 }
 
 impl Default for Mode {
@@ -47,6 +50,14 @@ pub struct Options<'a> {
     /// Its path while it is written, in the same directory; by default `PATH.new`. Whatever lies
     /// there is deleted, so writers that may overlap each need their own.
     pub temporary: Option<&'a Path>,
+}
+
+/// As [`File::create`], but only its owner may read a new file.
+///
+/// # Errors
+/// Those of the file system.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(true).mode(OWNER_ONLY).open(path)
 }
 
 /// Replaces or creates a file. Readers find the old content or the new one, never a part. So does

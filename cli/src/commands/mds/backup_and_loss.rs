@@ -70,12 +70,11 @@ async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result
     let path = file.display().to_string();
     ensure!(file.is_file() || !file.exists(), "not a regular file, name one: path={path}");
     let (bytes, keys) = mds.backup().await?;
-    // It has no secret, and the service's user must read the file.
-    replace(&file.canonicalize().unwrap_or_else(|_| file.into()), &bytes, 0o644)
+    replace(&file.canonicalize().unwrap_or_else(|_| file.into()), &bytes)
         .with_context(|| format!("can not write the backup: path={path}"))?;
     let key_path = (!keys.is_empty()).then(|| format!("{path}.key"));
     if key_path.is_some() {
-        replace(&file.with_added_extension("key"), &keys, 0o600)
+        replace(&file.with_added_extension("key"), &keys)
             .with_context(|| format!("can not write the authority's key: path={path}.key"))?;
     }
     output.print(
@@ -115,9 +114,10 @@ fn describe(loss: &Loss) -> String {
     rows + if loss.accepted { ACCEPTED } else { "" }
 }
 
-/// Writes a file durably. If that fails, an older one stays as it is.
-fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+/// Writes a file durably. If that fails, an older one stays as it is. Only its owner may read it:
+/// the metadata has the secrets of NVMe hosts, and the audit log.
+fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
-    let options = Options { mode: Mode::Masked(mode), owner: None, temporary: Some(&temporary) };
+    let options = Options { mode: Mode::PRIVATE, owner: None, temporary: Some(&temporary) };
     replace_durably(path, bytes, options)
 }

@@ -16,7 +16,7 @@ use crate::storage::tables::{Store, TABLES};
 use crate::storage::voters::node_of;
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
-use spline_atomic_file::sync_directory;
+use spline_atomic_file::{create_private, sync_directory};
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
 use spline_rpc::metadata_leader::Failure;
 use spline_trust::{Credentials, HostDir, Role};
@@ -158,7 +158,7 @@ fn create_tables(dir: &Path) -> std::io::Result<()> {
         return Ok(());
     }
     let partial = dir.join(UNFINISHED);
-    File::create(&partial)?;
+    create_private(&partial)?;
     drop(Store::open(&partial)?);
     std::fs::rename(partial, dir.join(TABLES))?;
     sync_directory(dir)

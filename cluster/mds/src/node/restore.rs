@@ -19,7 +19,7 @@ use crate::storage::tables::{Store, TABLES};
 use anyhow::{Context, bail, ensure};
 use catalogue_fetch::Gathering;
 use futures_util::future::LocalBoxFuture;
-use spline_atomic_file::sync_directory;
+use spline_atomic_file::{create_private, sync_directory};
 use spline_types::Level;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -160,7 +160,7 @@ fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetaState, File)> {
     if let Err(fs::TryLockError::WouldBlock) = tables.try_lock_shared() {
         bail!("a metadata server runs on this directory, stop it first: path={path}");
     }
-    let copied = File::create(copy).and_then(|mut to| std::io::copy(&mut tables, &mut to));
+    let copied = create_private(copy).and_then(|mut to| std::io::copy(&mut tables, &mut to));
     let loaded = copied.and_then(|_| Store::open(copy)?.load());
     remove(copy)?;
     Ok((loaded.with_context(|| format!("can not restore path={path}"))?.state, tables))

@@ -3,7 +3,7 @@
 //! Called by recovery, the committer, the preparer and the reader. Tests implement the same traits
 //! with a simulated disk. Knows no format.
 
-use spline_atomic_file::sync_directory;
+use spline_atomic_file::{OWNER_ONLY, sync_directory};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -106,7 +106,7 @@ impl Directory {
 
     fn options(&self) -> OpenOptions {
         let mut options = OpenOptions::new();
-        options.read(true).write(true);
+        options.read(true).write(true).mode(OWNER_ONLY);
         if self.mode != WriteMode::Buffered {
             options.custom_flags(OFlag::O_DIRECT.bits());
         }

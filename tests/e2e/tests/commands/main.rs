@@ -2,6 +2,7 @@
 
 mod config_files;
 mod dev;
+mod file_modes;
 mod file_systems;
 mod interface;
 mod logs;

@@ -6,7 +6,7 @@
 
 use crate::control::address_book::Revision;
 use bytes::{Buf, BufMut};
-use spline_atomic_file::{Options, replace_durably};
+use spline_atomic_file::{Mode, Options, replace_durably};
 use spline_types::{Level, Versions};
 use std::path::Path;
 
@@ -38,10 +38,12 @@ impl Catalogue {
     /// Replaces the file durably. The last catalogue before a restore may know more than the copy
     /// that was restored, so it stays as `catalogue.HISTORY`, without the head: that is a backup.
     pub(super) fn save(&self, dir: &Path) -> std::io::Result<()> {
+        // The metadata has the secrets of NVMe hosts.
+        let private = Options { mode: Mode::PRIVATE, ..Options::default() };
         let before = Self::load(dir);
         if before.revision.history < self.revision.history && !before.data.is_empty() {
             let aside = dir.join(format!("{FILE}.{}", before.revision.history));
-            replace_durably(&aside, &before.data, Options::default())?;
+            replace_durably(&aside, &before.data, private)?;
         }
         let mut bytes = Vec::new();
         bytes.put_u32_le(VERSIONS.at(Level::FIRST));
@@ -49,7 +51,7 @@ impl Catalogue {
         bytes.put_u64_le(self.revision.revision);
         bytes.put_u32_le(crc_fast::crc32_iscsi(&bytes));
         bytes.put_slice(&self.data);
-        replace_durably(&dir.join(FILE), &bytes, Options::default())
+        replace_durably(&dir.join(FILE), &bytes, private)
     }
 }
 

@@ -7,9 +7,9 @@ use crate::store::chunk_map::SLOTS_MAX;
 use crate::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
-use spline_atomic_file::sync_directory;
+use spline_atomic_file::{create_private, sync_directory};
 use spline_process::resource_shortage::remedy;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -125,8 +125,7 @@ impl Slabs {
         }
 
         let (new, path) = (self.dir.join("new-slab"), self.dir.join(Kind::Made.name(first)));
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
+        let file = create_private(&new)?;
         let allocate = |how| fallocate(&file, how, 0, Slab::bytes(slots).cast_signed());
         let ready = allocate(WRITE_ZEROES)
             .or_else(|_| allocate(FallocateFlags::empty()))
