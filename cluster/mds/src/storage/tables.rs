@@ -12,13 +12,18 @@ use crate::state::row_key::Key;
 use crate::state::rows::Loading;
 use crate::state::{MetaState, json_encoding};
 use redb::{
-    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableHandle,
+    WriteTransaction,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::OWNER_ONLY;
 use spline_raft::{Checkpoint, LogPosition};
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, VolumeId};
+use std::borrow::Cow;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Formats of the tables. Unknown formats are refused. Rows of older formats can be read; changed
@@ -116,8 +121,16 @@ impl Store {
     /// # Errors
     /// If the file can not be read or written, another process uses it, or its format is unknown.
     pub fn open(path: &Path) -> io::Result<Self> {
+        // The rows have the secrets of NVMe hosts.
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(OWNER_ONLY)
+            .open(path)?;
         let database =
-            Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(|error| {
+            Database::builder().set_cache_size(CACHE_BYTES).create_file(file).map_err(|error| {
                 failed(&format!("can not open the tables: path={}", path.display()), error)
             })?;
         let store = Self { database };
@@ -134,19 +147,9 @@ impl Store {
             if let Some(row) = known {
                 check_format(serde_json::from_slice(&row)?)?;
             }
-            // Create all tables now, so that reads find them.
-            write.open_table(VOLUMES).map_err(|e| failed("tables", e))?;
-            write.open_table(SEGMENTS).map_err(|e| failed("tables", e))?;
-            write.open_table(DELETIONS).map_err(|e| failed("tables", e))?;
-            write.open_table(CHUNKSERVERS).map_err(|e| failed("tables", e))?;
-            write.open_table(COPYSETS).map_err(|e| failed("tables", e))?;
-            write.open_table(SNAPSHOTS).map_err(|e| failed("tables", e))?;
-            write.open_table(PENDING_ORDERS).map_err(|e| failed("tables", e))?;
-            write.open_table(TASK_TABLE).map_err(|e| failed("tables", e))?;
-            write.open_table(AUDIT).map_err(|e| failed("tables", e))?;
-            write.open_table(NVME_EXPORTS).map_err(|e| failed("tables", e))?;
-            write.open_table(MIRRORS).map_err(|e| failed("tables", e))?;
         }
+        // This creates all tables, so that reads find them.
+        put(&write, &mut std::iter::empty()).map_err(|e| failed("tables", e))?;
         commit(write)
     }
 
@@ -195,7 +198,7 @@ impl Store {
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
             put_format(&write, level)?;
-            put(&write, rows.iter().map(|(key, row)| (*key, row.as_ref())))?;
+            put(&write, &mut rows.iter().map(|(key, row)| (*key, row.as_deref().map(Cow::from))))?;
             put_applied(&write, Some(applied))
         };
         all().map_err(|e| failed("tables", e))?;
@@ -217,28 +220,21 @@ impl Store {
         commit(write)
     }
 
-    /// Replaces all rows in one transaction. Durable when this returns.
+    /// Replaces all rows in one transaction, and keeps only the checkpoint. Durable when this returns.
     ///
     /// # Errors
     /// If the disk fails. Then the old rows are still there.
     pub fn replace(&self, state: &MetaState, applied: Option<LogPosition>) -> io::Result<()> {
         let write = self.begin()?;
         let all = || -> Result<(), redb::Error> {
-            for name in [HOSTS, POOLS, QUOTAS, TOKENS] {
-                write.open_table(META)?.remove(name)?;
+            // The database lists what there is to remove, so no table can be forgotten.
+            for table in write.list_tables()?.filter(|table| table.name() != META.name()) {
+                write.delete_table(table)?;
             }
-            write.delete_table(VOLUMES)?;
-            write.delete_table(SEGMENTS)?;
-            write.delete_table(DELETIONS)?;
-            write.delete_table(CHUNKSERVERS)?;
-            write.delete_table(COPYSETS)?;
-            write.delete_table(SNAPSHOTS)?;
-            write.delete_table(PENDING_ORDERS)?;
-            write.delete_table(TASK_TABLE)?;
-            write.delete_table(AUDIT)?;
-            write.delete_table(NVME_EXPORTS)?;
+            write.open_table(META)?.retain(|name, _| name == CHECKPOINT)?;
+
             put_format(&write, state.format_level())?;
-            put(&write, state.keys().map(|key| (key, state.row(key))))?;
+            put(&write, &mut state.keys().map(|key| (key, state.row(key).map(Cow::Owned))))?;
             put_applied(&write, applied)
         };
         all().map_err(|e| failed("tables", e))?;
@@ -330,7 +326,7 @@ pub(crate) fn check_format(format: u32) -> io::Result<()> {
 
 fn put(
     write: &WriteTransaction,
-    rows: impl Iterator<Item = (Key, Option<impl AsRef<[u8]>>)>,
+    rows: &mut dyn Iterator<Item = (Key, Option<Cow<'_, [u8]>>)>,
 ) -> Result<(), redb::Error> {
     let mut volumes = write.open_table(VOLUMES)?;
     let mut segments = write.open_table(SEGMENTS)?;
@@ -345,7 +341,7 @@ fn put(
     let mut mirrors = write.open_table(MIRRORS)?;
 
     for (key, row) in rows {
-        let row = row.as_ref().map(AsRef::as_ref);
+        let row = row.as_deref();
         match key {
             Key::Counters => {
                 if let Some(row) = row {
@@ -437,3 +433,46 @@ impl From<Position> for LogPosition {
 
 /// File name of the tables.
 pub(crate) const TABLES: &str = "meta.redb";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Has a row of each kind, which the tests of the rows check.
+    const SAMPLES: &str = include_str!("../state/rows/rows.tsv");
+
+    fn keys_in(store: &Store) -> Vec<Key> {
+        let mut keys = Vec::new();
+        let reading = store.reading().expect("reads");
+        let visit = |key, _: &[u8]| {
+            keys.push(key);
+            Ok(())
+        };
+        reading.rows(visit).expect("reads");
+        keys
+    }
+
+    #[test]
+    fn each_kind_of_row_is_read_back_and_none_outlives_a_replacement() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = Store::open(&dir.path().join(TABLES)).expect("opens");
+        let sample = |line: &str| {
+            let (key, row) = line.split_once('\t').expect(line);
+            (serde_json::from_str(key).expect(line), Some(row.into()))
+        };
+        let rows: Vec<(Key, Option<Vec<u8>>)> = SAMPLES.lines().map(sample).collect();
+        let position = LogPosition { term: 1, node: 1, index: 7 };
+        let checkpoint = Checkpoint { position: Some(position), ..Checkpoint::default() };
+        store.record(&rows, position, Level::FIRST).expect("writes");
+        store.record_checkpoint(&checkpoint).expect("writes");
+
+        let stored = keys_in(&store);
+        for (key, _) in &rows {
+            assert!(stored.contains(key), "{key:?}");
+        }
+
+        store.replace(&MetaState::default(), None).expect("replaces");
+        assert_eq!(keys_in(&store), [Key::Counters]);
+        assert_eq!(store.checkpoint().expect("reads").position, Some(position));
+    }
+}
