@@ -21,12 +21,17 @@
 //! snapshots, and of backups (`backup:NAME`). f350413f, release 0.1.0, has level 5 and the same
 //! layout, with a wrapping key in `keys`.
 //!
+//! b454e55b, release 0.2.0, has level 6. It adds a tenant, a volume that a move has encrypted, and
+//! two file systems. All data of `cold` lies in the store `tier`, which the cluster expects at
+//! [`TIER`]. A line `fs:NAME` has length and SHA-256 of what `system::LISTING` prints in a mount.
+//!
 //! Later builds connect to the addresses in an archive at first, so new archives should use
 //! loopback addresses that nothing else uses.
 
 use anyhow::{Context, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use spline_fault::block;
+use spline_fault::operator::insist;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::tool::Tool;
 use spline_harness::vhost::{DeviceOptions, VhostExport};
@@ -43,6 +48,9 @@ const WRITTEN_BEFORE: u64 = 1500;
 /// Offset of the test's writes: the start of the second chunk, which no archive has used up to its
 /// end.
 const OFFSET: u64 = 16 << 20;
+
+/// Where the metadata of b454e55b has the store of its tier. No command changes that.
+const TIER: &str = "/tmp/spline-released-tier";
 
 /// Copies the whole content of an export to a file.
 fn copy(export: &Export, file: &Path) -> anyhow::Result<()> {
@@ -197,10 +205,14 @@ fn released(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(file)
 }
 
+fn start(release: &str) -> anyhow::Result<Cluster> {
+    let data = Some(released(&format!("{release}.tar.gz")));
+    Cluster::start_as(&Shape { data, ..Shape::default() })
+}
+
 /// Starts the cluster of an archive that has a store, with a worker and that store.
 fn start_with_store(release: &str) -> anyhow::Result<(Cluster, Process)> {
-    let data = Some(released(&format!("{release}.tar.gz")));
-    let cluster = Cluster::start_as(&Shape { data, ..Shape::default() })?.with_key_dir()?;
+    let cluster = start(release)?.with_key_dir()?;
     let worker = cluster.start_worker("")?;
     let store = cluster.dir().join("store");
     wait_until("a worker to test the store", cluster::START_LIMIT, || {
@@ -211,8 +223,9 @@ fn start_with_store(release: &str) -> anyhow::Result<(Cluster, Process)> {
 
 /// Compares each volume, snapshot and backup of the release's list.
 fn all_reads_as_listed(cluster: &Cluster, release: &str) -> anyhow::Result<()> {
-    let backups = cluster.spline(&["backup", "ls"])?;
-    for line in std::fs::read_to_string(released(&format!("{release}.expected")))?.lines() {
+    let backups = cluster.spline(&["backup", "ls", "--store", "moved"])?;
+    let expected = std::fs::read_to_string(released(&format!("{release}.expected")))?;
+    for line in expected.lines().filter(|line| !line.starts_with("fs:")) {
         let [mut name, bytes, sha256] = line.split(' ').collect::<Vec<_>>()[..] else {
             anyhow::bail!("not name, bytes, digest: {line:?}");
         };
@@ -222,7 +235,7 @@ fn all_reads_as_listed(cluster: &Cluster, release: &str) -> anyhow::Result<()> {
             let id = listed
                 .and_then(|it| it["id"].as_str())
                 .with_context(|| format!("{name}: {backups}"))?;
-            cluster.spline(&["backup", "restore", id, backup, "--lazy"])?;
+            cluster.spline(&["backup", "restore", id, backup, "--lazy", "--store", "moved"])?;
             name = backup;
         }
         reads_as(cluster, name, bytes, sha256)?;
@@ -230,12 +243,68 @@ fn all_reads_as_listed(cluster: &Cluster, release: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks fields in the output of commands. Each field is a JSON pointer.
+fn ensure_fields(cluster: &Cluster, fields: &[(&str, &str, Value)]) -> anyhow::Result<()> {
+    for (command, field, expected) in fields {
+        let said = insist(cluster, &Vec::from_iter(command.split(' ')))?;
+        ensure!(said.pointer(field) == Some(expected), "{command}: {field}!={expected} in {said}");
+    }
+    Ok(())
+}
+
+/// The module `system` compares the files, which takes mounts.
+#[test]
+fn volumes_tenants_and_backups_of_b454e55b_are_complete() -> anyhow::Result<()> {
+    ensure!(
+        Path::new(TIER).symlink_metadata().is_err(),
+        "this test's servers would use another cluster's store, move it away: path={TIER}"
+    );
+    let (cluster, _worker) = start_with_store("b454e55b")?;
+    all_reads_as_listed(&cluster, "b454e55b")?;
+
+    let fields = [
+        ("cluster status", "/level", json!(6)),
+        ("tenant ls", "/tenants/0/name", json!("acme")),
+        ("tenant ls", "/tenants/0/max_bytes", json!(1 << 30)),
+        ("tenant ls", "/tenants/0/volumes", json!(1)),
+        ("volume info acme/web", "/tenant", json!("acme")),
+        ("volume info moved", "/key", json!("main")),
+        ("volume info base", "/labels/env", json!("prod")),
+        ("volume info base", "/protected", json!(true)),
+        ("volume info rolled", "/limits/iops", json!(5000)),
+        ("volume info secret-clone", "/key", json!("main")),
+        ("volume info third", "/key", json!("main")),
+        ("snapshot schedule", "/0/rule", json!("every day at 03:00 keep 2 daily")),
+        ("quota ls", "/1/prefix", json!("team-a/")),
+        ("quota ls", "/1/max_bytes", json!(1 << 30)),
+        ("token ls", "/0/name", json!("look")),
+        ("token ls", "/0/role", json!("viewer")),
+    ];
+    ensure_fields(&cluster, &fields)?;
+
+    let _server = cluster.start_file_server()?;
+    let fields = [
+        ("fs ls", "/file_systems/0/name", json!("cold")),
+        ("fs ls", "/file_systems/0/tier/store", json!("tier")),
+        ("fs ls", "/file_systems/1/name", json!("shared")),
+        ("fs check shared", "/inodes", json!(102)),
+        ("fs check cold", "/cold_bytes", json!(3_381_318)),
+        ("fs quota shared", "/0/path", json!("/limited")),
+        ("fs quota shared", "/0/bytes_max", json!(10 << 20)),
+    ];
+    ensure_fields(&cluster, &fields)?;
+
+    cluster.spline(&["backup", "create", "secret", "--to", "moved"])?;
+    cluster.spline(&["backup", "sweep", "moved"])?;
+    cluster.spline(&["backup", "verify", "--store", "moved"]).map(drop)
+}
+
 #[test]
 fn volumes_keys_and_backups_of_f350413f_are_complete() -> anyhow::Result<()> {
     let (cluster, _worker) = start_with_store("f350413f")?;
     all_reads_as_listed(&cluster, "f350413f")?;
 
-    for (command, field, expected) in [
+    let fields = [
         ("cluster status", "/level", json!(5)),
         ("volume info base", "/labels/env", json!("prod")),
         ("volume info base", "/protected", json!(true)),
@@ -247,10 +316,8 @@ fn volumes_keys_and_backups_of_f350413f_are_complete() -> anyhow::Result<()> {
         ("quota ls", "/0/max_bytes", json!(1 << 30)),
         ("token ls", "/0/name", json!("look")),
         ("token ls", "/0/role", json!("viewer")),
-    ] {
-        let said = cluster.spline(&Vec::from_iter(command.split(' ')))?;
-        ensure!(said.pointer(field) == Some(&expected), "{command}: {field}!={expected} in {said}");
-    }
+    ];
+    ensure_fields(&cluster, &fields)?;
 
     cluster.spline(&["backup", "create", "secret"])?;
     cluster.spline(&["backup", "sweep"])?;
@@ -304,6 +371,88 @@ fn data_of_killed_released_builds_is_complete() -> anyhow::Result<()> {
     ["8c08398-killed", "3d88c48-killed"]
         .into_iter()
         .try_for_each(|release| opens_whole(release).with_context(|| format!("release={release}")))
+}
+
+mod system {
+    use super::*;
+    use spline_harness::{Mount, ports};
+    use std::ffi::OsString;
+
+    /// Prints the names and attributes of all files below the working directory, and their digests.
+    const LISTING: &str = r"
+        export LC_ALL=C
+        find . -mindepth 1 \( -type d -printf '%P d %m %U\n' \
+            -o -printf '%P %y %m %U %n %s %l\n' \) | sort
+        find . -type f -print0 | sort -z | xargs -0 sha256sum";
+
+    /// Runs a program with an empty `/tmp` of its own, and the store of the cluster's directory
+    /// `$1` at `$0`. That directory and the program's are kept, if they lie in `/tmp`.
+    const WITH_TIER: &str = r#"
+        cd /tmp
+        mount -t tmpfs tmpfs /tmp
+        for dir in "$1" "${2%/*}"; do
+            case $dir in /tmp/*)
+                mkdir -p "$dir"
+                mount --no-canonicalize --bind "/proc/self/cwd/${dir#/tmp/}" "$dir"
+            esac
+        done
+        mkdir "$0"
+        mount --bind "$1/tier" "$0"
+        shift
+        exec "$@""#;
+
+    /// Starts a file server in a mount namespace, so that the machine's [`TIER`] is not touched.
+    fn start_file_server(cluster: &Cluster) -> anyhow::Result<Process> {
+        let addresses = ports::free(2)?;
+        let config = format!(
+            "mds = [\"{}\"]\nlisten = \"{}\"\nmetrics_listen = \"{}\"\n{}",
+            cluster.mds_address(),
+            addresses[0],
+            addresses[1],
+            cluster.key_setting()
+        );
+        let plain = cluster::configured(cluster.dir(), "fileserver", "spline-fileserver", &config)?
+            .command();
+
+        let unshare = ["--mount", "--propagation", "private", "sh", "-euc", WITH_TIER, TIER];
+        let mut arguments = Vec::from(unshare.map(OsString::from));
+        arguments.push(cluster.dir().canonicalize()?.into());
+        arguments.push(Path::new(plain.get_program()).canonicalize()?.into());
+        arguments.extend(plain.get_args().map(OsString::from));
+
+        let mut server = Process::new("fileserver", "unshare".into(), arguments, cluster.dir());
+        server.start()?;
+        wait_until("a file server", cluster::START_LIMIT, || {
+            Ok(Some(std::net::TcpStream::connect(addresses[0])?))
+        })
+        .with_context(|| server.log_tail())?;
+        Ok(server)
+    }
+
+    #[test]
+    fn file_systems_of_b454e55b_are_complete() -> anyhow::Result<()> {
+        let cluster = start("b454e55b")?;
+        let _server = start_file_server(&cluster)?;
+        let expected = std::fs::read_to_string(released("b454e55b.expected"))?;
+
+        for name in ["shared", "shared@one", "cold"] {
+            let mount = Mount::new(&cluster, name, "a", &[])?;
+            let bash = Tool::new("bash").args(["-euo", "pipefail", "-c", LISTING]);
+            let listing = bash.within(mount.path()).run()?;
+            let file = cluster.dir().join("listing");
+            std::fs::write(&file, &listing)?;
+            let found = format!("fs:{name} {} {}", listing.len(), digest(&file)?);
+            ensure!(expected.lines().any(|line| line == found), "not listed: {found}\n{listing}");
+
+            if !name.contains('@') {
+                std::fs::write(mount.path().join("added"), "by this build")?;
+            }
+            mount.unmount()?;
+        }
+
+        cluster.spline(&["fs", "check", "shared"])?;
+        cluster.spline(&["fs", "check", "cold", "--data"]).map(drop)
+    }
 }
 
 mod soak {
