@@ -242,6 +242,8 @@ fn json_fields_stay() -> Result<()> {
         ("token ls", ""),
         ("token rm", "t"),
         ("console", "--url http://localhost"),
+        ("tenant add", "acme --size 1G"),
+        ("tenant ls", ""),
     ] {
         let words = Vec::from_iter(command.split(' ').chain(arguments.split_whitespace()));
         add_fields(command, &dev.spline(&words).with_context(|| command.to_owned())?, &mut names);
