@@ -48,10 +48,12 @@ SIM ?= --seconds $(SIM_SECONDS)
 # For make sim-pgo: it must be of the LLVM that rustc uses.
 LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 # For make upgrade: the last released commit, the newest level that it knows, and the directory of its binaries.
-RELEASED ?= f350413f
-RELEASED_LEVEL ?= 5
+RELEASED ?= b454e55b
+RELEASED_LEVEL ?= 6
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
 RELEASED_SERVERS = spline-mds spline-chunkserver spline-gateway spline-nebd $(if $(filter-out 0,$(RELEASED_LEVEL)),spline-worker)
+# For the nightly part older: the releases before it, each as COMMIT:LEVEL.
+OLDER ?= f350413f:5 d05b7a7:3 8c08398:0
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
@@ -99,7 +101,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released upgrade broken fuzz fuzz-tools fmt deny \
+.PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools doc-tests tests-default tests-system guest-images \
 	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
@@ -160,6 +162,7 @@ nightly: root toolchain
 	@SPLINE_STEP_LIMIT=$(PART_LIMIT) .ci/steps --keep-going $@ \
 		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \
 		$(if $(filter $(NEEDS_RELEASED),$(NIGHTLY_PARTS)),released) \
+		$(if $(filter nightly-older,$(NIGHTLY_PARTS)),released-older) \
 		$(if $(filter $(NEEDS_OPTIMISED),$(NIGHTLY_PARTS)),optimised-programs) $(NIGHTLY_PARTS)
 
 optimised-programs: BINARIES += spline-csi
@@ -190,10 +193,14 @@ nightly-upgrade: upgrade
 nightly-sim: SIM_SECONDS = 900
 nightly-sim: sim
 
+# The tests of the profile need a release that can run beside this build, which one of level 0 cannot.
 nightly-older:
-	$(MAKE) upgrade RELEASED=d05b7a7 RELEASED_LEVEL=3
-	SPLINE_RELEASED_DIR="$(abspath $(TARGET)/released/d05b7a7)" SPLINE_ROUNDS=2 $(NEXTEST) --tests --profile older --test-threads $(JOBS)
-	$(MAKE) upgrade RELEASED=8c08398 RELEASED_LEVEL=0
+	set -e; for release in $(OLDER); do \
+		commit=$${release%:*} level=$${release#*:}; \
+		$(MAKE) upgrade RELEASED=$$commit RELEASED_LEVEL=$$level; \
+		[ $$level = 0 ] || SPLINE_RELEASED_DIR="$(abspath $(TARGET))/released/$$commit" SPLINE_ROUNDS=2 \
+			$(NEXTEST) --tests --profile older --test-threads $(JOBS); \
+	done
 
 nightly-workflows: actionlint
 	actionlint .github/workflows/*.yml
@@ -240,6 +247,9 @@ released: toolchain
 		--target-dir "$$dir/source/target" $(addprefix -p ,spline $(RELEASED_SERVERS)) \
 		--config profile.dev.debug=false --config 'profile.dev.package."*".opt-level=0' --config profile.dev.package.crc-fast.opt-level=2; \
 	for name in $(RELEASED_SERVERS) spline; do mv "$$dir/source/target/debug/$$name" "$$dir"; done; rm -r "$$dir/source"
+
+released-older:
+	set -e; for release in $(OLDER); do $(MAKE) released RELEASED=$${release%:*} RELEASED_LEVEL=$${release#*:}; done
 
 # Rehearses the rolling upgrade from the last release to this build, and the way back.
 upgrade: released test-programs
