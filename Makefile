@@ -14,6 +14,7 @@
 # make deny         checks the dependencies for known vulnerabilities, their licences and their sources; needs the internet
 # make deb          builds Debian packages
 # make image        builds the container image, without a container engine
+# make dist         builds the files of a release: packages, an archive for other distributions, image, chart and checksums
 # make build && sudo make install
 #                   installs binaries, systemd units, man pages, completions and example configuration; DESTDIR= and PREFIX= as usual
 CARGO ?= cargo
@@ -94,6 +95,8 @@ CONFIGS = gateway.toml mds.toml api.toml nvme.toml fileserver.toml chunkserver/d
 DEB_DIR ?= $(TARGET)/debian
 # The archive that `make image` writes.
 IMAGE ?= $(TARGET)/image/spline.tar
+# Where `make dist` puts the files of a release.
+DIST_DIR ?= $(TARGET)/dist
 
 # Moves the debug information of each binary to NAME.debug. Follows each release build, because cargo puts the whole binaries back.
 SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
@@ -104,7 +107,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 .PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools doc-tests tests-default tests-system guest-images \
 	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
-	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image
+	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
 demo: toolchain
 	$(CARGO) build --profile demo --locked -p spline -p spline-nebd -p spline-mount
@@ -144,7 +147,7 @@ clippy:
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 
 lint-scripts: tools eslint lint-openstack
-	shellcheck .ci/*
+	shellcheck .ci/* packaging/build-* $(addprefix packaging/,crate-licences glibc-version install-archive oci-archive release-notes)
 
 doc-tests:
 	$(CARGO) test --workspace --doc --locked --quiet
@@ -273,8 +276,8 @@ build: toolchain
 
 # Most shells do not expand ~ in NAME=~/path. Without this check, make would create a directory named ~.
 paths:
-	@for path in "DESTDIR=$(DESTDIR)" "PREFIX=$(PREFIX)" "BIN_DIR=$(BIN_DIR)" "DEB_DIR=$(DEB_DIR)" "IMAGE=$(IMAGE)"; do \
-		case "$$path" in "DESTDIR=~"*|"PREFIX=~"*|"BIN_DIR=~"*|"DEB_DIR=~"*|"IMAGE=~"*) \
+	@for path in "DESTDIR=$(DESTDIR)" "PREFIX=$(PREFIX)" "BIN_DIR=$(BIN_DIR)" "DEB_DIR=$(DEB_DIR)" "IMAGE=$(IMAGE)" "DIST_DIR=$(DIST_DIR)"; do \
+		case "$$path" in "DESTDIR=~"*|"PREFIX=~"*|"BIN_DIR=~"*|"DEB_DIR=~"*|"IMAGE=~"*|"DIST_DIR=~"*) \
 			echo "$$path: the shell does not expand ~ here, write \$$HOME instead"; exit 1;; \
 		esac; \
 	done
@@ -341,6 +344,17 @@ deb: paths $(if $(filter file,$(origin BIN_DIR)),build)
 image: BINARIES += spline-csi
 image: paths $(if $(filter file,$(origin BIN_DIR)),build)
 	@packaging/build-image "$(IMAGE)" $(BINARIES:%="$(BIN_DIR)/%")
+
+# The files of a release, from one build. With BIN_DIR=..., nothing is compiled.
+dist: BINARIES += spline-csi
+dist: paths dist-tools $(if $(filter file,$(origin BIN_DIR)),build)
+	@packaging/build-dist "$(BIN_DIR)" "$(DIST_DIR)" $(BINARIES)
+
+# Says before the long build what would be missing after it.
+dist-tools:
+	@for tool in dpkg-deb:dpkg mmdebstrap:mmdebstrap readelf:binutils; do \
+		command -v $${tool%:*} >/dev/null || { echo "make dist needs $${tool%:*}: sudo apt-get install $${tool#*:}"; exit 1; }; \
+	done
 
 # Fuzzes every parser of untrusted input. Each target of tests/fuzz runs under libFuzzer for FUZZ_SECONDS, starting with its seeds
 # and the corpus of earlier runs. Then the property tests run with more cases than in make test. The first failure ends the run; its

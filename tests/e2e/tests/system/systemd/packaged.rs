@@ -1,5 +1,5 @@
 //! The life of the Debian package of `make deb` on a bare Debian: installed, upgraded under a
-//! running guest, removed, purged.
+//! running guest, removed, purged. Also the archive of `make dist`, with stand-ins for programs.
 
 use super::host::{self, BINARIES, GATEWAY, LIMIT, NEBD};
 use anyhow::{Context, ensure};
@@ -37,6 +37,40 @@ fn another_version(dir: &Path) -> anyhow::Result<String> {
     std::fs::write(&gateway, &program)?;
     std::fs::set_permissions(&gateway, PermissionsExt::from_mode(0o755))?;
     Ok(other)
+}
+
+/// Runs in an empty directory, with the repository as `$1` and the programs' names after it. The
+/// archive is unpacked with a strict umask, which must not reach the installed files.
+const ARCHIVE: &str = r#"
+    tree=$1; shift
+    mkdir bin; for name; do ln -s /bin/true "bin/$name"; done
+    archive=$("$tree/packaging/build-archive" bin out)
+    mkdir unpacked
+    (umask 077; tar -xzf "$archive" --no-same-permissions --strip-components=1 -C unpacked)
+    grep 'glibc 2\.[0-9]' unpacked/README
+
+    export PREFIX=/usr/local
+    (umask 022; make -C "$tree" --silent install BIN_DIR="$PWD/bin" DESTDIR="$PWD/by-make")
+    export DESTDIR=by-archive
+    (umask 077; unpacked/install)
+    rm by-archive/usr/local/share/doc/spline/{LICENSE,copyright,crates.gz}
+    diff --recursive --no-dereference by-make by-archive
+    modes() { find "$1" -printf '%P %m\n' | sort; }
+    diff <(modes by-make) <(modes by-archive)
+
+    echo edited >by-archive/etc/spline/mds.toml
+    unpacked/install
+    unpacked/install --remove
+    grep -x edited by-archive/etc/spline/mds.toml
+    test -z "$(find by-archive/usr ! -type d)"
+"#;
+
+#[test]
+fn the_archive_installs_what_make_installs_and_keeps_the_configuration() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut bash = Command::new("bash");
+    bash.args(["-euxo", "pipefail", "-c", ARCHIVE, "bash"]).arg(host::repository()).args(BINARIES);
+    tool::run(bash.current_dir(dir.path()).env_remove("MAKEFLAGS")).map(drop)
 }
 
 #[test]
