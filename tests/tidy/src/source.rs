@@ -78,7 +78,6 @@ const PAST_THE_SIMULATION: &[&str] = &["rustix", "rdtsc", "rdrand", "asm!", "qua
 const NOT_SIMULATED: &[&str] = &[
     "cluster/nvme/",
     "/tests",
-    "/examples/",
     "cluster/disk/src/uring_engine.rs",
     "proto/trust/src/acceptor.rs",
     "proto/trust/src/private_files.rs",

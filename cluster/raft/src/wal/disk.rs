@@ -81,7 +81,7 @@ impl Directory {
         Directory::open_with(path, None)
     }
 
-    /// Like [`Directory::open`], but with the caller's write mode. For measurements.
+    /// Like [`Directory::open`], but with the caller's write mode. For tests.
     pub fn open_with(path: &Path, mode: Option<WriteMode>) -> Result<Directory, WalError> {
         let failed = |action| move |source| WalError::Io { action, path: path.to_owned(), source };
         std::fs::create_dir_all(path).map_err(failed("create directory"))?;
