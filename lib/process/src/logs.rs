@@ -16,8 +16,7 @@
 //!
 //! The field `fault` marks failed requests, of which thousands may fail at once: the first is
 //! written, then one a minute.
-//! ```
-//! # let (volume, fault) = ("disk0", "no space");
+//! ```text
 //! tracing::warn!(volume, fault, "request failed, add disk space or delete volumes");
 //! ```
 
@@ -28,16 +27,15 @@ mod repeats;
 use crate::environment;
 use anyhow::Context;
 use formatter::{LimitedFormatter, Limiter};
-use std::error::Error;
 use std::fs::File;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::SubscriberBuilder;
-use tracing_subscriber::fmt::format::{DefaultFields, Format};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 /// The default filter. The raft library logs every heartbeat at `info`, and the late messages of
 /// every election at `warn`.
@@ -52,14 +50,22 @@ static LIMITER: LazyLock<Arc<Limiter>> = LazyLock::new(Arc::default);
 /// If the filter does not parse, or logging is already set up.
 pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
     let (filter, strange) = filter(DEFAULT)?;
-    let builder = builder(filter).with_writer(std::io::stderr);
+    let builder = builder().with_writer(std::io::stderr);
     let limiter = Arc::clone(&LIMITER);
     let result = if json {
         let builder = builder.json().flatten_event(true);
-        builder.map_event_format(|format| LimitedFormatter::new(format, true, limiter)).try_init()
+        builder
+            .map_event_format(|format| LimitedFormatter::new(format, true, limiter))
+            .finish()
+            .with(filter)
+            .try_init()
     } else {
         let builder = builder.with_ansi(std::io::stderr().is_terminal());
-        builder.map_event_format(|format| LimitedFormatter::new(format, false, limiter)).try_init()
+        builder
+            .map_event_format(|format| LimitedFormatter::new(format, false, limiter))
+            .finish()
+            .with(filter)
+            .try_init()
     };
     begin(process, result, &strange)
 }
@@ -73,18 +79,18 @@ pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result
     let file = File::options().create(true).append(true).open(path);
     let file = file.with_context(|| format!("can not open the log: path={}", path.display()))?;
     let (filter, strange) = filter(default)?;
-    let builder = builder(filter).with_ansi(false);
+    let builder = builder().with_ansi(false);
     let builder = builder
         .map_event_format(|format| LimitedFormatter::new(format, false, Arc::clone(&LIMITER)));
-    let result = builder.with_writer(Mutex::new(file)).try_init();
+    let result = builder.with_writer(Mutex::new(file)).finish().with(filter).try_init();
     LIMITER.allow_thread();
     begin(process, result, &strange)
 }
 
 /// A message that can not be written is dropped. The library would report that with `eprintln!`,
 /// which panics if standard error is what fails, as on a full disk or when its reader has ended.
-fn builder(filter: EnvFilter) -> SubscriberBuilder<DefaultFields, Format, EnvFilter> {
-    tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter)
+fn builder() -> SubscriberBuilder {
+    tracing_subscriber::fmt().log_internal_errors(false).with_max_level(LevelFilter::TRACE)
 }
 
 /// The process is ready. From now on the logger may start a thread while it holds messages back.
@@ -97,12 +103,12 @@ pub(crate) fn ending() {
     LIMITER.tell(Duration::ZERO);
 }
 
-/// The filter of the environment, and the words in it that were probably meant as levels.
-fn filter(default: &str) -> anyhow::Result<(EnvFilter, Vec<String>)> {
+/// The filter of the environment, and its parts that do not work as they were probably meant.
+fn filter(default: &str) -> anyhow::Result<(Targets, Vec<String>)> {
     let written = environment::variable("SPLINE_LOG").or_else(|| environment::variable("RUST_LOG"));
     let written = written.map(|filter| filter.to_string_lossy().into_owned()).unwrap_or_default();
     let (filter, strange) = completed(&written, default);
-    let filter = EnvFilter::try_new(filter);
+    let filter = filter.parse::<Targets>();
     Ok((
         filter.map_err(|e| anyhow::anyhow!("log filter is refused, see SPLINE_LOG: {e}"))?,
         strange,
@@ -115,14 +121,15 @@ fn filter(default: &str) -> anyhow::Result<(EnvFilter, Vec<String>)> {
 /// part of the program. It may also be a misspelt level, so such words are returned too. The raft
 /// library tells more than errors only if it is named, or at `debug`.
 fn completed(written: &str, default: &str) -> (String, Vec<String>) {
+    let (written, mut strange) = without_conditions(written);
     let mut parts: Vec<String> =
         written.split(',').map(part).filter(|part| !part.is_empty()).collect();
     if parts.is_empty() {
-        return (default.to_owned(), Vec::new());
+        return (default.to_owned(), strange);
     }
     let is_level = |part: &String| part.parse::<LevelFilter>().is_ok();
-    let strange = parts.iter().filter(|part| !is_level(part) && !part.contains(['=', '[', ':']));
-    let strange = strange.cloned().collect();
+    let is_word = |part: &&String| !is_level(part) && !part.contains(['=', ':']);
+    strange.extend(parts.iter().filter(is_word).cloned());
     if !parts.iter().any(is_level) {
         parts.insert(0, "warn".to_owned());
     }
@@ -132,6 +139,18 @@ fn completed(written: &str, default: &str) -> (String, Vec<String>) {
         parts.push("openraft=error".to_owned());
     }
     (parts.join(","), strange)
+}
+
+/// Takes out the conditions on spans and fields, such as `[{volume=a}]`, and returns them too. A
+/// process with such a filter must still start, and logs at least what was asked for.
+fn without_conditions(written: &str) -> (String, Vec<String>) {
+    let (mut rest, mut conditions) = (written.to_owned(), Vec::new());
+    while let Some(start) = rest.find('[')
+        && let Some(length) = rest[start..].find(']')
+    {
+        conditions.push(rest.drain(start..=start + length).collect());
+    }
+    (rest, conditions)
 }
 
 /// Normalises `LEVEL` or `TARGET=LEVEL`: removes blanks, and accepts `warning` as a level.
@@ -146,7 +165,7 @@ fn part(written: &str) -> String {
 
 fn begin(
     process: &str,
-    result: Result<(), Box<dyn Error + Send + Sync>>,
+    result: Result<(), TryInitError>,
     strange: &[String],
 ) -> anyhow::Result<()> {
     result.map_err(|e| anyhow::anyhow!("logging is already set up: {e}"))?;
@@ -158,6 +177,13 @@ fn begin(
     }));
     tracing::info!(process, version = crate::VERSION, pid = std::process::id(), "started");
     for word in strange {
+        if word.starts_with('[') {
+            tracing::warn!(
+                condition = word,
+                "SPLINE_LOG or RUST_LOG has a condition, which is left out; write TARGET=LEVEL"
+            );
+            continue;
+        }
         tracing::warn!(
             word,
             "SPLINE_LOG or RUST_LOG contains a word that is not a level, so it is taken for a \
@@ -181,16 +207,19 @@ mod tests {
             ("warning", "warn,openraft=error"),
             ("Warning, openraft = WARNING", "warn,openraft=warn"),
             ("myapp=debug", "warn,myapp=debug,openraft=error"),
-            (
-                "spline_gateway[{volume=a}]=debug",
-                "warn,spline_gateway[{volume=a}]=debug,openraft=error",
-            ),
             ("error,myapp=debug", "error,myapp=debug"),
             ("myapp=debug,off", "myapp=debug,off"),
         ] {
             assert_eq!(completed(written, DEFAULT), (meant.to_owned(), Vec::new()), "{written:?}");
-            EnvFilter::try_new(meant).expect(meant);
+            meant.parse::<Targets>().expect(meant);
         }
+    }
+
+    #[test]
+    fn a_condition_is_left_out_and_told() {
+        let (filter, told) = completed("spline_gateway[{volume=a,op=b}]=debug", DEFAULT);
+        assert_eq!(filter, "warn,spline_gateway=debug,openraft=error");
+        assert_eq!(told, ["[{volume=a,op=b}]"]);
     }
 
     #[test]
