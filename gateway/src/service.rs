@@ -19,9 +19,9 @@ use crate::upgrade::{HandoverSender, UpgradeError, Upgraded};
 use anyhow::Context;
 use spline_rpc::caller::{Origin, unix};
 use spline_rpc::gateway as pb;
-use spline_rpc::gateway::gateway_server::{Gateway as GatewayService, GatewayServer};
-use spline_rpc::guard::{Guard, Guarded};
-use spline_rpc::server::{self, Connection};
+use spline_rpc::guard::Guard;
+use spline_rpc::router::Router;
+use spline_rpc::server::{self, Incoming};
 use spline_trust::Acceptor;
 use spline_types::VolumeName;
 use std::io;
@@ -73,7 +73,7 @@ impl Admin {
     }
 
     /// Accepts calls until either token is cancelled. Calls received by then are still answered.
-    pub(crate) async fn serve(self, server: Server, over: [CancellationToken; 2]) {
+    pub(crate) async fn serve(self, server: server::Service, over: [CancellationToken; 2]) {
         let listener = tokio::net::TcpListener::from_std(self.listener);
         let gate = listener.map(|listener| Acceptor::new(listener, spline_trust::current()));
         serve(gate.map(server::incoming), server, over).await;
@@ -83,7 +83,7 @@ impl Admin {
 /// As [`Admin::serve`], on the unix socket for users of this host.
 pub(crate) async fn serve_people(
     listener: UnixListener,
-    server: Server,
+    server: server::Service,
     over: [CancellationToken; 2],
 ) {
     serve(unix::incoming(listener), server, over).await;
@@ -106,8 +106,8 @@ pub(crate) async fn take_from_parent(path: &Path) {
 }
 
 async fn serve(
-    incoming: io::Result<impl Stream<Item = Connection>>,
-    server: Server,
+    incoming: io::Result<Incoming>,
+    server: server::Service,
     over: [CancellationToken; 2],
 ) {
     let incoming = match incoming {
@@ -125,15 +125,12 @@ async fn serve(
         tonic::transport::Server::builder().timeout(CALL_LIMIT),
         server,
         incoming,
-        over,
+        Box::pin(over),
     );
     if let Err(error) = served.await {
         error!(%error, "administration service has ended");
     }
 }
-
-/// The service with its access control.
-pub(crate) type Server = Guarded<GatewayServer<Service>>;
 
 /// The implementation of the service.
 pub(crate) struct Service {
@@ -155,13 +152,20 @@ impl Service {
         Self { id, registry, mover, since: SystemTime::now(), handover }
     }
 
-    pub(crate) fn guarded(self: &Arc<Self>, guard: &Guard) -> Server {
-        Guarded::new(GatewayServer::from_arc(Arc::clone(self)), guard)
+    /// The service with its access control.
+    pub(crate) fn guarded(self: &Arc<Self>, guard: &Guard) -> server::Service {
+        let router = Router::<Self>::new(Arc::clone(self))
+            .route(pb::gateway::Status, Self::status)
+            .route(pb::gateway::CloseVolume, Self::close_volume)
+            .route(pb::gateway::TakeOver, Self::take_over)
+            .route(pb::gateway::Locate, Self::locate)
+            .route(pb::gateway::StartMove, Self::start_move)
+            .route(pb::gateway::CancelMove, Self::cancel_move)
+            .route(pb::gateway::ForgetMove, Self::forget_move)
+            .route(pb::gateway::Upgrade, Self::upgrade);
+        guard.around(router.into_service())
     }
-}
 
-#[tonic::async_trait]
-impl GatewayService for Service {
     async fn status(
         &self,
         _: Request<pb::GatewayStatusRequest>,

@@ -8,32 +8,22 @@ struct Stubs;
 
 impl ServiceGenerator for Stubs {
     fn generate(&mut self, Service { name, package, methods, .. }: Service, code: &mut String) {
-        let (mut unary, mut streaming) = (String::new(), String::new());
-        for method in methods {
-            let Method { name, proto_name, input_type, output_type, .. } = &method;
+        let module = name.to_snake_case();
+        *code += &format!("crate::stub::service! {{\n{module}, {module}_client::{name}Client;\n");
+
+        for method in &methods {
+            let Method { name: function, proto_name, input_type, output_type, .. } = method;
             assert!(
                 !method.client_streaming,
                 "src/stub.rs has no streams of requests: call={proto_name}"
             );
-            let call = format!("{proto_name:?} => {name}({input_type}) -> {output_type}");
-            if method.server_streaming {
-                streaming += &format!("{call} as {proto_name}Stream;\n");
-            } else {
-                unary += &format!("{call};\n");
-            }
+            let kind = if method.server_streaming { "streaming" } else { "unary" };
+            *code += &format!(
+                "{proto_name} = \"/{package}.{name}/{proto_name}\", \"{module}.{function}\": \
+                 {kind} {function}({input_type}) -> {output_type};\n"
+            );
         }
-
-        let module = name.to_snake_case();
-        *code += &format!(
-            "crate::stub::service! {{\n\
-             \"{package}.{name}\" => {name}, {module}_client::{name}Client, \
-             {module}_server::{name}Server;\n\
-             unary {{\n\
-             {unary}}}\n\
-             streaming {{\n\
-             {streaming}}}\n\
-             }}\n"
-        );
+        *code += "}\n";
     }
 }
 

@@ -4,11 +4,7 @@ use crate::MdsClient;
 use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::activity_client::ActivityClient;
 use utoipa::ToSchema;
-
-/// Largest answer, bytes: ten thousand volumes with the longest names.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// By what volumes are ranked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -129,14 +125,11 @@ impl MdsClient {
             VolumeOrder::Bandwidth => pb::top_request::Order::Bandwidth,
             VolumeOrder::Latency => pb::top_request::Order::Latency,
         };
-        let ask = |channel, request| async move {
-            ActivityClient::new(channel)
-                .max_decoding_message_size(ANSWER_BYTES_MAX)
-                .top(request)
-                .await
-        };
         let reply = self
-            .look(pb::TopRequest { order: order.into(), limit: limit.into(), volume: only }, ask)
+            .look(
+                pb::activity::Top,
+                pb::TopRequest { order: order.into(), limit: limit.into(), volume: only },
+            )
             .await?;
         Ok(Activity {
             settled: reply.settled,

@@ -4,7 +4,6 @@ use crate::MdsClient;
 use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::audit_client::AuditClient;
 use utoipa::ToSchema;
 
 /// Which entries to list. They must match all that is set.
@@ -71,11 +70,7 @@ impl MdsClient {
         let mut all = Vec::new();
         loop {
             // Only admins may, so each call begins where the user is known.
-            let page = self
-                .ensure(request.clone(), |to, request| async {
-                    AuditClient::new(to).list(request).await
-                })
-                .await?;
+            let page = self.ensure(pb::audit::List, request.clone()).await?;
             all.extend(page.entries.into_iter().map(entry));
             (request.before, request.limit) = (page.next, count.saturating_sub(all.len() as u32));
             if request.before.is_none() || request.limit == 0 {

@@ -3,17 +3,15 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{plain_list, plain_message};
 use crate::tasks::Task;
 use crate::volumes::{Attributes, Volume, volume};
 use serde::Serialize;
+use spline_rpc::Method;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::backups_client::BackupsClient;
-use spline_rpc::metadata_leader::{Call, Repeat};
+use spline_rpc::metadata_leader::Repeat;
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
 use utoipa::ToSchema;
 
 /// Longest call: the minute for which the metadata server waits for a worker, and an election.
@@ -51,25 +49,18 @@ impl MdsClient {
     pub async fn add_store(&self, store: BackupStore) -> Result<AddStoreReply> {
         let BackupStore { name, url, endpoint, region, read_only } = store;
         let request = pb::BackupStore { name, url, endpoint, region, read_only };
-        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
-            to.add_store(request).await
-        });
-        Ok(asked.await?.into())
+        Ok(self.ask_stores(Repeat::Harmless, pb::backups::AddStore, request).await?.into())
     }
 
     /// All stores.
     pub async fn stores(&self) -> Result<Vec<BackupStore>> {
-        let asked = self.look(pb::ListStoresRequest {}, |to, request| async {
-            BackupsClient::new(to).list_stores(request).await
-        });
+        let asked = self.look(pb::backups::ListStores, pb::ListStoresRequest {});
         Ok(plain_list(asked.await?.stores))
     }
 
     /// Returns whether it existed.
     pub async fn remove_store(&self, name: String) -> Result<bool> {
-        let asked = self.ensure(pb::RemoveStoreRequest { name }, |to, request| async {
-            BackupsClient::new(to).remove_store(request).await
-        });
+        let asked = self.ensure(pb::backups::RemoveStore, pb::RemoveStoreRequest { name });
         Ok(asked.await?.existed)
     }
 
@@ -88,9 +79,7 @@ impl MdsClient {
         };
         let (store, name) = (store.unwrap_or_default(), name.unwrap_or_default());
         let request = pb::CreateBackupRequest { source: source.to_string(), store, name, full };
-        let asked =
-            self.relay(repeat, request, |mut to, request| async move { to.create(request).await });
-        Ok(asked.await?.into())
+        Ok(self.ask_stores(repeat, pb::backups::Create, request).await?.into())
     }
 
     /// The backups of the stores that answer, and the failures of the others.
@@ -102,9 +91,7 @@ impl MdsClient {
         let volume = volume.map(|name| name.to_string()).unwrap_or_default();
         let request =
             pb::ListBackupsRequest { store: store.unwrap_or_default(), volume, partial: true };
-        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
-            to.list(request).await
-        });
+        let asked = self.ask_stores(Repeat::Harmless, pb::backups::List, request);
         let pb::BackupList { mut backups, failures } = asked.await?;
         backups.iter_mut().for_each(|it| it.volume_id = crate::tenants::shown_id(it.volume_id));
         Ok((plain_list(backups), failures))
@@ -119,10 +106,7 @@ impl MdsClient {
     ) -> Result<bool> {
         let (store, pin) = (store.unwrap_or_default(), pin.unwrap_or_default());
         let request = pb::DeleteBackupRequest { id: id.into(), store, pin };
-        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
-            to.delete(request).await
-        });
-        Ok(asked.await?.existed)
+        Ok(self.ask_stores(Repeat::Harmless, pb::backups::Delete, request).await?.existed)
     }
 
     /// Makes a volume from a backup. Unless it is `lazy`, a task then copies the data.
@@ -149,9 +133,7 @@ impl MdsClient {
             labels,
             encrypt,
         };
-        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
-            to.restore(request).await
-        });
+        let asked = self.ask_stores(Repeat::Harmless, pb::backups::Restore, request);
         let reply = asked.await?;
         Ok(RestoredVolume {
             volume: volume(reply.volume.unwrap_or_default()),
@@ -174,48 +156,22 @@ impl MdsClient {
             id: id.unwrap_or_default(),
             percent,
         };
-        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
-            to.verify(request).await
-        });
-        Ok(asked.await?.into())
+        Ok(self.ask_stores(Repeat::Harmless, pb::backups::Verify, request).await?.into())
     }
 
     /// Begins to free the space of deleted backups.
     pub async fn sweep_store(&self, store: Option<String>, all_clusters: bool) -> Result<Task> {
         let request = pb::SweepStoreRequest { store: store.unwrap_or_default(), all_clusters };
-        let asked = self.relay(Repeat::Harmless, request, |mut to, request| async move {
-            to.sweep(request).await
-        });
-        Ok(asked.await?.into())
+        Ok(self.ask_stores(Repeat::Harmless, pb::backups::Sweep, request).await?.into())
     }
 
     /// As [`change`](Self::change), for a call that may wait for a store.
-    async fn relay<M: Clone, T, F>(
+    pub(crate) async fn ask_stores<M: Method>(
         &self,
         repeat: Repeat,
-        message: M,
-        send: impl Fn(BackupsClient, Request<M>) -> F,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let send = |to, request| {
-            send(BackupsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX), request)
-        };
-        self.ask_stores(repeat, message, send).await
-    }
-
-    /// The same for any service.
-    pub(crate) async fn ask_stores<M: Clone, T, F>(
-        &self,
-        repeat: Repeat,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let call = Call { cluster: self.expected_id(), repeat };
-        self.explain(self.patient(RELAY_LIMIT).ask(call, message, send).await)
+        method: M,
+        request: M::Request,
+    ) -> Result<M::Reply> {
+        self.ask(&self.patient(RELAY_LIMIT), self.call(repeat), method, request).await
     }
 }

@@ -9,14 +9,13 @@ use crate::error::{Error, Result};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::members_client::MembersClient;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
+use spline_rpc::method::{Method, encode};
 use spline_trust::ApiToken;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
 /// The service in error messages.
 const SERVICE: Service = Service { name: "metadata server", flag: "--mds or SPLINE_MDS" };
@@ -93,7 +92,7 @@ impl MdsClient {
 
     /// The way of a call that only some may make. It begins at the given address again, because
     /// only a server on this host can tell which user calls. A token counts at any server.
-    fn as_caller(&self) -> Arc<Leader> {
+    pub(crate) fn as_caller(&self) -> Arc<Leader> {
         match self.token {
             Some(_) => Arc::clone(&self.leader),
             None => Arc::new(leader_at(&self.addresses)),
@@ -127,64 +126,58 @@ impl MdsClient {
     /// The id of the cluster. Every host may ask for it, also a confined one.
     pub async fn cluster_id(&self) -> Result<ClusterId> {
         let request = pb::ListMembersRequest { from_leader: false };
-        let asked = self
-            .leader
-            .ask(LOOK, request, |to, request| async { MembersClient::new(to).list(request).await });
-        let named = asked.await.map(|it| Answer {
-            message: it.cluster.clone(),
-            cluster: it.cluster,
-            address: it.address,
-        });
-        self.explain(named)?
-            .ok_or_else(|| Error::Unavailable("it does not name its cluster".into()))
+        let asked = self.leader.ask(LOOK, pb::members::List, request);
+        let cluster = self.explain(asked.await)?.cluster;
+        cluster.ok_or_else(|| Error::Unavailable("it does not name its cluster".into()))
     }
 
     /// Makes a call that changes nothing.
-    pub(crate) async fn look<M: Clone, T, F>(
-        &self,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.explain(self.leader.ask(LOOK, message, send).await)
+    pub(crate) async fn look<M: Method>(&self, method: M, request: M::Request) -> Result<M::Reply> {
+        self.ask(&self.leader, LOOK, method, request).await
     }
 
     /// Makes a call that changes something. It names the cluster that is meant, so that another one
     /// refuses it.
-    pub(crate) async fn change<M: Clone, T, F>(
+    pub(crate) async fn change<M: Method>(
         &self,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let call = Call { cluster: self.expected_id(), repeat: Repeat::Never };
-        self.explain(self.as_caller().ask(call, message, send).await)
+        method: M,
+        request: M::Request,
+    ) -> Result<M::Reply> {
+        self.ask(&self.as_caller(), self.call(Repeat::Never), method, request).await
     }
 
     /// As [`change`](Self::change), for a call that succeeds if things are as asked already. It is
     /// repeated if the leader changes.
-    pub(crate) async fn ensure<M: Clone, T, F>(
+    pub(crate) async fn ensure<M: Method>(
         &self,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let call = Call { cluster: self.expected_id(), repeat: Repeat::Harmless };
-        self.explain(self.as_caller().ask(call, message, send).await)
+        method: M,
+        request: M::Request,
+    ) -> Result<M::Reply> {
+        self.ask(&self.as_caller(), self.call(Repeat::Harmless), method, request).await
     }
 
-    pub(crate) fn expected_id(&self) -> Option<&ClusterId> {
+    pub(crate) async fn ask<M: Method>(
+        &self,
+        leader: &Leader,
+        call: Call<'_>,
+        _: M,
+        request: M::Request,
+    ) -> Result<M::Reply> {
+        let answer = leader.ask_bytes(call, M::PATH, encode(request)).await;
+        Ok(self.explain(answer.and_then(Answer::decoded))?.message)
+    }
+
+    /// A call that only the expected cluster may answer.
+    pub(crate) fn call(&self, repeat: Repeat) -> Call<'_> {
+        Call { cluster: self.expected_id(), repeat }
+    }
+
+    fn expected_id(&self) -> Option<&ClusterId> {
         self.expected.as_ref().map(|expected| &expected.id)
     }
 
-    /// Takes the message out of an answer, or says why there is none.
-    pub(crate) fn explain<T>(&self, result: Result<Answer<T>, Failure>) -> Result<T> {
+    /// Passes an answer on, or says why there is none.
+    pub(crate) fn explain<T>(&self, result: Result<Answer<T>, Failure>) -> Result<Answer<T>> {
         match result {
             Ok(answer) => {
                 if let Some(expected) = &self.expected
@@ -192,7 +185,7 @@ impl MdsClient {
                 {
                     (expected.on_other)(&self.other_cluster(clusters));
                 }
-                Ok(answer.message)
+                Ok(answer)
             }
             Err(Failure::OtherCluster { other, .. }) => Err(self.other_cluster(other)),
             Err(Failure::Unreachable { tried }) => Err(Error::Unavailable(tried.to_string())),

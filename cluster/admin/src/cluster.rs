@@ -6,7 +6,6 @@ use crate::message_macro::plain_list;
 use crate::volumes::pool_name;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_types::PoolName;
 use utoipa::ToSchema;
 
@@ -141,28 +140,20 @@ impl MdsClient {
     /// Needs `force` if a copyset with data has no quorum without it.
     pub async fn lose_chunkserver(&self, id: u32, force: bool) -> Result<u32> {
         let request = pb::RemoveChunkserverRequest { chunkserver_id: id, lost: true, force };
-        let reply = self
-            .change(request, |to, request| async { ClusterClient::new(to).remove(request).await })
-            .await?;
+        let reply = self.change(pb::cluster::Remove, request).await?;
         Ok(reply.copysets)
     }
 
     /// Raises the cluster's level. Returns the old and the new one.
     pub async fn upgrade_cluster(&self, force: bool) -> Result<(u32, u32)> {
         let request = pb::UpgradeClusterRequest { force };
-        let reply = self
-            .change(request, |to, request| async { ClusterClient::new(to).upgrade(request).await })
-            .await?;
+        let reply = self.change(pb::cluster::Upgrade, request).await?;
         Ok((reply.from, reply.level))
     }
 
     /// Chunkservers and copysets.
     pub async fn status(&self) -> Result<ClusterStatus> {
-        let reply = self
-            .look(pb::StatusRequest {}, |to, request| async {
-                ClusterClient::new(to).status(request).await
-            })
-            .await?;
+        let reply = self.look(pb::cluster::Status, pb::StatusRequest {}).await?;
         Ok(ClusterStatus {
             cluster_id: reply.cluster_id,
             nvme_without_secret: reply.nvme_without_secret,

@@ -4,7 +4,6 @@ use crate::MdsClient;
 use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::disks_client::DisksClient;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -78,42 +77,29 @@ impl MdsClient {
     pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> Result<Disks> {
         let heard_within_ms = within.map(|within| within.as_millis() as u64);
         let asked = pb::LookAtDisksRequest { what: what.map(Into::into), heard_within_ms };
-        self.look(asked, |channel, request| async { DisksClient::new(channel).look(request).await })
-            .await
-            .map(disks)
+        self.look(pb::disks::Look, asked).await.map(disks)
     }
 
     /// Applies an action to the chunkservers that `what` names.
     pub async fn mark_disks(&self, action: DiskAction, what: &str) -> Result<Disks> {
         let force = matches!(action, DiskAction::Lose { force: true });
-        let reply = self.change(
-            pb::DisksRequest { what: what.into(), force },
-            |channel, request| async move {
-                let mut client = DisksClient::new(channel);
-                match action {
-                    DiskAction::Drain => client.drain(request).await,
-                    DiskAction::Keep => client.keep(request).await,
-                    DiskAction::Forget => client.forget(request).await,
-                    DiskAction::Lose { .. } => client.lose(request).await,
-                    DiskAction::Maintain(seconds) => {
-                        client
-                            .maintain(request.map(|asked| pb::MaintainDisksRequest {
-                                what: asked.what,
-                                seconds,
-                            }))
-                            .await
-                    }
-                }
-            },
-        );
-        reply.await.map(disks)
+        let request = pb::DisksRequest { what: what.into(), force };
+        let reply = match action {
+            DiskAction::Drain => self.change(pb::disks::Drain, request).await,
+            DiskAction::Keep => self.change(pb::disks::Keep, request).await,
+            DiskAction::Forget => self.change(pb::disks::Forget, request).await,
+            DiskAction::Lose { .. } => self.change(pb::disks::Lose, request).await,
+            DiskAction::Maintain(seconds) => {
+                let request = pb::MaintainDisksRequest { what: request.what, seconds };
+                self.change(pb::disks::Maintain, request).await
+            }
+        };
+        reply.map(disks)
     }
 
     /// Has leadership spread rapidly for some seconds. Returns whether it is even.
     pub async fn balance_leaders(&self) -> Result<bool> {
-        let reply = self.change(pb::BalanceLeadersRequest {}, |channel, request| async {
-            DisksClient::new(channel).balance_leaders(request).await
-        });
+        let reply = self.change(pb::disks::BalanceLeaders, pb::BalanceLeadersRequest {});
         Ok(reply.await?.even)
     }
 }

@@ -2,12 +2,11 @@
 
 use crate::MdsClient;
 use crate::error::{Error, Result};
-use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{plain_list, plain_message};
 use crate::tiers::{Tier, TierUsage};
 use crate::volumes::{Volume, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::file_systems_client::FileSystemsClient;
 use spline_types::VolumeName;
 use utoipa::ToSchema;
 
@@ -154,17 +153,13 @@ impl MdsClient {
         name: String,
         after: String,
     ) -> Result<pb::ListFileSystemsReply> {
-        self.look(pb::ListFileSystemsRequest { name, after }, |to, request| async {
-            FileSystemsClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
-        })
-        .await
+        self.look(pb::file_systems::List, pb::ListFileSystemsRequest { name, after }).await
     }
 
     /// Asks the server of a file system. That opens a closed one, and formats a new one.
     pub async fn inspect_file_system(&self, name: &VolumeName) -> Result<FileSystemDetails> {
         let request = pb::InspectFileSystemRequest { name: name.to_string() };
-        let send = |to, request| async { FileSystemsClient::new(to).inspect(request).await };
-        let told = self.look(request, send).await?;
+        let told = self.look(pb::file_systems::Inspect, request).await?;
         Ok(FileSystemDetails {
             usage: told.usage.unwrap_or_default().into(),
             metadata_bytes: told.metadata_bytes,
@@ -178,8 +173,7 @@ impl MdsClient {
     /// Evicts the mounts of a host, and returns their number. Connected ones need `force`.
     pub async fn evict_mounts(&self, name: &VolumeName, host: &str, force: bool) -> Result<u32> {
         let request = pb::EvictMountsRequest { name: name.to_string(), host: host.into(), force };
-        let send = |to, request| async { FileSystemsClient::new(to).evict(request).await };
-        Ok(self.change(request, send).await?.evicted)
+        Ok(self.change(pb::file_systems::Evict, request).await?.evicted)
     }
 
     /// All directory quotas of a file system, by path.
@@ -188,9 +182,7 @@ impl MdsClient {
         loop {
             let after = all.last().map_or(0, |last| last.inode);
             let request = pb::ListDirectoryQuotasRequest { name: name.to_string(), after };
-            let send =
-                |to, request| async { FileSystemsClient::new(to).list_quotas(request).await };
-            let page = self.look(request, send).await?.quotas;
+            let page = self.look(pb::file_systems::ListQuotas, request).await?.quotas;
             if page.last().is_none_or(|last| last.inode <= after) {
                 all.sort_by(|one, other| one.path.cmp(&other.path));
                 return Ok(all);
@@ -208,17 +200,12 @@ impl MdsClient {
     ) -> Result<DirectoryQuota> {
         let (name, path) = (name.to_string(), path.to_owned());
         let request = pb::SetDirectoryQuotaRequest { name, path, bytes_max, files_max };
-        let send = |to, request| async { FileSystemsClient::new(to).set_quota(request).await };
-        self.ensure(request, send).await.map(Into::into)
+        self.ensure(pb::file_systems::SetQuota, request).await.map(Into::into)
     }
 
     /// Makes a closed volume a file system. The caller has checked its superblock.
     pub async fn adopt_file_system(&self, name: &VolumeName) -> Result<Volume> {
         let request = pb::AdoptFileSystemRequest { name: name.to_string() };
-        self.ensure(request, |to, request| async {
-            FileSystemsClient::new(to).adopt(request).await
-        })
-        .await
-        .map(volume)
+        self.ensure(pb::file_systems::Adopt, request).await.map(volume)
     }
 }

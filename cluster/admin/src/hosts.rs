@@ -3,7 +3,6 @@
 use crate::MdsClient;
 use crate::error::{Error, Result};
 use serde::Serialize;
-use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::{mds as pb, policy_follower};
 use spline_types::TenantName;
 use std::sync::Arc;
@@ -158,9 +157,7 @@ impl MdsClient {
     }
 
     async fn invite(&self, request: pb::AddHostsRequest) -> Result<Vec<JoinToken>> {
-        let reply = self
-            .ensure(request, |to, request| async { HostsClient::new(to).add(request).await })
-            .await?;
+        let reply = self.ensure(pb::hosts::Add, request).await?;
 
         let token = |pb: pb::HostToken| JoinToken {
             servers: reply.mds.clone(),
@@ -175,11 +172,7 @@ impl MdsClient {
 
     /// All hosts, and who may speak plain text.
     pub async fn hosts(&self) -> Result<Hosts> {
-        let reply = self
-            .look(pb::ListHostsRequest {}, |to, request| async {
-                HostsClient::new(to).list(request).await
-            })
-            .await?;
+        let reply = self.look(pb::hosts::List, pb::ListHostsRequest {}).await?;
         Ok(Hosts {
             hosts: reply.hosts.into_iter().map(host).collect(),
             plain: plain(reply.plain.unwrap_or_default()),
@@ -194,37 +187,27 @@ impl MdsClient {
         force: bool,
     ) -> Result<PolicyChange<RemovedHost>> {
         let request = pb::RemoveHostRequest { name: name.clone(), force };
-        let pb::RemoveHostReply { chunkservers, unconfirmed } = self
-            .change(request, |to, request| async { HostsClient::new(to).remove(request).await })
-            .await?;
+        let pb::RemoveHostReply { chunkservers, unconfirmed } =
+            self.change(pb::hosts::Remove, request).await?;
         Ok(PolicyChange { now: RemovedHost { removed: name, chunkservers }, unconfirmed })
     }
 
     /// No names mean all. Returns the hosts that will renew their keys.
     pub async fn order_renewal(&self, names: Vec<String>) -> Result<Vec<String>> {
         let request = pb::OrderRenewalRequest { names };
-        Ok(self
-            .ensure(request, |to, request| async {
-                HostsClient::new(to).order_renewal(request).await
-            })
-            .await?
-            .names)
+        Ok(self.ensure(pb::hosts::OrderRenewal, request).await?.names)
     }
 
     /// Gives chunkservers to the host that has their disks now.
     pub async fn move_disks(&self, host: String, chunkservers: Vec<u32>) -> Result<()> {
         let request = pb::MoveDisksRequest { chunkservers, host };
-        self.ensure(request, |to, request| async { HostsClient::new(to).move_disks(request).await })
-            .await
-            .map(drop)
+        self.ensure(pb::hosts::MoveDisks, request).await.map(drop)
     }
 
     /// Lets only hosts that have joined connect; with `force` even if others still need to.
     pub async fn close_cluster(&self, force: bool) -> Result<PolicyChange<PlainTextPolicy>> {
         let request = pb::CloseClusterRequest { force };
-        self.ensure(request, |to, request| async { HostsClient::new(to).close(request).await })
-            .await
-            .map(changed)
+        self.ensure(pb::hosts::Close, request).await.map(changed)
     }
 
     /// Lets these networks, or all, speak plain text; for ever without `seconds`.
@@ -234,29 +217,19 @@ impl MdsClient {
         seconds: Option<u32>,
     ) -> Result<PolicyChange<PlainTextPolicy>> {
         let request = pb::OpenClusterRequest { networks, seconds: seconds.map_or(0, u64::from) };
-        self.ensure(request, |to, request| async { HostsClient::new(to).open(request).await })
-            .await
-            .map(changed)
+        self.ensure(pb::hosts::Open, request).await.map(changed)
     }
 
     /// The cluster's certificate authority.
     pub async fn authority(&self) -> Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
-        self.look(request, |to, request| async {
-            HostsClient::new(to).show_authority(request).await
-        })
-        .await
-        .map(authority)
+        self.look(pb::hosts::ShowAuthority, request).await.map(authority)
     }
 
     /// Begins to replace the authority.
     pub async fn replace_authority(&self) -> Result<Authority> {
         let request = pb::ReplaceAuthorityRequest {};
-        self.ensure(request, |to, request| async {
-            HostsClient::new(to).replace_authority(request).await
-        })
-        .await
-        .map(authority)
+        self.ensure(pb::hosts::ReplaceAuthority, request).await.map(authority)
     }
 }
 

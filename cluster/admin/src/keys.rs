@@ -6,7 +6,6 @@ use crate::volumes::texts;
 use serde::Serialize;
 use spline_keys::{KeyName, PublicKey, WrappedKey};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::keys_client::KeysClient;
 use spline_rpc::metadata_leader::Repeat;
 use spline_types::{PoolName, VolumeName};
 
@@ -37,9 +36,7 @@ fn unreadable(message: String) -> Error {
 impl MdsClient {
     /// All keys, the current one first.
     pub async fn keys(&self) -> Result<Vec<Key>> {
-        let asked = self.look(pb::ListKeysRequest {}, |to, request| async {
-            KeysClient::new(to).list(request).await
-        });
+        let asked = self.look(pb::keys::List, pb::ListKeysRequest {});
         let key = |pb::WrappingKey { name, public_key, current, volumes, missing_on, tenant }| {
             let public: PublicKey = public_key.parse().map_err(unreadable)?;
             Ok(Key {
@@ -58,9 +55,7 @@ impl MdsClient {
     /// Adds a key. Returns whether the cluster had it.
     pub async fn add_key(&self, name: &KeyName, public: PublicKey) -> Result<bool> {
         let request = pb::AddKeyRequest { name: name.to_string(), public_key: public.to_string() };
-        let asked =
-            self.ensure(request, |to, request| async { KeysClient::new(to).add(request).await });
-        Ok(asked.await?.existed)
+        Ok(self.ensure(pb::keys::Add, request).await?.existed)
     }
 
     /// Makes a key the current one, and stores volume keys that were wrapped for it. Returns some
@@ -72,34 +67,30 @@ impl MdsClient {
         force: bool,
     ) -> Result<Vec<WrappedKey>> {
         let request = pb::RotateKeyRequest { name: name.to_string(), rewrapped: texts(new), force };
-        let asked =
-            self.ensure(request, |to, request| async { KeysClient::new(to).rotate(request).await });
-        asked.await?.left.iter().map(|text| text.parse().map_err(unreadable)).collect()
+        self.ensure(pb::keys::Rotate, request)
+            .await?
+            .left
+            .iter()
+            .map(|text| text.parse().map_err(unreadable))
+            .collect()
     }
 
     /// Removes a key that nothing needs. Returns whether the cluster had it.
     pub async fn remove_key(&self, name: &KeyName) -> Result<bool> {
         let request = pb::RemoveKeyRequest { name: name.to_string() };
-        let asked = self.ask_stores(Repeat::Harmless, request, |to, request| async {
-            KeysClient::new(to).remove(request).await
-        });
+        let asked = self.ask_stores(Repeat::Harmless, pb::keys::Remove, request);
         Ok(asked.await?.existed)
     }
 
     /// Makes a pool encrypt its new volumes, or ends that.
     pub async fn require_encryption(&self, pool: &PoolName, encrypt: bool) -> Result<()> {
         let request = pb::RequireEncryptionRequest { pool: pool.to_string(), encrypt };
-        self.ensure(request, |to, request| async { KeysClient::new(to).require(request).await })
-            .await
-            .map(drop)
+        self.ensure(pb::keys::Require, request).await.map(drop)
     }
 
     /// Says that a volume is plain of which restored metadata does not know that.
     pub async fn declare_plain(&self, volume: &VolumeName) -> Result<()> {
         let request = pb::DeclarePlainRequest { volume: volume.to_string() };
-        let asked = self.ensure(request, |to, request| async {
-            KeysClient::new(to).declare_plain(request).await
-        });
-        asked.await.map(drop)
+        self.ensure(pb::keys::DeclarePlain, request).await.map(drop)
     }
 }

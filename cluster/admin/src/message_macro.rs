@@ -1,9 +1,6 @@
 //! Generated types must not leave this crate. For messages that need no translation, a macro
 //! declares a plain struct with the same fields.
 
-/// Largest list: 100,000 tasks, schedules or backups with long names.
-pub(crate) const LIST_BYTES_MAX: usize = 64 << 20;
-
 /// Declares the plain copy of a message. The fields after `;` are optional messages.
 macro_rules! plain_message {
     ($name:ident { $($field:ident: $type:ty),* $(; $($part:ident: $plain:ty),*)? }) => {

@@ -5,13 +5,11 @@ use crate::error::{Error, Result, with_causes};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::recovery_client::RecoveryClient;
+use spline_rpc::metadata_leader::Repeat;
 use std::time::Duration;
 
 /// Longest wait for the next megabyte of a backup.
 const PIECE_LIMIT: Duration = Duration::from_secs(30);
-/// Largest answer: the longest names of 100,000 volumes, twice.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// What it costs to end a recovery without those who do not answer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -33,10 +31,10 @@ impl MdsClient {
     /// keeps them back.
     pub async fn backup(&self) -> Result<(Vec<u8>, Vec<u8>)> {
         // As a change, so that the metadata of another cluster does not replace a good backup.
-        let asked = self.change(pb::BackupRequest {}, |channel, request| async move {
-            RecoveryClient::new(channel).backup(request).await
-        });
-        let mut pieces = asked.await?;
+        let leader = self.as_caller();
+        let asked =
+            leader.ask_stream(self.call(Repeat::Never), pb::recovery::Backup, pb::BackupRequest {});
+        let mut pieces = self.explain(asked.await)?.message;
 
         let mut bytes = Vec::new();
         let mut keys = Vec::new();
@@ -59,13 +57,7 @@ impl MdsClient {
 
     /// Tells the loss, and accepts it if `confirmed`.
     pub async fn accept_loss(&self, confirmed: bool) -> Result<Loss> {
-        let asked =
-            self.change(pb::AcceptLossRequest { confirmed }, |channel, request| async move {
-                RecoveryClient::new(channel)
-                    .max_decoding_message_size(ANSWER_BYTES_MAX)
-                    .accept_loss(request)
-                    .await
-            });
+        let asked = self.change(pb::recovery::AcceptLoss, pb::AcceptLossRequest { confirmed });
         let pb::AcceptLossReply { copysets, chunkservers, hurt, at_risk } = asked.await?;
         Ok(Loss { accepted: confirmed, copysets, chunkservers, hurt, at_risk })
     }

@@ -1,10 +1,10 @@
 //! Calls about the metadata servers themselves, and their settings.
 
 use crate::MdsClient;
+use crate::client::LOOK;
 use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::members_client::MembersClient;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -46,11 +46,8 @@ pub struct Member {
 impl MdsClient {
     /// The metadata servers.
     pub async fn members(&self) -> Result<MdsGroup> {
-        let ask = |from_leader| {
-            self.look(pb::ListMembersRequest { from_leader }, |to, request| async {
-                MembersClient::new(to).list(request).await
-            })
-        };
+        let ask =
+            |from_leader| self.look(pb::members::List, pb::ListMembersRequest { from_leader });
         let reply = match tokio::time::timeout(LEADER_LIMIT, ask(true)).await {
             Ok(reply) => reply?,
             Err(_) => ask(false).await?,
@@ -71,22 +68,14 @@ impl MdsClient {
     /// The leader's time, as the header `date` of HTTP has it. For a user who can not read the
     /// host's key, it is the time of the process that relays the call.
     pub async fn date(&self) -> Result<Option<String>> {
-        self.look(pb::ListMembersRequest { from_leader: true }, |to, request| async move {
-            let answer = MembersClient::new(to).list(request).await?;
-            let date = answer.metadata().get("date").and_then(|date| date.to_str().ok());
-            let date = date.map(str::to_owned);
-            Ok(answer.map(|_| date))
-        })
-        .await
+        let request = pb::ListMembersRequest { from_leader: true };
+        let answer = self.explain(self.leader.ask(LOOK, pb::members::List, request).await)?;
+        Ok(answer.headers.get("date").and_then(|date| date.to_str().ok()).map(str::to_owned))
     }
 
     /// Begins to remove a metadata server.
     pub async fn remove_member(&self, id: u32) -> Result<()> {
-        self.change(pb::RemoveMemberRequest { id }, |to, request| async {
-            MembersClient::new(to).remove(request).await
-        })
-        .await
-        .map(drop)
+        self.change(pb::members::Remove, pb::RemoveMemberRequest { id }).await.map(drop)
     }
 
     /// Makes these changes to the cluster's settings, and returns all settings.
@@ -96,13 +85,9 @@ impl MdsClient {
     ) -> Result<BTreeMap<String, String>> {
         let changes = pb::ClusterSettings { values: changes.into_iter().collect() };
         let all = if changes.values.is_empty() {
-            self.look(pb::SettingsRequest {}, |to, request| async {
-                MembersClient::new(to).settings(request).await
-            })
-            .await?
+            self.look(pb::members::Settings, pb::SettingsRequest {}).await?
         } else {
-            self.change(changes, |to, request| async { MembersClient::new(to).set(request).await })
-                .await?
+            self.change(pb::members::Set, changes).await?
         };
         Ok(all.values.into_iter().collect())
     }

@@ -3,7 +3,7 @@
 use crate::message_macro::{plain_list, plain_message};
 use crate::{MdsClient, Result};
 use serde::Serialize;
-use spline_rpc::mds::{self as pb, mirrors_client::MirrorsClient, sites_client::SitesClient};
+use spline_rpc::mds::{self as pb};
 use spline_types::VolumeName;
 use std::time::Duration;
 
@@ -66,41 +66,28 @@ impl MdsClient {
     }
 
     async fn list_sites(&self) -> Result<pb::ListSitesReply> {
-        self.look(pb::ListSitesRequest {}, |to, request| async {
-            SitesClient::new(to).list(request).await
-        })
-        .await
+        self.look(pb::sites::List, pb::ListSitesRequest {}).await
     }
 
     /// Adds a site, unless it exists as asked.
     pub async fn add_site(&self, name: &str, asked: &SiteChanges) -> Result<Site> {
-        let asked = self.ensure(asked.request(name), |to, request| async {
-            SitesClient::new(to).add(request).await
-        });
-        asked.await.map(Into::into)
+        self.ensure(pb::sites::Add, asked.request(name)).await.map(Into::into)
     }
 
     /// Changes a site.
     pub async fn set_site(&self, name: &str, asked: &SiteChanges) -> Result<Site> {
-        let asked = self.ensure(asked.request(name), |to, request| async {
-            SitesClient::new(to).set(request).await
-        });
-        asked.await.map(Into::into)
+        self.ensure(pb::sites::Set, asked.request(name)).await.map(Into::into)
     }
 
     /// Removes a site without mirrors. Returns whether it existed.
     pub async fn remove_site(&self, name: &str) -> Result<bool> {
-        let asked = self.ensure(pb::NamedSite { name: name.to_owned() }, |to, request| async {
-            SitesClient::new(to).remove(request).await
-        });
+        let asked = self.ensure(pb::sites::Remove, pb::NamedSite { name: name.to_owned() });
         Ok(asked.await?.existed)
     }
 
     /// This site's side of each mirror, by name.
     pub async fn mirrors(&self) -> Result<Vec<Mirror>> {
-        let asked = self.look(pb::ListMirrorsRequest {}, |to, request| async {
-            MirrorsClient::new(to).list(request).await
-        });
+        let asked = self.look(pb::mirrors::List, pb::ListMirrorsRequest {});
         Ok(plain_list(asked.await?.mirrors))
     }
 
@@ -119,71 +106,55 @@ impl MdsClient {
             // 0 would stand for the default.
             every_ms: every.map_or(0, |every| (every.as_millis() as u64).max(1)),
         };
-        let asked =
-            self.ensure(request, |to, request| async { MirrorsClient::new(to).add(request).await });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Add, request).await.map(Into::into)
     }
 
     /// Clones the point of a mirror. Returns the clones, whose names begin with `prefix`.
     pub async fn test_mirror(&self, name: &str, prefix: &str) -> Result<Vec<String>> {
         let request = pb::TestMirrorRequest { name: name.to_owned(), prefix: prefix.to_owned() };
-        let asked = self
-            .change(request, |to, request| async { MirrorsClient::new(to).test(request).await });
-        Ok(asked.await?.volumes)
+        Ok(self.change(pb::mirrors::Test, request).await?.volumes)
     }
 
     /// Removes this site's side of a mirror.
     pub async fn remove_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self.ensure(
-            pb::MirrorRequest { name: name.to_owned(), force: false },
-            |to, request| async { MirrorsClient::new(to).remove(request).await },
-        );
+        let asked = self
+            .ensure(pb::mirrors::Remove, pb::MirrorRequest { name: name.to_owned(), force: false });
         asked.await.map(Into::into)
     }
 
     /// Stops the rounds of a mirror.
     pub async fn pause_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self.ensure(
-            pb::MirrorRequest { name: name.to_owned(), force: false },
-            |to, request| async { MirrorsClient::new(to).pause(request).await },
-        );
+        let asked = self
+            .ensure(pb::mirrors::Pause, pb::MirrorRequest { name: name.to_owned(), force: false });
         asked.await.map(Into::into)
     }
 
     /// Lets them go on.
     pub async fn resume_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self.ensure(
-            pb::MirrorRequest { name: name.to_owned(), force: false },
-            |to, request| async { MirrorsClient::new(to).resume(request).await },
-        );
+        let asked = self
+            .ensure(pb::mirrors::Resume, pb::MirrorRequest { name: name.to_owned(), force: false });
         asked.await.map(Into::into)
     }
 
     /// Begins to compare all of the point at both sides.
     pub async fn verify_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self.ensure(
-            pb::MirrorRequest { name: name.to_owned(), force: false },
-            |to, request| async { MirrorsClient::new(to).verify(request).await },
-        );
+        let asked = self
+            .ensure(pb::mirrors::Verify, pb::MirrorRequest { name: name.to_owned(), force: false });
         asked.await.map(Into::into)
     }
 
     /// Asks the primary to step down. With `force`, does without it.
     pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
-        let asked = self
-            .ensure(pb::MirrorRequest { name: name.to_owned(), force }, |to, request| async {
-                MirrorsClient::new(to).promote(request).await
-            });
+        let asked =
+            self.ensure(pb::mirrors::Promote, pb::MirrorRequest { name: name.to_owned(), force });
         asked.await.map(Into::into)
     }
 
     /// Makes this side of a split brain the standby. `force` is for sessions of hosts that are
     /// gone.
     pub async fn demote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
-        let asked = self
-            .ensure(pb::MirrorRequest { name: name.to_owned(), force }, |to, request| async {
-                MirrorsClient::new(to).demote(request).await
-            });
+        let asked =
+            self.ensure(pb::mirrors::Demote, pb::MirrorRequest { name: name.to_owned(), force });
         asked.await.map(Into::into)
     }
 }

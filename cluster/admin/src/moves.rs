@@ -4,7 +4,6 @@ use crate::MdsClient;
 use crate::error::Result;
 use crate::volumes::{Volume, volume};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::moves_client::MovesClient;
 use spline_types::{PoolName, VolumeName};
 
 /// Where a volume is to be.
@@ -28,24 +27,18 @@ impl MdsClient {
             encrypt: new.encrypt,
             bytes_per_second: new.rate,
         };
-        let asked =
-            self.ensure(request, |to, request| async { MovesClient::new(to).start(request).await });
-        asked.await.map(volume)
+        self.ensure(pb::moves::Start, request).await.map(volume)
     }
 
     /// Ends a move, and deletes its unfinished copy. Returns whether there was one.
     pub async fn cancel_move(&self, name: &VolumeName) -> Result<bool> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
-        let asked = self
-            .ensure(request, |to, request| async { MovesClient::new(to).cancel(request).await });
-        Ok(asked.await?.existed)
+        Ok(self.ensure(pb::moves::Cancel, request).await?.existed)
     }
 
     /// Declares that the move to a volume had switched before the metadata was restored.
     pub async fn complete_move(&self, destination: &VolumeName) -> Result<Volume> {
         let request = pb::GetVolumeRequest { name: destination.to_string() };
-        let asked = self
-            .change(request, |to, request| async { MovesClient::new(to).complete(request).await });
-        asked.await.map(volume)
+        self.change(pb::moves::Complete, request).await.map(volume)
     }
 }

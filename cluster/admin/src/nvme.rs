@@ -2,10 +2,9 @@
 
 use crate::MdsClient;
 use crate::error::{Error, Result};
-use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{plain_list, plain_message};
 use serde::{Deserialize, Serialize};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::nvme_client::NvmeClient;
 use spline_types::VolumeName;
 use utoipa::ToSchema;
 
@@ -97,10 +96,7 @@ impl MdsClient {
     }
 
     async fn nvme_page(&self, volume: String, after: u64) -> Result<pb::ListNvmeReply> {
-        self.look(pb::ListNvmeRequest { volume, after }, |to, request| async {
-            NvmeClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
-        })
-        .await
+        self.look(pb::nvme::List, pb::ListNvmeRequest { volume, after }).await
     }
 
     /// Creates or changes an export, and waits some seconds for a portal to serve it.
@@ -108,9 +104,7 @@ impl MdsClient {
         let NewNvmeExport { portals, hosts, networks, force } = new;
         let request =
             pb::ExportNvmeRequest { volume: volume.to_string(), portals, hosts, networks, force };
-        let asked =
-            self.ensure(request, |to, request| async { NvmeClient::new(to).export(request).await });
-        asked.await.map(Into::into)
+        self.ensure(pb::nvme::Export, request).await.map(Into::into)
     }
 
     /// Lets a host connect from these networks, and from no others.
@@ -138,24 +132,18 @@ impl MdsClient {
             networks,
             secret: secret.into(),
         };
-        let asked =
-            self.ensure(request, |to, request| async { NvmeClient::new(to).allow(request).await });
-        asked.await.map(Into::into)
+        self.ensure(pb::nvme::Allow, request).await.map(Into::into)
     }
 
     /// Takes a host off the list, and disconnects it.
     pub async fn deny_nvme_host(&self, volume: &VolumeName, host: String) -> Result<NvmeExport> {
         let request = pb::DenyNvmeRequest { volume: volume.to_string(), host };
-        let asked =
-            self.ensure(request, |to, request| async { NvmeClient::new(to).deny(request).await });
-        asked.await.map(Into::into)
+        self.ensure(pb::nvme::Deny, request).await.map(Into::into)
     }
 
     /// Removes an export; with `force` also while hosts are connected. Returns whether it existed.
     pub async fn remove_nvme_export(&self, volume: &VolumeName, force: bool) -> Result<bool> {
         let request = pb::RemoveNvmeRequest { volume: volume.to_string(), force };
-        let asked =
-            self.ensure(request, |to, request| async { NvmeClient::new(to).remove(request).await });
-        Ok(asked.await?.existed)
+        Ok(self.ensure(pb::nvme::Remove, request).await?.existed)
     }
 }

@@ -6,8 +6,6 @@ use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::pools_client::PoolsClient;
-use spline_rpc::mds::quotas_client::QuotasClient;
 use spline_types::{DiskClass, PoolName};
 use utoipa::ToSchema;
 
@@ -67,9 +65,7 @@ pub type QuotaLimit = Option<u64>;
 impl MdsClient {
     /// All pools, `default` first.
     pub async fn pools(&self) -> Result<Vec<Pool>> {
-        let asked = self.look(pb::ListPoolsRequest {}, |to, request| async {
-            PoolsClient::new(to).list(request).await
-        });
+        let asked = self.look(pb::pools::List, pb::ListPoolsRequest {});
         Ok(asked.await?.pools.into_iter().map(pool).collect())
     }
 
@@ -81,9 +77,7 @@ impl MdsClient {
         replicas: Option<u32>,
     ) -> Result<Pool> {
         let request = pool_request(name, Some(class), replicas);
-        self.ensure(request, |to, request| async { PoolsClient::new(to).create(request).await })
-            .await
-            .map(pool)
+        self.ensure(pb::pools::Create, request).await.map(pool)
     }
 
     /// Changes what is given.
@@ -94,33 +88,25 @@ impl MdsClient {
         replicas: Option<u32>,
     ) -> Result<Pool> {
         let request = pool_request(name, class, replicas);
-        self.ensure(request, |to, request| async { PoolsClient::new(to).set(request).await })
-            .await
-            .map(pool)
+        self.ensure(pb::pools::Set, request).await.map(pool)
     }
 
     /// Renames a pool.
     pub async fn rename_pool(&self, name: &PoolName, new_name: &PoolName) -> Result<Pool> {
         let request =
             pb::PoolRequest { new_name: new_name.to_string(), ..pool_request(name, None, None) };
-        self.change(request, |to, request| async { PoolsClient::new(to).set(request).await })
-            .await
-            .map(pool)
+        self.change(pb::pools::Set, request).await.map(pool)
     }
 
     /// Removes an empty pool. Returns whether it existed.
     pub async fn remove_pool(&self, name: &PoolName) -> Result<bool> {
         let request = pb::RemovePoolRequest { name: name.to_string() };
-        let asked = self
-            .ensure(request, |to, request| async { PoolsClient::new(to).remove(request).await });
-        Ok(asked.await?.existed)
+        Ok(self.ensure(pb::pools::Remove, request).await?.existed)
     }
 
     /// All quotas, by prefix.
     pub async fn quotas(&self) -> Result<Vec<Quota>> {
-        let asked = self.look(pb::ListQuotasRequest {}, |to, request| async {
-            QuotasClient::new(to).list(request).await
-        });
+        let asked = self.look(pb::quotas::List, pb::ListQuotasRequest {});
         Ok(plain_list(asked.await?.quotas))
     }
 
@@ -137,9 +123,7 @@ impl MdsClient {
             max_bytes: bytes.map(text).unwrap_or_default(),
             max_volumes: volumes.map(text).unwrap_or_default(),
         };
-        self.ensure(request, |to, request| async { QuotasClient::new(to).set(request).await })
-            .await
-            .map(Quota::from)
+        self.ensure(pb::quotas::Set, request).await.map(Quota::from)
     }
 }
 

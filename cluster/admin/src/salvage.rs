@@ -1,12 +1,11 @@
 //! The calls of a salvage, which ends the loss of a quorum.
 
-use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{plain_list, plain_message};
 use crate::volumes::{Volume, volume};
 use crate::{MdsClient, Result};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::salvage_client::SalvageClient;
-use spline_rpc::metadata_leader::{Call, Repeat};
+use spline_rpc::metadata_leader::Repeat;
 use spline_types::VolumeName;
 use std::time::Duration;
 
@@ -51,13 +50,9 @@ impl MdsClient {
     /// `confirmed`, nothing is changed.
     pub async fn salvage(&self, chunkservers: &[u32], confirmed: bool) -> Result<Salvage> {
         let asked = pb::SalvageRequest { chunkservers: chunkservers.to_vec(), confirmed };
-        let send = |channel, request| async {
-            SalvageClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX).run(request).await
-        };
-        let call = Call { cluster: self.expected_id(), repeat: Repeat::Never };
         let leader = self.patient(SALVAGE_LIMIT).as_user(crate::client::own_user());
 
-        let reply: pb::SalvageReply = self.explain(leader.ask(call, asked, send).await)?;
+        let reply = self.ask(&leader, self.call(Repeat::Never), pb::salvage::Run, asked).await?;
         Ok(Salvage {
             done: confirmed && reply.copysets > 0,
             copysets: reply.copysets,
@@ -69,12 +64,7 @@ impl MdsClient {
     /// What a salvage may have cost a volume.
     pub async fn losses(&self, name: &VolumeName) -> Result<Losses> {
         let asked = pb::GetVolumeRequest { name: name.to_string() };
-        let reply = self.look(asked, |channel, request| async {
-            SalvageClient::new(channel)
-                .max_decoding_message_size(LIST_BYTES_MAX)
-                .losses(request)
-                .await
-        });
+        let reply = self.look(pb::salvage::Losses, asked);
         let pb::VolumeLosses { verdict, accepted, ranges } = reply.await?;
         Ok(Losses { verdict, accepted, ranges: plain_list(ranges) })
     }
@@ -82,9 +72,6 @@ impl MdsClient {
     /// Lets a volume be written again after a salvage.
     pub async fn accept_volume_loss(&self, name: &VolumeName) -> Result<Volume> {
         let asked = pb::GetVolumeRequest { name: name.to_string() };
-        let reply = self.ensure(asked, |channel, request| async {
-            SalvageClient::new(channel).accept_loss(request).await
-        });
-        reply.await.map(volume)
+        self.ensure(pb::salvage::AcceptLoss, asked).await.map(volume)
     }
 }

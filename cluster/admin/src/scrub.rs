@@ -4,7 +4,6 @@ use crate::MdsClient;
 use crate::error::Result;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_types::VolumeName;
 
 /// A check of all disks, as `cluster scrub` shows it.
@@ -49,18 +48,12 @@ impl MdsClient {
     pub async fn scrub(&self, volume: Option<&VolumeName>, rate: u64) -> Result<Scrub> {
         let volume = volume.map(VolumeName::to_string).unwrap_or_default();
         let request = pb::ScrubRequest { volume, bytes_per_second: rate };
-        self.change(request, |to, request| async { ClusterClient::new(to).scrub(request).await })
-            .await
-            .map(scrub)
+        self.change(pb::cluster::Scrub, request).await.map(scrub)
     }
 
     /// How far the last check of all disks has come.
     pub async fn scrub_status(&self) -> Result<Scrub> {
-        self.look(pb::ScrubStatusRequest {}, |to, request| async {
-            ClusterClient::new(to).scrub_status(request).await
-        })
-        .await
-        .map(scrub)
+        self.look(pb::cluster::ScrubStatus, pb::ScrubStatusRequest {}).await.map(scrub)
     }
 }
 

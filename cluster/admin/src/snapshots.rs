@@ -5,12 +5,8 @@ use crate::error::Result;
 use crate::volumes::{Attributes, Volume, texts, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::snapshots_client::SnapshotsClient;
 use spline_types::{ByteSize, LabelChange, LabelSelector, Labels, SnapshotName, VolumeName};
 use utoipa::ToSchema;
-
-/// Largest list of clones: the longest names of 100,000 volumes.
-const CHILDREN_BYTES_MAX: usize = 32 << 20;
 
 /// A snapshot, as `snapshot ls` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
@@ -109,9 +105,7 @@ impl MdsClient {
     ) -> Result<Cut> {
         let (_, labels) = self.understood(None, labels).await?;
         let request = pb::CreateSnapshotsRequest { names: texts(names), force, labels };
-        let reply = self
-            .ensure(request, |to, request| async { SnapshotsClient::new(to).create(request).await })
-            .await?;
+        let reply = self.ensure(pb::snapshots::Create, request).await?;
         Ok(Cut {
             snapshots: reply.snapshots.into_iter().map(snapshot).collect(),
             existed: reply.existed,
@@ -155,9 +149,7 @@ impl MdsClient {
             after: after.map(|(volume_id, era)| pb::SnapshotRef { volume_id, era }),
             selectors: self.understood(None, selectors).await?.1,
         };
-        let reply = self
-            .look(request, |to, request| async { SnapshotsClient::new(to).list(request).await })
-            .await?;
+        let reply = self.look(pb::snapshots::List, request).await?;
         let next = reply.next.map(|next| (next.volume_id, next.era));
         Ok((reply.snapshots.into_iter().map(snapshot).collect(), next))
     }
@@ -176,9 +168,7 @@ impl MdsClient {
             after: after.unwrap_or_default(),
             limit: limit.unwrap_or_default(),
         };
-        let reply = self
-            .look(request, |to, request| async { SnapshotsClient::new(to).diff(request).await })
-            .await?;
+        let reply = self.look(pb::snapshots::Diff, request).await?;
 
         let range = |pb::ChangedRange { offset, length }| ChangedRange { offset, length };
         Ok(DiffPage {
@@ -198,9 +188,7 @@ impl MdsClient {
     ) -> Result<Snapshot> {
         let request =
             pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
-        self.ensure(request, |to, request| async { SnapshotsClient::new(to).rename(request).await })
-            .await
-            .map(snapshot)
+        self.ensure(pb::snapshots::Rename, request).await.map(snapshot)
     }
 
     /// Changes the labels of a snapshot.
@@ -210,17 +198,13 @@ impl MdsClient {
         changes: &[LabelChange],
     ) -> Result<Snapshot> {
         let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
-        self.ensure(request, |to, request| async { SnapshotsClient::new(to).label(request).await })
-            .await
-            .map(snapshot)
+        self.ensure(pb::snapshots::Label, request).await.map(snapshot)
     }
 
     /// Deletes a snapshot, if it exists.
     pub async fn delete_snapshot(&self, name: &str) -> Result<DeletedSnapshot> {
         let request = pb::SnapshotRequest { name: name.to_owned() };
-        let reply = self
-            .ensure(request, |to, request| async { SnapshotsClient::new(to).delete(request).await })
-            .await?;
+        let reply = self.ensure(pb::snapshots::Delete, request).await?;
         Ok(DeletedSnapshot {
             name: name.to_owned(),
             existed: reply.existed,
@@ -231,11 +215,7 @@ impl MdsClient {
     /// Begins a rollback. The call is not repeated: a guest might have written between the two.
     pub async fn roll_back(&self, name: &VolumeName, force: bool) -> Result<Volume> {
         let request = pb::RollbackRequest { name: name.to_string(), force };
-        self.change(request, |to, request| async {
-            SnapshotsClient::new(to).rollback(request).await
-        })
-        .await
-        .map(volume)
+        self.change(pb::snapshots::Rollback, request).await.map(volume)
     }
 
     /// Clones a snapshot or a volume.
@@ -256,23 +236,14 @@ impl MdsClient {
             labels,
             encrypt,
         };
-        let reply = self
-            .ensure(request, |to, request| async {
-                SnapshotsClient::new(to).create_clone(request).await
-            })
-            .await?;
+        let reply = self.ensure(pb::snapshots::CreateClone, request).await?;
         Ok(NewClone { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })
     }
 
     /// The clones that need a snapshot, or any snapshot of a volume.
     pub async fn children(&self, name: &VolumeName) -> Result<Vec<String>> {
         let asked =
-            self.look(pb::SnapshotRequest { name: name.to_string() }, |to, request| async {
-                SnapshotsClient::new(to)
-                    .max_decoding_message_size(CHILDREN_BYTES_MAX)
-                    .children(request)
-                    .await
-            });
+            self.look(pb::snapshots::Children, pb::SnapshotRequest { name: name.to_string() });
         Ok(asked.await?.volumes)
     }
 }

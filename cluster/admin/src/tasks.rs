@@ -2,10 +2,9 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::message_macro::{LIST_BYTES_MAX, plain_list, plain_message};
+use crate::message_macro::{plain_list, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::{schedules_client::SchedulesClient, tasks_client::TasksClient};
 use spline_types::VolumeName;
 use utoipa::ToSchema;
 
@@ -40,16 +39,12 @@ impl MdsClient {
     /// Begins a flatten, or finds the one under way. `None`: the volume has no layer.
     pub async fn flatten(&self, volume: &VolumeName) -> Result<Option<Task>> {
         let request = pb::FlattenRequest { volume: volume.to_string() };
-        let asked = self
-            .ensure(request, |to, request| async { TasksClient::new(to).flatten(request).await });
-        Ok(asked.await?.task.map(Task::from))
+        Ok(self.ensure(pb::tasks::Flatten, request).await?.task.map(Task::from))
     }
 
     /// The tasks that wait or run; with `ended` also the last ones that have ended.
     pub async fn tasks(&self, ended: bool) -> Result<Tasks> {
-        let asked = self.look(pb::ListTasksRequest { ended }, |to, request| async {
-            TasksClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
-        });
+        let asked = self.look(pb::tasks::List, pb::ListTasksRequest { ended });
         asked.await.map(|reply| Tasks {
             tasks: plain_list(reply.tasks),
             workers: plain_list(reply.workers),
@@ -58,17 +53,13 @@ impl MdsClient {
 
     /// One task.
     pub async fn task(&self, id: u64) -> Result<Task> {
-        let asked = self.look(pb::TaskRequest { id }, |to, request| async {
-            TasksClient::new(to).get(request).await
-        });
+        let asked = self.look(pb::tasks::Get, pb::TaskRequest { id });
         asked.await.map(Task::from)
     }
 
     /// Stops a task for good.
     pub async fn cancel_task(&self, id: u64) -> Result<Task> {
-        let asked = self.ensure(pb::TaskRequest { id }, |to, request| async {
-            TasksClient::new(to).cancel(request).await
-        });
+        let asked = self.ensure(pb::tasks::Cancel, pb::TaskRequest { id });
         asked.await.map(Task::from)
     }
 
@@ -85,16 +76,12 @@ impl MdsClient {
             store: store.unwrap_or_default(),
             rule,
         };
-        let asked = self
-            .ensure(request, |to, request| async { SchedulesClient::new(to).set(request).await });
-        Ok(asked.await?.schedule.map(Schedule::from))
+        Ok(self.ensure(pb::schedules::Set, request).await?.schedule.map(Schedule::from))
     }
 
     /// The schedules of backups or of snapshots; of all volumes if `volume` is empty.
     pub async fn schedules(&self, volume: String, backups: bool) -> Result<Vec<Schedule>> {
-        let asked = self.look(pb::ListSchedulesRequest { volume, backups }, |to, request| async {
-            SchedulesClient::new(to).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
-        });
+        let asked = self.look(pb::schedules::List, pb::ListSchedulesRequest { volume, backups });
         Ok(plain_list(asked.await?.schedules))
     }
 }

@@ -4,7 +4,7 @@ use crate::message_macro::{plain_list, plain_message};
 use crate::{Error, MdsClient, Result};
 use serde::{Serialize, Serializer};
 use spline_keys::KeyName;
-use spline_rpc::mds::{self as pb, tenants_client::TenantsClient};
+use spline_rpc::mds::{self as pb};
 use spline_types::{ByteSize, PoolName, TenantName, VolumeId};
 use tonic::Code;
 
@@ -59,42 +59,31 @@ impl TenantChanges {
 impl MdsClient {
     /// The tenants, and the public images.
     pub async fn tenants(&self) -> Result<TenantList> {
-        let asked = self.look(pb::ListTenantsRequest {}, |to, request| async {
-            TenantsClient::new(to).list(request).await
-        });
+        let asked = self.look(pb::tenants::List, pb::ListTenantsRequest {});
         let pb::ListTenantsReply { tenants, public_images } = asked.await?;
         Ok(TenantList { tenants: plain_list(tenants), public_images })
     }
 
     /// Adds a tenant, unless it exists as asked.
     pub async fn add_tenant(&self, name: TenantName, asked: &TenantChanges) -> Result<TenantReply> {
-        let asked = self.ensure(asked.request(name), |to, request| async {
-            TenantsClient::new(to).add(request).await
-        });
-        asked.await.map(Into::into)
+        self.ensure(pb::tenants::Add, asked.request(name)).await.map(Into::into)
     }
 
     /// Changes a tenant.
     pub async fn set_tenant(&self, name: TenantName, asked: &TenantChanges) -> Result<TenantReply> {
-        let asked = self.ensure(asked.request(name), |to, request| async {
-            TenantsClient::new(to).set(request).await
-        });
-        asked.await.map(Into::into)
+        self.ensure(pb::tenants::Set, asked.request(name)).await.map(Into::into)
     }
 
     /// Removes a tenant that has nothing left. Returns whether it existed.
     pub async fn remove_tenant(&self, name: TenantName) -> Result<bool> {
-        let asked = self.ensure(pb::NamedTenant { name: name.to_string() }, |to, request| async {
-            TenantsClient::new(to).remove(request).await
-        });
+        let asked = self.ensure(pb::tenants::Remove, pb::NamedTenant { name: name.to_string() });
         Ok(asked.await?.existed)
     }
 
     /// Deletes what a tenant's hosts have written under ids that no volume has. Returns its size.
     pub async fn collect_garbage(&self, name: TenantName) -> Result<ByteSize> {
-        let asked = self.ensure(pb::NamedTenant { name: name.to_string() }, |to, request| async {
-            TenantsClient::new(to).collect_garbage(request).await
-        });
+        let asked =
+            self.ensure(pb::tenants::CollectGarbage, pb::NamedTenant { name: name.to_string() });
         Ok(ByteSize(asked.await?.bytes))
     }
 

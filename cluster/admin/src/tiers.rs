@@ -6,7 +6,6 @@ use crate::file_systems::FileSystem;
 use crate::message_macro::{plain_list, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::file_systems_client::FileSystemsClient;
 use spline_types::VolumeName;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -129,14 +128,12 @@ impl MdsClient {
     }
 
     async fn send_tier(&self, request: pb::SetTierRequest) -> Result<FileSystem> {
-        let send = |to, request| async { FileSystemsClient::new(to).set_tier(request).await };
-        self.ensure(request, send).await.map(Into::into)
+        self.ensure(pb::file_systems::SetTier, request).await.map(Into::into)
     }
 
     /// Makes one step of a walk, which takes a few seconds at most. Returns whether there is more.
     pub async fn advance_walk(&self, walk: &mut FileWalk) -> Result<bool> {
-        let send = |to, request| async { FileSystemsClient::new(to).walk(request).await };
-        let step = self.look(walk.request.clone(), send).await?;
+        let step = self.look(pb::file_systems::Walk, walk.request.clone()).await?;
 
         walk.files += step.files;
         walk.bytes += step.bytes;

@@ -5,7 +5,6 @@ use crate::MdsClient;
 use crate::error::{Error, Result};
 use crate::message_macro::{plain_list, plain_message};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::tokens_client::TokensClient;
 use spline_trust::{ApiToken, TokenHash, TokenRole};
 use spline_types::TenantName;
 use tonic::Code;
@@ -27,9 +26,7 @@ pub struct NewToken {
 impl MdsClient {
     /// The valid tokens and logins, by name.
     pub async fn tokens(&self) -> Result<Vec<Token>> {
-        let asked = self.ensure(pb::ListTokensRequest {}, |to, request| async {
-            TokensClient::new(to).list(request).await
-        });
+        let asked = self.ensure(pb::tokens::List, pb::ListTokensRequest {});
         Ok(plain_list(asked.await?.tokens))
     }
 
@@ -46,24 +43,20 @@ impl MdsClient {
         let (hash, seconds) = (secret.hash().to_string(), seconds.map_or(0, |it| it.max(1)));
         let tenant = self.tenant_field(tenant).await?;
         let request = pb::AddTokenRequest { name, role, prefix, hash, seconds, tenant };
-        let asked =
-            self.ensure(request, |to, request| async { TokensClient::new(to).add(request).await });
+        let asked = self.ensure(pb::tokens::Add, request);
         Ok(NewToken { token: asked.await?.into(), secret })
     }
 
     /// Removes all tokens of a name. Returns whether there was any.
     pub async fn remove_token(&self, name: String) -> Result<bool> {
-        let asked = self.ensure(pb::RemoveTokenRequest { name }, |to, request| async {
-            TokensClient::new(to).remove(request).await
-        });
+        let asked = self.ensure(pb::tokens::Remove, pb::RemoveTokenRequest { name });
         Ok(asked.await?.existed)
     }
 
     /// Those of these tokens that are valid.
     pub async fn check_tokens(&self, hashes: &[TokenHash]) -> Result<Vec<(TokenHash, Token)>> {
         let request = pb::CheckTokensRequest { hashes: crate::volumes::texts(hashes) };
-        let asked =
-            self.look(request, |to, request| async { TokensClient::new(to).check(request).await });
+        let asked = self.look(pb::tokens::Check, request);
         let found = asked.await?.tokens.into_iter();
         Ok(found.filter_map(|token| Some((token.hash.parse().ok()?, token.into()))).collect())
     }
@@ -72,15 +65,11 @@ impl MdsClient {
     pub async fn link(&self, seconds: u32) -> Result<NewToken> {
         let secret = ApiToken::generate()?;
         let request = pb::LinkRequest { hash: secret.hash().to_string(), seconds };
-        let as_admin = self.ensure(request.clone(), |to, request| async {
-            TokensClient::new(to).link_as_admin(request).await
-        });
+        let as_admin = self.ensure(pb::tokens::LinkAsAdmin, request.clone());
 
         let link = match as_admin.await {
             Err(Error::Refused { code: Code::PermissionDenied, .. }) => {
-                let as_viewer = self.ensure(request, |to, request| async {
-                    TokensClient::new(to).link_as_viewer(request).await
-                });
+                let as_viewer = self.ensure(pb::tokens::LinkAsViewer, request);
                 as_viewer.await?
             }
             link => link?,
@@ -92,16 +81,13 @@ impl MdsClient {
     pub async fn redeem(&self, code: &ApiToken) -> Result<NewToken> {
         let secret = ApiToken::generate()?;
         let request = pb::RedeemRequest { code: code.reveal(), hash: secret.hash().to_string() };
-        let asked = self
-            .change(request, |to, request| async { TokensClient::new(to).redeem(request).await });
+        let asked = self.change(pb::tokens::Redeem, request);
         Ok(NewToken { token: asked.await?.into(), secret })
     }
 
     /// Ends a login. Any other token stays valid.
     pub async fn log_out(&self, token: &ApiToken) -> Result<()> {
-        let asked = self.look(pb::LogOutRequest { token: token.reveal() }, |to, request| async {
-            TokensClient::new(to).log_out(request).await
-        });
+        let asked = self.look(pb::tokens::LogOut, pb::LogOutRequest { token: token.reveal() });
         asked.await.map(drop)
     }
 }

@@ -5,7 +5,6 @@ use crate::error::{Error, Result};
 use crate::volumes::{Volume, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::trash_client::TrashClient;
 use spline_types::VolumeName;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -69,24 +68,21 @@ impl MdsClient {
 
     async fn trash_page(&self, name: String, after: u64) -> Result<pb::ListTrashReply> {
         let request = pb::ListTrashRequest { name, after };
-        self.look(request, |to, request| async { TrashClient::new(to).list(request).await }).await
+        self.look(pb::trash::List, request).await
     }
 
     /// Takes a volume out of the trash, by default under the name that it had.
     pub async fn restore_from_trash(&self, id: u64, name: Option<&VolumeName>) -> Result<Volume> {
         let name = name.map(ToString::to_string).unwrap_or_default();
         let request = pb::RestoreTrashRequest { id, name };
-        self.ensure(request, |to, request| async { TrashClient::new(to).restore(request).await })
-            .await
-            .map(volume)
+        self.ensure(pb::trash::Restore, request).await.map(volume)
     }
 
     /// Deletes those of these volumes for good that are in the trash.
     pub async fn purge(&self, ids: &[u64]) -> Result<()> {
         for some in ids.chunks(PURGED_MAX) {
             let request = pb::PurgeTrashRequest { ids: some.to_vec() };
-            self.ensure(request, |to, request| async { TrashClient::new(to).purge(request).await })
-                .await?;
+            self.ensure(pb::trash::Purge, request).await?;
         }
         Ok(())
     }

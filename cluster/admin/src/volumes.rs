@@ -6,7 +6,6 @@ use crate::error::{Error, Result};
 use crate::volume_limits::Limits;
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::volumes_client::VolumesClient;
 use spline_rpc::metadata_leader::Failure;
 use spline_types::volume_spec::ExistingVolume;
 pub use spline_types::volume_spec::{Attributes, VolumeSpec};
@@ -210,12 +209,7 @@ impl MdsClient {
             encrypt,
             ..Default::default()
         };
-        let volume = volume(
-            self.change(request, |to, request| async {
-                VolumesClient::new(to).create(request).await
-            })
-            .await?,
-        );
+        let volume = volume(self.change(pb::volumes::Create, request).await?);
         if volume.limits != limits.into() {
             return Err(Error::LimitsIgnored {
                 volume: name.to_string(),
@@ -248,9 +242,7 @@ impl MdsClient {
             encrypt,
             ..Default::default()
         };
-        self.change(request, |to, request| async { VolumesClient::new(to).create(request).await })
-            .await
-            .map(drop)
+        self.change(pb::volumes::Create, request).await.map(drop)
     }
 
     /// As [`Self::understood`], for a new volume.
@@ -297,65 +289,47 @@ impl MdsClient {
         let limit = filter.limit.unwrap_or(PAGE_VOLUMES).clamp(1, PAGE_VOLUMES);
         let (search, order) = (filter.search.clone(), filter.order.clone());
         let request = pb::ListVolumesRequest { after, limit, selectors, pool, search, order };
-        let reply = self
-            .look(request, |to, request| async { VolumesClient::new(to).list(request).await })
-            .await?;
+        let reply = self.look(pb::volumes::List, request).await?;
         Ok((reply.volumes.into_iter().map(volume).collect(), reply.next))
     }
 
     /// One volume.
     pub async fn get(&self, name: &VolumeName) -> Result<Volume> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
-        self.look(request, |to, request| async { VolumesClient::new(to).get(request).await })
-            .await
-            .map(volume)
+        self.look(pb::volumes::Get, request).await.map(volume)
     }
 
     /// One volume, or `None` if there is none of that name.
     pub async fn find(&self, name: &VolumeName) -> Result<Option<Volume>> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
-        match self
-            .leader
-            .ask(LOOK, request, |to, request| async { VolumesClient::new(to).get(request).await })
-            .await
-        {
+        match self.leader.ask(LOOK, pb::volumes::Get, request).await {
             Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => Ok(None),
-            result => self.explain(result).map(volume).map(Some),
+            result => Ok(Some(volume(self.explain(result)?.message))),
         }
     }
 
     /// Grows a volume.
     pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> Result<Volume> {
         let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
-        self.ensure(request, |to, request| async { VolumesClient::new(to).resize(request).await })
-            .await
-            .map(volume)
+        self.ensure(pb::volumes::Resize, request).await.map(volume)
     }
 
     /// Changes the limits of a volume.
     pub async fn set_limits(&self, name: &VolumeName, changes: &LimitChanges) -> Result<Volume> {
         let request = pb::SetLimitsRequest { name: name.to_string(), changes: changes.to_string() };
-        self.change(request, |to, request| async {
-            VolumesClient::new(to).set_limits(request).await
-        })
-        .await
-        .map(volume)
+        self.change(pb::volumes::SetLimits, request).await.map(volume)
     }
 
     /// Changes the labels of a volume.
     pub async fn label(&self, name: &VolumeName, changes: &[LabelChange]) -> Result<Volume> {
         let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
-        self.ensure(request, |to, request| async { VolumesClient::new(to).label(request).await })
-            .await
-            .map(volume)
+        self.ensure(pb::volumes::Label, request).await.map(volume)
     }
 
     /// Protects a volume against deletion and rollback, or ends that.
     pub async fn protect(&self, name: &VolumeName, protected: bool) -> Result<Volume> {
         let request = pb::ProtectVolumeRequest { name: name.to_string(), protected };
-        self.ensure(request, |to, request| async { VolumesClient::new(to).protect(request).await })
-            .await
-            .map(volume)
+        self.ensure(pb::volumes::Protect, request).await.map(volume)
     }
 
     /// Renames a volume; with `force` even if the gateway that has it open does not respond.
@@ -367,9 +341,7 @@ impl MdsClient {
     ) -> Result<Volume> {
         let (name, new_name) = (name.to_string(), new_name.to_string());
         let request = pb::RenameVolumeRequest { name, new_name, force };
-        self.change(request, |to, request| async { VolumesClient::new(to).rename(request).await })
-            .await
-            .map(volume)
+        self.change(pb::volumes::Rename, request).await.map(volume)
     }
 
     /// Deletes a volume; `force` as in [`rename`](Self::rename). With `purge` it does not go to
@@ -392,9 +364,7 @@ impl MdsClient {
             snapshots: snapshots.into(),
             purge,
         };
-        self.change(request, |to, request| async { VolumesClient::new(to).delete(request).await })
-            .await
-            .map(|reply| reply.expires_unix_ms)
+        self.change(pb::volumes::Delete, request).await.map(|reply| reply.expires_unix_ms)
     }
 }
 

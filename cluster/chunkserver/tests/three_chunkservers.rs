@@ -9,7 +9,7 @@ use spline_chunkserver::store::checksum::crc32c;
 use spline_chunkserver::{Chunkserver, Config};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::cluster_server::{Cluster, ClusterServer};
+use spline_rpc::router::Router;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Fault,
     FenceTag, Level, Seq, Unavailable, VolumeId,
@@ -116,15 +116,14 @@ impl Mds {
     async fn serve(&self, address: &str) -> (SocketAddr, tokio::task::JoinHandle<()>) {
         let listener = tokio::net::TcpListener::bind(address).await.expect("binds");
         let at = listener.local_addr().expect("bound");
-        let server =
-            tonic::transport::Server::builder().add_service(ClusterServer::new(self.clone()));
-        let serving = server.serve_with_incoming(TcpIncoming::from(listener));
+        let router = Router::<Self>::new(self.clone())
+            .route(pb::cluster::Register, Self::register)
+            .route(pb::cluster::Heartbeat, Self::heartbeat);
+        let serving = tonic::transport::Server::builder()
+            .serve_with_incoming(router.into_service(), TcpIncoming::from(listener));
         (at, tokio::spawn(async move { serving.await.expect("serves") }))
     }
-}
 
-#[tonic::async_trait]
-impl Cluster for Mds {
     async fn register(
         &self,
         request: Request<pb::RegisterRequest>,
@@ -211,48 +210,6 @@ impl Cluster for Mds {
             reply.reclaims.push(pb::Reclaim { copyset: COPYSET, volume_id });
         }
         Ok(state.named(reply))
-    }
-
-    async fn remove(
-        &self,
-        _: Request<pb::RemoveChunkserverRequest>,
-    ) -> Result<Response<pb::RemoveChunkserverReply>, Status> {
-        Err(Status::unimplemented("not asked for here"))
-    }
-
-    async fn scrub(
-        &self,
-        _: Request<pb::ScrubRequest>,
-    ) -> Result<Response<pb::ScrubReply>, Status> {
-        Err(Status::unimplemented("not asked for here"))
-    }
-
-    async fn scrub_status(
-        &self,
-        _: Request<pb::ScrubStatusRequest>,
-    ) -> Result<Response<pb::ScrubReply>, Status> {
-        Err(Status::unimplemented("not asked for here"))
-    }
-
-    async fn upgrade(
-        &self,
-        _: Request<pb::UpgradeClusterRequest>,
-    ) -> Result<Response<pb::UpgradeClusterReply>, Status> {
-        Err(Status::unimplemented("not asked for here"))
-    }
-
-    async fn routes(
-        &self,
-        _: Request<pb::RoutesRequest>,
-    ) -> Result<Response<pb::RoutesReply>, Status> {
-        Err(Status::unimplemented("not asked for here"))
-    }
-
-    async fn status(
-        &self,
-        _: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusReply>, Status> {
-        Err(Status::unimplemented("not asked for here"))
     }
 }
 

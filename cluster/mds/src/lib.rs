@@ -44,6 +44,7 @@ use spline_raft::{Group, RaftHost};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::guard::Guard;
 use spline_rpc::metadata_leader::Failure;
+use spline_rpc::server;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,7 +53,6 @@ use storage::meta_log::MetaLog;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
-use tonic::service::Routes;
 
 /// How long a shutdown waits for requests in progress.
 const DRAIN_LIMIT: Duration = Duration::from_secs(2);
@@ -77,19 +77,20 @@ impl Mds {
     /// directory; if the raft log is missing although the tables exist.
     pub fn start(config: Config, registry: &mut Registry) -> BoxFuture<'_, anyhow::Result<Self>> {
         // An `async fn` is compiled in each crate that awaits it, and with it most of this crate.
-        Box::pin(Self::open(config, registry, Service::router))
+        Box::pin(Self::open(config, registry, Service::into_layers))
     }
 
     /// Starts without the gRPC services, so that the unit tests do not compile them a second time.
     #[cfg(test)]
     async fn start_without_services(config: Config) -> anyhow::Result<Self> {
-        Self::open(config, &mut Registry::default(), |_, _, _| Routes::default()).await
+        let none = |_, _: &_, _| spline_rpc::router::Router::<()>::new(()).into_service();
+        Self::open(config, &mut Registry::default(), none).await
     }
 
     async fn open(
         config: Config,
         registry: &mut Registry,
-        router: fn(Service, &ClusterId, Guard) -> Routes,
+        router: fn(Service, &ClusterId, Guard) -> server::Service,
     ) -> anyhow::Result<Self> {
         config.check().map_err(anyhow::Error::msg)?;
         let listener = TcpListener::bind(config.listen).await.with_context(|| {

@@ -1,10 +1,9 @@
 //! The gRPC server of `mds.proto`. Each of its services converts messages to typed calls, and their
 //! results to messages.
 //!
-//! Called by tonic. One module for each service: `volumes`, `sessions`, `cluster`. This file has
-//! what they share: the router, and the counting and timing of requests. The generated types stop
-//! here. [`crate::state::refusal`] turns a refusal into a gRPC status. Must never know: how
-//! anything is decided.
+//! One module for each service, such as `volumes`, lists its calls in [`routes`]. This file has what
+//! they share: the layers, and the counting of requests. The generated types stop here. Must never
+//! know: how anything is decided.
 
 mod activity;
 mod audit;
@@ -26,6 +25,7 @@ mod nvme;
 mod pools;
 mod recovery;
 pub(crate) mod restore_server;
+mod routes;
 mod salvage;
 mod scope;
 mod sessions;
@@ -43,17 +43,18 @@ use crate::ops::hosts::Hosts;
 use crate::ops::leadership::{Leadership, Leaderships};
 use crate::ops::volume::AskedAttributes;
 use crate::state::refusal::{Refusal, RefusalKind};
-use spline_rpc::cluster_id::{ClusterId, ClusterService, Refused};
-use spline_rpc::guard::{Guard, Guarded};
-use spline_rpc::{mds as pb, metadata_leader, token};
+use spline_rpc::cluster_id::{ClusterId, Refused};
+use spline_rpc::guard::Guard;
+use spline_rpc::required_roles::RIGHTS;
+use spline_rpc::router::Router;
+use spline_rpc::{metadata_leader, server, token};
 use spline_trust::RateLimit;
 use spline_types::VolumeName;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tonic::Status;
 use tonic::metadata::MetadataMap;
-use tonic::service::Routes;
-use tonic::{Extensions, Response, Status};
 
 /// Most bytes of one request: a heartbeat names the usage of every volume in every copyset that its
 /// sender leads.
@@ -65,8 +66,43 @@ const LABEL_LIST_MAX: usize = 64;
 /// The keys under which refusals name the other end of a move.
 const MOVE_ENDS: [&str; 4] = ["moved_to", "source", "destination", "old_copy_of"];
 
+/// How the paths of all calls begin.
+const PATHS: &str = "/spline.mds.v1.";
+
+/// Lists the calls of a module.
+type Module = fn(&Arc<Service>) -> Router<Service>;
+
+const MODULES: &[Module] = &[
+    activity::routes,
+    audit::routes,
+    backups::routes,
+    cluster::routes,
+    cuts_and_readers::routes,
+    disks::routes,
+    file_systems::routes,
+    gateways::routes,
+    hosts::routes,
+    keys::routes,
+    members::routes,
+    mirror_work::routes,
+    mirrors::routes,
+    moves::routes,
+    nvme::routes,
+    pools::routes,
+    recovery::routes,
+    salvage::routes,
+    sessions::routes,
+    sites::routes,
+    snapshots::routes,
+    tasks::routes,
+    tenants::routes,
+    tokens::routes,
+    trash::routes,
+    volumes::routes,
+    workers::routes,
+];
+
 /// Serves all services.
-#[derive(Clone)]
 pub(crate) struct Service {
     leaderships: Arc<Leaderships>,
     members: Arc<Members>,
@@ -99,11 +135,12 @@ impl Service {
         })
     }
 
-    /// The services as a tonic router. `id` is the id of the cluster.
-    pub(crate) fn router(self, id: &ClusterId, callers: Guard) -> Routes {
+    /// All calls, within their layers: the check of the cluster, whose id is `id`, that of the
+    /// caller, and the audit.
+    pub(crate) fn into_layers(self, id: &ClusterId, callers: Guard) -> server::Service {
         let foreign_callers = self.leaderships.metrics.foreign_callers.clone();
         let leaderships = Arc::clone(&self.leaderships);
-        let refused: Refused = Arc::new(move |other| {
+        let refused: Refused = Box::new(move |other| {
             foreign_callers.inc();
             if let Some(leadership) = leaderships.last() {
                 leadership.context.topology().foreign_caller_came(Instant::now());
@@ -115,93 +152,31 @@ impl Service {
                  refused; is data_dir mounted, and do they have the right address?"
             );
         });
-        let service = self.clone();
-        let callers = callers.with_tokens(Arc::new(move |it| Box::pin(service.clone().grant(it))));
-        let layers = Layers { id, refused, callers, leaderships: Arc::clone(&self.leaderships) };
 
-        let audit = pb::audit_server::AuditServer::new(self.clone());
-        let members = pb::members_server::MembersServer::new(self.clone());
-        let recovery = pb::recovery_server::RecoveryServer::new(self.clone())
-            .max_decoding_message_size(recovery::MESSAGE_BYTES_MAX);
-        let activity = pb::activity_server::ActivityServer::new(self.clone())
-            .max_decoding_message_size(activity::REPORT_BYTES_MAX);
-        let hosts = pb::hosts_server::HostsServer::new(self.clone());
-        let volumes = pb::volumes_server::VolumesServer::new(self.clone());
-        let moves = pb::moves_server::MovesServer::new(self.clone());
-        let gateways = pb::gateways_server::GatewaysServer::new(self.clone());
-        let trash = pb::trash_server::TrashServer::new(self.clone());
-        let pools = pb::pools_server::PoolsServer::new(self.clone());
-        let quotas = pb::quotas_server::QuotasServer::new(self.clone());
-        let keys = pb::keys_server::KeysServer::new(self.clone());
-        let tokens = pb::tokens_server::TokensServer::new(self.clone());
-        let tenants = pb::tenants_server::TenantsServer::new(self.clone());
-        let sites = pb::sites_server::SitesServer::new(self.clone());
-        let mirrors = pb::mirrors_server::MirrorsServer::new(self.clone());
-        let mirror_work = pb::mirror_work_server::MirrorWorkServer::new(self.clone());
-        let disks = pb::disks_server::DisksServer::new(self.clone());
-        let salvage = pb::salvage_server::SalvageServer::new(self.clone())
-            .max_decoding_message_size(salvage::REPORT_BYTES_MAX);
-        let sessions = pb::sessions_server::SessionsServer::new(self.clone());
-        let snapshots = pb::snapshots_server::SnapshotsServer::new(self.clone());
-        let eras = pb::eras_server::ErasServer::new(self.clone());
-        let tasks = pb::tasks_server::TasksServer::new(self.clone());
-        let backups = pb::backups_server::BackupsServer::new(self.clone());
-        let schedules = pb::schedules_server::SchedulesServer::new(self.clone());
-        let workers = pb::workers_server::WorkersServer::new(self.clone())
-            .max_decoding_message_size(REQUEST_BYTES_MAX);
-        let nvme = pb::nvme_server::NvmeServer::new(self.clone())
-            .max_decoding_message_size(REQUEST_BYTES_MAX);
-        let file_systems = pb::file_systems_server::FileSystemsServer::new(self.clone());
-        let cluster = pb::cluster_server::ClusterServer::new(self)
-            .max_decoding_message_size(REQUEST_BYTES_MAX);
+        let service = Arc::new(self);
+        let router =
+            MODULES.iter().fold(Router::<Self>::new(Arc::clone(&service)), |all, routes| {
+                all.merge(routes(&service))
+            });
+        debug_assert!(
+            RIGHTS
+                .iter()
+                .map(|right| format!("/{}", right.call))
+                .all(|path| router.has(&path) == path.starts_with(PATHS)),
+            "a call has no handler"
+        );
 
-        Routes::default()
-            .add_service(layers.around(audit))
-            .add_service(layers.around(members))
-            .add_service(layers.around(activity))
-            .add_service(layers.around(volumes))
-            .add_service(layers.around(moves))
-            .add_service(layers.around(gateways))
-            .add_service(layers.around(trash))
-            .add_service(layers.around(pools))
-            .add_service(layers.around(quotas))
-            .add_service(layers.around(keys))
-            .add_service(layers.around(tokens))
-            .add_service(layers.around(tenants))
-            .add_service(layers.around(sites))
-            .add_service(layers.around(mirrors))
-            .add_service(layers.around(mirror_work))
-            .add_service(layers.around(hosts))
-            .add_service(layers.around(recovery))
-            .add_service(layers.around(disks))
-            .add_service(layers.around(salvage))
-            .add_service(layers.around(sessions))
-            .add_service(layers.around(snapshots))
-            .add_service(layers.around(eras))
-            .add_service(layers.around(tasks))
-            .add_service(layers.around(backups))
-            .add_service(layers.around(schedules))
-            .add_service(layers.around(workers))
-            .add_service(layers.around(nvme))
-            .add_service(layers.around(file_systems))
-            .add_service(layers.around(cluster))
-    }
-
-    /// Executes a request, counts it and measures its time. Converts a refusal to a status.
-    async fn serve<T>(
-        &self,
-        method: &'static str,
-        work: impl Future<Output = Result<T, Refusal>>,
-    ) -> Result<Response<T>, Status> {
-        let start = Instant::now();
-        // This function is compiled once for each handler, so the rest has no type parameters.
-        match work.await {
-            Ok(message) => {
-                let metadata = self.answered(method, start.elapsed());
-                Ok(Response::from_parts(metadata, message, Extensions::new()))
+        let audited = audit::around(router.into_service(), &service.leaderships);
+        let callers =
+            callers.with_tokens(Arc::new(move |it| Box::pin(Arc::clone(&service).grant(it))));
+        let layers = id.clone().around(callers.around(audited), refused);
+        server::Service::new(move |request| {
+            // Whoever takes this server for a gateway learns that, and not of a missing right.
+            if !request.uri().path().starts_with(PATHS) {
+                return server::Service::refuse(Status::unimplemented(""));
             }
-            Err(refusal) => Err(self.refused(method, start.elapsed(), refusal)),
-        }
+            layers.answer(request)
+        })
     }
 
     /// Counts a request that has succeeded, and returns the headers of its answer.
@@ -238,22 +213,6 @@ fn without_hidden_names(message: String) -> String {
         if hidden.contains(&name) { word.replace(name, "(other)") } else { word.to_owned() }
     });
     Vec::from_iter(shown).join(" ")
-}
-
-/// What a call passes before its service: the check of the cluster, that of the caller, and the
-/// audit.
-struct Layers<'a> {
-    id: &'a ClusterId,
-    refused: Refused,
-    callers: Guard,
-    leaderships: Arc<Leaderships>,
-}
-
-impl Layers<'_> {
-    fn around<S>(&self, service: S) -> ClusterService<Guarded<audit::Audited<S>>> {
-        let guarded = Guarded::new(audit::Audited::new(service, &self.leaderships), &self.callers);
-        ClusterService::new(guarded, self.id.clone(), Arc::clone(&self.refused))
-    }
 }
 
 /// Reads the name of a volume or snapshot, which the caller's token must cover.

@@ -10,7 +10,6 @@ use crate::{Shared, subsystem};
 use anyhow::Context;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::nvme_client::NvmeClient;
 use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_rpc::policy_follower::{self, Process};
 use std::collections::BTreeMap;
@@ -27,8 +26,6 @@ const PAUSE: Duration = Duration::from_millis(250);
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// A leader is given up after this, well before the next one would give up this portal.
 const SILENCE: Duration = Duration::from_secs(1);
-/// Largest answer: the orders of all exports, each with all hosts.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Reports that change within this time share one poll.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// News interrupt polls only for so long, or a flood of them would keep all orders away.
@@ -138,11 +135,8 @@ impl Service {
         let request =
             pb::PortalPollRequest { address, known_version, leaving, reports, gateway_socket };
         let call = Call { cluster: self.cluster.get(), repeat: Repeat::Harmless };
-        let send = |to, request| async move {
-            NvmeClient::new(to).max_decoding_message_size(ANSWER_BYTES_MAX).poll(request).await
-        };
 
-        let answer = self.leader.ask(call, request, send).await?;
+        let answer = self.leader.ask(call, pb::nvme::Poll, request).await?;
         if let Some(cluster) = answer.cluster {
             self.cluster.get_or_init(|| cluster);
         }

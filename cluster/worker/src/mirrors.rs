@@ -64,8 +64,8 @@ pub(crate) async fn run(shared: Arc<Shared>, listen: SocketAddr, own_ip: IpAddr)
         }
         let (worker, sites) = (services.shared.mds.worker_id(), services.sites.reports());
         let report = pb::PollSitesRequest { worker, address: address.clone(), problem, sites };
-        match services.mds.poll(report).await {
-            Ok(orders) => follow(&services, &mut calls, &orders),
+        match services.mds.ensure(pb::mirror_work::Poll, report).await {
+            Ok(reply) => follow(&services, &mut calls, &reply.sites),
             Err(error) => tracing::debug!(%error, "can not ask for the sites"),
         }
 

@@ -6,7 +6,6 @@
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::cause_of;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::file_systems_client::FileSystemsClient;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -165,6 +164,5 @@ async fn ask(
     cluster: Option<&ClusterId>,
     request: pb::LocateFileSystemRequest,
 ) -> Result<Answer<pb::LocateFileSystemReply>, Failure> {
-    let send = |to, request| async move { FileSystemsClient::new(to).locate(request).await };
-    leader.ask(Call { cluster, repeat: Repeat::Harmless }, request, send).await
+    leader.ask(Call { cluster, repeat: Repeat::Harmless }, pb::file_systems::Locate, request).await
 }

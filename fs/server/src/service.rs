@@ -163,8 +163,8 @@ impl Service {
             ..request
         };
         let call = Call { cluster: self.cluster.get(), repeat: Repeat::Harmless };
-        let send = |to, request| async move { FileSystemsClient::new(to).poll(request).await };
-        let answer = self.client.metadata_leader().ask(call, request, send).await?;
+        let answer =
+            self.client.metadata_leader().ask(call, pb::file_systems::Poll, request).await?;
 
         if let Some(cluster) = answer.cluster {
             self.cluster.get_or_init(|| cluster);

@@ -60,9 +60,7 @@ impl Heartbeat {
     async fn poll(&self, request: pb::GatewayPollRequest) -> Result<pb::GatewayPollReply, Failure> {
         let (leader, cluster) = (self.client.metadata_leader(), self.client.cluster_id());
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
-        let send =
-            |channel, request| async move { GatewaysClient::new(channel).poll(request).await };
-        leader.ask(call, request, send).await.map(|answer| answer.message)
+        leader.ask(call, pb::gateways::Poll, request).await.map(|answer| answer.message)
     }
 
     /// `waiting` has the ordered moves that could not begin.

@@ -5,7 +5,6 @@
 //! away. Must never know: how the metrics are measured.
 
 use crate::cluster_id::ClusterId;
-use crate::mds::activity_client::ActivityClient;
 use crate::mds::{ActivityReceipt, DiskActivity, GatewayWaits, VolumesActivity};
 use crate::metadata_leader::{Answer, Call, Failure, Leader, Repeat};
 use std::time::Duration;
@@ -24,17 +23,22 @@ pub async fn report_volumes(
     cluster: Option<&ClusterId>,
     report: VolumesActivity,
 ) -> Duration {
-    let send = |channel, request| async move {
-        ActivityClient::new(channel).report_volumes(request).await
-    };
-    pause(leader.ask(Call { cluster, repeat: Repeat::Harmless }, report, send).await)
+    pause(
+        leader
+            .ask(
+                Call { cluster, repeat: Repeat::Harmless },
+                crate::mds::activity::ReportVolumes,
+                report,
+            )
+            .await,
+    )
 }
 
 /// Reports what a gateway's requests wait for.
 pub async fn report_waits(leader: &Leader, cluster: Option<&ClusterId>, report: GatewayWaits) {
-    let send =
-        |channel, request| async move { ActivityClient::new(channel).report_waits(request).await };
-    if let Err(failure) = leader.ask(Call { cluster, repeat: Repeat::Harmless }, report, send).await
+    if let Err(failure) = leader
+        .ask(Call { cluster, repeat: Repeat::Harmless }, crate::mds::activity::ReportWaits, report)
+        .await
     {
         tracing::debug!(?failure, "waits were not reported");
     }
@@ -46,9 +50,15 @@ pub async fn report_disk(
     cluster: Option<&ClusterId>,
     report: DiskActivity,
 ) -> Duration {
-    let send =
-        |channel, request| async move { ActivityClient::new(channel).report_disk(request).await };
-    pause(leader.ask(Call { cluster, repeat: Repeat::Harmless }, report, send).await)
+    pause(
+        leader
+            .ask(
+                Call { cluster, repeat: Repeat::Harmless },
+                crate::mds::activity::ReportDisk,
+                report,
+            )
+            .await,
+    )
 }
 
 fn pause(answer: Result<Answer<ActivityReceipt>, Failure>) -> Duration {

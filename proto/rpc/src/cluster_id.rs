@@ -1,7 +1,7 @@
 //! Names the cluster in calls to the metadata server, and in its answers. The cluster's id is sent
 //! as gRPC metadata.
 //!
-//! Called by the metadata server, which wraps its services in [`ClusterService`], and by all its
+//! Called by the metadata server, which wraps its service by [`ClusterId::around`], and by all its
 //! clients. A metadata server that starts on an empty directory is a new cluster. It answers at the
 //! address of the old one, but knows neither volumes nor chunks. A client that believed it would
 //! give up everything.
@@ -9,15 +9,12 @@
 //! Builds from before this module send no id. Their calls are served, and their answers are
 //! accepted.
 
+use crate::server::Service;
 use std::fmt;
-use std::future::ready;
 use std::str::FromStr;
-use std::sync::Arc;
-use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
-use tonic::codegen::{BoxFuture, Context, Poll, Service};
+use tonic::Status;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::MetadataMap;
-use tonic::server::NamedService;
-use tonic::{Code, Status};
 
 /// Key of the gRPC metadata.
 const KEY: &str = "spline-cluster-id";
@@ -45,6 +42,30 @@ impl ClusterId {
         if let Ok(value) = self.0.parse() {
             metadata.insert(KEY, value);
         }
+    }
+
+    /// A service of this cluster. Each of its answers names the cluster, errors too. It refuses
+    /// calls that are meant for another one, and tells `refused` of each.
+    pub fn around(self, inner: Service, refused: Refused) -> Service {
+        let name = HeaderValue::from_str(self.as_str()).ok();
+        Service::new(move |request| {
+            let answer = match meant_for(request.headers(), &self) {
+                Ok(()) => inner.answer(request),
+                Err(other) => {
+                    refused(&other);
+                    Service::refuse(Status::failed_precondition(other.to_string()))
+                }
+            };
+
+            let name = name.clone();
+            Box::pin(async move {
+                let mut response = answer.await;
+                if let Some(name) = name {
+                    response.headers_mut().insert(KEY, name);
+                }
+                response
+            })
+        })
     }
 
     /// Checks that a message does not name another cluster.
@@ -94,60 +115,7 @@ pub struct OtherCluster {
 }
 
 /// Called for each call that is refused.
-pub type Refused = Arc<dyn Fn(&OtherCluster) + Send + Sync>;
-
-/// A service of one cluster. Each of its answers names the cluster, errors too. It refuses calls
-/// that are meant for another one.
-#[derive(Clone)]
-pub struct ClusterService<S> {
-    inner: S,
-    cluster: ClusterId,
-    refused: Refused,
-}
-
-impl<S> ClusterService<S> {
-    /// Wraps a service. `refused` is called for each call that is refused.
-    pub fn new(inner: S, cluster: ClusterId, refused: Refused) -> Self {
-        Self { inner, cluster, refused }
-    }
-}
-
-impl<S: NamedService> NamedService for ClusterService<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S, A, B> Service<Request<A>> for ClusterService<S>
-where
-    S: Service<Request<A>, Response = Response<B>>,
-    S::Future: Send + 'static,
-    S::Error: Send + 'static,
-    B: Default + Send + 'static,
-{
-    type Response = Response<B>;
-    type Error = S::Error;
-    type Future = BoxFuture<Response<B>, S::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: Request<A>) -> Self::Future {
-        let name = HeaderValue::from_str(self.cluster.as_str()).ok();
-        let sign = move |mut response: Response<B>| {
-            if let Some(name) = name {
-                response.headers_mut().insert(KEY, name);
-            }
-            response
-        };
-        if let Err(other) = meant_for(request.headers(), &self.cluster) {
-            (self.refused)(&other);
-            let refusal = Status::new(Code::FailedPrecondition, other.to_string());
-            return Box::pin(ready(Ok(sign(refusal.into_http()))));
-        }
-        let answer = self.inner.call(request);
-        Box::pin(async move { answer.await.map(sign) })
-    }
-}
+pub type Refused = Box<dyn Fn(&OtherCluster) + Send + Sync>;
 
 /// Checks that a call does not name another cluster than the one that received it.
 fn meant_for(headers: &HeaderMap, called: &ClusterId) -> Result<(), OtherCluster> {

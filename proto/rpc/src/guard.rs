@@ -1,7 +1,7 @@
 //! Refuses calls that the caller may not make, before their bodies are read. No other code checks
 //! the roles of calls.
 //!
-//! Called by the servers, which wrap their services in [`Guarded`].
+//! Called by the servers, which wrap their services by [`Guard::around`].
 //! [`required_roles`](crate::required_roles) has the role that a call requires,
 //! [`caller`](crate::caller) identifies who makes it, and `authorize` decides. Refusals are counted
 //! and logged.
@@ -11,9 +11,11 @@ mod call_budget;
 mod log_limit;
 
 use crate::caller::{Caller, Origin, user_in};
+use crate::mds::{recovery, salvage};
 use crate::metadata_relay::Relay;
 use crate::raw_message;
 use crate::required_roles::{self, Right, Role};
+use crate::server::Service;
 use crate::token::{self, Grant, Lookup, Scope};
 use call_budget::{CALL_BYTES_MAX, CALL_BYTES_MIN, CallBudgets, LARGE_CALL_BYTES_MAX, Payer};
 use http_body_util::BodyExt;
@@ -21,7 +23,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use spline_trust::{ApiToken, Trust};
-use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -29,8 +30,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
-use tonic::codegen::{BoxFuture, Context, Poll, Service};
-use tonic::server::NamedService;
 
 /// Longest request of a host that joins, bytes. It has a token and a public key.
 pub const JOIN_BYTES_MAX: usize = 16 << 10;
@@ -73,6 +72,44 @@ impl Guard {
     #[must_use]
     pub fn with_tokens(self, lookup: Lookup) -> Self {
         Self { tokens: Some(lookup), ..self }
+    }
+
+    /// A service that only serves callers with the right to make the call.
+    pub fn around(&self, inner: Service) -> Service {
+        let guard = self.clone();
+        Service::new(move |request| match required_roles::of(request.uri().path()) {
+            Some(right) => Box::pin(guard.clone().serve(inner.clone(), right, request)),
+            // The answer of a server that does not know the call.
+            None => Service::refuse(Status::unimplemented("")),
+        })
+    }
+
+    async fn serve(
+        self,
+        inner: Service,
+        right: &'static Right,
+        mut request: Request<Body>,
+    ) -> Response<Body> {
+        let Admitted { scope, charges } = match self.admit_call(&mut request, right).await {
+            Ok(admitted) => admitted,
+            Err(answer) => return *answer,
+        };
+        let answer = async move { inner.answer(request).await };
+        let response = match scope {
+            Some(scope) => token::within(scope, answer).await,
+            None => answer.await,
+        };
+
+        // An answer that its caller does not read still takes memory.
+        if charges.is_empty() {
+            return response;
+        }
+        response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                let _held = &charges;
+                frame
+            }))
+        })
     }
 
     async fn admit_token(
@@ -176,71 +213,6 @@ impl Guard {
     }
 }
 
-/// A service that only serves callers with the right to call it.
-#[derive(Clone)]
-pub struct Guarded<S> {
-    inner: S,
-    guard: Guard,
-}
-
-impl<S> Guarded<S> {
-    /// Wraps a service.
-    pub fn new(inner: S, guard: &Guard) -> Self {
-        Self { inner, guard: guard.clone() }
-    }
-}
-
-impl<S: NamedService> NamedService for Guarded<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S> Service<Request<Body>> for Guarded<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
-    S::Future: Send + 'static,
-    S::Error: Send + 'static,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = BoxFuture<Response<Body>, S::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(right) = required_roles::of(request.uri().path()) else {
-            // The answer of a server that does not know the call.
-            return Box::pin(ready(Ok(Status::unimplemented("").into_http())));
-        };
-
-        // Call the instance for which `poll_ready` has succeeded, not its clone.
-        let next = self.clone();
-        let Self { mut inner, guard } = std::mem::replace(self, next);
-        Box::pin(async move {
-            let Admitted { scope, charges } = match guard.admit_call(&mut request, right).await {
-                Ok(admitted) => admitted,
-                Err(answer) => return Ok(*answer),
-            };
-            let response = match scope {
-                Some(scope) => token::within(scope, async move { inner.call(request).await }).await,
-                None => inner.call(request).await,
-            }?;
-
-            // An answer that its caller does not read still takes memory.
-            if charges.is_empty() {
-                return Ok(response);
-            }
-            Ok(response.map(|body| {
-                Body::new(body.map_frame(move |frame| {
-                    let _held = &charges;
-                    frame
-                }))
-            }))
-        })
-    }
-}
-
 /// The terms on which a call goes to its service.
 struct Admitted {
     scope: Option<Scope>,
@@ -259,6 +231,6 @@ fn bytes_max(caller: &Caller, right: &Right, is_confined: bool) -> Option<usize>
 }
 
 fn confined_bytes_max(right: &Right) -> usize {
-    let lists_segments = ["/Testify", "Salvage/Report"].iter().any(|it| right.call.ends_with(it));
+    let lists_segments = right.is(recovery::Testify) || right.is(salvage::Report);
     if lists_segments { LARGE_CALL_BYTES_MAX } else { CALL_BYTES_MAX }
 }

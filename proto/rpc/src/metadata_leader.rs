@@ -12,16 +12,24 @@ use crate::cluster_id::{ClusterId, OtherCluster};
 use crate::fault::cause_of;
 use crate::mds::ListMembersRequest;
 use crate::mds::members_client::MembersClient;
+use crate::method::{Messages, Method, decode, encode};
+use crate::raw_message;
+use crate::stub::Client;
 use address_book::AddressBook;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use prost::bytes::Bytes;
 use search::Search;
 use spline_trust::{ApiToken, Role};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tonic::client::Grpc;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 /// Key of the gRPC metadata that lists the servers.
 pub(crate) const SERVERS: &str = "spline-mds";
@@ -29,6 +37,8 @@ pub(crate) const SERVERS: &str = "spline-mds";
 const NOT_LEADER: &str = "spline-not-leader";
 /// Key of the gRPC metadata that lists the servers which the caller has tried in vain.
 const UNREACHED: &str = "spline-unreached";
+/// Longest answer, bytes: the catalogue of 100,000 open volumes with the longest names.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// Longest wait for a connection to the only server. A running one answers sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// A server that is silent for so long counts as dead, if there are others. They replace a silent
@@ -98,7 +108,30 @@ pub struct Answer<T> {
     pub address: String,
     /// The cluster that the server names; `None` for builds that name none.
     pub cluster: Option<ClusterId>,
+    /// The gRPC metadata of the answer.
+    pub headers: MetadataMap,
 }
+
+impl Answer<Bytes> {
+    /// Reads the message.
+    ///
+    /// # Errors
+    /// [`Failure::Refused`], if it is no such message.
+    pub fn decoded<T: Message + Default>(self) -> Result<Answer<T>, Failure> {
+        let Self { message, address, cluster, headers } = self;
+        match decode(message) {
+            Ok(message) => Ok(Answer { message, address, cluster, headers }),
+            Err(status) => {
+                // The headers name the cluster that has answered.
+                let status = Status::with_metadata(status.code(), status.message(), headers);
+                Err(Failure::Refused { address, status })
+            }
+        }
+    }
+}
+
+/// A call on one connection.
+pub(crate) type Sent<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
 /// Why a call has failed.
 #[derive(Debug, thiserror::Error)]
@@ -208,31 +241,70 @@ impl Leader {
         }
     }
 
-    /// Makes a call of the leader. `send` makes it on one connection.
+    /// Makes a call of the leader.
     ///
     /// # Errors
     /// See [`Failure`].
-    pub async fn ask<M: Clone, T, F>(
+    pub async fn ask<M: Method>(
         &self,
         call: Call<'_>,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<Answer<T>, Failure>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        // This is compiled again for each kind of call, so all that can be is in `Search`.
+        _: M,
+        request: M::Request,
+    ) -> Result<Answer<M::Reply>, Failure> {
+        self.ask_bytes(call, M::PATH, encode(request)).await?.decoded()
+    }
+
+    /// As [`ask`](Self::ask), for a call whose answer is a stream.
+    ///
+    /// # Errors
+    /// See [`Failure`].
+    pub async fn ask_stream<M: Method>(
+        &self,
+        call: Call<'_>,
+        _: M,
+        request: M::Request,
+    ) -> Result<Answer<Messages<M::Reply>>, Failure> {
+        let bytes = encode(request);
+        let send = |channel, request: Request<()>| -> Sent<Streaming<Bytes>> {
+            Box::pin(raw_message::send(channel, &M::PATH[1..], request.map(|()| bytes.clone())))
+        };
+        let Answer { message, address, cluster, headers } = self.search(call, &send).await?;
+        let message = message.map(|bytes| decode(bytes?)).boxed();
+        Ok(Answer { message, address, cluster, headers })
+    }
+
+    /// As [`ask`](Self::ask), for the encoded request of the call at `path`.
+    pub fn ask_bytes<'a>(
+        &'a self,
+        call: Call<'a>,
+        path: &'static str,
+        bytes: Bytes,
+    ) -> BoxFuture<'a, Result<Answer<Bytes>, Failure>> {
+        let send = move |channel, request: Request<()>| -> Sent<Bytes> {
+            let request = request.map(|()| bytes.clone());
+            let mut client = Client(Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX));
+            Box::pin(async move { client.unary_bytes(path, request).await })
+        };
+        Box::pin(async move { self.search(call, &send).await })
+    }
+
+    /// Tries the servers until the leader has answered. `send` makes the call on one connection.
+    pub(crate) async fn search<T>(
+        &self,
+        call: Call<'_>,
+        send: &(dyn Fn(Channel, Request<()>) -> Sent<T> + Sync),
+    ) -> Result<Answer<T>, Failure> {
         let mut search = Search::new(self, call);
         loop {
             let (address, channel) = search.next().await?;
-            let request = search.request().map(|()| message.clone());
             // The deadline in the request has no effect on a server that does not respond at all.
-            let sent = tokio::time::timeout(self.limit, send(channel, request));
+            let sent = tokio::time::timeout(self.limit, send(channel, search.request()));
             match sent.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
             {
                 Ok(response) if search.accept(&address, response.metadata()) => {
-                    let cluster = ClusterId::named_in(response.metadata());
-                    return Ok(Answer { message: response.into_inner(), address, cluster });
+                    let (headers, message, _) = response.into_parts();
+                    let cluster = ClusterId::named_in(&headers);
+                    return Ok(Answer { message, address, cluster, headers });
                 }
                 Ok(_) => {}
                 Err(status) => search.refused(address, status)?,

@@ -7,6 +7,7 @@
 use crate::caller::{Caller, name_user};
 use crate::cluster_id::ClusterId;
 use crate::fault::cause_of;
+use crate::metadata_leader::Sent;
 use crate::metadata_leader::{self, Call, Failure, Leader, Repeat};
 use crate::raw_message::{self, Raw};
 use crate::required_roles::{Right, Role};
@@ -122,17 +123,15 @@ async fn ask(
     request: Request<Bytes>,
 ) -> Result<Response<tonic::Streaming<Bytes>>, Status> {
     let cluster = ClusterId::named_in(request.metadata());
-    let asked = leader.ask(
-        Call { cluster: cluster.as_ref(), repeat },
-        request.into_inner(),
-        |channel, mut request| {
-            name_user(request.metadata_mut(), user);
-            if let Some(token) = token {
-                crate::token::attach(request.metadata_mut(), token);
-            }
-            raw_message::send(channel, right.call, request)
-        },
-    );
+    let (call, bytes) = (right.call, request.into_inner());
+    let send = |channel, mut request: Request<()>| -> Sent<_> {
+        name_user(request.metadata_mut(), user);
+        if let Some(token) = token {
+            crate::token::attach(request.metadata_mut(), token);
+        }
+        Box::pin(raw_message::send(channel, call, request.map(|()| bytes.clone())))
+    };
+    let asked = leader.search(Call { cluster: cluster.as_ref(), repeat }, &send);
     let answered = asked.await.map_err(status_of)?;
     let mut response = Response::new(answered.message);
     if let Some(cluster) = answered.cluster {

@@ -9,7 +9,6 @@ mod renewal;
 use crate::channel::ServerProof;
 use crate::cluster_id::ClusterId;
 use crate::mds as pb;
-use crate::mds::hosts_client::HostsClient;
 use crate::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_trust::{Credentials, Policy, Role, Trust, TrustError};
 use std::net::SocketAddr;
@@ -107,9 +106,7 @@ impl<'a> PolicyFollower<'a> {
         let (own, cluster) = (self.trust.credentials(), (self.process.cluster)());
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
         let leader = if own.is_some() { &self.proven } else { &self.any };
-        let asked = leader.ask(call, self.report(own.as_deref()), |channel, request| async move {
-            HostsClient::new(channel).follow(request).await
-        });
+        let asked = leader.ask(call, pb::hosts::Follow, self.report(own.as_deref()));
         let answered = match asked.await {
             Err(Failure::Refused { status, .. }) if status.code() == Code::Unimplemented => {
                 return Ok(());

@@ -39,7 +39,7 @@ pub(crate) async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Status> 
 }
 
 /// The body of a request with this message.
-pub(crate) fn body(message: Bytes) -> Body {
+pub fn body(message: Bytes) -> Body {
     Body::new(EncodeBody::new_client(Raw, tokio_stream::once(Ok(message)), None, None))
 }
 

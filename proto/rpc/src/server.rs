@@ -6,17 +6,22 @@
 
 use crate::caller::Caller;
 use crate::guard::JOIN_BYTES_MAX;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use spline_trust::{Acceptor, Peer};
 use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_stream::{Stream, StreamExt};
+use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::{Service, http};
+use tonic::codegen::http;
 use tonic::transport::server::Connected;
 use tonic::transport::{Error, Server};
 
@@ -24,6 +29,45 @@ use tonic::transport::{Error, Server};
 const STRANGER_CALLS_MAX: u32 = 2;
 /// Most unread bytes of such a connection: the least that HTTP/2 begins with.
 const STRANGER_WINDOW: u32 = 65_535;
+
+/// The answer of a [`Service`].
+pub type Served = BoxFuture<'static, http::Response<Body>>;
+
+/// Answers calls: a [router](crate::router), or a layer around another service. It has no type
+/// parameters, so that the server and each layer are compiled once.
+#[derive(Clone)]
+pub struct Service(Arc<dyn Fn(http::Request<Body>) -> Served + Send + Sync>);
+
+impl Service {
+    /// Answers by a function.
+    pub fn new(answer: impl Fn(http::Request<Body>) -> Served + Send + Sync + 'static) -> Self {
+        Self(Arc::new(answer))
+    }
+
+    /// Answers a call.
+    pub fn answer(&self, request: http::Request<Body>) -> Served {
+        (self.0)(request)
+    }
+
+    /// The answer that refuses a call.
+    pub fn refuse(status: Status) -> Served {
+        Box::pin(std::future::ready(status.into_http()))
+    }
+}
+
+impl tower::Service<http::Request<Body>> for Service {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.answer(request).map(Ok).boxed()
+    }
+}
 
 trait Io: AsyncRead + AsyncWrite + Send {}
 
@@ -46,11 +90,14 @@ impl Connection {
     }
 }
 
+/// The connections that a server gets.
+pub type Incoming = BoxStream<'static, Connection>;
+
 /// All connections of an acceptor.
-pub fn incoming(acceptor: Acceptor) -> impl Stream<Item = Connection> + Send {
-    futures_util::stream::unfold(acceptor, |mut acceptor| async move {
+pub fn incoming(acceptor: Acceptor) -> Incoming {
+    Box::pin(futures_util::stream::unfold(acceptor, |mut acceptor| async move {
         Some((Connection::of_acceptor(acceptor.accept().await), acceptor))
-    })
+    }))
 }
 
 /// Serves until `stop`, and until the calls in progress are answered. Connections without a
@@ -58,25 +105,27 @@ pub fn incoming(acceptor: Acceptor) -> impl Stream<Item = Connection> + Send {
 ///
 /// # Errors
 /// Those of `server`.
-pub async fn serve<S>(
+pub fn serve(
     server: Server,
-    service: S,
-    incoming: impl Stream<Item = Connection>,
-    stop: impl Future<Output = ()>,
-) -> Result<(), Error>
-where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
-        + Clone
-        + Send
-        + 'static,
-    S::Future: Send,
-{
+    service: Service,
+    incoming: Incoming,
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(serve_both(server, service, incoming, stop))
+}
+
+async fn serve_both(
+    server: Server,
+    service: Service,
+    incoming: Incoming,
+    stop: BoxFuture<'static, ()>,
+) -> Result<(), Error> {
     let narrow = (server.clone())
         .max_concurrent_streams(STRANGER_CALLS_MAX)
         .initial_connection_window_size(STRANGER_WINDOW)
         .initial_stream_window_size(STRANGER_WINDOW)
         .http2_max_header_list_size(JOIN_BYTES_MAX as u32);
-    let start = |server: Server, service: S| {
+    let start = |server: Server, service: Service| {
         let (sender, receiver) = mpsc::channel::<io::Result<Connection>>(1);
         // It also shuts down in an orderly way when the sender is dropped.
         (

@@ -59,9 +59,7 @@ impl Opener {
     /// Opens a new session, as soon as a server leads.
     pub(crate) fn open(&mut self) -> anyhow::Result<()> {
         let opened = wait_until("the volume to open", START_LIMIT, || {
-            let asked = self.leader.ask(CALL, self.open.clone(), |to, request| async {
-                SessionsClient::new(to).open(request).await
-            });
+            let asked = self.leader.ask(CALL, pb::sessions::Open, self.open.clone());
             Ok(Some(self.runtime.block_on(asked)?.message))
         })?;
         self.next.volume_id = opened.volume.unwrap_or_default().id;
@@ -72,9 +70,7 @@ impl Opener {
 
     /// Allocates the first segment that the volume lacks.
     pub(crate) fn allocate(&mut self) -> anyhow::Result<()> {
-        let asked = self.leader.ask(CALL, self.next, |to, request| async {
-            SessionsClient::new(to).allocate_segment(request).await
-        });
+        let asked = self.leader.ask(CALL, pb::sessions::AllocateSegment, self.next);
         let segment = self.runtime.block_on(asked)?.message;
         self.copysets.extend(segment.copysets);
         self.next.index += 1;
@@ -85,9 +81,7 @@ impl Opener {
     pub(crate) fn close(self) -> anyhow::Result<()> {
         let close =
             pb::CloseSessionRequest { volume_id: self.next.volume_id, epoch: self.next.epoch };
-        let asked = self
-            .leader
-            .ask(CALL, close, |to, request| async { SessionsClient::new(to).close(request).await });
+        let asked = self.leader.ask(CALL, pb::sessions::Close, close);
         self.runtime.block_on(asked)?;
         Ok(())
     }

@@ -21,6 +21,7 @@ use cluster_pin::ClusterPin;
 use gateway_nonce::GatewayNonce;
 use newest_revision::{NewestRevision, Revision};
 use spline_keys::{KeyDir, WrappedKey};
+use spline_rpc::Method;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
 use spline_rpc::mds as pb;
@@ -40,9 +41,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
-
-/// Largest answer, bytes. The segments of a volume of 64 TiB take about 10 MB.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// The answer to a renewal.
 pub(crate) struct Renewed {
@@ -116,8 +114,7 @@ impl Mds {
         // If the first answer is lost, a second call finds another session than `newest`, and would
         // be refused as fenced.
         let repeat = if options.newest.is_some() { Repeat::Never } else { Repeat::Harmless };
-        let send = |channel, request| async move { sessions(channel).open(request).await };
-        let ask = |request| self.ask_as(repeat, "open", request, send);
+        let ask = |request| self.ask_as(repeat, "open", pb::sessions::Open, request);
         self.negotiate(self.opening(volume, gateway, options), ask, opened).await
     }
 
@@ -231,11 +228,7 @@ impl Mds {
         let request =
             pb::RenewSessionsRequest { gateway, sessions: refs, place, history, revision };
 
-        let (from, reply) = self
-            .ask("renew", request, |channel, request| async move {
-                sessions(channel).renew(request).await
-            })
-            .await?;
+        let (from, reply) = self.ask("renew", pb::sessions::Renew, request).await?;
         self.judge(&from, (history, revision), (reply.history, reply.revision))?;
         self.bans.add(&reply.banned);
 
@@ -310,20 +303,13 @@ impl Mds {
             place: self.nonce.text(),
             newest_level: Level::newest().get(),
         };
-
-        let send = |channel, request| async move {
-            pb::recovery_client::RecoveryClient::new(channel).testify(request).await
-        };
-        self.ask("testify", request, send).await.map(drop)
+        self.ask("testify", pb::recovery::Testify, request).await.map(drop)
     }
 
     pub(crate) async fn close(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
         self.given_back.store(false, Ordering::Release);
         let request = pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get() };
-        self.ask("close", request, |channel, request| async move {
-            sessions(channel).close(request).await
-        })
-        .await?;
+        self.ask("close", pb::sessions::Close, request).await?;
         self.given_back.store(true, Ordering::Release);
         Ok(())
     }
@@ -333,21 +319,16 @@ impl Mds {
         volume: VolumeId,
         epoch: Epoch,
     ) -> Result<(), MetaError> {
-        let send = |channel, request| async move {
-            pb::file_systems_client::FileSystemsClient::new(channel).mark_formatted(request).await
-        };
-        self.ask("mark_formatted", session_ref(volume, epoch), send).await.map(drop)
+        self.ask("mark_formatted", pb::file_systems::MarkFormatted, session_ref(volume, epoch))
+            .await
+            .map(drop)
     }
 
     /// A file system as its session's holder has got it, with the segments that it has now.
     pub(crate) async fn describe(&self, volume: VolumeId) -> Result<OpenedSession, MetaError> {
-        let send = |channel, request| async move {
-            let client = pb::file_systems_client::FileSystemsClient::new(channel);
-            client.max_decoding_message_size(ANSWER_BYTES_MAX).describe(request).await
-        };
         let told = self.newest_revision.newest(self.pin.id().as_ref());
         let request = pb::DescribeFileSystemRequest { volume_id: volume.get() };
-        let (from, reply) = self.ask("describe", request, send).await?;
+        let (from, reply) = self.ask("describe", pb::file_systems::Describe, request).await?;
 
         let bad = |what| MetaError::BadReply { address: from.address.clone(), what };
         let key = self.unlock(wrapped_key(&reply.wrapped_key).map_err(bad)?).await?;
@@ -372,8 +353,10 @@ impl Mds {
             previous: previous.to_string(),
             record: record.to_string(),
         };
-        let send = |channel, request| async move { sessions(channel).record_move(request).await };
-        self.ask("record_move", request, send).await.map(drop).map_err(explained("a move"))
+        self.ask("record_move", pb::sessions::RecordMove, request)
+            .await
+            .map(drop)
+            .map_err(explained("a move"))
     }
 
     pub(crate) async fn switch_move(
@@ -382,10 +365,9 @@ impl Mds {
         copy: (VolumeId, Epoch),
     ) -> Result<(), MetaError> {
         let [source, copy] = [source, copy].map(|(volume, epoch)| Some(session_ref(volume, epoch)));
-        let send = |channel, request| async move {
-            pb::moves_client::MovesClient::new(channel).switch(request).await
-        };
-        self.ask("switch_move", pb::SwitchMoveRequest { source, copy }, send).await.map(drop)
+        self.ask("switch_move", pb::moves::Switch, pb::SwitchMoveRequest { source, copy })
+            .await
+            .map(drop)
     }
 
     /// What tells this host's gateway from those of other hosts with the same id.
@@ -404,11 +386,7 @@ impl Mds {
             epoch: epoch.get(),
             index: index.get(),
         };
-        let (from, reply) = self
-            .ask("allocate", request, |channel, request| async move {
-                sessions(channel).allocate_segment(request).await
-            })
-            .await?;
+        let (from, reply) = self.ask("allocate", pb::sessions::AllocateSegment, request).await?;
         self.bans.add(&reply.banned);
         match segment(reply) {
             Ok((seen, copysets)) if seen == index => Ok(copysets),
@@ -420,13 +398,7 @@ impl Mds {
 
     pub(super) async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {
         let request = pb::RoutesRequest { copysets: copysets.iter().map(|id| id.get()).collect() };
-        let (_, reply) = self
-            .ask("routes", request, |channel, request| {
-                let client =
-                    ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-                async move { { client }.routes(request).await }
-            })
-            .await?;
+        let (_, reply) = self.ask("routes", pb::cluster::Routes, request).await?;
 
         let mut update = RouteUpdate::default();
         for server in reply.chunkservers {
@@ -468,63 +440,54 @@ impl Mds {
     }
 
     /// Asks the leader of this client's cluster. Also returns which server has answered.
-    async fn ask<M: Clone, T, F>(
+    async fn ask<M: Method>(
         &self,
         call: &'static str,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<(Source, T), MetaError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.ask_as(Repeat::Harmless, call, message, send).await
+        method: M,
+        request: M::Request,
+    ) -> Result<(Source, M::Reply), MetaError> {
+        self.ask_as(Repeat::Harmless, call, method, request).await
     }
 
-    async fn ask_as<M: Clone, T, F>(
+    async fn ask_as<M: Method>(
         &self,
         repeat: Repeat,
         call: &'static str,
-        message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<(Source, T), MetaError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
+        method: M,
+        request: M::Request,
+    ) -> Result<(Source, M::Reply), MetaError> {
         let cluster = self.pin.id();
-        let asked =
-            self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, message, send).await;
+        let asked = self.leader.ask(Call { cluster: cluster.as_ref(), repeat }, method, request);
+        match asked.await {
+            Ok(Answer { message, address, cluster, .. }) => {
+                self.metrics.mds_called(call, "ok");
+                Ok((Source { address, cluster }, message))
+            }
+            Err(failure) => Err(self.failed(call, failure)),
+        }
+    }
 
-        let (outcome, answer) = match asked {
-            Ok(Answer { message, address, cluster }) => {
-                ("ok", Ok((Source { address, cluster }, message)))
+    fn failed(&self, call: &'static str, failure: Failure) -> MetaError {
+        let (outcome, error) = match failure {
+            Failure::Refused { address, status } if is_passing(&status) => {
+                let tried = format!("{address}: {}", cause_of(&status));
+                ("unreachable", MetaError::Unreachable { tried })
             }
-            Err(Failure::Refused { address, status }) if is_passing(&status) => (
-                "unreachable",
-                Err(MetaError::Unreachable { tried: format!("{address}: {}", cause_of(&status)) }),
-            ),
-            Err(Failure::Refused { address, status }) => {
-                ("refused", Err(refused(&address, &status)))
-            }
-            Err(Failure::Unreachable { tried }) => {
-                ("unreachable", Err(MetaError::Unreachable { tried }))
-            }
-            Err(Failure::OtherCluster { address, other }) => {
+            Failure::Refused { address, status } => ("refused", refused(&address, &status)),
+            Failure::Unreachable { tried } => ("unreachable", MetaError::Unreachable { tried }),
+            Failure::OtherCluster { address, other } => {
                 let refusal = self.pin.refusal(&address, other);
                 tracing::warn!(
                     "answers of a metadata server are ignored, open volumes are still served: \
                      {refusal}"
                 );
-                ("other_cluster", Err(refusal))
+                ("other_cluster", refusal)
             }
         };
 
         self.metrics.mds_called(call, outcome);
-        answer
+        error
     }
-}
-
-fn sessions(channel: Channel) -> SessionsClient {
-    SessionsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
 const fn session_ref(volume: VolumeId, epoch: Epoch) -> pb::SessionRef {

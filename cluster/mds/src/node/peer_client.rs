@@ -41,9 +41,7 @@ impl Peer {
         peer_info: PeerInfo,
     ) -> Result<PeerInfo, Failure> {
         let call = Call { cluster, repeat: Repeat::Harmless };
-        let asked = self.0.ask(call, message_of(peer_info), |channel, request| async move {
-            MembersClient::new(channel).greet(request).await
-        });
+        let asked = self.0.ask(call, pb::members::Greet, message_of(peer_info));
         let late = |_| Failure::Unreachable { tried: "no answer in time".to_owned() };
         let answer = tokio::time::timeout(GREET_LIMIT, asked).await.map_err(late)??;
         peer_info_of(answer.message)
@@ -63,12 +61,7 @@ pub(crate) async fn join(
     let peer_info = message_of(PeerInfo::of_outsider(identity.store.clone(), address));
     let call = Call { cluster: None, repeat: Repeat::Harmless };
     let leader = Leader::new(others, JOIN_LIMIT);
-    let reply = leader
-        .ask(call, peer_info, |channel, request| async move {
-            MembersClient::new(channel).join(request).await
-        })
-        .await?
-        .message;
+    let reply = leader.ask(call, pb::members::Join, peer_info).await?.message;
     (identity.id, identity.cluster, identity.history) =
         (Some(MemberId(reply.id)), reply.cluster_id, reply.history);
     Ok(())

@@ -2,24 +2,26 @@
 //! the busiest.
 
 use super::legible;
+use super::routes::{Call, Routes};
 use super::{Service, scope};
 use crate::activity::{Reports, Watchers};
 use crate::scheduler::topology::{GatewayReport, RefusedVolume, Topology, VolumeWait};
 use crate::state::MetaState;
+use crate::state::refusal::Refusal;
 use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
+use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tonic::{Request, Response, Status};
 
 /// Most bytes of a report. A gateway names about 512 volumes at most, each in less than 400 bytes.
-pub(super) const REPORT_BYTES_MAX: usize = 256 << 10;
+const REPORT_BYTES_MAX: usize = 256 << 10;
 /// Most volumes in an answer, which then has a few megabytes.
 const SHOWN_MAX: u32 = 10_000;
 
@@ -42,115 +44,98 @@ impl ActivityStore {
     }
 }
 
-impl Service {
-    /// Takes a report, if this server leads.
-    async fn post(
-        &self,
-        method: &'static str,
-        put: impl FnOnce(&mut ActivityReports, Instant),
-    ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        self.leadership().await?;
-        self.serve(method, async {
-            let (mut posted, now) = (self.activity.lock(), Instant::now());
-            put(&mut posted, now);
-            Ok(pb::ActivityReceipt { watched: posted.watchers.are_there(now) })
-        })
-        .await
-    }
+/// Takes a report.
+fn post(service: &Service, put: impl FnOnce(&mut ActivityReports, Instant)) -> pb::ActivityReceipt {
+    let now = Instant::now();
+    let mut posted = service.activity.lock();
+    put(&mut posted, now);
+    pb::ActivityReceipt { watched: posted.watchers.are_there(now) }
 }
 
-#[tonic::async_trait]
-impl pb::activity_server::Activity for Service {
-    async fn report_volumes(
-        &self,
-        request: Request<pb::VolumesActivity>,
-    ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, mut report) = (Origin::of(&request), request.into_inner());
-        report.volumes.retain(|volume| token::covers(&volume.name));
-        let context = &self.leadership().await?.context;
-        let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
-        if !waits.is_empty() {
-            let (gateway, host) = (legible(sender(&who, &report.gateway)), host_of(&who));
-            let report =
-                GatewayReport { gateway, host, waits, is_older: true, ..Default::default() };
-            context.topology().report_gateway(report, Instant::now());
-        }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .with_call(pb::activity::ReportVolumes, report_volumes)
+        .with_call(pb::activity::ReportWaits, report_waits)
+        .with_call(pb::activity::ReportDisk, report_disk)
+        .with_call(pb::activity::Top, top)
+        .into_router()
+        .with_request_limit(REPORT_BYTES_MAX)
+}
 
-        self.post("activity.report_volumes", |posted, now| {
-            posted.gateways.put((sender(&who, &report.gateway), who.address), report, now)
-        })
-        .await
+async fn report_volumes(
+    call: &Call,
+    mut report: pb::VolumesActivity,
+) -> Result<pb::ActivityReceipt, Refusal> {
+    let who = &call.origin;
+    report.volumes.retain(|volume| token::covers(&volume.name));
+    let context = &call.leadership.context;
+    let waits = context.meta_log.peek(|state| waits_of_older_build(state, &report));
+    if !waits.is_empty() {
+        let (gateway, host) = (legible(sender(who, &report.gateway)), host_of(who));
+        let report = GatewayReport { gateway, host, waits, is_older: true, ..Default::default() };
+        context.topology().report_gateway(report, Instant::now());
     }
 
-    async fn report_waits(
-        &self,
-        request: Request<pb::GatewayWaits>,
-    ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, mut told) = (Origin::of(&request), request.into_inner());
-        told.waits.retain(|wait| scope::owns(VolumeId::new(wait.volume_id)));
-        told.refused.retain(|volume| token::covers(&volume.name));
-        let leadership = self.leadership().await?;
-        self.serve("activity.report_waits", async {
-            let pair = |pair: &pb::Relayed| {
-                (ChunkserverId::new(pair.chunkserver_id), ChunkserverId::new(pair.relay_id))
-            };
-            let report = GatewayReport {
-                gateway: legible(sender(&who, &told.gateway)),
-                host: host_of(&who),
-                waits: told.waits.iter().map(volume_wait).collect(),
-                relayed: told.relayed.iter().map(pair).collect(),
-                refused: told.refused.into_iter().map(refused_volume).collect(),
-                is_older: false,
-            };
-            leadership.context.topology().report_gateway(report, Instant::now());
-            Ok(pb::ActivityReceipt::default())
-        })
-        .await
+    Ok(post(&call.service, |posted, now| {
+        posted.gateways.put((sender(who, &report.gateway), who.address), report, now)
+    }))
+}
+
+async fn report_waits(
+    call: &Call,
+    mut told: pb::GatewayWaits,
+) -> Result<pb::ActivityReceipt, Refusal> {
+    let leadership = &*call.leadership;
+    let who = &call.origin;
+    told.waits.retain(|wait| scope::owns(VolumeId::new(wait.volume_id)));
+    told.refused.retain(|volume| token::covers(&volume.name));
+    let pair = |pair: &pb::Relayed| {
+        (ChunkserverId::new(pair.chunkserver_id), ChunkserverId::new(pair.relay_id))
+    };
+    let report = GatewayReport {
+        gateway: legible(sender(who, &told.gateway)),
+        host: host_of(who),
+        waits: told.waits.iter().map(volume_wait).collect(),
+        relayed: told.relayed.iter().map(pair).collect(),
+        refused: told.refused.into_iter().map(refused_volume).collect(),
+        is_older: false,
+    };
+    leadership.context.topology().report_gateway(report, Instant::now());
+    Ok(pb::ActivityReceipt::default())
+}
+
+async fn report_disk(
+    call: &Call,
+    report: pb::DiskActivity,
+) -> Result<pb::ActivityReceipt, Refusal> {
+    let leadership = &*call.leadership;
+    let who = &call.origin;
+    let id = ChunkserverId::new(report.chunkserver_id);
+    crate::ops::hosts::check_owner(&leadership.context, who, id)?;
+    Ok(post(&call.service, |posted, now| posted.disks.put(report.chunkserver_id, report, now)))
+}
+
+async fn top(call: &Call, asked: pb::TopRequest) -> Result<pb::TopReply, Refusal> {
+    let leadership = &*call.leadership;
+    let (context, now) = (&leadership.context, Instant::now());
+    let (settled, gateways, reports) = {
+        let mut posted = call.service.activity.lock();
+        (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
+    };
+    let only = super::optional_name(&asked.volume)?;
+    let counts =
+        |name: &str| only.as_ref().is_none_or(|it| it.as_str() == name) && token::covers(name);
+    let ranked = ranked(&gateways, counts, asked.order(), asked.limit);
+    if only.is_some() || token::is_scoped() {
+        return Ok(pb::TopReply { settled, ..ranked });
     }
 
-    async fn report_disk(
-        &self,
-        request: Request<pb::DiskActivity>,
-    ) -> Result<Response<pb::ActivityReceipt>, Status> {
-        let (who, report) = (Origin::of(&request), request.into_inner());
-        let id = ChunkserverId::new(report.chunkserver_id);
-        crate::ops::hosts::check_owner(&self.leadership().await?.context, &who, id)?;
-        self.post("activity.report_disk", |posted, now| {
-            posted.disks.put(report.chunkserver_id, report, now)
-        })
-        .await
-    }
-
-    async fn top(
-        &self,
-        request: Request<pb::TopRequest>,
-    ) -> Result<Response<pb::TopReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("activity.top", async {
-            let (context, now) = (&leadership.context, Instant::now());
-            let (settled, gateways, reports) = {
-                let mut posted = self.activity.lock();
-                (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
-            };
-            let only = super::optional_name(&asked.volume)?;
-            let counts = |name: &str| {
-                only.as_ref().is_none_or(|it| it.as_str() == name) && token::covers(name)
-            };
-            let ranked = ranked(&gateways, counts, asked.order(), asked.limit);
-            if only.is_some() || token::is_scoped() {
-                return Ok(pb::TopReply { settled, ..ranked });
-            }
-
-            let look = |state: &MetaState| {
-                let silent = if settled { silent(state, &gateways) } else { Vec::new() };
-                (disks(state, &context.topology(), &reports, now), silent)
-            };
-            let (disks, silent_gateways) = context.meta_log.read(look).await?;
-            Ok(pb::TopReply { settled, disks, silent_gateways, ..ranked })
-        })
-        .await
-    }
+    let look = |state: &MetaState| {
+        let silent = if settled { silent(state, &gateways) } else { Vec::new() };
+        (disks(state, &context.topology(), &reports, now), silent)
+    };
+    let (disks, silent_gateways) = context.meta_log.read(look).await?;
+    Ok(pb::TopReply { settled, disks, silent_gateways, ..ranked })
 }
 
 /// The host of a tenant has one report, however many gateways it claims to have.

@@ -1,45 +1,43 @@
-//! The service `Audit`, which reads the log. [`Audited`] is what writes it, for the calls in
+//! The service `Audit`, which reads the log. [`around`] writes it, for the calls in
 //! `actions`.
 
 mod actions;
 mod layer;
 
-pub(super) use layer::Audited;
+pub(super) use layer::around;
 
 use super::Service;
+use super::routes::Routes;
+use crate::ops::leadership::Leadership;
 use crate::state::MetaState;
 use crate::state::record::audit::{End, Entry};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use std::sync::Arc;
-use tonic::{Request, Response, Status};
 
 /// Entries that one call looks at. That takes a millisecond, and the longest ones stay below gRPC's
 /// limit of 4 MiB.
 const PAGE_ENTRIES: usize = 1000;
 
-#[tonic::async_trait]
-impl pb::audit_server::Audit for Service {
-    async fn list(
-        &self,
-        request: Request<pb::ListAuditRequest>,
-    ) -> Result<Response<pb::ListAuditReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("audit.list", async {
-            let level = leadership.context.meta_log.peek(MetaState::format_level);
-            if level < crate::storage::audited_call::LEVEL {
-                return Err(Refusal::precondition(format!(
-                    "until `spline cluster upgrade`, the audit log is only in the journals of the \
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service).route(pb::audit::List, list).into_router()
+}
+
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListAuditRequest,
+) -> Result<pb::ListAuditReply, Refusal> {
+    let level = leadership.context.meta_log.peek(MetaState::format_level);
+    if level < crate::storage::audited_call::LEVEL {
+        return Err(Refusal::precondition(format!(
+            "until `spline cluster upgrade`, the audit log is only in the journals of the \
                      metadata servers, see `journalctl -u spline-mds -g audit`: level={level} \
                      needed={}",
-                    crate::storage::audited_call::LEVEL
-                )));
-            }
-            page(&asked, &leadership.context.meta_log.read(|state| rows(&asked, state)).await?)
-        })
-        .await
+            crate::storage::audited_call::LEVEL
+        )));
     }
+    page(&asked, &leadership.context.meta_log.read(|state| rows(&asked, state)).await?)
 }
 
 /// The rows of a page, and one more if there is a further page.

@@ -1,6 +1,7 @@
 //! The service `Backups`: stores, and the backups of volumes in them. For the command line and
 //! orchestrators.
 
+use super::routes::Routes;
 use super::tasks::{shown, shown_if_any};
 use super::{Service, legible, name, optional_name};
 use crate::ops::leadership::Leadership;
@@ -11,170 +12,132 @@ use crate::ops::tasks::stores::AddedStore;
 use crate::state::record::tasks::{Address, Location};
 use crate::state::record::tiers::TierSettings;
 use crate::state::refusal::{Refusal, RefusalKind};
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::{Era, VolumeId};
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-#[tonic::async_trait]
-impl pb::backups_server::Backups for Service {
-    async fn add_store(
-        &self,
-        request: Request<pb::BackupStore>,
-    ) -> Result<Response<pb::AddStoreReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.add_store", async {
-            let AddedStore { existed, read_only, warnings, .. } =
-                leadership.tasks.add_store(location(asked)).await?;
-            Ok(pb::AddStoreReply { existed, read_only, warnings })
-        })
-        .await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::backups::AddStore, add_store)
+        .route(pb::backups::ListStores, list_stores)
+        .route(pb::backups::RemoveStore, remove_store)
+        .route(pb::backups::Create, create)
+        .route(pb::backups::List, list)
+        .route(pb::backups::Delete, delete)
+        .route(pb::backups::Restore, restore)
+        .route(pb::backups::Verify, verify)
+        .route(pb::backups::Sweep, sweep)
+        .into_router()
+}
 
-    async fn list_stores(
-        &self,
-        _: Request<pb::ListStoresRequest>,
-    ) -> Result<Response<pb::ListStoresReply>, Status> {
-        let leadership = self.leadership().await?;
-        self.serve("backups.list_stores", async {
-            let stores = leadership.context.meta_log.read(|state| {
-                state.task_table().stores().map(|row| store(&row.location)).collect()
-            });
-            Ok(pb::ListStoresReply { stores: stores.await? })
-        })
-        .await
-    }
+async fn add_store(
+    leadership: &Leadership,
+    asked: pb::BackupStore,
+) -> Result<pb::AddStoreReply, Refusal> {
+    let AddedStore { existed, read_only, warnings, .. } =
+        leadership.tasks.add_store(location(asked)).await?;
+    Ok(pb::AddStoreReply { existed, read_only, warnings })
+}
 
-    async fn remove_store(
-        &self,
-        request: Request<pb::RemoveStoreRequest>,
-    ) -> Result<Response<pb::ExistedReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.remove_store", async {
-            Ok(pb::ExistedReply { existed: leadership.tasks.remove_store(&asked.name).await? })
-        })
-        .await
-    }
+async fn list_stores(
+    leadership: &Leadership,
+    _: pb::ListStoresRequest,
+) -> Result<pb::ListStoresReply, Refusal> {
+    let stores = leadership
+        .context
+        .meta_log
+        .read(|state| state.task_table().stores().map(|row| store(&row.location)).collect());
+    Ok(pb::ListStoresReply { stores: stores.await? })
+}
 
-    async fn create(
-        &self,
-        request: Request<pb::CreateBackupRequest>,
-    ) -> Result<Response<pb::CreateBackupReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.create", async {
-            let source = name(&asked.source)?;
-            let name = (!asked.name.is_empty()).then(|| asked.name.parse()).transpose();
-            let name = name.map_err(|why| {
-                Refusal::invalid(format!("backups are named like snapshots: {why}"))
-            })?;
-            let wanted = BackupRequest { source, store: asked.store, name, full: asked.full };
-            let BackupOrder { address, task, existed } = leadership.tasks.back_up(&wanted).await?;
-            let task = shown_if_any(&leadership, task).await?;
-            Ok(pb::CreateBackupReply { id: address.id, task, existed, store: address.store })
-        })
-        .await
-    }
+async fn remove_store(
+    leadership: &Leadership,
+    asked: pb::RemoveStoreRequest,
+) -> Result<pb::ExistedReply, Refusal> {
+    Ok(pb::ExistedReply { existed: leadership.tasks.remove_store(&asked.name).await? })
+}
 
-    async fn list(
-        &self,
-        request: Request<pb::ListBackupsRequest>,
-    ) -> Result<Response<pb::BackupList>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.list", async {
-            if token::is_scoped() {
-                optional_name(&asked.volume)?;
-            }
-            let (mut backups, failures) =
-                leadership.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
-            backups.retain(|backup| is_covered(&leadership, backup));
-            let failures = failures.into_iter().map(|refusal| refusal.message).collect();
-            Ok(pb::BackupList { backups: backups.into_iter().map(message).collect(), failures })
-        })
-        .await
-    }
+async fn create(
+    leadership: &Leadership,
+    asked: pb::CreateBackupRequest,
+) -> Result<pb::CreateBackupReply, Refusal> {
+    let source = name(&asked.source)?;
+    let name = (!asked.name.is_empty()).then(|| asked.name.parse()).transpose();
+    let name =
+        name.map_err(|why| Refusal::invalid(format!("backups are named like snapshots: {why}")))?;
+    let wanted = BackupRequest { source, store: asked.store, name, full: asked.full };
+    let BackupOrder { address, task, existed } = leadership.tasks.back_up(&wanted).await?;
+    let task = shown_if_any(leadership, task).await?;
+    Ok(pb::CreateBackupReply { id: address.id, task, existed, store: address.store })
+}
 
-    async fn delete(
-        &self,
-        request: Request<pb::DeleteBackupRequest>,
-    ) -> Result<Response<pb::ExistedReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.delete", async {
-            let existed = match asked.pin.as_str() {
-                _ if !is_covered_id(&leadership, &asked.store, &asked.id).await? => false,
-                pin if !pin.is_empty() && token::is_scoped() => {
-                    return Err(Refusal::denied("a token with a prefix may not remove a pin"));
-                }
-                "" => leadership.tasks.delete_backup(&asked.store, &asked.id).await?,
-                pin => leadership.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
-            };
-            Ok(pb::ExistedReply { existed })
-        })
-        .await
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListBackupsRequest,
+) -> Result<pb::BackupList, Refusal> {
+    if token::is_scoped() {
+        optional_name(&asked.volume)?;
     }
+    let (mut backups, failures) =
+        leadership.tasks.backups(&asked.store, &asked.volume, asked.partial).await?;
+    backups.retain(|backup| is_covered(leadership, backup));
+    let failures = failures.into_iter().map(|refusal| refusal.message).collect();
+    Ok(pb::BackupList { backups: backups.into_iter().map(message).collect(), failures })
+}
 
-    async fn restore(
-        &self,
-        request: Request<pb::RestoreBackupRequest>,
-    ) -> Result<Response<pb::RestoreBackupReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.restore", async {
-            let (name, size) =
-                (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
-            if !is_covered_id(&leadership, &asked.store, &asked.id).await? {
-                let why = format!("no such backup, see spline backup ls: id={:.64}", asked.id);
-                return Err(Refusal::not_found(why));
-            }
-            if asked.unused {
-                leadership.tasks.require_unused(&asked.id, &name).await?;
-            }
-            let attributes = super::attributes(&asked.pool, &asked.labels, asked.encrypt)?;
-            let Restored { existed, unpinned, archived, task } = leadership
-                .tasks
-                .restore(&asked.store, &asked.id, &name, size, asked.lazy, &attributes)
-                .await?;
-            let volume = Some(super::volumes::volume(&leadership.volumes.get(&name).await?));
-            Ok(pb::RestoreBackupReply {
-                volume,
-                task: shown_if_any(&leadership, task).await?,
-                existed,
-                unpinned,
-                archived,
-            })
-        })
-        .await
-    }
+async fn delete(
+    leadership: &Leadership,
+    asked: pb::DeleteBackupRequest,
+) -> Result<pb::ExistedReply, Refusal> {
+    let existed = match asked.pin.as_str() {
+        _ if !is_covered_id(leadership, &asked.store, &asked.id).await? => false,
+        pin if !pin.is_empty() && token::is_scoped() => {
+            return Err(Refusal::denied("a token with a prefix may not remove a pin"));
+        }
+        "" => leadership.tasks.delete_backup(&asked.store, &asked.id).await?,
+        pin => leadership.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
+    };
+    Ok(pb::ExistedReply { existed })
+}
 
-    async fn verify(
-        &self,
-        request: Request<pb::VerifyBackupsRequest>,
-    ) -> Result<Response<pb::Task>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.verify", async {
-            let percent = if asked.percent == 0 { 100 } else { asked.percent };
-            shown(&leadership, leadership.tasks.verify(&asked.store, &asked.id, percent).await?)
-                .await
-        })
-        .await
+async fn restore(
+    leadership: &Leadership,
+    asked: pb::RestoreBackupRequest,
+) -> Result<pb::RestoreBackupReply, Refusal> {
+    let (name, size) = (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
+    if !is_covered_id(leadership, &asked.store, &asked.id).await? {
+        let why = format!("no such backup, see spline backup ls: id={:.64}", asked.id);
+        return Err(Refusal::not_found(why));
     }
+    if asked.unused {
+        leadership.tasks.require_unused(&asked.id, &name).await?;
+    }
+    let attributes = super::attributes(&asked.pool, &asked.labels, asked.encrypt)?;
+    let Restored { existed, unpinned, archived, task } = leadership
+        .tasks
+        .restore(&asked.store, &asked.id, &name, size, asked.lazy, &attributes)
+        .await?;
+    let volume = Some(super::volumes::volume(&leadership.volumes.get(&name).await?));
+    Ok(pb::RestoreBackupReply {
+        volume,
+        task: shown_if_any(leadership, task).await?,
+        existed,
+        unpinned,
+        archived,
+    })
+}
 
-    async fn sweep(
-        &self,
-        request: Request<pb::SweepStoreRequest>,
-    ) -> Result<Response<pb::Task>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("backups.sweep", async {
-            shown(&leadership, leadership.tasks.sweep(&asked.store, asked.all_clusters).await?)
-                .await
-        })
-        .await
-    }
+async fn verify(
+    leadership: &Leadership,
+    asked: pb::VerifyBackupsRequest,
+) -> Result<pb::Task, Refusal> {
+    let percent = if asked.percent == 0 { 100 } else { asked.percent };
+    shown(leadership, leadership.tasks.verify(&asked.store, &asked.id, percent).await?).await
+}
+
+async fn sweep(leadership: &Leadership, asked: pb::SweepStoreRequest) -> Result<pb::Task, Refusal> {
+    shown(leadership, leadership.tasks.sweep(&asked.store, asked.all_clusters).await?).await
 }
 
 /// Whether the caller's token covers a backup: by the name that its volume has now, if this cluster

@@ -3,6 +3,7 @@
 
 mod status;
 
+use super::routes::{Call, Routes};
 use super::{Service, legible, millis};
 use crate::condition::Warning;
 use crate::ops::address_book;
@@ -13,6 +14,7 @@ use crate::ops::chunkservers::heartbeat_reply::{Digests, MemberChange, Orders};
 use crate::ops::chunkservers::registration::{Caller, Registration};
 use crate::ops::chunkservers::scrub::{Check, Report, Stage};
 use crate::ops::hosts;
+use crate::ops::leadership::Leadership;
 use crate::scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use crate::state::MetaState;
 use crate::state::record::salvage::{SalvageOrder, Start};
@@ -21,10 +23,11 @@ use crate::storage::meta_log::Revision;
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tonic::{Request, Response, Status};
 
 /// Most refused connections of a chunkserver that the status shows, and the longest text of each.
 /// More would not help an operator.
@@ -39,241 +42,198 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
-impl pb::cluster_server::Cluster for Service {
-    async fn register(
-        &self,
-        request: Request<pb::RegisterRequest>,
-    ) -> Result<Response<pb::RegisterReply>, Status> {
-        let caller = self.caller(&Origin::of(&request));
-        let (who, asked) = (Origin::of(&request), request.into_inner());
-        let class = DiskClass::of_disk(&asked.class).ok();
-        let asked = Registration {
-            store_uuid: asked.store_uuid,
-            address: asked.address,
-            zone: asked.zone,
-            keeps_zone: asked.keeps_zone,
-            election_max_ms: asked.election_max_ms,
-            replaces: Some(asked.replaces_store).filter(|store| !store.is_empty()),
-            newest_level: Level::new(asked.newest_level),
-            host: who.host.as_ref().map(|host| host.name.to_string()),
-        };
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .with_call(pb::cluster::Register, register)
+        .with_call(pb::cluster::Heartbeat, heartbeat)
+        .route(pb::cluster::Routes, find_routes)
+        .route(pb::cluster::Remove, remove)
+        .with_call(pb::cluster::Upgrade, upgrade)
+        .route(pb::cluster::Scrub, scrub)
+        .route(pb::cluster::ScrubStatus, scrub_status)
+        .route(pb::cluster::Status, status)
+        .into_router()
+        .with_request_limit(super::REQUEST_BYTES_MAX)
+}
 
-        let leadership = self.leadership().await?;
-        self.serve("cluster.register", async {
-            let is_named = |store: &String| {
-                *store == asked.store_uuid || Some(store) == asked.replaces.as_ref()
-            };
-            let named: Vec<_> = leadership.context.meta_log.peek(|state| {
-                state
-                    .chunkservers()
-                    .filter(|server| is_named(&server.store_uuid))
-                    .map(|server| server.id)
-                    .collect()
-            });
-            named
-                .into_iter()
-                .try_for_each(|id| hosts::check_owner(&leadership.context, &who, id))?;
-            let id = leadership.cluster.register(asked, class.as_ref(), caller).await?;
-            hosts::claim(&leadership.context, &who, id).await?;
-            leadership.cluster.form_copysets().await;
-            let (cluster_id, level) = leadership
-                .context
-                .meta_log
-                .peek(|state| (state.cluster().to_owned(), state.level()));
-            Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })
+async fn register(call: &Call, asked: pb::RegisterRequest) -> Result<pb::RegisterReply, Refusal> {
+    let leadership = &*call.leadership;
+    let caller = call.service.caller(&call.origin);
+    let who = &call.origin;
+    let class = DiskClass::of_disk(&asked.class).ok();
+    let asked = Registration {
+        store_uuid: asked.store_uuid,
+        address: asked.address,
+        zone: asked.zone,
+        keeps_zone: asked.keeps_zone,
+        election_max_ms: asked.election_max_ms,
+        replaces: Some(asked.replaces_store).filter(|store| !store.is_empty()),
+        newest_level: Level::new(asked.newest_level),
+        host: who.host.as_ref().map(|host| host.name.to_string()),
+    };
+
+    let is_named =
+        |store: &String| *store == asked.store_uuid || Some(store) == asked.replaces.as_ref();
+    let named: Vec<_> = leadership.context.meta_log.peek(|state| {
+        state
+            .chunkservers()
+            .filter(|server| is_named(&server.store_uuid))
+            .map(|server| server.id)
+            .collect()
+    });
+    named.into_iter().try_for_each(|id| hosts::check_owner(&leadership.context, who, id))?;
+    let id = leadership.cluster.register(asked, class.as_ref(), caller).await?;
+    hosts::claim(&leadership.context, who, id).await?;
+    leadership.cluster.form_copysets().await;
+    let (cluster_id, level) =
+        leadership.context.meta_log.peek(|state| (state.cluster().to_owned(), state.level()));
+    Ok(pb::RegisterReply { chunkserver_id: id.get(), cluster_id, level: level.get() })
+}
+
+async fn heartbeat(
+    call: &Call,
+    asked: pb::HeartbeatRequest,
+) -> Result<pb::HeartbeatReply, Refusal> {
+    let leadership = &*call.leadership;
+    let caller = call.service.caller(&call.origin);
+    let who = &call.origin;
+    let id = ChunkserverId::new(asked.chunkserver_id);
+
+    hosts::check_owner(&leadership.context, who, id)?;
+    let process = (asked.process).map(|it| process(id, &asked.store_uuid, &asked.address, it));
+    let reported_sequence = match process.map(|it| leadership.cluster.admit(&it)) {
+        Some(Ok(sequence)) => sequence,
+        Some(Err(denial)) if denial.is_undecided() => {
+            return Err(Refusal::unavailable(denial.reason));
+        }
+        Some(Err(denial)) => {
+            let refusal = Some(admission(denial));
+            return Ok(pb::HeartbeatReply { refusal, ..Default::default() });
+        }
+        None => 0,
+    };
+
+    let is_same_history = asked.history == leadership.context.meta_log.revision().history;
+    let led = asked.copysets.iter().filter(|report| report.leader);
+    let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
+    let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
+    let done = done.filter_map(super::cuts_and_readers::order_done).collect();
+    let heartbeat = Heartbeat {
+        capacity: asked.capacity_bytes,
+        used: asked.used_bytes,
+        full: asked.full,
+        misled: false,
+        unsound: asked.unsound.map(unsound).unwrap_or_default(),
+        version: legible(asked.version),
+        is_first: asked.first,
+        after_revision: if is_same_history { asked.revision } else { 0 },
+        running: Duration::from_millis(asked.running_ms),
+        unit: legible(asked.unit),
+        health: asked.health.map(health),
+        newest_level: Level::new(asked.newest_level),
+        lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
+        refusals: asked.refusals.into_iter().take(REFUSALS_MAX).map(legible).collect(),
+        replicas: asked.copysets.into_iter().map(|copyset| replica_report(id, copyset)).collect(),
+    };
+    let seen = Revision { history: asked.history, index: asked.revision };
+    let from = Reporter {
+        seen,
+        level: Level::new(asked.level),
+        id,
+        store_uuid: asked.store_uuid,
+        address: asked.address,
+        zone: asked.zone,
+        class: DiskClass::of_disk(&asked.class).ok(),
+        caller,
+        scrub: asked.scrub.map(scrub_report),
+        has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
+    };
+    let orders = leadership.cluster.heartbeat(from, heartbeat).await?;
+    hosts::claim(&leadership.context, who, id).await?;
+    // Not reached during a recovery, when lists may lack snapshots.
+    let era_orders = leadership.snapshots.exchange(&led, done).await;
+    let now = leadership.context.meta_log.revision();
+    let level = leadership.context.meta_log.peek(MetaState::level).get();
+    Ok(pb::HeartbeatReply {
+        history: now.history,
+        revision: now.index,
+        level,
+        reported_sequence,
+        thresholds: Some(thresholds(leadership.context.config.thresholds())),
+        era_orders: era_orders.into_iter().map(super::cuts_and_readers::copyset_order).collect(),
+        ..heartbeat_reply(orders)
+    })
+}
+
+async fn find_routes(
+    leadership: &Leadership,
+    asked: pb::RoutesRequest,
+) -> Result<pb::RoutesReply, Refusal> {
+    let now = Instant::now();
+    leadership
+        .context
+        .meta_log
+        .read(|state| {
+            super::recovery::confirmed(
+                &leadership.context,
+                state,
+                routes_reply(state, &leadership.context.topology(), &asked.copysets, now),
+            )
         })
         .await
-    }
+        .map(|reply| super::workers::with_workers(&leadership.context, &asked.copysets, reply))
+}
 
-    async fn heartbeat(
-        &self,
-        request: Request<pb::HeartbeatRequest>,
-    ) -> Result<Response<pb::HeartbeatReply>, Status> {
-        let caller = self.caller(&Origin::of(&request));
-        let (who, asked) = (Origin::of(&request), request.into_inner());
-        let id = ChunkserverId::new(asked.chunkserver_id);
-
-        let leadership = self.leadership().await?;
-        self.serve("cluster.heartbeat", async {
-            hosts::check_owner(&leadership.context, &who, id)?;
-            let process =
-                (asked.process).map(|it| process(id, &asked.store_uuid, &asked.address, it));
-            let reported_sequence = match process.map(|it| leadership.cluster.admit(&it)) {
-                Some(Ok(sequence)) => sequence,
-                Some(Err(denial)) if denial.is_undecided() => {
-                    return Err(Refusal::unavailable(denial.reason));
-                }
-                Some(Err(denial)) => {
-                    let refusal = Some(admission(denial));
-                    return Ok(pb::HeartbeatReply { refusal, ..Default::default() });
-                }
-                None => 0,
-            };
-
-            let is_same_history = asked.history == leadership.context.meta_log.revision().history;
-            let led = asked.copysets.iter().filter(|report| report.leader);
-            let led: Vec<_> = led.map(|report| CopysetId::new(report.id)).collect();
-            let done = asked.copysets.iter().flat_map(|report| &report.orders_done);
-            let done = done.filter_map(super::cuts_and_readers::order_done).collect();
-            let heartbeat = Heartbeat {
-                capacity: asked.capacity_bytes,
-                used: asked.used_bytes,
-                full: asked.full,
-                misled: false,
-                unsound: asked.unsound.map(unsound).unwrap_or_default(),
-                version: legible(asked.version),
-                is_first: asked.first,
-                after_revision: if is_same_history { asked.revision } else { 0 },
-                running: Duration::from_millis(asked.running_ms),
-                unit: legible(asked.unit),
-                health: asked.health.map(health),
-                newest_level: Level::new(asked.newest_level),
-                lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
-                refusals: asked.refusals.into_iter().take(REFUSALS_MAX).map(legible).collect(),
-                replicas: asked
-                    .copysets
-                    .into_iter()
-                    .map(|copyset| replica_report(id, copyset))
-                    .collect(),
-            };
-            let seen = Revision { history: asked.history, index: asked.revision };
-            let from = Reporter {
-                seen,
-                level: Level::new(asked.level),
-                id,
-                store_uuid: asked.store_uuid,
-                address: asked.address,
-                zone: asked.zone,
-                class: DiskClass::of_disk(&asked.class).ok(),
-                caller,
-                scrub: asked.scrub.map(scrub_report),
-                has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
-            };
-            let orders = leadership.cluster.heartbeat(from, heartbeat).await?;
-            hosts::claim(&leadership.context, &who, id).await?;
-            // Not reached during a recovery, when lists may lack snapshots.
-            let era_orders = leadership.snapshots.exchange(&led, done).await;
-            let now = leadership.context.meta_log.revision();
-            let level = leadership.context.meta_log.peek(MetaState::level).get();
-            Ok(pb::HeartbeatReply {
-                history: now.history,
-                revision: now.index,
-                level,
-                reported_sequence,
-                thresholds: Some(thresholds(leadership.context.config.thresholds())),
-                era_orders: era_orders
-                    .into_iter()
-                    .map(super::cuts_and_readers::copyset_order)
-                    .collect(),
-                ..heartbeat_reply(orders)
-            })
-        })
-        .await
-    }
-
-    async fn routes(
-        &self,
-        request: Request<pb::RoutesRequest>,
-    ) -> Result<Response<pb::RoutesReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("cluster.routes", async {
-            let now = Instant::now();
-            leadership
-                .context
-                .meta_log
-                .read(|state| {
-                    super::recovery::confirmed(
-                        &leadership.context,
-                        state,
-                        routes_reply(state, &leadership.context.topology(), &asked.copysets, now),
-                    )
-                })
-                .await
-                .map(|reply| {
-                    super::workers::with_workers(&leadership.context, &asked.copysets, reply)
-                })
-        })
-        .await
-    }
-
-    async fn remove(
-        &self,
-        request: Request<pb::RemoveChunkserverRequest>,
-    ) -> Result<Response<pb::RemoveChunkserverReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("cluster.remove", async {
-            if !asked.lost {
-                return Err(Refusal::invalid(
-                    "a chunkserver can only be removed if its disk is lost: if it is, confirm \
+async fn remove(
+    leadership: &Leadership,
+    asked: pb::RemoveChunkserverRequest,
+) -> Result<pb::RemoveChunkserverReply, Refusal> {
+    if !asked.lost {
+        return Err(Refusal::invalid(
+            "a chunkserver can only be removed if its disk is lost: if it is, confirm \
                      that with spline cluster rm ID --lost",
-                ));
-            }
-            let copysets = leadership
-                .cluster
-                .lose(ChunkserverId::new(asked.chunkserver_id), asked.force)
-                .await?;
-            Ok(pb::RemoveChunkserverReply { copysets })
-        })
-        .await
+        ));
     }
+    let copysets =
+        leadership.cluster.lose(ChunkserverId::new(asked.chunkserver_id), asked.force).await?;
+    Ok(pb::RemoveChunkserverReply { copysets })
+}
 
-    async fn upgrade(
-        &self,
-        request: Request<pb::UpgradeClusterRequest>,
-    ) -> Result<Response<pb::UpgradeClusterReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("cluster.upgrade", async {
-            self.members.know_newest_level()?;
-            if !asked.force {
-                crate::ops::hosts::worker_role::require_newest(&leadership.context)?;
-            }
-            let (from, level) = leadership.cluster.raise_level(asked.force).await?;
-            self.hosts.introduce_worker_role(&leadership.context).await;
-            Ok(pb::UpgradeClusterReply { level: level.get(), from: from.get() })
-        })
-        .await
+async fn upgrade(
+    call: &Call,
+    asked: pb::UpgradeClusterRequest,
+) -> Result<pb::UpgradeClusterReply, Refusal> {
+    let leadership = &*call.leadership;
+    call.service.members.know_newest_level()?;
+    if !asked.force {
+        crate::ops::hosts::worker_role::require_newest(&leadership.context)?;
     }
+    let (from, level) = leadership.cluster.raise_level(asked.force).await?;
+    call.service.hosts.introduce_worker_role(&leadership.context).await;
+    Ok(pb::UpgradeClusterReply { level: level.get(), from: from.get() })
+}
 
-    async fn scrub(
-        &self,
-        request: Request<pb::ScrubRequest>,
-    ) -> Result<Response<pb::ScrubReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("cluster.scrub", async {
-            let volume = Some(&asked.volume)
-                .filter(|name| !name.is_empty())
-                .map(|name| super::name(name))
-                .transpose()?;
-            leadership.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
-            leadership.cluster.scrub_status().await.map(scrub_reply)
-        })
-        .await
-    }
+async fn scrub(
+    leadership: &Leadership,
+    asked: pb::ScrubRequest,
+) -> Result<pb::ScrubReply, Refusal> {
+    let volume = Some(&asked.volume)
+        .filter(|name| !name.is_empty())
+        .map(|name| super::name(name))
+        .transpose()?;
+    leadership.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
+    leadership.cluster.scrub_status().await.map(scrub_reply)
+}
 
-    async fn scrub_status(
-        &self,
-        _: Request<pb::ScrubStatusRequest>,
-    ) -> Result<Response<pb::ScrubReply>, Status> {
-        let leadership = self.leadership().await?;
-        self.serve("cluster.scrub_status", async {
-            leadership.cluster.scrub_status().await.map(scrub_reply)
-        })
-        .await
-    }
+async fn scrub_status(
+    leadership: &Leadership,
+    _: pb::ScrubStatusRequest,
+) -> Result<pb::ScrubReply, Refusal> {
+    leadership.cluster.scrub_status().await.map(scrub_reply)
+}
 
-    async fn status(
-        &self,
-        _: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusReply>, Status> {
-        let leadership = self.leadership().await?;
-        self.serve("cluster.status", async { leadership.cluster.status().await.map(status::reply) })
-            .await
-    }
+async fn status(leadership: &Leadership, _: pb::StatusRequest) -> Result<pb::StatusReply, Refusal> {
+    leadership.cluster.status().await.map(status::reply)
 }
 
 fn check(Check { number, volume, rate }: Check) -> pb::Scrub {

@@ -1,6 +1,7 @@
 //! The service `Eras`: gateways take part in cuts, and readers keep snapshots. Also the messages
 //! for layers, and for orders to copysets.
 
+use super::routes::Routes;
 use super::scope::{ensure_readable, own_id, source_name};
 use super::snapshots::{id, snapshot};
 use super::{Service, keys, millis};
@@ -13,69 +14,57 @@ use crate::state::record::snapshots::{Layer, Order, SnapshotId};
 use crate::state::refusal::Refusal;
 use crate::state::snapshots::LayerLocation;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_types::{CopysetId, Epoch, Era, Level, SegmentIndex, VolumeId};
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-#[tonic::async_trait]
-impl pb::eras_server::Eras for Service {
-    async fn follow(
-        &self,
-        request: Request<pb::FollowErasRequest>,
-    ) -> Result<Response<pb::FollowErasReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("eras.follow", async {
-            let sessions = asked.sessions.iter().map(told).collect::<Result<Vec<_>, _>>()?;
-            note_quiet(&leadership, &asked.sessions);
-            let Orders { first, releases } = leadership.snapshots.follow(&sessions).await?;
-            let [orders, releases] =
-                [first, releases].map(|all| all.into_iter().map(session_order).collect());
-            Ok(pb::FollowErasReply { orders, releases })
-        })
-        .await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::eras::Follow, follow)
+        .route(pb::eras::OpenSnapshot, open_snapshot)
+        .route(pb::eras::KeepSnapshot, keep_snapshot)
+        .into_router()
+}
 
-    async fn open_snapshot(
-        &self,
-        request: Request<pb::OpenSnapshotRequest>,
-    ) -> Result<Response<pb::OpenSnapshotReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("eras.open_snapshot", async {
-            leadership.context.may_decide().await?;
-            let id = match asked.known {
-                Some(known) => id(known),
-                None => leadership.snapshots.id_of(&source_name(&leadership, &asked.name)?).await?,
-            };
-            ensure_readable(id.volume)?;
-            leadership.snapshots.keep(id, Reader::Client(asked.reader)).await?;
-            let lease_ms = millis(leadership.context.config.lease);
-            leadership.context.meta_log.peek(|state| opened(state, id, lease_ms, asked.knows_keys))
-        })
-        .await
-    }
+async fn follow(
+    leadership: &Leadership,
+    asked: pb::FollowErasRequest,
+) -> Result<pb::FollowErasReply, Refusal> {
+    let sessions = asked.sessions.iter().map(told).collect::<Result<Vec<_>, _>>()?;
+    note_quiet(leadership, &asked.sessions);
+    let Orders { first, releases } = leadership.snapshots.follow(&sessions).await?;
+    let [orders, releases] =
+        [first, releases].map(|all| all.into_iter().map(session_order).collect());
+    Ok(pb::FollowErasReply { orders, releases })
+}
 
-    async fn keep_snapshot(
-        &self,
-        request: Request<pb::KeepSnapshotRequest>,
-    ) -> Result<Response<pb::KeepSnapshotReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("eras.keep_snapshot", async {
-            let id = asked
-                .snapshot
-                .map(id)
-                .ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
-            ensure_readable(id.volume)?;
-            let reader = Reader::Client(asked.reader);
-            let kept = leadership.snapshots.keep(id, reader).await;
-            if asked.done {
-                leadership.snapshots.release(id, reader);
-            }
-            Ok(pb::KeepSnapshotReply { gone: if_found(kept)?.is_none() })
-        })
-        .await
+async fn open_snapshot(
+    leadership: &Leadership,
+    asked: pb::OpenSnapshotRequest,
+) -> Result<pb::OpenSnapshotReply, Refusal> {
+    leadership.context.may_decide().await?;
+    let id = match asked.known {
+        Some(known) => id(known),
+        None => leadership.snapshots.id_of(&source_name(leadership, &asked.name)?).await?,
+    };
+    ensure_readable(id.volume)?;
+    leadership.snapshots.keep(id, Reader::Client(asked.reader)).await?;
+    let lease_ms = millis(leadership.context.config.lease);
+    leadership.context.meta_log.peek(|state| opened(state, id, lease_ms, asked.knows_keys))
+}
+
+async fn keep_snapshot(
+    leadership: &Leadership,
+    asked: pb::KeepSnapshotRequest,
+) -> Result<pb::KeepSnapshotReply, Refusal> {
+    let id = asked.snapshot.map(id).ok_or_else(|| Refusal::invalid("name the snapshot to keep"))?;
+    ensure_readable(id.volume)?;
+    let reader = Reader::Client(asked.reader);
+    let kept = leadership.snapshots.keep(id, reader).await;
+    if asked.done {
+        leadership.snapshots.release(id, reader);
     }
+    Ok(pb::KeepSnapshotReply { gone: if_found(kept)?.is_none() })
 }
 
 fn opened(

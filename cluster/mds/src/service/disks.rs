@@ -2,101 +2,105 @@
 
 use super::Service;
 use super::cluster::{admission, process};
+use super::routes::{Call, Routes};
 use crate::clock::unix_ms;
 use crate::ops::chunkservers::admission::{OldCopy, Process};
 use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
 use crate::ops::hosts;
+use crate::ops::leadership::Leadership;
+use crate::state::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_types::ChunkserverId;
+use std::sync::Arc;
 use std::time::Duration;
-use tonic::{Request, Response, Status};
 
-type Reply = Result<Response<pb::DisksReply>, Status>;
-
-#[tonic::async_trait]
-impl pb::disks_server::Disks for Service {
-    async fn look(&self, request: Request<pb::LookAtDisksRequest>) -> Reply {
-        let leadership = self.leadership().await?;
-        let asked = request.into_inner();
-        let within = asked.heard_within_ms.map_or(Duration::MAX, Duration::from_millis);
-        self.serve("disks.look", async {
-            leadership.cluster.disks(asked.what.as_deref(), within).await.map(reply)
-        })
-        .await
-    }
-
-    async fn drain(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.execute("disks.drain", DiskAction::Drain, &request.into_inner().what).await
-    }
-
-    async fn keep(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.execute("disks.keep", DiskAction::Keep, &request.into_inner().what).await
-    }
-
-    async fn forget(&self, request: Request<pb::DisksRequest>) -> Reply {
-        self.execute("disks.forget", DiskAction::Forget, &request.into_inner().what).await
-    }
-
-    async fn lose(&self, request: Request<pb::DisksRequest>) -> Reply {
-        let pb::DisksRequest { what, force } = request.into_inner();
-        self.execute("disks.lose", DiskAction::Lose { force }, &what).await
-    }
-
-    async fn maintain(&self, request: Request<pb::MaintainDisksRequest>) -> Reply {
-        let asked = request.into_inner();
-        self.execute(
-            "disks.maintain",
-            DiskAction::Maintain(Duration::from_secs(asked.seconds.into())),
-            &asked.what,
-        )
-        .await
-    }
-
-    async fn announce(
-        &self,
-        request: Request<pb::AnnounceRequest>,
-    ) -> Result<Response<pb::Admission>, Status> {
-        let (who, asked) = (Origin::of(&request), request.into_inner());
-        let leadership = self.leadership().await?;
-        self.serve("disks.announce", async {
-            let id = ChunkserverId::new(asked.chunkserver_id);
-            hosts::check_owner(&leadership.context, &who, id)?;
-
-            let old_copy = match (asked.accepts_old_copy, asked.old_copy) {
-                (true, _) => OldCopy::Accepted,
-                (false, true) => OldCopy::Yes,
-                (false, false) => OldCopy::No,
-            };
-            let told =
-                process(id, &asked.store_uuid, &asked.address, asked.process.unwrap_or_default());
-            let denial = leadership.cluster.announce(&Process { old_copy, ..told }).await?;
-            Ok(denial.map_or(
-                pb::Admission { verdict: "serve".into(), reason: String::new() },
-                admission,
-            ))
-        })
-        .await
-    }
-
-    async fn balance_leaders(
-        &self,
-        _: Request<pb::BalanceLeadersRequest>,
-    ) -> Result<Response<pb::BalanceLeadersReply>, Status> {
-        let leadership = self.leadership().await?;
-        let balance = async {
-            Ok(pb::BalanceLeadersReply { even: leadership.cluster.balance_leaders().await? })
-        };
-        self.serve("disks.balance_leaders", balance).await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::disks::Look, look)
+        .route(pb::disks::Drain, drain)
+        .route(pb::disks::Keep, keep)
+        .route(pb::disks::Forget, forget)
+        .route(pb::disks::Lose, lose)
+        .route(pb::disks::Maintain, maintain)
+        .with_call(pb::disks::Announce, announce)
+        .route(pb::disks::BalanceLeaders, balance_leaders)
+        .into_router()
 }
 
-impl Service {
-    async fn execute(&self, method: &'static str, action: DiskAction, what: &str) -> Reply {
-        let leadership = self.leadership().await?;
-        self.serve(method, async { leadership.cluster.execute(action, what).await.map(reply) })
-            .await
-    }
+async fn look(
+    leadership: &Leadership,
+    asked: pb::LookAtDisksRequest,
+) -> Result<pb::DisksReply, Refusal> {
+    let within = asked.heard_within_ms.map_or(Duration::MAX, Duration::from_millis);
+    leadership.cluster.disks(asked.what.as_deref(), within).await.map(reply)
+}
+
+async fn drain(
+    leadership: &Leadership,
+    asked: pb::DisksRequest,
+) -> Result<pb::DisksReply, Refusal> {
+    execute(leadership, DiskAction::Drain, &asked.what).await
+}
+
+async fn keep(leadership: &Leadership, asked: pb::DisksRequest) -> Result<pb::DisksReply, Refusal> {
+    execute(leadership, DiskAction::Keep, &asked.what).await
+}
+
+async fn forget(
+    leadership: &Leadership,
+    asked: pb::DisksRequest,
+) -> Result<pb::DisksReply, Refusal> {
+    execute(leadership, DiskAction::Forget, &asked.what).await
+}
+
+async fn lose(leadership: &Leadership, asked: pb::DisksRequest) -> Result<pb::DisksReply, Refusal> {
+    let pb::DisksRequest { what, force } = asked;
+    execute(leadership, DiskAction::Lose { force }, &what).await
+}
+
+async fn maintain(
+    leadership: &Leadership,
+    asked: pb::MaintainDisksRequest,
+) -> Result<pb::DisksReply, Refusal> {
+    execute(
+        leadership,
+        DiskAction::Maintain(Duration::from_secs(asked.seconds.into())),
+        &asked.what,
+    )
+    .await
+}
+
+async fn announce(call: &Call, asked: pb::AnnounceRequest) -> Result<pb::Admission, Refusal> {
+    let leadership = &*call.leadership;
+    let who = &call.origin;
+    let id = ChunkserverId::new(asked.chunkserver_id);
+    hosts::check_owner(&leadership.context, who, id)?;
+
+    let old_copy = match (asked.accepts_old_copy, asked.old_copy) {
+        (true, _) => OldCopy::Accepted,
+        (false, true) => OldCopy::Yes,
+        (false, false) => OldCopy::No,
+    };
+    let told = process(id, &asked.store_uuid, &asked.address, asked.process.unwrap_or_default());
+    let denial = leadership.cluster.announce(&Process { old_copy, ..told }).await?;
+    Ok(denial.map_or(pb::Admission { verdict: "serve".into(), reason: String::new() }, admission))
+}
+
+async fn balance_leaders(
+    leadership: &Leadership,
+    _: pb::BalanceLeadersRequest,
+) -> Result<pb::BalanceLeadersReply, Refusal> {
+    Ok(pb::BalanceLeadersReply { even: leadership.cluster.balance_leaders().await? })
+}
+
+async fn execute(
+    leadership: &Leadership,
+    action: DiskAction,
+    what: &str,
+) -> Result<pb::DisksReply, Refusal> {
+    leadership.cluster.execute(action, what).await.map(reply)
 }
 
 fn reply(disks: Disks) -> pb::DisksReply {

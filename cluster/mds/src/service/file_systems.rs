@@ -4,11 +4,13 @@ mod details;
 mod tiers;
 
 use super::legible;
+use super::routes::{Call, Routes};
 use super::volumes::volume;
 use super::{Service, name, optional, optional_name};
 use crate::ops::chunkservers::registration::Caller;
 use crate::ops::file_systems::tiers::TierRequest;
 use crate::ops::file_systems::{self, Order, SnapshotTarget, Target, server_client};
+use crate::ops::leadership::Leadership;
 use crate::ops::session::GATEWAY_BYTES_MAX;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
 use crate::ops::soft_state::file_servers::{Heartbeat, Report, Stage, Usage};
@@ -18,296 +20,243 @@ use crate::state::record::snapshots::SnapshotId;
 use crate::state::refusal::Refusal;
 use spline_files::{Ino, QuotaChange};
 use spline_rpc::caller::Origin;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Role;
 use spline_types::{AssignmentId, Epoch, Era, Level, VolumeId, VolumeName};
 use std::num::NonZeroU16;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tonic::{Request, Response, Status};
 
 /// File systems in one answer.
 const PAGE_LENGTH: usize = 200;
 
-#[tonic::async_trait]
-impl pb::file_systems_server::FileSystems for Service {
-    async fn list(
-        &self,
-        request: Request<pb::ListFileSystemsRequest>,
-    ) -> Result<Response<pb::ListFileSystemsReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.list", async {
-            let (only, after) =
-                (optional_name(&asked.name)?.map(Target::Named), optional(&asked.after)?);
-            let list = |state: &MetaState| {
-                let page = match &only {
-                    Some(target) => vec![target.find(state)?],
-                    None => page(state, after.as_ref())?,
-                };
-                let placements = file_systems::decide(&leadership.context, state, None);
-                Ok(pb::ListFileSystemsReply {
-                    file_systems: page
-                        .iter()
-                        .map(|it| file_system(state, &placements, it))
-                        .collect(),
-                    next: page.get(PAGE_LENGTH - 1).map(|last| last.name.to_string()),
-                    // Their loads would tell of other prefixes.
-                    servers: if token::is_scoped() { Vec::new() } else { servers(&placements) },
-                })
-            };
-            leadership.context.meta_log.read(list).await?
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::file_systems::List, list)
+        .route(pb::file_systems::Adopt, adopt)
+        .route(pb::file_systems::Locate, locate)
+        .route(pb::file_systems::Describe, describe)
+        .route(pb::file_systems::Inspect, inspect)
+        .route(pb::file_systems::Evict, evict)
+        .route(pb::file_systems::ListQuotas, list_quotas)
+        .route(pb::file_systems::SetQuota, set_quota)
+        .route(pb::file_systems::Walk, walk)
+        .route(pb::file_systems::SetTier, set_tier)
+        .route(pb::file_systems::DescribeTier, describe_tier)
+        .route(pb::file_systems::NoteTier, note_tier)
+        .with_call(pb::file_systems::Poll, poll)
+        .route(pb::file_systems::MarkFormatted, mark_formatted)
+        .into_router()
+}
+
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListFileSystemsRequest,
+) -> Result<pb::ListFileSystemsReply, Refusal> {
+    let (only, after) = (optional_name(&asked.name)?.map(Target::Named), optional(&asked.after)?);
+    let list = |state: &MetaState| {
+        let page = match &only {
+            Some(target) => vec![target.find(state)?],
+            None => page(state, after.as_ref())?,
+        };
+        let placements = file_systems::decide(&leadership.context, state, None);
+        Ok(pb::ListFileSystemsReply {
+            file_systems: page.iter().map(|it| file_system(state, &placements, it)).collect(),
+            next: page.get(PAGE_LENGTH - 1).map(|last| last.name.to_string()),
+            // Their loads would tell of other prefixes.
+            servers: if token::is_scoped() { Vec::new() } else { servers(&placements) },
         })
-        .await
-    }
+    };
+    leadership.context.meta_log.read(list).await?
+}
 
-    async fn adopt(
-        &self,
-        request: Request<pb::AdoptFileSystemRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.adopt", async {
-            Ok(volume(&leadership.volumes.adopt(&name(&asked.name)?).await?))
-        })
-        .await
-    }
+async fn adopt(
+    leadership: &Leadership,
+    asked: pb::AdoptFileSystemRequest,
+) -> Result<pb::Volume, Refusal> {
+    Ok(volume(&leadership.volumes.adopt(&name(&asked.name)?).await?))
+}
 
-    async fn locate(
-        &self,
-        request: Request<pb::LocateFileSystemRequest>,
-    ) -> Result<Response<pb::LocateFileSystemReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.locate", async {
-            let (context, volume) = (&leadership.context, VolumeId::new(asked.volume_id));
-            let of_snapshot = |target| async move {
-                file_systems::locate_snapshot(context, &target, asked.attempt).await.map(location)
-            };
-            let target = match (asked.volume_id, asked.snapshot_era) {
-                (0, _) => match name(&asked.name)? {
-                    name if name.snapshot().is_some() => {
-                        return of_snapshot(SnapshotTarget::Named(name)).await;
-                    }
-                    name => Target::Named(name),
-                },
-                (_, 0) => Target::Known(volume),
-                (_, era) => {
-                    let id = SnapshotId { volume, era: Era::new(era) };
-                    return of_snapshot(SnapshotTarget::Known(id)).await;
-                }
-            };
-
-            let waiting = asked.waiting.map(|mount| WaitingMount {
-                host: legible(mount.host),
-                path: legible(mount.path),
-                waited: Duration::from_secs(mount.seconds),
-                heard_at: Instant::now(),
-            });
-            file_systems::locate(context, &target, waiting).await.map(location)
-        })
-        .await
-    }
-
-    async fn describe(
-        &self,
-        request: Request<pb::DescribeFileSystemRequest>,
-    ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.describe", async {
-            let id = VolumeId::new(asked.volume_id);
-            let described = leadership.sessions.describe_file_system(id).await?;
-            Ok(super::sessions::reply(&leadership, &described, Level::SNAPSHOTS))
-        })
-        .await
-    }
-
-    async fn inspect(
-        &self,
-        request: Request<pb::InspectFileSystemRequest>,
-    ) -> Result<Response<pb::FileSystemDetails>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.inspect", async {
-            let name = name(&asked.name)?;
-            server_client::inspect(&leadership.context, &name).await.map(details::details)
-        })
-        .await
-    }
-
-    async fn evict(
-        &self,
-        request: Request<pb::EvictMountsRequest>,
-    ) -> Result<Response<pb::EvictMountsReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.evict", async {
-            let (context, name) = (&leadership.context, name(&asked.name)?);
-            let evicted = server_client::evict(context, &name, &asked.host, asked.force).await?;
-            Ok(pb::EvictMountsReply { evicted })
-        })
-        .await
-    }
-
-    async fn list_quotas(
-        &self,
-        request: Request<pb::ListDirectoryQuotasRequest>,
-    ) -> Result<Response<pb::ListDirectoryQuotasReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.list_quotas", async {
-            let (context, name) = (&leadership.context, name(&asked.name)?);
-            let quotas = server_client::quotas(context, &name, Ino(asked.after)).await?;
-            Ok(pb::ListDirectoryQuotasReply {
-                quotas: quotas.into_iter().map(details::quota).collect(),
-            })
-        })
-        .await
-    }
-
-    async fn set_quota(
-        &self,
-        request: Request<pb::SetDirectoryQuotaRequest>,
-    ) -> Result<Response<pb::DirectoryQuota>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.set_quota", async {
-            let (name, path) = (name(&asked.name)?, asked.path.parse().map_err(Refusal::invalid)?);
-            let change = QuotaChange { bytes_max: asked.bytes_max, files_max: asked.files_max };
-            let quota = server_client::set_quota(&leadership.context, &name, &path, change).await?;
-            Ok(details::quota(quota))
-        })
-        .await
-    }
-
-    async fn walk(
-        &self,
-        request: Request<pb::WalkFilesRequest>,
-    ) -> Result<Response<pb::WalkFilesReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.walk", async {
-            let (name, walk) = (name(&asked.name)?, tiers::walk(asked)?);
-            server_client::walk(&leadership.context, &name, walk).await.map(tiers::step)
-        })
-        .await
-    }
-
-    async fn set_tier(
-        &self,
-        request: Request<pb::SetTierRequest>,
-    ) -> Result<Response<pb::FileSystem>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.set_tier", async {
-            let (context, name) = (&leadership.context, name(&asked.name)?);
-            let pb::SetTierRequest { store, after_seconds, keep_seconds, take_over, .. } = asked;
-            if take_over && token::is_scoped() {
-                return Err(Refusal::precondition(
-                    "a token with a prefix can not take the objects of another cluster over; ask an admin",
-                ));
+async fn locate(
+    leadership: &Leadership,
+    asked: pb::LocateFileSystemRequest,
+) -> Result<pb::LocateFileSystemReply, Refusal> {
+    let (context, volume) = (&leadership.context, VolumeId::new(asked.volume_id));
+    let of_snapshot = |target| async move {
+        file_systems::locate_snapshot(context, &target, asked.attempt).await.map(location)
+    };
+    let target = match (asked.volume_id, asked.snapshot_era) {
+        (0, _) => match name(&asked.name)? {
+            name if name.snapshot().is_some() => {
+                return of_snapshot(SnapshotTarget::Named(name)).await;
             }
+            name => Target::Named(name),
+        },
+        (_, 0) => Target::Known(volume),
+        (_, era) => {
+            let id = SnapshotId { volume, era: Era::new(era) };
+            return of_snapshot(SnapshotTarget::Known(id)).await;
+        }
+    };
 
-            if asked.off {
-                file_systems::tiers::turn_off(context, &name).await?;
-            } else {
-                let store = Some(store).filter(|store| !store.is_empty());
-                let request = TierRequest { store, after_seconds, keep_seconds, takes_over: take_over };
-                file_systems::tiers::turn_on(context, &name, request).await?;
-            }
+    let waiting = asked.waiting.map(|mount| WaitingMount {
+        host: legible(mount.host),
+        path: legible(mount.path),
+        waited: Duration::from_secs(mount.seconds),
+        heard_at: Instant::now(),
+    });
+    file_systems::locate(context, &target, waiting).await.map(location)
+}
 
-            let target = Target::Named(name);
-            context.meta_log.peek(|state| {
-                let row = target.find(state)?;
-                Ok(file_system(state, &file_systems::decide(context, state, None), row))
-            })
-        })
-        .await
+async fn describe(
+    leadership: &Leadership,
+    asked: pb::DescribeFileSystemRequest,
+) -> Result<pb::OpenSessionReply, Refusal> {
+    let id = VolumeId::new(asked.volume_id);
+    let described = leadership.sessions.describe_file_system(id).await?;
+    Ok(super::sessions::reply(leadership, &described, Level::SNAPSHOTS))
+}
+
+async fn inspect(
+    leadership: &Leadership,
+    asked: pb::InspectFileSystemRequest,
+) -> Result<pb::FileSystemDetails, Refusal> {
+    let name = name(&asked.name)?;
+    server_client::inspect(&leadership.context, &name).await.map(details::details)
+}
+
+async fn evict(
+    leadership: &Leadership,
+    asked: pb::EvictMountsRequest,
+) -> Result<pb::EvictMountsReply, Refusal> {
+    let (context, name) = (&leadership.context, name(&asked.name)?);
+    let evicted = server_client::evict(context, &name, &asked.host, asked.force).await?;
+    Ok(pb::EvictMountsReply { evicted })
+}
+
+async fn list_quotas(
+    leadership: &Leadership,
+    asked: pb::ListDirectoryQuotasRequest,
+) -> Result<pb::ListDirectoryQuotasReply, Refusal> {
+    let (context, name) = (&leadership.context, name(&asked.name)?);
+    let quotas = server_client::quotas(context, &name, Ino(asked.after)).await?;
+    Ok(pb::ListDirectoryQuotasReply { quotas: quotas.into_iter().map(details::quota).collect() })
+}
+
+async fn set_quota(
+    leadership: &Leadership,
+    asked: pb::SetDirectoryQuotaRequest,
+) -> Result<pb::DirectoryQuota, Refusal> {
+    let (name, path) = (name(&asked.name)?, asked.path.parse().map_err(Refusal::invalid)?);
+    let change = QuotaChange { bytes_max: asked.bytes_max, files_max: asked.files_max };
+    let quota = server_client::set_quota(&leadership.context, &name, &path, change).await?;
+    Ok(details::quota(quota))
+}
+
+async fn walk(
+    leadership: &Leadership,
+    asked: pb::WalkFilesRequest,
+) -> Result<pb::WalkFilesReply, Refusal> {
+    let (name, walk) = (name(&asked.name)?, tiers::walk(asked)?);
+    server_client::walk(&leadership.context, &name, walk).await.map(tiers::step)
+}
+
+async fn set_tier(
+    leadership: &Leadership,
+    asked: pb::SetTierRequest,
+) -> Result<pb::FileSystem, Refusal> {
+    let (context, name) = (&leadership.context, name(&asked.name)?);
+    let pb::SetTierRequest { store, after_seconds, keep_seconds, take_over, .. } = asked;
+    if take_over && token::is_scoped() {
+        return Err(Refusal::precondition(
+            "a token with a prefix can not take the objects of another cluster over; ask an admin",
+        ));
     }
 
-    async fn describe_tier(
-        &self,
-        request: Request<pb::DescribeTierRequest>,
-    ) -> Result<Response<pb::DescribeTierReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.describe_tier", async {
-            let (context, id) = (&leadership.context, VolumeId::new(asked.volume_id));
-            // Objects are deleted on this answer, so rows that may be out of date must give none.
-            context.may_decide().await?;
-            let describe = |state: &MetaState| {
-                state.require_recovered()?;
-                let gone = || Refusal::not_found(format!("the file system was deleted: id={id}"));
-                let (volume, clock) = (state.owner(id).ok_or_else(gone)?, context.clock.read());
-                Ok(pb::DescribeTierReply {
-                    era: volume.lineage.era.get(),
-                    generation: volume.file_system().generation,
-                    store: Some(super::workers::watched_store(
-                        state.task_table().store(&asked.store)?,
-                    )),
-                    snapshots: state
-                        .snapshots()
-                        .of_volume(id)
-                        .map(|(id, _)| id.era.get())
-                        .collect(),
-                    earliest_unix_ms: clock.earliest_ms,
-                    latest_unix_ms: clock.latest_ms,
-                })
-            };
-            context.meta_log.read(describe).await?
-        })
-        .await
+    if asked.off {
+        file_systems::tiers::turn_off(context, &name).await?;
+    } else {
+        let store = Some(store).filter(|store| !store.is_empty());
+        let request = TierRequest { store, after_seconds, keep_seconds, takes_over: take_over };
+        file_systems::tiers::turn_on(context, &name, request).await?;
     }
 
-    async fn note_tier(
-        &self,
-        request: Request<pb::TierEvent>,
-    ) -> Result<Response<pb::NoteTierReply>, Status> {
-        let (leadership, told) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.note_tier", async {
-            let id = VolumeId::new(told.volume_id);
-            file_systems::tiers::change(&leadership.context, id, tiers::command(told)?).await?;
-            Ok(pb::NoteTierReply {})
-        })
-        .await
-    }
+    let target = Target::Named(name);
+    context.meta_log.peek(|state| {
+        let row = target.find(state)?;
+        Ok(file_system(state, &file_systems::decide(context, state, None), row))
+    })
+}
 
-    async fn poll(
-        &self,
-        request: Request<pb::FileServerPollRequest>,
-    ) -> Result<Response<pb::FileServerPollReply>, Status> {
-        let origin = Origin::of(&request);
-        let caller = self.caller(&origin);
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.poll", async {
-            let context = &leadership.context;
-            ensure_address(&asked.address, caller)?;
-            let level = context.meta_log.peek(MetaState::level);
-            Level::new(asked.newest_level)
-                .ensure_enough_for(level)
-                .map_err(Refusal::precondition)?;
-
-            let reports = asked.reports.iter().map(|it| (VolumeId::new(it.volume_id), report(it)));
-            let heartbeat = Heartbeat {
-                version: legible(asked.version),
-                is_first: asked.known_version == 0,
-                is_leaving: asked.leaving,
-                may_use_stores: origin.host.is_none_or(|host| {
-                    host.may_act_as(Role::Worker, spline_trust::current().policy().as_deref())
-                }),
-                reports: reports.collect(),
-            };
-            let orders =
-                file_systems::poll(context, &asked.address, heartbeat, asked.known_version).await?;
-            Ok(pb::FileServerPollReply {
-                version: orders.version,
-                orders: orders.all.iter().map(order).collect(),
-            })
+async fn describe_tier(
+    leadership: &Leadership,
+    asked: pb::DescribeTierRequest,
+) -> Result<pb::DescribeTierReply, Refusal> {
+    let (context, id) = (&leadership.context, VolumeId::new(asked.volume_id));
+    // Objects are deleted on this answer, so rows that may be out of date must give none.
+    context.may_decide().await?;
+    let describe = |state: &MetaState| {
+        state.require_recovered()?;
+        let gone = || Refusal::not_found(format!("the file system was deleted: id={id}"));
+        let (volume, clock) = (state.owner(id).ok_or_else(gone)?, context.clock.read());
+        Ok(pb::DescribeTierReply {
+            era: volume.lineage.era.get(),
+            generation: volume.file_system().generation,
+            store: Some(super::workers::watched_store(state.task_table().store(&asked.store)?)),
+            snapshots: state.snapshots().of_volume(id).map(|(id, _)| id.era.get()).collect(),
+            earliest_unix_ms: clock.earliest_ms,
+            latest_unix_ms: clock.latest_ms,
         })
-        .await
-    }
+    };
+    context.meta_log.read(describe).await?
+}
 
-    async fn mark_formatted(
-        &self,
-        request: Request<pb::SessionRef>,
-    ) -> Result<Response<pb::MarkFormattedReply>, Status> {
-        let (leadership, asked) = (self.leadership().await?, request.into_inner());
-        self.serve("file_systems.mark_formatted", async {
-            let (id, epoch) = (VolumeId::new(asked.volume_id), Epoch::new(asked.epoch));
-            file_systems::mark_formatted(&leadership.context, id, epoch).await?;
-            Ok(pb::MarkFormattedReply {})
-        })
-        .await
-    }
+async fn note_tier(
+    leadership: &Leadership,
+    told: pb::TierEvent,
+) -> Result<pb::NoteTierReply, Refusal> {
+    let id = VolumeId::new(told.volume_id);
+    file_systems::tiers::change(&leadership.context, id, tiers::command(told)?).await?;
+    Ok(pb::NoteTierReply {})
+}
+
+async fn poll(
+    call: &Call,
+    asked: pb::FileServerPollRequest,
+) -> Result<pb::FileServerPollReply, Refusal> {
+    let origin = &call.origin;
+    let caller = call.service.caller(origin);
+    let context = &call.leadership.context;
+    ensure_address(&asked.address, caller)?;
+    let level = context.meta_log.peek(MetaState::level);
+    Level::new(asked.newest_level).ensure_enough_for(level).map_err(Refusal::precondition)?;
+
+    let reports = asked.reports.iter().map(|it| (VolumeId::new(it.volume_id), report(it)));
+    let heartbeat = Heartbeat {
+        version: legible(asked.version),
+        is_first: asked.known_version == 0,
+        is_leaving: asked.leaving,
+        may_use_stores: origin.host.as_ref().is_none_or(|host| {
+            host.may_act_as(Role::Worker, spline_trust::current().policy().as_deref())
+        }),
+        reports: reports.collect(),
+    };
+    let orders =
+        file_systems::poll(context, &asked.address, heartbeat, asked.known_version).await?;
+    Ok(pb::FileServerPollReply {
+        version: orders.version,
+        orders: orders.all.iter().map(order).collect(),
+    })
+}
+
+async fn mark_formatted(
+    leadership: &Leadership,
+    asked: pb::SessionRef,
+) -> Result<pb::MarkFormattedReply, Refusal> {
+    let (id, epoch) = (VolumeId::new(asked.volume_id), Epoch::new(asked.epoch));
+    file_systems::mark_formatted(&leadership.context, id, epoch).await?;
+    Ok(pb::MarkFormattedReply {})
 }
 
 /// Refuses what mounts could not connect to, and what servers of several hosts could share.

@@ -1,5 +1,6 @@
 //! The service `Gateways`: their heartbeats.
 
+use super::routes::{Call, Routes};
 use super::{Service, parsed};
 use super::{legible, scope};
 use crate::ops::gateways::{self, MoveOrder, Orders};
@@ -10,38 +11,33 @@ use crate::state::refusal::Refusal;
 use spline_keys::KeyId;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_types::{Level, VolumeId};
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
 /// Most keys, and most moves, that are kept of a heartbeat. No gateway has more.
 const LISTED_MAX: usize = 256;
 /// Most aliases: a gateway has no more volumes open.
 const ALIASES_MAX: usize = 4096;
 
-#[tonic::async_trait]
-impl pb::gateways_server::Gateways for Service {
-    async fn poll(
-        &self,
-        request: Request<pb::GatewayPollRequest>,
-    ) -> Result<Response<pb::GatewayPollReply>, Status> {
-        let (origin, asked) = (Origin::of(&request), request.into_inner());
-        let leadership = self.leadership().await?;
-        self.serve("gateways.poll", async {
-            let Orders { rounds, keys, moves } =
-                gateways::poll(&leadership.context, heartbeat(&origin, asked)?).await?;
-            let keys = keys
-                .iter()
-                .map(|it| pb::NamedKey { name: it.name.to_string(), id: it.public.id().0 });
-            Ok(pb::GatewayPollReply {
-                round: rounds.exports,
-                key_round: rounds.keys,
-                keys: keys.collect(),
-                moves: moves.into_iter().map(order).collect(),
-            })
-        })
-        .await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service).with_call(pb::gateways::Poll, poll).into_router()
+}
+
+async fn poll(call: &Call, asked: pb::GatewayPollRequest) -> Result<pb::GatewayPollReply, Refusal> {
+    let leadership = &*call.leadership;
+    let origin = &call.origin;
+    let Orders { rounds, keys, moves } =
+        gateways::poll(&leadership.context, heartbeat(origin, asked)?).await?;
+    let keys =
+        keys.iter().map(|it| pb::NamedKey { name: it.name.to_string(), id: it.public.id().0 });
+    Ok(pb::GatewayPollReply {
+        round: rounds.exports,
+        key_round: rounds.keys,
+        keys: keys.collect(),
+        moves: moves.into_iter().map(order).collect(),
+    })
 }
 
 fn heartbeat(origin: &Origin, told: pb::GatewayPollRequest) -> Result<Heartbeat, Refusal> {

@@ -23,7 +23,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::service::Routes;
 use tonic::transport::Server;
 
 /// How long a new connection may take for its first byte, and raft's for its greeting.
@@ -55,17 +54,16 @@ pub(crate) fn guard(address: SocketAddr, group: Group, registry: &mut Registry) 
 pub(crate) async fn serve(
     listener: TcpListener,
     people: Option<UnixListener>,
-    routes: Routes,
+    routes: server::Service,
     peers: Peers,
     stopped: watch::Receiver<bool>,
 ) {
-    let routes = routes.prepare();
     let stop = || {
         let mut stopped = stopped.clone();
-        async move {
+        Box::pin(async move {
             // An error means that the sender was dropped. Stop then too.
             let _ = stopped.wait_for(|stopped| *stopped).await;
-        }
+        })
     };
 
     let people = async {
@@ -74,8 +72,12 @@ pub(crate) async fn serve(
     };
 
     let (calls, incoming) = mpsc::channel(1);
-    let hosts =
-        server::serve(Server::builder(), routes.clone(), ReceiverStream::new(incoming), stop());
+    let hosts = server::serve(
+        Server::builder(),
+        routes.clone(),
+        Box::pin(ReceiverStream::new(incoming)),
+        stop(),
+    );
     let accepting = async {
         tokio::select! {
             () = accept(Acceptor::new(listener, spline_trust::current()), calls, Arc::new(peers)) => {}

@@ -1,10 +1,12 @@
 //! The service `MirrorWork`. For workers. Much of what they tell comes from another site, so it is
 //! checked like any request.
 
+use super::routes::Routes;
 use super::sites::fingerprint;
 use super::{Service, keys, legible, millis, parsed};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
+use crate::ops::leadership::Leadership;
 use crate::ops::mirrors::rounds::{self, MirrorRef, News, Offered, Step};
 use crate::ops::sites::{self, SiteOrder, SiteReport};
 use crate::ops::snapshot::if_found;
@@ -16,120 +18,112 @@ use crate::state::record::mirrors::{Mirror, MirrorId, Point, PointId, Position, 
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::meet_reply;
+use spline_rpc::router::Router;
 use spline_trust::Policy;
 use spline_types::{BlockSize, VolumeKind};
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tonic::{Request, Response, Status};
 
-type Reply<T> = Result<Response<T>, Status>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::mirror_work::Poll, poll)
+        .route(pb::mirror_work::Meet, meet)
+        .route(pb::mirror_work::Cut, cut)
+        .route(pb::mirror_work::Verified, verified)
+        .route(pb::mirror_work::Accept, accept)
+        .route(pb::mirror_work::Receive, receive)
+        .route(pb::mirror_work::Advance, advance)
+        .into_router()
+}
 
-#[tonic::async_trait]
-impl pb::mirror_work_server::MirrorWork for Service {
-    async fn poll(&self, request: Request<pb::PollSitesRequest>) -> Reply<pb::PollSitesReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.poll", async {
-            let (address, problem) = (legible(asked.address), legible(asked.problem));
-            let worker = SiteWorker { address, problem, seen: Instant::now() };
-            let reports = asked.sites.into_iter().map(site_report).collect::<Result<_, _>>()?;
-            let orders = sites::poll(&leadership.context, asked.worker, worker, reports).await?;
-            Ok(pb::PollSitesReply { sites: orders.into_iter().map(site_order).collect() })
+async fn poll(
+    leadership: &Leadership,
+    asked: pb::PollSitesRequest,
+) -> Result<pb::PollSitesReply, Refusal> {
+    let (address, problem) = (legible(asked.address), legible(asked.problem));
+    let worker = SiteWorker { address, problem, seen: Instant::now() };
+    let reports = asked.sites.into_iter().map(site_report).collect::<Result<_, _>>()?;
+    let orders = sites::poll(&leadership.context, asked.worker, worker, reports).await?;
+    Ok(pb::PollSitesReply { sites: orders.into_iter().map(site_order).collect() })
+}
+
+async fn meet(leadership: &Leadership, asked: pb::MeetRequest) -> Result<pb::MeetReply, Refusal> {
+    let (context, at) = (&leadership.context, mirror_ref(asked.mirror)?);
+    let news = News {
+        peer: asked.peer.map(side_report).transpose()?,
+        unsent_bytes: asked.unsent_bytes,
+        problem: asked.problem.map(legible),
+    };
+    if_found(rounds::meet(leadership, &at, &news).await)?;
+
+    context.meta_log.peek(|state| {
+        let mirror = if_found(at.find(state))?;
+        let reply = |mirror| meet_reply(context, state, mirror, news.peer.as_ref());
+        Ok(mirror.map(reply).unwrap_or_default())
+    })
+}
+
+async fn cut(leadership: &Leadership, asked: pb::MirrorRef) -> Result<pb::MirrorDone, Refusal> {
+    rounds::cut(leadership, &mirror_ref(Some(asked))?).await.map(|()| pb::MirrorDone {})
+}
+
+async fn verified(
+    leadership: &Leadership,
+    asked: pb::VerifiedRequest,
+) -> Result<pb::MirrorDone, Refusal> {
+    let (at, point) = (mirror_ref(asked.mirror)?, point(asked.point));
+    rounds::verified(&leadership.context, &at, point, asked.differing_bytes).await?;
+    Ok(pb::MirrorDone {})
+}
+
+async fn accept(
+    leadership: &Leadership,
+    asked: pb::AcceptRequest,
+) -> Result<pb::MirrorDone, Refusal> {
+    let (MirrorRef { site, id }, offer) =
+        (mirror_ref(asked.mirror)?, asked.offer.unwrap_or_default());
+    let standby = Mirror::new(id, parsed(&offer.name)?, site, Role::Standby, offer.every_ms);
+    let volumes = offer.volumes.iter().map(offered).collect::<Result<Vec<_>, _>>()?;
+    rounds::accept(&leadership.context, standby, &volumes).await.map(|()| pb::MirrorDone {})
+}
+
+async fn receive(
+    leadership: &Leadership,
+    asked: pb::ReceiveRequest,
+) -> Result<pb::ReceiveReply, Refusal> {
+    let (at, told) = (mirror_ref(asked.mirror)?, asked.round.unwrap_or_default());
+    let round = Round {
+        id: some_point(told.id)?,
+        attempt: asked.attempt,
+        generation: told.generation,
+        seen: point(told.standby_point),
+        has_base: told.has_base,
+        cut_ms: unix_ms().saturating_sub(told.age_ms),
+    };
+    rounds::receive(&leadership.context, &at, round, &told.sizes).await?;
+
+    leadership.context.meta_log.peek(|state| {
+        let mirror = at.find(state)?;
+        let receiving = mirror.receiving.filter(|it| it.attempt == round.attempt);
+        let receiving = receiving.ok_or_else(|| Refusal::conflict("another attempt has begun"))?;
+        let Position { volume, offset } = receiving.position;
+        Ok(pb::ReceiveReply {
+            position: Some(pb::MirrorPosition { volume, offset }),
+            volumes: volumes(state, mirror),
+            holder: receiving.holder(),
         })
-        .await
-    }
+    })
+}
 
-    async fn meet(&self, request: Request<pb::MeetRequest>) -> Reply<pb::MeetReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.meet", async {
-            let (context, at) = (&leadership.context, mirror_ref(asked.mirror)?);
-            let news = News {
-                peer: asked.peer.map(side_report).transpose()?,
-                unsent_bytes: asked.unsent_bytes,
-                problem: asked.problem.map(legible),
-            };
-            if_found(rounds::meet(&leadership, &at, &news).await)?;
-
-            context.meta_log.peek(|state| {
-                let mirror = if_found(at.find(state))?;
-                let reply = |mirror| meet_reply(context, state, mirror, news.peer.as_ref());
-                Ok(mirror.map(reply).unwrap_or_default())
-            })
-        })
-        .await
-    }
-
-    async fn cut(&self, request: Request<pb::MirrorRef>) -> Reply<pb::MirrorDone> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.cut", async {
-            rounds::cut(&leadership, &mirror_ref(Some(asked))?).await.map(|()| pb::MirrorDone {})
-        })
-        .await
-    }
-
-    async fn verified(&self, request: Request<pb::VerifiedRequest>) -> Reply<pb::MirrorDone> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.verified", async {
-            let (at, point) = (mirror_ref(asked.mirror)?, point(asked.point));
-            rounds::verified(&leadership.context, &at, point, asked.differing_bytes).await?;
-            Ok(pb::MirrorDone {})
-        })
-        .await
-    }
-
-    async fn accept(&self, request: Request<pb::AcceptRequest>) -> Reply<pb::MirrorDone> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.accept", async {
-            let (MirrorRef { site, id }, offer) =
-                (mirror_ref(asked.mirror)?, asked.offer.unwrap_or_default());
-            let standby =
-                Mirror::new(id, parsed(&offer.name)?, site, Role::Standby, offer.every_ms);
-            let volumes = offer.volumes.iter().map(offered).collect::<Result<Vec<_>, _>>()?;
-            rounds::accept(&leadership.context, standby, &volumes).await.map(|()| pb::MirrorDone {})
-        })
-        .await
-    }
-
-    async fn receive(&self, request: Request<pb::ReceiveRequest>) -> Reply<pb::ReceiveReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.receive", async {
-            let (at, told) = (mirror_ref(asked.mirror)?, asked.round.unwrap_or_default());
-            let round = Round {
-                id: some_point(told.id)?,
-                attempt: asked.attempt,
-                generation: told.generation,
-                seen: point(told.standby_point),
-                has_base: told.has_base,
-                cut_ms: unix_ms().saturating_sub(told.age_ms),
-            };
-            rounds::receive(&leadership.context, &at, round, &told.sizes).await?;
-
-            leadership.context.meta_log.peek(|state| {
-                let mirror = at.find(state)?;
-                let receiving = mirror.receiving.filter(|it| it.attempt == round.attempt);
-                let receiving =
-                    receiving.ok_or_else(|| Refusal::conflict("another attempt has begun"))?;
-                let Position { volume, offset } = receiving.position;
-                Ok(pb::ReceiveReply {
-                    position: Some(pb::MirrorPosition { volume, offset }),
-                    volumes: volumes(state, mirror),
-                    holder: receiving.holder(),
-                })
-            })
-        })
-        .await
-    }
-
-    async fn advance(&self, request: Request<pb::AdvanceRequest>) -> Reply<pb::MirrorDone> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirror_work.advance", async {
-            let position =
-                asked.position.map(|it| Position { volume: it.volume, offset: it.offset });
-            let at = mirror_ref(asked.mirror)?;
-            rounds::advance(&leadership.context, &at, asked.attempt, position).await?;
-            Ok(pb::MirrorDone {})
-        })
-        .await
-    }
+async fn advance(
+    leadership: &Leadership,
+    asked: pb::AdvanceRequest,
+) -> Result<pb::MirrorDone, Refusal> {
+    let position = asked.position.map(|it| Position { volume: it.volume, offset: it.offset });
+    let at = mirror_ref(asked.mirror)?;
+    rounds::advance(&leadership.context, &at, asked.attempt, position).await?;
+    Ok(pb::MirrorDone {})
 }
 
 fn mirror_ref(told: Option<pb::MirrorRef>) -> Result<MirrorRef, Refusal> {

@@ -1,115 +1,119 @@
 //! The service `Mirrors`. For the command line and the HTTP API.
 
+use super::routes::Routes;
 use super::{Service, millis, name, parsed};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::mirror_info::MirrorInfo;
+use crate::ops::leadership::Leadership;
 use crate::ops::mirrors::{self, Changed};
 use crate::state::MetaState;
 use crate::state::record::mirrors::{Mirror, MirrorId, Role, ShortName};
+use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
+use std::sync::Arc;
 use std::time::Instant;
-use tonic::{Request, Response, Status};
 
-type Reply<T> = Result<Response<T>, Status>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::mirrors::List, list)
+        .route(pb::mirrors::Add, add)
+        .route(pb::mirrors::Remove, remove)
+        .route(pb::mirrors::Pause, pause)
+        .route(pb::mirrors::Resume, resume)
+        .route(pb::mirrors::Verify, verify)
+        .route(pb::mirrors::Promote, promote)
+        .route(pb::mirrors::Demote, demote)
+        .route(pb::mirrors::Test, test)
+        .into_router()
+}
 
-#[tonic::async_trait]
-impl pb::mirrors_server::Mirrors for Service {
-    async fn list(&self, _: Request<pb::ListMirrorsRequest>) -> Reply<pb::ListMirrorsReply> {
-        let leadership = self.leadership().await?;
-        self.serve("mirrors.list", async {
-            let context = &leadership.context;
-            let list = |state: &MetaState| {
-                Vec::from_iter(state.mirrors().iter().map(|it| message(context, state, it)))
-            };
-            let mut mirrors = context.meta_log.read(list).await?;
-            mirrors.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(pb::ListMirrorsReply { mirrors })
-        })
-        .await
-    }
+async fn list(
+    leadership: &Leadership,
+    _: pb::ListMirrorsRequest,
+) -> Result<pb::ListMirrorsReply, Refusal> {
+    let context = &leadership.context;
+    let list = |state: &MetaState| {
+        Vec::from_iter(state.mirrors().iter().map(|it| message(context, state, it)))
+    };
+    let mut mirrors = context.meta_log.read(list).await?;
+    mirrors.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(pb::ListMirrorsReply { mirrors })
+}
 
-    async fn add(&self, request: Request<pb::AddMirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.add", async {
-            let (id, site) = (MirrorId(rand::random_range(1..=u64::MAX)), parsed(&asked.site)?);
-            let mirror = Mirror::new(id, parsed(&asked.name)?, site, Role::Primary, asked.every_ms);
-            let volumes = asked.volumes.iter().map(|it| name(it)).collect::<Result<Vec<_>, _>>()?;
+async fn add(
+    leadership: &Leadership,
+    asked: pb::AddMirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let (id, site) = (MirrorId(rand::random_range(1..=u64::MAX)), parsed(&asked.site)?);
+    let mirror = Mirror::new(id, parsed(&asked.name)?, site, Role::Primary, asked.every_ms);
+    let volumes = asked.volumes.iter().map(|it| name(it)).collect::<Result<Vec<_>, _>>()?;
 
-            let changed = mirrors::add(&leadership.context, mirror.clone(), &volumes).await?;
-            Ok(reply(&leadership.context, &mirror.name, changed))
-        })
-        .await
-    }
+    let changed = mirrors::add(&leadership.context, mirror.clone(), &volumes).await?;
+    Ok(reply(&leadership.context, &mirror.name, changed))
+}
 
-    async fn remove(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.remove", async {
-            let name = parsed(&asked.name)?;
-            let changed = mirrors::remove(&leadership.context, &name).await?;
-            Ok(reply(&leadership.context, &name, changed))
-        })
-        .await
-    }
+async fn remove(
+    leadership: &Leadership,
+    asked: pb::MirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    let changed = mirrors::remove(&leadership.context, &name).await?;
+    Ok(reply(&leadership.context, &name, changed))
+}
 
-    async fn pause(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.pause", async {
-            let name = parsed(&asked.name)?;
-            let changed = mirrors::set_paused(&leadership, &name, true).await?;
-            Ok(reply(&leadership.context, &name, changed))
-        })
-        .await
-    }
+async fn pause(
+    leadership: &Leadership,
+    asked: pb::MirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    let changed = mirrors::set_paused(leadership, &name, true).await?;
+    Ok(reply(&leadership.context, &name, changed))
+}
 
-    async fn resume(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.resume", async {
-            let name = parsed(&asked.name)?;
-            let changed = mirrors::set_paused(&leadership, &name, false).await?;
-            Ok(reply(&leadership.context, &name, changed))
-        })
-        .await
-    }
+async fn resume(
+    leadership: &Leadership,
+    asked: pb::MirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    let changed = mirrors::set_paused(leadership, &name, false).await?;
+    Ok(reply(&leadership.context, &name, changed))
+}
 
-    async fn verify(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.verify", async {
-            let name = parsed(&asked.name)?;
-            let changed = mirrors::verify(&leadership.context, &name).await?;
-            Ok(reply(&leadership.context, &name, changed))
-        })
-        .await
-    }
+async fn verify(
+    leadership: &Leadership,
+    asked: pb::MirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    let changed = mirrors::verify(&leadership.context, &name).await?;
+    Ok(reply(&leadership.context, &name, changed))
+}
 
-    async fn promote(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.promote", async {
-            let name = parsed(&asked.name)?;
-            let changed = mirrors::promote(&leadership.context, &name, asked.force).await?;
-            Ok(reply(&leadership.context, &name, changed))
-        })
-        .await
-    }
+async fn promote(
+    leadership: &Leadership,
+    asked: pb::MirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    let changed = mirrors::promote(&leadership.context, &name, asked.force).await?;
+    Ok(reply(&leadership.context, &name, changed))
+}
 
-    async fn demote(&self, request: Request<pb::MirrorRequest>) -> Reply<pb::MirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.demote", async {
-            let name = parsed(&asked.name)?;
-            let changed = mirrors::demote(&leadership, &name, asked.force).await?;
-            Ok(reply(&leadership.context, &name, changed))
-        })
-        .await
-    }
+async fn demote(
+    leadership: &Leadership,
+    asked: pb::MirrorRequest,
+) -> Result<pb::MirrorReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    let changed = mirrors::demote(leadership, &name, asked.force).await?;
+    Ok(reply(&leadership.context, &name, changed))
+}
 
-    async fn test(&self, request: Request<pb::TestMirrorRequest>) -> Reply<pb::TestMirrorReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("mirrors.test", async {
-            let clones = mirrors::test(&leadership, &parsed(&asked.name)?, &asked.prefix).await?;
-            Ok(pb::TestMirrorReply { volumes: clones.iter().map(ToString::to_string).collect() })
-        })
-        .await
-    }
+async fn test(
+    leadership: &Leadership,
+    asked: pb::TestMirrorRequest,
+) -> Result<pb::TestMirrorReply, Refusal> {
+    let clones = mirrors::test(leadership, &parsed(&asked.name)?, &asked.prefix).await?;
+    Ok(pb::TestMirrorReply { volumes: clones.iter().map(ToString::to_string).collect() })
 }
 
 fn reply(context: &Context, name: &ShortName, changed: Changed) -> pb::MirrorReply {

@@ -1,59 +1,62 @@
 //! The service `Moves`: moves within the cluster that keep the volume's name.
 
+use super::routes::Routes;
 use super::scope::own_id;
 use super::volumes::volume;
 use super::{Service, attributes, name};
+use crate::ops::leadership::Leadership;
 use crate::ops::moves::{self, SessionId};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_types::Epoch;
 use spline_types::limits::MOVE_RATE_MIN;
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-type Reply<T> = Result<Response<T>, Status>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::moves::Start, start)
+        .route(pb::moves::Cancel, cancel)
+        .route(pb::moves::Complete, complete)
+        .route(pb::moves::Switch, switch)
+        .into_router()
+}
 
-#[tonic::async_trait]
-impl pb::moves_server::Moves for Service {
-    async fn start(&self, request: Request<pb::StartMoveRequest>) -> Reply<pb::Volume> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("moves.start", async {
-            let (name, wanted) = (name(&asked.name)?, attributes(&asked.pool, &[], asked.encrypt)?);
-            if let Some(rate @ 1..MOVE_RATE_MIN) = asked.bytes_per_second {
-                return Err(Refusal::invalid(format!(
-                    "a move copies at least {MOVE_RATE_MIN} bytes in a second; 0 means no limit: \
+async fn start(
+    leadership: &Leadership,
+    asked: pb::StartMoveRequest,
+) -> Result<pb::Volume, Refusal> {
+    let (name, wanted) = (name(&asked.name)?, attributes(&asked.pool, &[], asked.encrypt)?);
+    if let Some(rate @ 1..MOVE_RATE_MIN) = asked.bytes_per_second {
+        return Err(Refusal::invalid(format!(
+            "a move copies at least {MOVE_RATE_MIN} bytes in a second; 0 means no limit: \
                      bytes_per_second={rate}"
-                )));
-            }
-            Ok(volume(&moves::start(&leadership, &name, &wanted, asked.bytes_per_second).await?))
-        })
-        .await
+        )));
     }
+    Ok(volume(&moves::start(leadership, &name, &wanted, asked.bytes_per_second).await?))
+}
 
-    async fn cancel(&self, request: Request<pb::GetVolumeRequest>) -> Reply<pb::CancelMoveReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("moves.cancel", async {
-            let existed = moves::cancel(&leadership, &name(&asked.name)?).await?;
-            Ok(pb::CancelMoveReply { existed })
-        })
-        .await
-    }
+async fn cancel(
+    leadership: &Leadership,
+    asked: pb::GetVolumeRequest,
+) -> Result<pb::CancelMoveReply, Refusal> {
+    let existed = moves::cancel(leadership, &name(&asked.name)?).await?;
+    Ok(pb::CancelMoveReply { existed })
+}
 
-    async fn complete(&self, request: Request<pb::GetVolumeRequest>) -> Reply<pb::Volume> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("moves.complete", async {
-            Ok(volume(&moves::complete(&leadership, &name(&asked.name)?).await?))
-        })
-        .await
-    }
+async fn complete(
+    leadership: &Leadership,
+    asked: pb::GetVolumeRequest,
+) -> Result<pb::Volume, Refusal> {
+    Ok(volume(&moves::complete(leadership, &name(&asked.name)?).await?))
+}
 
-    async fn switch(&self, request: Request<pb::SwitchMoveRequest>) -> Reply<pb::SwitchMoveReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("moves.switch", async {
-            moves::switch(&leadership, session(asked.source)?, session(asked.copy)?).await?;
-            Ok(pb::SwitchMoveReply {})
-        })
-        .await
-    }
+async fn switch(
+    leadership: &Leadership,
+    asked: pb::SwitchMoveRequest,
+) -> Result<pb::SwitchMoveReply, Refusal> {
+    moves::switch(leadership, session(asked.source)?, session(asked.copy)?).await?;
+    Ok(pb::SwitchMoveReply {})
 }
 
 fn session(told: Option<pb::SessionRef>) -> Result<SessionId, Refusal> {

@@ -1,6 +1,8 @@
 //! The service `Nvme`. For the command line, the HTTP API and portals.
 
+use super::routes::{Call, Routes};
 use super::{Service, name, optional_name};
+use crate::ops::leadership::Leadership;
 use crate::ops::nvme::{self, Denial, ExportInfo, SecretChange, portal_poll};
 use crate::ops::soft_state::gateway_location::GatewayLocation;
 use crate::ops::soft_state::portal_registry::{Poll, Report};
@@ -10,12 +12,13 @@ use crate::state::record::Volume;
 use crate::state::record::nvme::{AllowedHosts, NvmeExport};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Origin;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Network;
 use spline_types::VolumeId;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
 /// The limit of the NVMe specification.
 const NQN_BYTES_MAX: usize = 223;
@@ -24,100 +27,94 @@ const NETWORKS_MAX: usize = 16;
 /// Most characters of an obstacle that are kept.
 const OBSTACLE_MAX: usize = 500;
 
-type Reply<T> = Result<Response<T>, Status>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::nvme::List, list)
+        .route(pb::nvme::Export, export)
+        .route(pb::nvme::Allow, allow)
+        .route(pb::nvme::Deny, deny)
+        .route(pb::nvme::Remove, remove)
+        .with_call(pb::nvme::Poll, poll)
+        .into_router()
+        .with_request_limit(super::REQUEST_BYTES_MAX)
+}
 
-#[tonic::async_trait]
-impl pb::nvme_server::Nvme for Service {
-    async fn list(&self, request: Request<pb::ListNvmeRequest>) -> Reply<pb::ListNvmeReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("nvme.list", async {
-            let (context, after) = (&leadership.context, VolumeId::new(asked.after));
-            let (page, has_more) = match optional_name(&asked.volume)? {
-                Some(name) => (vec![nvme::get(context, &name).await?], false),
-                None => nvme::list(context, &token::prefix(), after).await?,
-            };
-            let next = page.last().filter(|_| has_more).map(|last| last.id.get());
-            Ok(pb::ListNvmeReply { exports: page.into_iter().map(message).collect(), next })
-        })
-        .await
-    }
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListNvmeRequest,
+) -> Result<pb::ListNvmeReply, Refusal> {
+    let (context, after) = (&leadership.context, VolumeId::new(asked.after));
+    let (page, has_more) = match optional_name(&asked.volume)? {
+        Some(name) => (vec![nvme::get(context, &name).await?], false),
+        None => nvme::list(context, &token::prefix(), after).await?,
+    };
+    let next = page.last().filter(|_| has_more).map(|last| last.id.get());
+    Ok(pb::ListNvmeReply { exports: page.into_iter().map(message).collect(), next })
+}
 
-    async fn export(&self, request: Request<pb::ExportNvmeRequest>) -> Reply<pb::NvmeExport> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("nvme.export", async {
-            let (name, portals) = (name(&asked.volume)?, portals(&asked.portals)?);
-            let hosts = allowed_hosts(&asked.hosts, &asked.networks)?;
-            nvme::may_export(&leadership.context, &leadership.volumes, &name, asked.force).await?;
-            nvme::export(&leadership.context, &name, portals, hosts).await.map(message)
-        })
-        .await
-    }
+async fn export(
+    leadership: &Leadership,
+    asked: pb::ExportNvmeRequest,
+) -> Result<pb::NvmeExport, Refusal> {
+    let (name, portals) = (name(&asked.volume)?, portals(&asked.portals)?);
+    let hosts = allowed_hosts(&asked.hosts, &asked.networks)?;
+    nvme::may_export(&leadership.context, &leadership.volumes, &name, asked.force).await?;
+    nvme::export(&leadership.context, &name, portals, hosts).await.map(message)
+}
 
-    async fn allow(&self, request: Request<pb::AllowNvmeRequest>) -> Reply<pb::NvmeExport> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("nvme.allow", async {
-            let name = name(&asked.volume)?;
-            let (context, hosts) = (
-                &leadership.context,
-                allowed_hosts(std::slice::from_ref(&asked.host), &asked.networks)?,
-            );
-            let Some(change) = secret_change(&asked.secret)? else {
-                return nvme::change_hosts(context, &name, NvmeCommand::Allow(hosts))
-                    .await
-                    .map(message);
-            };
-            let export = nvme::allow_with_secret(context, &name, hosts, change).await?;
-            let secret = export.row.secrets.get(&asked.host).map(|it| it.reveal());
-            Ok(pb::NvmeExport { secret, ..message(export) })
-        })
-        .await
-    }
+async fn allow(
+    leadership: &Leadership,
+    asked: pb::AllowNvmeRequest,
+) -> Result<pb::NvmeExport, Refusal> {
+    let name = name(&asked.volume)?;
+    let (context, hosts) =
+        (&leadership.context, allowed_hosts(std::slice::from_ref(&asked.host), &asked.networks)?);
+    let Some(change) = secret_change(&asked.secret)? else {
+        return nvme::change_hosts(context, &name, NvmeCommand::Allow(hosts)).await.map(message);
+    };
+    let export = nvme::allow_with_secret(context, &name, hosts, change).await?;
+    let secret = export.row.secrets.get(&asked.host).map(|it| it.reveal());
+    Ok(pb::NvmeExport { secret, ..message(export) })
+}
 
-    async fn deny(&self, request: Request<pb::DenyNvmeRequest>) -> Reply<pb::NvmeExport> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("nvme.deny", async {
-            let (name, host) = (name(&asked.volume)?, host_nqn(&asked.host)?);
-            let Denial { export, was_listed } =
-                nvme::deny(&leadership.context, &name, &host).await?;
-            Ok(pb::NvmeExport { unlisted_host: (!was_listed).then_some(host), ..message(export) })
-        })
-        .await
-    }
+async fn deny(
+    leadership: &Leadership,
+    asked: pb::DenyNvmeRequest,
+) -> Result<pb::NvmeExport, Refusal> {
+    let (name, host) = (name(&asked.volume)?, host_nqn(&asked.host)?);
+    let Denial { export, was_listed } = nvme::deny(&leadership.context, &name, &host).await?;
+    Ok(pb::NvmeExport { unlisted_host: (!was_listed).then_some(host), ..message(export) })
+}
 
-    async fn remove(&self, request: Request<pb::RemoveNvmeRequest>) -> Reply<pb::RemoveNvmeReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("nvme.remove", async {
-            let name = name(&asked.volume)?;
-            let existed = nvme::remove(&leadership.context, &name, asked.force).await?;
-            Ok(pb::RemoveNvmeReply { existed })
-        })
-        .await
-    }
+async fn remove(
+    leadership: &Leadership,
+    asked: pb::RemoveNvmeRequest,
+) -> Result<pb::RemoveNvmeReply, Refusal> {
+    let name = name(&asked.volume)?;
+    let existed = nvme::remove(&leadership.context, &name, asked.force).await?;
+    Ok(pb::RemoveNvmeReply { existed })
+}
 
-    async fn poll(&self, request: Request<pb::PortalPollRequest>) -> Reply<pb::PortalPollReply> {
-        let origin = Origin::of(&request);
-        let host = origin.host.as_ref().map(|host| host.name.to_string());
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("nvme.poll", async {
-            let address = portal(&asked.address)?;
-            // The nebds of removed exports may still run.
-            let reports = asked.reports.into_iter().take(2 * PORTAL_EXPORTS_MAX);
-            let poll = Poll {
-                host_names: host.into_iter().chain([address.ip().to_string()]).collect(),
-                gateway: (!asked.gateway_socket.is_empty())
-                    .then(|| GatewayLocation::of(&origin, &asked.gateway_socket)),
-                known_version: asked.known_version,
-                is_leaving: asked.leaving,
-                reports: reports.map(report).collect(),
-            };
+async fn poll(call: &Call, asked: pb::PortalPollRequest) -> Result<pb::PortalPollReply, Refusal> {
+    let leadership = &*call.leadership;
+    let origin = &call.origin;
+    let host = origin.host.as_ref().map(|host| host.name.to_string());
+    let address = portal(&asked.address)?;
+    // The nebds of removed exports may still run.
+    let reports = asked.reports.into_iter().take(2 * PORTAL_EXPORTS_MAX);
+    let poll = Poll {
+        host_names: host.into_iter().chain([address.ip().to_string()]).collect(),
+        gateway: (!asked.gateway_socket.is_empty())
+            .then(|| GatewayLocation::of(origin, &asked.gateway_socket)),
+        known_version: asked.known_version,
+        is_leaving: asked.leaving,
+        reports: reports.map(report).collect(),
+    };
 
-            let portal_poll::Orders { version, exports, may_leave } =
-                portal_poll::poll(&leadership.context, address, poll).await?;
-            let orders = exports.into_iter().map(|export| order(address, export)).collect();
-            Ok(pb::PortalPollReply { version, orders, may_leave })
-        })
-        .await
-    }
+    let portal_poll::Orders { version, exports, may_leave } =
+        portal_poll::poll(&leadership.context, address, poll).await?;
+    let orders = exports.into_iter().map(|export| order(address, export)).collect();
+    Ok(pb::PortalPollReply { version, orders, may_leave })
 }
 
 fn secret_change(text: &str) -> Result<Option<SecretChange>, Refusal> {

@@ -1,10 +1,12 @@
 //! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a
 //! restored server is told.
 
+use super::routes::{Call, Routes};
 use super::scope::{self, own_id};
 use super::{Service, name};
 use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
+use crate::ops::leadership::Leadership;
 use crate::ops::recovery::{self, metadata_copies};
 use crate::ops::session::check_gateway;
 use crate::ops::soft_state::inventory::{BitmapSummary, Holdings, ReplicaInventory};
@@ -20,132 +22,115 @@ use crate::storage::meta_log::Revision;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::method::Messages;
+use spline_rpc::router::Router;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, MoveRecord, ReplicaId, VolumeId,
     VolumeKind,
 };
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
+use tonic::Status;
 
 /// Most bytes of a request: the catalogue of 100,000 open volumes with the longest names.
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// Bytes of a piece of a backup, below gRPC's usual limit.
 const PIECE_BYTES: usize = 1 << 20;
 
-pub(super) type Pieces = BoxStream<'static, Result<pb::BackupPiece, Status>>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .streaming(pb::recovery::Backup, backup)
+        .route(pb::recovery::AcceptLoss, accept_loss)
+        .with_call(pb::recovery::Attend, attend)
+        .route(pb::recovery::Testify, testify)
+        .into_router()
+        .with_request_limit(MESSAGE_BYTES_MAX)
+}
 
-#[tonic::async_trait]
-impl pb::recovery_server::Recovery for Service {
-    type BackupStream = Pieces;
+async fn backup(call: &Call, _: pb::BackupRequest) -> Result<Messages<pb::BackupPiece>, Refusal> {
+    let leadership = &*call.leadership;
+    let all = metadata_copies::backup(&leadership.context).await?;
+    let mut keys = super::authority_keys::for_backup(&call.service.hosts, &call.origin);
+    let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
+        data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
+        total_bytes: all.len() as u64,
+        authority_keys: std::mem::take(&mut keys),
+    });
+    Ok(stream::iter(pieces.map(Ok)).boxed())
+}
 
-    async fn backup(
-        &self,
-        request: Request<pb::BackupRequest>,
-    ) -> Result<Response<Pieces>, Status> {
-        let leadership = self.leadership().await?;
-        self.serve("recovery.backup", async {
-            let all = metadata_copies::backup(&leadership.context).await?;
-            let mut keys = super::authority_keys::for_backup(&self.hosts, &Origin::of(&request));
-            let pieces = (0..all.len()).step_by(PIECE_BYTES).map(move |at| pb::BackupPiece {
-                data: all[at..all.len().min(at + PIECE_BYTES)].to_vec(),
-                total_bytes: all.len() as u64,
-                authority_keys: std::mem::take(&mut keys),
-            });
-            Ok(stream::iter(pieces.map(Ok)).boxed())
-        })
-        .await
+async fn accept_loss(
+    leadership: &Leadership,
+    asked: pb::AcceptLossRequest,
+) -> Result<pb::AcceptLossReply, Refusal> {
+    let loss = recovery::accept_loss(&leadership.context, asked.confirmed).await?;
+    Ok(pb::AcceptLossReply {
+        copysets: loss.missing.copysets.iter().map(|id| id.get()).collect(),
+        chunkservers: loss.missing.servers.iter().map(|id| id.get()).collect(),
+        hurt: loss.hurt.iter().map(ToString::to_string).collect(),
+        at_risk: loss.at_risk.iter().map(ToString::to_string).collect(),
+    })
+}
+
+async fn attend(call: &Call, asked: pb::AttendRequest) -> Result<pb::AttendReply, Refusal> {
+    let leadership = &*call.leadership;
+    let who = &call.origin;
+    let from = place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
+    crate::ops::hosts::check_owner(&leadership.context, who, from.id)?;
+    let kept = asked.catalogue.unwrap_or_default();
+    let newer = metadata_copies::newer(
+        &leadership.context,
+        from.id,
+        Revision { history: kept.history, index: kept.revision },
+    )
+    .await?;
+    let replica = |held: pb::HeldReplica| {
+        (CopysetId::new(held.copyset), ReplicaId::from_raw(held.replica), !held.blank)
+    };
+    let holdings = Holdings {
+        from,
+        zone: asked.zone.trim().to_owned(),
+        book: asked.book.into_iter().map(place).collect(),
+        replicas: asked.replicas.into_iter().map(replica).collect(),
+        inventories: asked.inventories.into_iter().map(inventory).collect(),
+    };
+    let id = holdings.from.id;
+    let question = recovery::attend(&leadership.context, asked.census, holdings).await?;
+    crate::ops::hosts::claim(&leadership.context, who, id).await?;
+    let address = |PeerAddress { id, address, store_uuid }| pb::ChunkserverAddress {
+        id: id.get(),
+        address,
+        store_uuid,
+    };
+    Ok(pb::AttendReply {
+        catalogue: newer.map(|newer| pb::Catalogue {
+            history: newer.revision.history,
+            revision: newer.revision.index,
+            data: newer.data,
+        }),
+        send_catalogue: false,
+        census: question.inventory,
+        copysets: question.copysets.iter().map(|id| id.get()).collect(),
+        volumes: question.volumes.iter().map(|id| id.get()).collect(),
+        book: question.book.into_iter().map(address).collect(),
+    })
+}
+
+async fn testify(
+    leadership: &Leadership,
+    mut asked: pb::TestifyRequest,
+) -> Result<pb::TestifyReply, Refusal> {
+    // Servers of an older build would apply the claim without these.
+    if !leadership.context.meta_log.peek(MetaState::has_named_moves) {
+        let kind = asked.volume.as_ref().map(|volume| volume.kind.as_str());
+        if asked.identity != 0 || kind == Some(VolumeKind::FileSystem.as_str()) {
+            // Only a higher level has those, and the chunkservers will tell that.
+            return Err(Refusal::unavailable("the cluster's level is not known yet"));
+        }
+        (asked.identity, asked.move_record) = Default::default();
     }
-
-    async fn accept_loss(
-        &self,
-        request: Request<pb::AcceptLossRequest>,
-    ) -> Result<Response<pb::AcceptLossReply>, Status> {
-        let leadership = self.leadership().await?;
-        self.serve("recovery.accept_loss", async {
-            let loss =
-                recovery::accept_loss(&leadership.context, request.into_inner().confirmed).await?;
-            Ok(pb::AcceptLossReply {
-                copysets: loss.missing.copysets.iter().map(|id| id.get()).collect(),
-                chunkservers: loss.missing.servers.iter().map(|id| id.get()).collect(),
-                hurt: loss.hurt.iter().map(ToString::to_string).collect(),
-                at_risk: loss.at_risk.iter().map(ToString::to_string).collect(),
-            })
-        })
-        .await
-    }
-
-    async fn attend(
-        &self,
-        request: Request<pb::AttendRequest>,
-    ) -> Result<Response<pb::AttendReply>, Status> {
-        let (who, asked) = (Origin::of(&request), request.into_inner());
-        let leadership = self.leadership().await?;
-        self.serve("recovery.attend", async {
-            let from =
-                place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
-            crate::ops::hosts::check_owner(&leadership.context, &who, from.id)?;
-            let kept = asked.catalogue.unwrap_or_default();
-            let newer = metadata_copies::newer(
-                &leadership.context,
-                from.id,
-                Revision { history: kept.history, index: kept.revision },
-            )
-            .await?;
-            let replica = |held: pb::HeldReplica| {
-                (CopysetId::new(held.copyset), ReplicaId::from_raw(held.replica), !held.blank)
-            };
-            let holdings = Holdings {
-                from,
-                zone: asked.zone.trim().to_owned(),
-                book: asked.book.into_iter().map(place).collect(),
-                replicas: asked.replicas.into_iter().map(replica).collect(),
-                inventories: asked.inventories.into_iter().map(inventory).collect(),
-            };
-            let id = holdings.from.id;
-            let question = recovery::attend(&leadership.context, asked.census, holdings).await?;
-            crate::ops::hosts::claim(&leadership.context, &who, id).await?;
-            let address = |PeerAddress { id, address, store_uuid }| pb::ChunkserverAddress {
-                id: id.get(),
-                address,
-                store_uuid,
-            };
-            Ok(pb::AttendReply {
-                catalogue: newer.map(|newer| pb::Catalogue {
-                    history: newer.revision.history,
-                    revision: newer.revision.index,
-                    data: newer.data,
-                }),
-                send_catalogue: false,
-                census: question.inventory,
-                copysets: question.copysets.iter().map(|id| id.get()).collect(),
-                volumes: question.volumes.iter().map(|id| id.get()).collect(),
-                book: question.book.into_iter().map(address).collect(),
-            })
-        })
-        .await
-    }
-
-    async fn testify(
-        &self,
-        request: Request<pb::TestifyRequest>,
-    ) -> Result<Response<pb::TestifyReply>, Status> {
-        let leadership = self.leadership().await?;
-        self.serve("recovery.testify", async {
-            let mut asked = request.into_inner();
-            // Servers of an older build would apply the claim without these.
-            if !leadership.context.meta_log.peek(MetaState::has_named_moves) {
-                let kind = asked.volume.as_ref().map(|volume| volume.kind.as_str());
-                if asked.identity != 0 || kind == Some(VolumeKind::FileSystem.as_str()) {
-                    // Only a higher level has those, and the chunkservers will tell that.
-                    return Err(Refusal::unavailable("the cluster's level is not known yet"));
-                }
-                (asked.identity, asked.move_record) = Default::default();
-            }
-            recovery::claim(&leadership.context, vec![claim(asked)?]).await?;
-            Ok(pb::TestifyReply {})
-        })
-        .await
-    }
+    recovery::claim(&leadership.context, vec![claim(asked)?]).await?;
+    Ok(pb::TestifyReply {})
 }
 
 /// Leaves out routes and addresses that only the backup knows: those that a gateway has are newer.

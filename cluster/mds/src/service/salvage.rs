@@ -1,5 +1,6 @@
 //! The service `Salvage`: operators end the loss of a quorum, and gateways give the evidence.
 
+use super::routes::Routes;
 use super::scope::own_id;
 use super::volumes::volume;
 use super::{Service, name};
@@ -7,95 +8,84 @@ use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume};
 use crate::ops::leadership::Leadership;
 use crate::scheduler::salvage_verdicts::Evidence;
 use crate::state::record::salvage::{LostRange, Verdict};
+use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_types::{ChunkserverId, CopysetId, Epoch};
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
 /// The verdict on a volume without a loss.
 const INTACT: &str = "intact";
 /// Largest report: a range for each chunk of the largest volume.
-pub(super) const REPORT_BYTES_MAX: usize = 64 << 20;
+const REPORT_BYTES_MAX: usize = 64 << 20;
 
-#[tonic::async_trait]
-impl pb::salvage_server::Salvage for Service {
-    async fn run(
-        &self,
-        request: Request<pb::SalvageRequest>,
-    ) -> Result<Response<pb::SalvageReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("salvage.run", async {
-            let lost = asked.chunkservers.iter().copied().map(ChunkserverId::new).collect();
-            let salvaged = leadership.cluster.salvage(&lost, asked.confirmed).await?;
-            Ok(pb::SalvageReply {
-                copysets: salvaged.copysets as u32,
-                empty_copysets: salvaged.empty_copysets as u32,
-                volumes: salvaged.volumes.into_iter().map(verdict).collect(),
-            })
-        })
-        .await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::salvage::Run, run)
+        .route(pb::salvage::Losses, losses)
+        .route(pb::salvage::AcceptLoss, accept_loss)
+        .route(pb::salvage::Report, report)
+        .into_router()
+        .with_request_limit(REPORT_BYTES_MAX)
+}
 
-    async fn losses(
-        &self,
-        request: Request<pb::GetVolumeRequest>,
-    ) -> Result<Response<pb::VolumeLosses>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("salvage.losses", async {
-            let volume = leadership.volumes.get(&name(&asked.name)?).await?.volume;
-            let Some(loss) = &volume.loss else {
-                return Ok(pb::VolumeLosses { verdict: INTACT.to_owned(), ..Default::default() });
-            };
+async fn run(
+    leadership: &Leadership,
+    asked: pb::SalvageRequest,
+) -> Result<pb::SalvageReply, Refusal> {
+    let lost = asked.chunkservers.iter().copied().map(ChunkserverId::new).collect();
+    let salvaged = leadership.cluster.salvage(&lost, asked.confirmed).await?;
+    Ok(pb::SalvageReply {
+        copysets: salvaged.copysets as u32,
+        empty_copysets: salvaged.empty_copysets as u32,
+        volumes: salvaged.volumes.into_iter().map(verdict).collect(),
+    })
+}
 
-            let ranges = leadership.context.meta_log.peek(|state| state.lost_ranges(&volume, loss));
-            Ok(pb::VolumeLosses {
-                verdict: loss.verdict.name().to_owned(),
-                accepted: loss.accepted,
-                ranges: (ranges.into_iter())
-                    .map(|LostRange { offset, length }| pb::LostRange { offset, length })
-                    .collect(),
-            })
-        })
-        .await
-    }
+async fn losses(
+    leadership: &Leadership,
+    asked: pb::GetVolumeRequest,
+) -> Result<pb::VolumeLosses, Refusal> {
+    let volume = leadership.volumes.get(&name(&asked.name)?).await?.volume;
+    let Some(loss) = &volume.loss else {
+        return Ok(pb::VolumeLosses { verdict: INTACT.to_owned(), ..Default::default() });
+    };
 
-    async fn accept_loss(
-        &self,
-        request: Request<pb::GetVolumeRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("salvage.accept_loss", async {
-            let name = name(&asked.name)?;
-            leadership.cluster.accept_loss(&leadership.volumes.get(&name).await?.volume).await?;
-            Ok(volume(&leadership.volumes.get(&name).await?))
-        })
-        .await
-    }
+    let ranges = leadership.context.meta_log.peek(|state| state.lost_ranges(&volume, loss));
+    Ok(pb::VolumeLosses {
+        verdict: loss.verdict.name().to_owned(),
+        accepted: loss.accepted,
+        ranges: (ranges.into_iter())
+            .map(|LostRange { offset, length }| pb::LostRange { offset, length })
+            .collect(),
+    })
+}
 
-    async fn report(
-        &self,
-        request: Request<pb::SalvageReport>,
-    ) -> Result<Response<pb::SalvageReportReply>, Status> {
-        let told = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("salvage.report", async {
-            let copysets = |raw: &[u32]| raw.iter().copied().map(CopysetId::new).collect();
-            let evidence = Evidence {
-                missing: (told.missing.iter())
-                    .map(|range| LostRange { offset: range.offset, length: range.length })
-                    .collect(),
-                unlisted: copysets(&told.unlisted),
-                with_older: copysets(&told.with_older),
-            };
-            let session = told.session.unwrap_or_default();
-            let session = (own_id(session.volume_id)?, Epoch::new(session.epoch));
-            leadership.cluster.answer(told.inquiry, session, evidence);
-            Ok(pb::SalvageReportReply {})
-        })
-        .await
-    }
+async fn accept_loss(
+    leadership: &Leadership,
+    asked: pb::GetVolumeRequest,
+) -> Result<pb::Volume, Refusal> {
+    let name = name(&asked.name)?;
+    leadership.cluster.accept_loss(&leadership.volumes.get(&name).await?.volume).await?;
+    Ok(volume(&leadership.volumes.get(&name).await?))
+}
+
+async fn report(
+    leadership: &Leadership,
+    told: pb::SalvageReport,
+) -> Result<pb::SalvageReportReply, Refusal> {
+    let copysets = |raw: &[u32]| raw.iter().copied().map(CopysetId::new).collect();
+    let evidence = Evidence {
+        missing: (told.missing.iter())
+            .map(|range| LostRange { offset: range.offset, length: range.length })
+            .collect(),
+        unlisted: copysets(&told.unlisted),
+        with_older: copysets(&told.with_older),
+    };
+    let session = told.session.unwrap_or_default();
+    let session = (own_id(session.volume_id)?, Epoch::new(session.epoch));
+    leadership.cluster.answer(told.inquiry, session, evidence);
+    Ok(pb::SalvageReportReply {})
 }
 
 fn verdict(judged: JudgedVolume) -> pb::VolumeVerdict {

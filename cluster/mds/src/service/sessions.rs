@@ -1,5 +1,6 @@
 //! The service `Sessions`: gateways open, renew and close volumes, and allocate their segments.
 
+use super::routes::Routes;
 use super::salvage;
 use super::scope::{self, own_id};
 use super::volumes::volume;
@@ -14,200 +15,155 @@ use crate::storage::meta_log::Revision;
 use spline_keys::KeyId;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::unreached_in;
+use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_types::{AssignmentId, Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};
 use std::cmp::Reverse;
 use std::sync::Arc;
-use tonic::{Request, Response, Status};
 
-impl Service {
-    /// As [`Service::leadership`], with the request's message. A follower first notes whether the
-    /// gateway misses the leader.
-    async fn leadership_for_gateway<T>(
-        &self,
-        request: Request<T>,
-    ) -> Result<(Arc<Leadership>, T), Status> {
-        // A tenant could make the leader hand over again and again.
-        if token::tenant().is_none() {
-            self.members.note_unreached(&unreached_in(request.metadata()));
-        }
-        Ok((self.leadership().await?, request.into_inner()))
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .noting_unreached()
+        .route(pb::sessions::Open, open)
+        .route(pb::sessions::Wait, wait)
+        .route(pb::sessions::StopWaiting, stop_waiting)
+        .route(pb::sessions::TakeOver, take_over)
+        .route(pb::sessions::Renew, renew)
+        .route(pb::sessions::Close, close)
+        .route(pb::sessions::RecordMove, record_move)
+        .route(pb::sessions::AllocateSegment, allocate_segment)
+        .into_router()
 }
 
-#[tonic::async_trait]
-impl pb::sessions_server::Sessions for Service {
-    async fn open(
-        &self,
-        request: Request<pb::OpenSessionRequest>,
-    ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.open", async {
-            let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
-            let (assignment, receives) = (asked.assignment.map(AssignmentId::new), asked.receives);
-            let opener = Opener::of(&leadership, asked)?;
-            if receives {
-                if token::tenant().is_some() {
-                    return Err(Refusal::denied("the host of a tenant may not receive mirrors"));
-                }
-                let opener = Opener { caller: Caller::Receiver, ..opener };
-                let open =
-                    leadership.sessions.open_standby(&opener.name, &opener.gateway, opener.known);
-                return opener.answer(&leadership, open, Level::FIRST).await;
+async fn open(
+    leadership: &Leadership,
+    asked: pb::OpenSessionRequest,
+) -> Result<pb::OpenSessionReply, Refusal> {
+    let (force, newest) = (asked.force, asked.newest_epoch.map(Epoch::new));
+    let (assignment, receives) = (asked.assignment.map(AssignmentId::new), asked.receives);
+    let opener = Opener::of(leadership, asked)?;
+    if receives {
+        if token::tenant().is_some() {
+            return Err(Refusal::denied("the host of a tenant may not receive mirrors"));
+        }
+        let opener = Opener { caller: Caller::Receiver, ..opener };
+        let open = leadership.sessions.open_standby(&opener.name, &opener.gateway, opener.known);
+        return opener.answer(leadership, open, Level::FIRST).await;
+    }
+    if let Some(assignment) = assignment {
+        if token::tenant().is_some() {
+            return Err(Refusal::denied("the host of a tenant may not serve file systems"));
+        }
+        let opener = Opener { caller: Caller::FileServer, ..opener };
+        let open = leadership.sessions.open_assigned(&opener.name, &opener.gateway, assignment);
+        return opener.answer(leadership, open, Level::FIRST).await;
+    }
+
+    let Opener { name, gateway, resumes, known, .. } = &opener;
+    let open = leadership.sessions.open(name, gateway, force, *resumes, *known, newest);
+    opener.answer(leadership, open, Level::FIRST).await
+}
+
+async fn wait(
+    leadership: &Leadership,
+    asked: pb::WaitForVolumeRequest,
+) -> Result<pb::OpenSessionReply, Refusal> {
+    let opener = Opener::of(leadership, asked.open.unwrap_or_default())?;
+    let Opener { name, gateway, resumes, known, .. } = &opener;
+    let (waiter, segments) = (asked.waiter, asked.segments_known);
+    let wait = leadership.sessions.wait(name, gateway, *resumes, *known, waiter, segments);
+    opener.answer(leadership, wait, Level::SNAPSHOTS).await
+}
+
+async fn stop_waiting(
+    leadership: &Leadership,
+    asked: pb::StopWaitingRequest,
+) -> Result<pb::StopWaitingReply, Refusal> {
+    leadership.context.waiters().release(own_id(asked.volume_id)?, asked.waiter);
+    Ok(pb::StopWaitingReply {})
+}
+
+async fn take_over(
+    leadership: &Leadership,
+    asked: pb::OpenSessionRequest,
+) -> Result<pb::OpenSessionReply, Refusal> {
+    let opener = Opener::of(leadership, asked)?;
+    let Opener { name, gateway, resumes, known, .. } = &opener;
+    let take_over = leadership.sessions.take_over(name, gateway, *resumes, *known);
+    opener.answer(leadership, take_over, Level::SNAPSHOTS).await
+}
+
+async fn renew(
+    leadership: &Leadership,
+    asked: pb::RenewSessionsRequest,
+) -> Result<pb::RenewSessionsReply, Refusal> {
+    scope::note_revision(leadership, Revision { history: asked.history, index: asked.revision })?;
+    let session = |it: &pb::SessionRef| Ok((own_id(it.volume_id)?, Epoch::new(it.epoch)));
+    let mut sessions = asked.sessions.iter().map(session).collect::<Result<Vec<_>, Refusal>>()?;
+    let gateway = scope::gateway(asked.gateway, asked.place, Level::FIRST);
+    if token::tenant().is_some() {
+        // Each entry may become a part of the answer, and a claim with a copy of the
+        // gateway.
+        check_gateway(&gateway)?;
+        sessions.sort_unstable_by_key(|(volume, epoch)| (*volume, Reverse(*epoch)));
+        sessions.dedup_by_key(|(volume, _)| *volume);
+    }
+
+    let judged = leadership.sessions.renew(&gateway, &sessions).await?;
+    let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
+        let of =
+            pb::RenewedSession { volume_id: id.get(), epoch: epoch.get(), ..Default::default() };
+        match renewed {
+            Renewal::Alive { size: size_bytes, name, limits, has_nvme_export } => {
+                let (name, limits) = (name.as_str().to_owned(), limits.to_string());
+                let nvme_exported = has_nvme_export;
+                Some(pb::RenewedSession { size_bytes, name, limits, nvme_exported, ..of })
             }
-            if let Some(assignment) = assignment {
-                if token::tenant().is_some() {
-                    return Err(Refusal::denied("the host of a tenant may not serve file systems"));
-                }
-                let opener = Opener { caller: Caller::FileServer, ..opener };
-                let open =
-                    leadership.sessions.open_assigned(&opener.name, &opener.gateway, assignment);
-                return opener.answer(&leadership, open, Level::FIRST).await;
+            Renewal::Lost => {
+                let taken_over = leadership.context.waiters().was_taken_over(*id, *epoch);
+                Some(pb::RenewedSession { lost: true, taken_over, ..of })
             }
+            Renewal::Unknown => None,
+        }
+    });
+    let lease_ms = millis(leadership.context.config.lease);
+    let Revision { history, index: revision } = leadership.context.meta_log.revision();
+    // Before the ban is read, so that no inquiry arrives without it.
+    let inquiry = leadership.cluster.inquiry_for(&sessions).map(salvage::inquiry);
+    let (sessions, banned) = (renewed.collect(), salvage::banned(leadership));
+    Ok(pb::RenewSessionsReply { lease_ms, sessions, history, revision, banned, inquiry })
+}
 
-            let Opener { name, gateway, resumes, known, .. } = &opener;
-            let open = leadership.sessions.open(name, gateway, force, *resumes, *known, newest);
-            opener.answer(&leadership, open, Level::FIRST).await
-        })
-        .await
-    }
+async fn close(
+    leadership: &Leadership,
+    asked: pb::CloseSessionRequest,
+) -> Result<pb::CloseSessionReply, Refusal> {
+    leadership.sessions.close(own_id(asked.volume_id)?, Epoch::new(asked.epoch)).await?;
+    Ok(pb::CloseSessionReply {})
+}
 
-    async fn wait(
-        &self,
-        request: Request<pb::WaitForVolumeRequest>,
-    ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.wait", async {
-            let opener = Opener::of(&leadership, asked.open.unwrap_or_default())?;
-            let Opener { name, gateway, resumes, known, .. } = &opener;
-            let (waiter, segments) = (asked.waiter, asked.segments_known);
-            let wait = leadership.sessions.wait(name, gateway, *resumes, *known, waiter, segments);
-            opener.answer(&leadership, wait, Level::SNAPSHOTS).await
-        })
-        .await
-    }
+async fn record_move(
+    leadership: &Leadership,
+    asked: pb::RecordMoveRequest,
+) -> Result<pb::RecordMoveReply, Refusal> {
+    let session = asked.session.unwrap_or_default();
+    let (volume, epoch) = (own_id(session.volume_id)?, Epoch::new(session.epoch));
+    let (previous, record) = (parsed(&asked.previous)?, parsed(&asked.record)?);
+    scope::ensure_own_move(&previous, &record)?;
+    leadership.sessions.record_move(volume, epoch, previous, record).await?;
+    Ok(pb::RecordMoveReply {})
+}
 
-    async fn stop_waiting(
-        &self,
-        request: Request<pb::StopWaitingRequest>,
-    ) -> Result<Response<pb::StopWaitingReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.stop_waiting", async {
-            leadership.context.waiters().release(own_id(asked.volume_id)?, asked.waiter);
-            Ok(pb::StopWaitingReply {})
-        })
-        .await
-    }
-
-    async fn take_over(
-        &self,
-        request: Request<pb::OpenSessionRequest>,
-    ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.take_over", async {
-            let opener = Opener::of(&leadership, asked)?;
-            let Opener { name, gateway, resumes, known, .. } = &opener;
-            let take_over = leadership.sessions.take_over(name, gateway, *resumes, *known);
-            opener.answer(&leadership, take_over, Level::SNAPSHOTS).await
-        })
-        .await
-    }
-
-    async fn renew(
-        &self,
-        request: Request<pb::RenewSessionsRequest>,
-    ) -> Result<Response<pb::RenewSessionsReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.renew", async {
-            scope::note_revision(
-                &leadership,
-                Revision { history: asked.history, index: asked.revision },
-            )?;
-            let session = |it: &pb::SessionRef| Ok((own_id(it.volume_id)?, Epoch::new(it.epoch)));
-            let mut sessions =
-                asked.sessions.iter().map(session).collect::<Result<Vec<_>, Refusal>>()?;
-            let gateway = scope::gateway(asked.gateway, asked.place, Level::FIRST);
-            if token::tenant().is_some() {
-                // Each entry may become a part of the answer, and a claim with a copy of the
-                // gateway.
-                check_gateway(&gateway)?;
-                sessions.sort_unstable_by_key(|(volume, epoch)| (*volume, Reverse(*epoch)));
-                sessions.dedup_by_key(|(volume, _)| *volume);
-            }
-
-            let judged = leadership.sessions.renew(&gateway, &sessions).await?;
-            let renewed = sessions.iter().zip(judged).filter_map(|((id, epoch), renewed)| {
-                let of = pb::RenewedSession {
-                    volume_id: id.get(),
-                    epoch: epoch.get(),
-                    ..Default::default()
-                };
-                match renewed {
-                    Renewal::Alive { size: size_bytes, name, limits, has_nvme_export } => {
-                        let (name, limits) = (name.as_str().to_owned(), limits.to_string());
-                        let nvme_exported = has_nvme_export;
-                        Some(pb::RenewedSession { size_bytes, name, limits, nvme_exported, ..of })
-                    }
-                    Renewal::Lost => {
-                        let taken_over = leadership.context.waiters().was_taken_over(*id, *epoch);
-                        Some(pb::RenewedSession { lost: true, taken_over, ..of })
-                    }
-                    Renewal::Unknown => None,
-                }
-            });
-            let lease_ms = millis(leadership.context.config.lease);
-            let Revision { history, index: revision } = leadership.context.meta_log.revision();
-            // Before the ban is read, so that no inquiry arrives without it.
-            let inquiry = leadership.cluster.inquiry_for(&sessions).map(salvage::inquiry);
-            let (sessions, banned) = (renewed.collect(), salvage::banned(&leadership));
-            Ok(pb::RenewSessionsReply { lease_ms, sessions, history, revision, banned, inquiry })
-        })
-        .await
-    }
-
-    async fn close(
-        &self,
-        request: Request<pb::CloseSessionRequest>,
-    ) -> Result<Response<pb::CloseSessionReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.close", async {
-            leadership.sessions.close(own_id(asked.volume_id)?, Epoch::new(asked.epoch)).await?;
-            Ok(pb::CloseSessionReply {})
-        })
-        .await
-    }
-
-    async fn record_move(
-        &self,
-        request: Request<pb::RecordMoveRequest>,
-    ) -> Result<Response<pb::RecordMoveReply>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.record_move", async {
-            let session = asked.session.unwrap_or_default();
-            let (volume, epoch) = (own_id(session.volume_id)?, Epoch::new(session.epoch));
-            let (previous, record) = (parsed(&asked.previous)?, parsed(&asked.record)?);
-            scope::ensure_own_move(&previous, &record)?;
-            leadership.sessions.record_move(volume, epoch, previous, record).await?;
-            Ok(pb::RecordMoveReply {})
-        })
-        .await
-    }
-
-    async fn allocate_segment(
-        &self,
-        request: Request<pb::AllocateSegmentRequest>,
-    ) -> Result<Response<pb::Segment>, Status> {
-        let (leadership, asked) = self.leadership_for_gateway(request).await?;
-        self.serve("sessions.allocate_segment", async {
-            let index = SegmentIndex::new(asked.index);
-            let copysets = leadership
-                .sessions
-                .allocate(own_id(asked.volume_id)?, Epoch::new(asked.epoch), index)
-                .await?;
-            Ok(pb::Segment { banned: salvage::banned(&leadership), ..segment(index, &copysets) })
-        })
-        .await
-    }
+async fn allocate_segment(
+    leadership: &Leadership,
+    asked: pb::AllocateSegmentRequest,
+) -> Result<pb::Segment, Refusal> {
+    let index = SegmentIndex::new(asked.index);
+    let copysets = leadership
+        .sessions
+        .allocate(own_id(asked.volume_id)?, Epoch::new(asked.epoch), index)
+        .await?;
+    Ok(pb::Segment { banned: salvage::banned(leadership), ..segment(index, &copysets) })
 }
 
 /// Who asks for which volume.

@@ -1,57 +1,54 @@
 //! The service `Sites`. For the command line.
 
+use super::routes::Routes;
 use super::{Service, optional, parsed};
 use crate::ops::context::Context;
+use crate::ops::leadership::Leadership;
 use crate::ops::sites::{self, AskedSite};
 use crate::state::MetaState;
 use crate::state::record::mirrors::{ShortName, Site};
 use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_trust::Fingerprint;
+use std::sync::Arc;
 use std::time::Instant;
-use tonic::{Request, Response, Status};
 
-type Reply<T> = Result<Response<T>, Status>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::sites::List, list_site)
+        .route(pb::sites::Add, add)
+        .route(pb::sites::Set, set)
+        .route(pb::sites::Remove, remove)
+        .into_router()
+}
 
-#[tonic::async_trait]
-impl pb::sites_server::Sites for Service {
-    async fn list(&self, _: Request<pb::ListSitesRequest>) -> Reply<pb::ListSitesReply> {
-        let leadership = self.leadership().await?;
-        self.serve("sites.list", async {
-            let context = &leadership.context;
-            context.meta_log.read(|state| list(context, state)).await
-        })
-        .await
-    }
+async fn list_site(
+    leadership: &Leadership,
+    _: pb::ListSitesRequest,
+) -> Result<pb::ListSitesReply, Refusal> {
+    let context = &leadership.context;
+    context.meta_log.read(|state| list(context, state)).await
+}
 
-    async fn add(&self, request: Request<pb::SiteRequest>) -> Reply<pb::Site> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("sites.add", async {
-            let asked = settings(asked)?;
-            sites::add(&leadership.context, asked.clone()).await?;
-            shown(&leadership.context, &asked.name)
-        })
-        .await
-    }
+async fn add(leadership: &Leadership, asked: pb::SiteRequest) -> Result<pb::Site, Refusal> {
+    let asked = settings(asked)?;
+    sites::add(&leadership.context, asked.clone()).await?;
+    shown(&leadership.context, &asked.name)
+}
 
-    async fn set(&self, request: Request<pb::SiteRequest>) -> Reply<pb::Site> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("sites.set", async {
-            let asked = settings(asked)?;
-            sites::set(&leadership.context, asked.clone()).await?;
-            shown(&leadership.context, &asked.name)
-        })
-        .await
-    }
+async fn set(leadership: &Leadership, asked: pb::SiteRequest) -> Result<pb::Site, Refusal> {
+    let asked = settings(asked)?;
+    sites::set(&leadership.context, asked.clone()).await?;
+    shown(&leadership.context, &asked.name)
+}
 
-    async fn remove(&self, request: Request<pb::NamedSite>) -> Reply<pb::RemoveSiteReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("sites.remove", async {
-            let existed = sites::remove(&leadership.context, parsed(&asked.name)?).await?;
-            Ok(pb::RemoveSiteReply { existed })
-        })
-        .await
-    }
+async fn remove(
+    leadership: &Leadership,
+    asked: pb::NamedSite,
+) -> Result<pb::RemoveSiteReply, Refusal> {
+    let existed = sites::remove(&leadership.context, parsed(&asked.name)?).await?;
+    Ok(pb::RemoveSiteReply { existed })
 }
 
 pub(super) fn fingerprint(text: &str) -> Result<Fingerprint, Refusal> {

@@ -1,182 +1,140 @@
 //! The service `Snapshots`: snapshots, rollbacks and clones. For the command line and
 //! orchestrators.
 
+use super::routes::Routes;
 use super::scope::{source_name, visible_name};
 use super::volumes::volume;
 use super::{Service, attributes, label_list, name, optional, parsed};
+use crate::ops::leadership::Leadership;
 use crate::ops::snapshot::{DiffPage, DiffQuery, Origin, SnapshotInfo};
 use crate::state::record::snapshots::{SnapshotId, Stage};
 use crate::state::refusal::Refusal;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::PoolId;
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-#[tonic::async_trait]
-impl pb::snapshots_server::Snapshots for Service {
-    async fn create(
-        &self,
-        request: Request<pb::CreateSnapshotsRequest>,
-    ) -> Result<Response<pb::CreateSnapshotsReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.create", async {
-            let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
-            // Checked before anything is cut.
-            let wanted = attributes("", &asked.labels, false)?;
-            leadership.context.meta_log.peek(|state| wanted.resolve(state, PoolId::DEFAULT))?;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::snapshots::Create, create)
+        .route(pb::snapshots::List, list)
+        .route(pb::snapshots::Rename, rename)
+        .route(pb::snapshots::Label, label)
+        .route(pb::snapshots::Delete, delete)
+        .route(pb::snapshots::Rollback, rollback)
+        .route(pb::snapshots::CreateClone, create_clone)
+        .route(pb::snapshots::Children, children)
+        .route(pb::snapshots::Diff, diff)
+        .into_router()
+}
 
-            let cut = leadership.snapshots.cut(&names, Origin::Manual, asked.force).await?;
-            let mut snapshots = Vec::new();
-            for id in cut.ids {
-                if !wanted.labels.is_empty() {
-                    leadership.snapshots.label(id, &wanted.labels).await?;
-                }
-                snapshots.push(snapshot(leadership.snapshots.get(id).await?));
-            }
-            Ok(pb::CreateSnapshotsReply { snapshots, existed: cut.existed })
-        })
-        .await
+async fn create(
+    leadership: &Leadership,
+    asked: pb::CreateSnapshotsRequest,
+) -> Result<pb::CreateSnapshotsReply, Refusal> {
+    let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
+    // Checked before anything is cut.
+    let wanted = attributes("", &asked.labels, false)?;
+    leadership.context.meta_log.peek(|state| wanted.resolve(state, PoolId::DEFAULT))?;
+
+    let cut = leadership.snapshots.cut(&names, Origin::Manual, asked.force).await?;
+    let mut snapshots = Vec::new();
+    for id in cut.ids {
+        if !wanted.labels.is_empty() {
+            leadership.snapshots.label(id, &wanted.labels).await?;
+        }
+        snapshots.push(snapshot(leadership.snapshots.get(id).await?));
     }
+    Ok(pb::CreateSnapshotsReply { snapshots, existed: cut.existed })
+}
 
-    async fn list(
-        &self,
-        request: Request<pb::ListSnapshotsRequest>,
-    ) -> Result<Response<pb::ListSnapshotsReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.list", async {
-            let of = (!asked.volume.is_empty())
-                .then(|| visible_name(&leadership, &asked.volume))
-                .transpose()?;
-            let (selectors, after) = (label_list(&asked.selectors)?, asked.after.map(id));
-            let (page, next) = leadership
-                .snapshots
-                .list(of.as_ref(), asked.hidden, &selectors, after, token::tenant())
-                .await?;
-            let next =
-                next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
-            let covered = page.into_iter().filter(|it| of.is_some() || token::covers(&it.volume));
-            Ok(pb::ListSnapshotsReply { snapshots: covered.map(snapshot).collect(), next })
-        })
-        .await
-    }
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListSnapshotsRequest,
+) -> Result<pb::ListSnapshotsReply, Refusal> {
+    let of =
+        (!asked.volume.is_empty()).then(|| visible_name(leadership, &asked.volume)).transpose()?;
+    let (selectors, after) = (label_list(&asked.selectors)?, asked.after.map(id));
+    let (page, next) = leadership
+        .snapshots
+        .list(of.as_ref(), asked.hidden, &selectors, after, token::tenant())
+        .await?;
+    let next = next.map(|id| pb::SnapshotRef { volume_id: id.volume.get(), era: id.era.get() });
+    let covered = page.into_iter().filter(|it| of.is_some() || token::covers(&it.volume));
+    Ok(pb::ListSnapshotsReply { snapshots: covered.map(snapshot).collect(), next })
+}
 
-    async fn rename(
-        &self,
-        request: Request<pb::RenameSnapshotRequest>,
-    ) -> Result<Response<pb::Snapshot>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.rename", async {
-            let new_name = asked.new_name.parse().map_err(Refusal::invalid)?;
-            leadership.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
-        })
-        .await
-    }
+async fn rename(
+    leadership: &Leadership,
+    asked: pb::RenameSnapshotRequest,
+) -> Result<pb::Snapshot, Refusal> {
+    let new_name = asked.new_name.parse().map_err(Refusal::invalid)?;
+    leadership.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
+}
 
-    async fn label(
-        &self,
-        request: Request<pb::LabelRequest>,
-    ) -> Result<Response<pb::Snapshot>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.label", async {
-            let id = leadership.snapshots.id_of(&name(&asked.name)?).await?;
-            leadership.snapshots.label(id, &label_list(&asked.changes)?).await?;
-            leadership.snapshots.get(id).await.map(snapshot)
-        })
-        .await
-    }
+async fn label(leadership: &Leadership, asked: pb::LabelRequest) -> Result<pb::Snapshot, Refusal> {
+    let id = leadership.snapshots.id_of(&name(&asked.name)?).await?;
+    leadership.snapshots.label(id, &label_list(&asked.changes)?).await?;
+    leadership.snapshots.get(id).await.map(snapshot)
+}
 
-    async fn delete(
-        &self,
-        request: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<pb::DeleteSnapshotReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.delete", async {
-            let needs = leadership.snapshots.delete(&name(&asked.name)?).await?;
-            Ok(pb::DeleteSnapshotReply {
-                existed: needs.is_some(),
-                // They name other volumes.
-                needed_by: needs.filter(|_| !token::is_scoped()).unwrap_or_default(),
-            })
-        })
-        .await
-    }
+async fn delete(
+    leadership: &Leadership,
+    asked: pb::SnapshotRequest,
+) -> Result<pb::DeleteSnapshotReply, Refusal> {
+    let needs = leadership.snapshots.delete(&name(&asked.name)?).await?;
+    Ok(pb::DeleteSnapshotReply {
+        existed: needs.is_some(),
+        // They name other volumes.
+        needed_by: needs.filter(|_| !token::is_scoped()).unwrap_or_default(),
+    })
+}
 
-    async fn rollback(
-        &self,
-        request: Request<pb::RollbackRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.rollback", async {
-            Ok(volume(&leadership.snapshots.roll_back(&name(&asked.name)?, asked.force).await?))
-        })
-        .await
-    }
+async fn rollback(
+    leadership: &Leadership,
+    asked: pb::RollbackRequest,
+) -> Result<pb::Volume, Refusal> {
+    Ok(volume(&leadership.snapshots.roll_back(&name(&asked.name)?, asked.force).await?))
+}
 
-    async fn create_clone(
-        &self,
-        request: Request<pb::CreateCloneRequest>,
-    ) -> Result<Response<pb::CreateCloneReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.create_clone", async {
-            let size = Some(asked.size_bytes).filter(|size| *size > 0);
-            let attributes = attributes(&asked.pool, &asked.labels, asked.encrypt)?;
-            let source = source_name(&leadership, &asked.source)?;
-            let (clone, existed) = leadership
-                .snapshots
-                .create_clone(&source, &name(&asked.name)?, size, &attributes)
-                .await?;
-            Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
-        })
-        .await
-    }
+async fn create_clone(
+    leadership: &Leadership,
+    asked: pb::CreateCloneRequest,
+) -> Result<pb::CreateCloneReply, Refusal> {
+    let size = Some(asked.size_bytes).filter(|size| *size > 0);
+    let attributes = attributes(&asked.pool, &asked.labels, asked.encrypt)?;
+    let source = source_name(leadership, &asked.source)?;
+    let (clone, existed) =
+        leadership.snapshots.create_clone(&source, &name(&asked.name)?, size, &attributes).await?;
+    Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
+}
 
-    async fn children(
-        &self,
-        request: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<pb::ChildrenReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.children", async {
-            let clones = leadership.snapshots.children(&name(&asked.name)?).await?;
-            let names = clones.iter().map(ToString::to_string);
-            Ok(pb::ChildrenReply { volumes: names.filter(|name| token::covers(name)).collect() })
-        })
-        .await
-    }
+async fn children(
+    leadership: &Leadership,
+    asked: pb::SnapshotRequest,
+) -> Result<pb::ChildrenReply, Refusal> {
+    let clones = leadership.snapshots.children(&name(&asked.name)?).await?;
+    let names = clones.iter().map(ToString::to_string);
+    Ok(pb::ChildrenReply { volumes: names.filter(|name| token::covers(name)).collect() })
+}
 
-    async fn diff(
-        &self,
-        request: Request<pb::DiffRequest>,
-    ) -> Result<Response<pb::DiffReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("snapshots.diff", async {
-            let query = DiffQuery {
-                name: name(&asked.name)?,
-                from: parsed(&asked.from)?,
-                after: optional(&asked.after)?,
-                limit: asked.limit as usize,
-            };
-            let DiffPage { ranges, is_coarse, next, size } =
-                leadership.snapshots.diff(&query).await?;
-            let ranges = ranges
-                .into_iter()
-                .map(|it| pb::ChangedRange { offset: it.start, length: it.end - it.start });
-            Ok(pb::DiffReply {
-                ranges: ranges.collect(),
-                coarse: is_coarse,
-                next: next.map(|next| next.to_string()).unwrap_or_default(),
-                size_bytes: size,
-            })
-        })
-        .await
-    }
+async fn diff(leadership: &Leadership, asked: pb::DiffRequest) -> Result<pb::DiffReply, Refusal> {
+    let query = DiffQuery {
+        name: name(&asked.name)?,
+        from: parsed(&asked.from)?,
+        after: optional(&asked.after)?,
+        limit: asked.limit as usize,
+    };
+    let DiffPage { ranges, is_coarse, next, size } = leadership.snapshots.diff(&query).await?;
+    let ranges = ranges
+        .into_iter()
+        .map(|it| pb::ChangedRange { offset: it.start, length: it.end - it.start });
+    Ok(pb::DiffReply {
+        ranges: ranges.collect(),
+        coarse: is_coarse,
+        next: next.map(|next| next.to_string()).unwrap_or_default(),
+        size_bytes: size,
+    })
 }
 
 pub(super) fn id(known: pb::SnapshotRef) -> SnapshotId {

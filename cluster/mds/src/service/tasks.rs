@@ -1,5 +1,6 @@
 //! The services `Tasks` and `Schedules`. For the command line and orchestrators.
 
+use super::routes::Routes;
 use super::{Service, name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::worker_registry::Worker;
@@ -7,111 +8,86 @@ use crate::ops::tasks::schedules::ScheduleInfo;
 use crate::state::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task, Work};
 use crate::state::refusal::Refusal;
 use crate::state::task_table::no_such_task;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
+use std::sync::Arc;
 use std::time::Instant;
-use tonic::{Request, Response, Status};
 
-#[tonic::async_trait]
-impl pb::tasks_server::Tasks for Service {
-    async fn flatten(
-        &self,
-        request: Request<pb::FlattenRequest>,
-    ) -> Result<Response<pb::FlattenReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tasks.flatten", async {
-            let id = leadership.tasks.flatten(&name(&asked.volume)?).await?;
-            Ok(pb::FlattenReply { task: shown_if_any(&leadership, id).await? })
-        })
-        .await
-    }
-
-    async fn list(
-        &self,
-        request: Request<pb::ListTasksRequest>,
-    ) -> Result<Response<pb::ListTasksReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tasks.list", async {
-            let tasks = leadership
-                .tasks
-                .list(asked.ended)
-                .await?
-                .into_iter()
-                .filter(|(_, row)| is_covered(&leadership, row))
-                .map(|(id, row)| task(&leadership, id, row))
-                .collect();
-            let workers = leadership
-                .context
-                .worker_registry()
-                .living(Instant::now())
-                .filter(|_| !token::is_scoped())
-                .map(|(_, living)| worker(living))
-                .collect();
-            Ok(pb::ListTasksReply { tasks, workers })
-        })
-        .await
-    }
-
-    async fn get(&self, request: Request<pb::TaskRequest>) -> Result<Response<pb::Task>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tasks.get", async { shown(&leadership, RowId(asked.id)).await }).await
-    }
-
-    async fn cancel(
-        &self,
-        request: Request<pb::TaskRequest>,
-    ) -> Result<Response<pb::Task>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tasks.cancel", async {
-            shown(&leadership, RowId(asked.id)).await?;
-            leadership.tasks.cancel(RowId(asked.id)).await?;
-            shown(&leadership, RowId(asked.id)).await
-        })
-        .await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::tasks::Flatten, flatten_task)
+        .route(pb::tasks::List, list_tasks)
+        .route(pb::tasks::Get, get_task)
+        .route(pb::tasks::Cancel, cancel_task)
+        .route(pb::schedules::Set, set_schedule)
+        .route(pb::schedules::List, list_schedules)
+        .into_router()
 }
 
-#[tonic::async_trait]
-impl pb::schedules_server::Schedules for Service {
-    async fn set(
-        &self,
-        request: Request<pb::SetScheduleRequest>,
-    ) -> Result<Response<pb::SetScheduleReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("schedules.set", async {
-            let (volume, store) =
-                (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
-            let row = if asked.rule.trim().eq_ignore_ascii_case("off") {
-                leadership.tasks.unschedule(&volume, store).await.map(|()| None)?
-            } else {
-                leadership
-                    .tasks
-                    .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
-                    .await?
-            };
-            Ok(pb::SetScheduleReply { schedule: row.as_ref().map(schedule) })
-        })
-        .await
-    }
+async fn flatten_task(
+    leadership: &Leadership,
+    asked: pb::FlattenRequest,
+) -> Result<pb::FlattenReply, Refusal> {
+    let id = leadership.tasks.flatten(&name(&asked.volume)?).await?;
+    Ok(pb::FlattenReply { task: shown_if_any(leadership, id).await? })
+}
 
-    async fn list(
-        &self,
-        request: Request<pb::ListSchedulesRequest>,
-    ) -> Result<Response<pb::ListSchedulesReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("schedules.list", async {
-            let only = optional_name(&asked.volume)?;
-            let all = leadership.tasks.schedules(only.as_ref(), asked.backups).await?;
-            let covered = all.iter().filter(|it| token::covers(it.volume.as_str()));
-            Ok(pb::ListSchedulesReply { schedules: covered.map(schedule).collect() })
-        })
-        .await
-    }
+async fn list_tasks(
+    leadership: &Leadership,
+    asked: pb::ListTasksRequest,
+) -> Result<pb::ListTasksReply, Refusal> {
+    let tasks = leadership
+        .tasks
+        .list(asked.ended)
+        .await?
+        .into_iter()
+        .filter(|(_, row)| is_covered(leadership, row))
+        .map(|(id, row)| task(leadership, id, row))
+        .collect();
+    let workers = leadership
+        .context
+        .worker_registry()
+        .living(Instant::now())
+        .filter(|_| !token::is_scoped())
+        .map(|(_, living)| worker(living))
+        .collect();
+    Ok(pb::ListTasksReply { tasks, workers })
+}
+
+async fn get_task(leadership: &Leadership, asked: pb::TaskRequest) -> Result<pb::Task, Refusal> {
+    shown(leadership, RowId(asked.id)).await
+}
+
+async fn cancel_task(leadership: &Leadership, asked: pb::TaskRequest) -> Result<pb::Task, Refusal> {
+    shown(leadership, RowId(asked.id)).await?;
+    leadership.tasks.cancel(RowId(asked.id)).await?;
+    shown(leadership, RowId(asked.id)).await
+}
+
+async fn set_schedule(
+    leadership: &Leadership,
+    asked: pb::SetScheduleRequest,
+) -> Result<pb::SetScheduleReply, Refusal> {
+    let (volume, store) = (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
+    let row = if asked.rule.trim().eq_ignore_ascii_case("off") {
+        leadership.tasks.unschedule(&volume, store).await.map(|()| None)?
+    } else {
+        leadership
+            .tasks
+            .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
+            .await?
+    };
+    Ok(pb::SetScheduleReply { schedule: row.as_ref().map(schedule) })
+}
+
+async fn list_schedules(
+    leadership: &Leadership,
+    asked: pb::ListSchedulesRequest,
+) -> Result<pb::ListSchedulesReply, Refusal> {
+    let only = optional_name(&asked.volume)?;
+    let all = leadership.tasks.schedules(only.as_ref(), asked.backups).await?;
+    let covered = all.iter().filter(|it| token::covers(it.volume.as_str()));
+    Ok(pb::ListSchedulesReply { schedules: covered.map(schedule).collect() })
 }
 
 /// The message for a task as it is now.

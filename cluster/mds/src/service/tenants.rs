@@ -1,79 +1,76 @@
 //! The service `Tenants`. For the command line and the HTTP API.
 
+use super::routes::{Call, Routes};
 use super::{Service, optional, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::tenants::{self, AskedSettings, TenantInfo};
 use crate::state::record::tenants::{Provenance, TenantRow};
 use crate::state::refusal::Refusal;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::TenantName;
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-type Reply<T> = Result<Response<T>, Status>;
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::tenants::List, list)
+        .with_call(pb::tenants::Add, add)
+        .route(pb::tenants::Set, set)
+        .route(pb::tenants::Remove, remove)
+        .route(pb::tenants::CollectGarbage, collect_garbage)
+        .into_router()
+}
 
-#[tonic::async_trait]
-impl pb::tenants_server::Tenants for Service {
-    async fn list(&self, _: Request<pb::ListTenantsRequest>) -> Reply<pb::ListTenantsReply> {
-        let leadership = self.leadership().await?;
-        self.serve("tenants.list", async {
-            let is_shown = |TenantRow { tenant, .. }: &TenantRow| match token::tenant() {
-                Some(own) => own == tenant.id,
-                None => token::covers(&tenant.name.volume_prefix()),
-            };
-            let tenants = tenants::list(&leadership, is_shown).await?.into_iter().map(message);
+async fn list(
+    leadership: &Leadership,
+    _: pb::ListTenantsRequest,
+) -> Result<pb::ListTenantsReply, Refusal> {
+    let is_shown = |TenantRow { tenant, .. }: &TenantRow| match token::tenant() {
+        Some(own) => own == tenant.id,
+        None => token::covers(&tenant.name.volume_prefix()),
+    };
+    let tenants = tenants::list(leadership, is_shown).await?.into_iter().map(message);
 
-            let mut public_images = leadership.context.meta_log.peek(tenants::public_images);
-            public_images.retain(|name| token::tenant().is_some() || token::covers(name));
-            Ok(pb::ListTenantsReply { tenants: tenants.collect(), public_images })
-        })
-        .await
-    }
+    let mut public_images = leadership.context.meta_log.peek(tenants::public_images);
+    public_images.retain(|name| token::tenant().is_some() || token::covers(name));
+    Ok(pb::ListTenantsReply { tenants: tenants.collect(), public_images })
+}
 
-    async fn add(&self, request: Request<pb::TenantRequest>) -> Reply<pb::TenantReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("tenants.add", async {
-            let (context, name) = (&leadership.context, parsed(&asked.name)?);
-            self.hosts.prepare(context).await?;
-            let existed = tenants::add(context, name, settings(asked)?).await?;
-            self.hosts.apply_policy();
+async fn add(call: &Call, asked: pb::TenantRequest) -> Result<pb::TenantReply, Refusal> {
+    let leadership = &*call.leadership;
+    let (context, name) = (&leadership.context, parsed(&asked.name)?);
+    call.service.hosts.prepare(context).await?;
+    let existed = tenants::add(context, name, settings(asked)?).await?;
+    call.service.hosts.apply_policy();
 
-            let warnings = context.meta_log.peek(|state| tenants::warnings(state, name));
-            Ok(pb::TenantReply { tenant: shown(&leadership, name).await?, existed, warnings })
-        })
-        .await
-    }
+    let warnings = context.meta_log.peek(|state| tenants::warnings(state, name));
+    Ok(pb::TenantReply { tenant: shown(leadership, name).await?, existed, warnings })
+}
 
-    async fn set(&self, request: Request<pb::TenantRequest>) -> Reply<pb::TenantReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("tenants.set", async {
-            let name = parsed(&asked.name)?;
-            tenants::set(&leadership.context, name, settings(asked)?).await?;
-            let tenant = shown(&leadership, name).await?;
-            Ok(pb::TenantReply { tenant, existed: true, warnings: Vec::new() })
-        })
-        .await
-    }
+async fn set(
+    leadership: &Leadership,
+    asked: pb::TenantRequest,
+) -> Result<pb::TenantReply, Refusal> {
+    let name = parsed(&asked.name)?;
+    tenants::set(&leadership.context, name, settings(asked)?).await?;
+    let tenant = shown(leadership, name).await?;
+    Ok(pb::TenantReply { tenant, existed: true, warnings: Vec::new() })
+}
 
-    async fn remove(&self, request: Request<pb::NamedTenant>) -> Reply<pb::RemoveTenantReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("tenants.remove", async {
-            let existed = tenants::remove(&leadership.context, parsed(&asked.name)?).await?;
-            Ok(pb::RemoveTenantReply { existed })
-        })
-        .await
-    }
+async fn remove(
+    leadership: &Leadership,
+    asked: pb::NamedTenant,
+) -> Result<pb::RemoveTenantReply, Refusal> {
+    let existed = tenants::remove(&leadership.context, parsed(&asked.name)?).await?;
+    Ok(pb::RemoveTenantReply { existed })
+}
 
-    async fn collect_garbage(
-        &self,
-        request: Request<pb::NamedTenant>,
-    ) -> Reply<pb::CollectGarbageReply> {
-        let (asked, leadership) = (request.into_inner(), self.leadership().await?);
-        self.serve("tenants.collect_garbage", async {
-            let bytes = tenants::collect_garbage(&leadership.context, parsed(&asked.name)?).await?;
-            Ok(pb::CollectGarbageReply { bytes })
-        })
-        .await
-    }
+async fn collect_garbage(
+    leadership: &Leadership,
+    asked: pb::NamedTenant,
+) -> Result<pb::CollectGarbageReply, Refusal> {
+    let bytes = tenants::collect_garbage(&leadership.context, parsed(&asked.name)?).await?;
+    Ok(pb::CollectGarbageReply { bytes })
 }
 
 fn settings(asked: pb::TenantRequest) -> Result<AskedSettings, Refusal> {

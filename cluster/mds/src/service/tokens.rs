@@ -1,7 +1,9 @@
 //! The service `Tokens`, and the lookup of tokens for the guard. For the command line and the HTTP
 //! API.
 
+use super::routes::{Call, Routes};
 use super::{Service, optional, parsed};
+use crate::ops::leadership::Leadership;
 use crate::ops::tokens;
 use crate::ops::tokens::AskedRights;
 use crate::state::MetaState;
@@ -10,11 +12,13 @@ use crate::state::record::tokens::{Purpose, Token};
 use crate::state::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::router::Router;
 use spline_rpc::token::{Grant, Scope};
 use spline_trust::{ApiToken, TokenHash, TokenRole};
+use std::sync::Arc;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 /// Most tokens that one call checks.
 const CHECKED_MAX: usize = 2000;
@@ -23,7 +27,7 @@ pub(super) const VIEWER_LINKS_PER_SECOND: u32 = 10;
 
 impl Service {
     /// What a token allows. Only the leader knows of the last removal.
-    pub(super) async fn grant(self, hash: TokenHash) -> Result<Grant, Status> {
+    pub(super) async fn grant(self: Arc<Self>, hash: TokenHash) -> Result<Grant, Status> {
         let find = |state: &MetaState| {
             state.tokens().get(&hash).filter(|it| has_its_tenant(state, it)).cloned()
         };
@@ -39,149 +43,108 @@ impl Service {
         let tenant = Some(tenant).filter(|it| !it.is_operator());
         Ok(Grant { user, role, scope: Scope { prefix, tenant } })
     }
-
-    async fn link(
-        &self,
-        request: Request<pb::LinkRequest>,
-        role: TokenRole,
-    ) -> Result<Response<pb::Token>, Status> {
-        let (who, asked) = (Origin::of(&request), request.into_inner());
-        let leadership = self.leadership().await?;
-        self.serve("tokens.link", async {
-            // The login would outlive that token.
-            if spline_rpc::token::is_used() {
-                return Err(Refusal::denied("only users get links; log in with the token itself"));
-            }
-
-            let limit = || self.viewer_links.lock().unwrap_or_else(PoisonError::into_inner);
-            if role == TokenRole::Viewer && !limit().admit(Instant::now()) {
-                return Err(Refusal::no_space("too many links are asked for, try again"));
-            }
-
-            let (user, valid) = (who.user.unwrap_or_default(), seconds(asked.seconds));
-            let link =
-                tokens::add_link(&leadership.context, hash(&asked.hash)?, &user, role, valid);
-            Ok(message(&link.await?))
-        })
-        .await
-    }
 }
 
-#[tonic::async_trait]
-impl pb::tokens_server::Tokens for Service {
-    async fn list(
-        &self,
-        _: Request<pb::ListTokensRequest>,
-    ) -> Result<Response<pb::TokenList>, Status> {
-        let leadership = self.leadership().await?;
-        let now_ms = leadership.context.clock.read().earliest_ms;
-        let all = |state: &MetaState| {
-            let valid = state.tokens().values().filter(|token| token.is_valid(now_ms));
-            let mut tokens = Vec::from_iter(valid.map(|token| with_tenant(state, token)));
-            tokens.sort_by_cached_key(|token| (token.name.clone(), token.created_unix_ms));
-            pb::TokenList { tokens }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::tokens::List, list)
+        .route(pb::tokens::Add, add)
+        .route(pb::tokens::Remove, remove)
+        .route(pb::tokens::Check, check)
+        .labelled("tokens.link", pb::tokens::LinkAsAdmin, link_as_admin)
+        .labelled("tokens.link", pb::tokens::LinkAsViewer, link_as_viewer)
+        .route(pb::tokens::Redeem, redeem)
+        .route(pb::tokens::LogOut, log_out)
+        .into_router()
+}
+
+async fn list(leadership: &Leadership, _: pb::ListTokensRequest) -> Result<pb::TokenList, Refusal> {
+    let now_ms = leadership.context.clock.read().earliest_ms;
+    let all = |state: &MetaState| {
+        let valid = state.tokens().values().filter(|token| token.is_valid(now_ms));
+        let mut tokens = Vec::from_iter(valid.map(|token| with_tenant(state, token)));
+        tokens.sort_by_cached_key(|token| (token.name.clone(), token.created_unix_ms));
+        pb::TokenList { tokens }
+    };
+    leadership.context.meta_log.read(all).await
+}
+
+async fn add(leadership: &Leadership, asked: pb::AddTokenRequest) -> Result<pb::Token, Refusal> {
+    let (role, tenant) = (parsed(&asked.role)?, optional(&asked.tenant)?);
+    let (hash, rights) = (hash(&asked.hash)?, AskedRights { role, prefix: asked.prefix, tenant });
+    let valid = Some(seconds(asked.seconds)).filter(|time| !time.is_zero());
+    let token = tokens::add(&leadership.context, hash, asked.name, rights, valid).await?;
+    Ok(leadership.context.meta_log.peek(|state| with_tenant(state, &token)))
+}
+
+async fn remove(
+    leadership: &Leadership,
+    asked: pb::RemoveTokenRequest,
+) -> Result<pb::RemoveTokenReply, Refusal> {
+    let name = asked.name;
+    Ok(pb::RemoveTokenReply { existed: tokens::remove(&leadership.context, name).await? })
+}
+
+async fn check(
+    leadership: &Leadership,
+    asked: pb::CheckTokensRequest,
+) -> Result<pb::TokenList, Refusal> {
+    let texts = asked.hashes;
+    let now_ms = leadership.context.clock.read().earliest_ms;
+    if texts.len() > CHECKED_MAX {
+        let why = format!("check at most {CHECKED_MAX} at once: count={}", texts.len());
+        return Err(Refusal::invalid(why));
+    }
+
+    let hashes = texts.iter().map(|text| hash(text)).collect::<Result<Vec<_>, _>>()?;
+    let valid = |state: &MetaState| {
+        let find = |hash: &TokenHash| {
+            let token = state.tokens().get(hash).filter(|it| {
+                let is_visible = spline_rpc::token::tenant().is_none_or(|own| own == it.tenant);
+                is_visible && it.is_valid(now_ms) && has_its_tenant(state, it)
+            })?;
+            Some(pb::Token { hash: hash.to_string(), ..with_tenant(state, token) })
         };
-        self.serve("tokens.list", leadership.context.meta_log.read(all)).await
+        pb::TokenList { tokens: hashes.iter().filter_map(find).collect() }
+    };
+    leadership.context.meta_log.read(valid).await
+}
+
+async fn link(call: &Call, asked: pb::LinkRequest, role: TokenRole) -> Result<pb::Token, Refusal> {
+    // The login would outlive that token.
+    if spline_rpc::token::is_used() {
+        return Err(Refusal::denied("only users get links; log in with the token itself"));
     }
 
-    async fn add(
-        &self,
-        request: Request<pb::AddTokenRequest>,
-    ) -> Result<Response<pb::Token>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tokens.add", async {
-            let (role, tenant) = (parsed(&asked.role)?, optional(&asked.tenant)?);
-            let (hash, rights) =
-                (hash(&asked.hash)?, AskedRights { role, prefix: asked.prefix, tenant });
-            let valid = Some(seconds(asked.seconds)).filter(|time| !time.is_zero());
-            let token = tokens::add(&leadership.context, hash, asked.name, rights, valid).await?;
-            Ok(leadership.context.meta_log.peek(|state| with_tenant(state, &token)))
-        })
-        .await
+    let limit = || call.service.viewer_links.lock().unwrap_or_else(PoisonError::into_inner);
+    if role == TokenRole::Viewer && !limit().admit(Instant::now()) {
+        return Err(Refusal::no_space("too many links are asked for, try again"));
     }
 
-    async fn remove(
-        &self,
-        request: Request<pb::RemoveTokenRequest>,
-    ) -> Result<Response<pb::RemoveTokenReply>, Status> {
-        let name = request.into_inner().name;
-        let leadership = self.leadership().await?;
-        self.serve("tokens.remove", async {
-            Ok(pb::RemoveTokenReply { existed: tokens::remove(&leadership.context, name).await? })
-        })
-        .await
-    }
+    let (user, valid) = (call.origin.user.clone().unwrap_or_default(), seconds(asked.seconds));
+    let link = tokens::add_link(&call.leadership.context, hash(&asked.hash)?, &user, role, valid);
+    Ok(message(&link.await?))
+}
 
-    async fn check(
-        &self,
-        request: Request<pb::CheckTokensRequest>,
-    ) -> Result<Response<pb::TokenList>, Status> {
-        let texts = request.into_inner().hashes;
-        let leadership = self.leadership().await?;
-        let now_ms = leadership.context.clock.read().earliest_ms;
-        self.serve("tokens.check", async {
-            if texts.len() > CHECKED_MAX {
-                let why = format!("check at most {CHECKED_MAX} at once: count={}", texts.len());
-                return Err(Refusal::invalid(why));
-            }
+async fn link_as_admin(call: &Call, asked: pb::LinkRequest) -> Result<pb::Token, Refusal> {
+    link(call, asked, TokenRole::Admin).await
+}
 
-            let hashes = texts.iter().map(|text| hash(text)).collect::<Result<Vec<_>, _>>()?;
-            let valid = |state: &MetaState| {
-                let find = |hash: &TokenHash| {
-                    let token = state.tokens().get(hash).filter(|it| {
-                        let is_visible =
-                            spline_rpc::token::tenant().is_none_or(|own| own == it.tenant);
-                        is_visible && it.is_valid(now_ms) && has_its_tenant(state, it)
-                    })?;
-                    Some(pb::Token { hash: hash.to_string(), ..with_tenant(state, token) })
-                };
-                pb::TokenList { tokens: hashes.iter().filter_map(find).collect() }
-            };
-            leadership.context.meta_log.read(valid).await
-        })
-        .await
-    }
+async fn link_as_viewer(call: &Call, asked: pb::LinkRequest) -> Result<pb::Token, Refusal> {
+    link(call, asked, TokenRole::Viewer).await
+}
 
-    async fn link_as_admin(
-        &self,
-        request: Request<pb::LinkRequest>,
-    ) -> Result<Response<pb::Token>, Status> {
-        self.link(request, TokenRole::Admin).await
-    }
+async fn redeem(leadership: &Leadership, asked: pb::RedeemRequest) -> Result<pb::Token, Refusal> {
+    let (code, hash) = (parsed::<ApiToken>(&asked.code)?.hash(), hash(&asked.hash)?);
+    Ok(message(&tokens::redeem(&leadership.context, code, hash).await?))
+}
 
-    async fn link_as_viewer(
-        &self,
-        request: Request<pb::LinkRequest>,
-    ) -> Result<Response<pb::Token>, Status> {
-        self.link(request, TokenRole::Viewer).await
-    }
-
-    async fn redeem(
-        &self,
-        request: Request<pb::RedeemRequest>,
-    ) -> Result<Response<pb::Token>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tokens.redeem", async {
-            let (code, hash) = (parsed::<ApiToken>(&asked.code)?.hash(), hash(&asked.hash)?);
-            Ok(message(&tokens::redeem(&leadership.context, code, hash).await?))
-        })
-        .await
-    }
-
-    async fn log_out(
-        &self,
-        request: Request<pb::LogOutRequest>,
-    ) -> Result<Response<pb::RemoveTokenReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("tokens.log_out", async {
-            let hash = parsed::<ApiToken>(&asked.token)?.hash();
-            Ok(pb::RemoveTokenReply { existed: tokens::log_out(&leadership.context, hash).await? })
-        })
-        .await
-    }
+async fn log_out(
+    leadership: &Leadership,
+    asked: pb::LogOutRequest,
+) -> Result<pb::RemoveTokenReply, Refusal> {
+    let hash = parsed::<ApiToken>(&asked.token)?.hash();
+    Ok(pb::RemoveTokenReply { existed: tokens::log_out(&leadership.context, hash).await? })
 }
 
 fn hash(text: &str) -> Result<TokenHash, Refusal> {

@@ -1,72 +1,65 @@
 //! The service `Trash`. For the command line and orchestrators.
 
+use super::routes::Routes;
 use super::volumes::volume;
 use super::{Service, millis, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::VolumeInfo;
 use crate::state::MetaState;
+use crate::state::refusal::Refusal;
 use crate::state::trash::not_in_trash;
 use crate::storage::audited_call;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::VolumeId;
 use std::collections::BTreeSet;
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-#[tonic::async_trait]
-impl pb::trash_server::Trash for Service {
-    async fn list(
-        &self,
-        request: Request<pb::ListTrashRequest>,
-    ) -> Result<Response<pb::ListTrashReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("trash.list", async {
-            let (name, after) = (optional_name(&asked.name)?, VolumeId::new(asked.after));
-            let (page, has_more) =
-                leadership.trash.list(&token::prefix(), name.as_ref(), after).await?;
-            let nearly_full = leadership.trash.nearly_full_pools();
-            Ok(pb::ListTrashReply {
-                entries: page.iter().filter_map(entry).collect(),
-                next: page.last().filter(|_| has_more).map(|last| last.volume.id.get()),
-                trash_time_ms: millis(leadership.volumes.trash_time()),
-                nearly_full_pools: nearly_full.iter().map(ToString::to_string).collect(),
-            })
-        })
-        .await
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::trash::List, list)
+        .route(pb::trash::Restore, restore)
+        .route(pb::trash::Purge, purge)
+        .into_router()
+}
+
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListTrashRequest,
+) -> Result<pb::ListTrashReply, Refusal> {
+    let (name, after) = (optional_name(&asked.name)?, VolumeId::new(asked.after));
+    let (page, has_more) = leadership.trash.list(&token::prefix(), name.as_ref(), after).await?;
+    let nearly_full = leadership.trash.nearly_full_pools();
+    Ok(pb::ListTrashReply {
+        entries: page.iter().filter_map(entry).collect(),
+        next: page.last().filter(|_| has_more).map(|last| last.volume.id.get()),
+        trash_time_ms: millis(leadership.volumes.trash_time()),
+        nearly_full_pools: nearly_full.iter().map(ToString::to_string).collect(),
+    })
+}
+
+async fn restore(
+    leadership: &Leadership,
+    asked: pb::RestoreTrashRequest,
+) -> Result<pb::Volume, Refusal> {
+    let name = optional_name(&asked.name)?;
+    let id = covered(leadership, &[asked.id])
+        .pop()
+        .ok_or_else(|| not_in_trash(VolumeId::new(asked.id)))?;
+
+    let restored = leadership.trash.restore(id, name).await?;
+    if asked.name.is_empty() {
+        audited_call::note("name", &restored.volume.name);
     }
+    Ok(volume(&restored))
+}
 
-    async fn restore(
-        &self,
-        request: Request<pb::RestoreTrashRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("trash.restore", async {
-            let name = optional_name(&asked.name)?;
-            let id = covered(&leadership, &[asked.id])
-                .pop()
-                .ok_or_else(|| not_in_trash(VolumeId::new(asked.id)))?;
-
-            let restored = leadership.trash.restore(id, name).await?;
-            if asked.name.is_empty() {
-                audited_call::note("name", &restored.volume.name);
-            }
-            Ok(volume(&restored))
-        })
-        .await
-    }
-
-    async fn purge(
-        &self,
-        request: Request<pb::PurgeTrashRequest>,
-    ) -> Result<Response<pb::PurgeTrashReply>, Status> {
-        let leadership = self.leadership().await?;
-        let ids = covered(&leadership, &request.into_inner().ids);
-        self.serve("trash.purge", async {
-            leadership.trash.purge(ids).await.map(|()| pb::PurgeTrashReply {})
-        })
-        .await
-    }
+async fn purge(
+    leadership: &Leadership,
+    asked: pb::PurgeTrashRequest,
+) -> Result<pb::PurgeTrashReply, Refusal> {
+    let ids = covered(leadership, &asked.ids);
+    leadership.trash.purge(ids).await.map(|()| pb::PurgeTrashReply {})
 }
 
 /// The ids of these volumes, as far as the caller's token covers the name that each has, or had

@@ -1,9 +1,11 @@
 //! The service `Volumes`: create, list, change and delete volumes. For the command line and
 //! orchestrators.
 
+use super::routes::Routes;
 use super::scope::author;
 use super::{Service, attributes, label_list, name, optional, optional_name, parsed, scope};
 use crate::clock::unix_ms;
+use crate::ops::leadership::Leadership;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::MoveStage;
 use crate::ops::volume::{Author, VolumeInfo};
@@ -13,183 +15,134 @@ use crate::state::command::snapshots::{NewVolume, SnapshotDisposal};
 use crate::state::record::file_systems::FileSystem;
 use crate::state::record::keys::Encryption;
 use crate::state::refusal::Refusal;
+use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::{BlockSize, OnUnavailable, TenantId, TenantName, VolumeLimits};
-use tonic::{Request, Response, Status};
+use std::sync::Arc;
 
-#[tonic::async_trait]
-impl pb::volumes_server::Volumes for Service {
-    async fn create(
-        &self,
-        request: Request<pb::CreateVolumeRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.create", async {
-            let block_size = match asked.block_size {
-                0 => BlockSize::B512,
-                bytes => BlockSize::from_bytes(bytes).ok_or_else(|| {
-                    Refusal::invalid(format!("block size must be 512 or 4096: block_size={bytes}"))
-                })?,
-            };
-            let on_unavailable = match asked.on_unavailable.as_str() {
-                "" => OnUnavailable::Wait,
-                text => text.parse().map_err(Refusal::invalid)?,
-            };
-            let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
-            let (name, size) = (name(&asked.name)?, asked.size_bytes);
-            let (wanted, final_name) = (
-                attributes(&asked.pool, &asked.labels, asked.encrypt)?,
-                optional_name(&asked.final_name)?,
-            );
-            let mut attributes = leadership.context.meta_log.peek(|state| {
-                final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
-                let mut attributes = wanted.of_empty(state, &name)?;
-                if author() == Author::Operator && state.tenants().owning(name.as_str()).is_some() {
-                    attributes.imposed_limits = limits;
-                }
-                Ok::<_, Refusal>(attributes)
-            })?;
-            attributes.file_system = FileSystem::EMPTY.for_kind(parsed(&asked.kind)?);
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::volumes::Create, create)
+        .route(pb::volumes::List, list)
+        .route(pb::volumes::Get, get)
+        .route(pb::volumes::Resize, resize)
+        .route(pb::volumes::Rename, rename)
+        .route(pb::volumes::SetLimits, set_limits)
+        .route(pb::volumes::Label, label)
+        .route(pb::volumes::Protect, protect)
+        .route(pb::volumes::Delete, delete)
+        .into_router()
+}
 
-            let now_ms = unix_ms();
-            let new =
-                NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms };
-            let source = scope::move_source(&asked.move_source)?;
-            Ok(volume(&leadership.volumes.create(new, asked.provisional, source.as_ref()).await?))
-        })
-        .await
-    }
+async fn create(
+    leadership: &Leadership,
+    asked: pb::CreateVolumeRequest,
+) -> Result<pb::Volume, Refusal> {
+    let block_size = match asked.block_size {
+        0 => BlockSize::B512,
+        bytes => BlockSize::from_bytes(bytes).ok_or_else(|| {
+            Refusal::invalid(format!("block size must be 512 or 4096: block_size={bytes}"))
+        })?,
+    };
+    let on_unavailable = match asked.on_unavailable.as_str() {
+        "" => OnUnavailable::Wait,
+        text => text.parse().map_err(Refusal::invalid)?,
+    };
+    let limits: VolumeLimits = asked.limits.parse().map_err(Refusal::invalid)?;
+    let (name, size) = (name(&asked.name)?, asked.size_bytes);
+    let (wanted, final_name) =
+        (attributes(&asked.pool, &asked.labels, asked.encrypt)?, optional_name(&asked.final_name)?);
+    let mut attributes = leadership.context.meta_log.peek(|state| {
+        final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
+        let mut attributes = wanted.of_empty(state, &name)?;
+        if author() == Author::Operator && state.tenants().owning(name.as_str()).is_some() {
+            attributes.imposed_limits = limits;
+        }
+        Ok::<_, Refusal>(attributes)
+    })?;
+    attributes.file_system = FileSystem::EMPTY.for_kind(parsed(&asked.kind)?);
 
-    async fn list(
-        &self,
-        request: Request<pb::ListVolumesRequest>,
-    ) -> Result<Response<pb::ListVolumesReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.list", async {
-            let query = VolumeQuery {
-                prefix: token::prefix(),
-                search: asked.search.to_ascii_lowercase(),
-                pool: optional(&asked.pool)?,
-                selectors: label_list(&asked.selectors)?,
-                order: optional::<Order>(&asked.order)?,
-                after: asked.after,
-                limit: if asked.limit == 0 { usize::MAX } else { asked.limit as usize },
-            };
-            let (page, next) = leadership.volumes.list(&query).await?;
-            Ok(pb::ListVolumesReply { volumes: page.iter().map(volume).collect(), next })
-        })
-        .await
-    }
+    let now_ms = unix_ms();
+    let new = NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms };
+    let source = scope::move_source(&asked.move_source)?;
+    Ok(volume(&leadership.volumes.create(new, asked.provisional, source.as_ref()).await?))
+}
 
-    async fn get(
-        &self,
-        request: Request<pb::GetVolumeRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.get", async {
-            Ok(volume(&leadership.volumes.get(&name(&asked.name)?).await?))
-        })
-        .await
-    }
+async fn list(
+    leadership: &Leadership,
+    asked: pb::ListVolumesRequest,
+) -> Result<pb::ListVolumesReply, Refusal> {
+    let query = VolumeQuery {
+        prefix: token::prefix(),
+        search: asked.search.to_ascii_lowercase(),
+        pool: optional(&asked.pool)?,
+        selectors: label_list(&asked.selectors)?,
+        order: optional::<Order>(&asked.order)?,
+        after: asked.after,
+        limit: if asked.limit == 0 { usize::MAX } else { asked.limit as usize },
+    };
+    let (page, next) = leadership.volumes.list(&query).await?;
+    Ok(pb::ListVolumesReply { volumes: page.iter().map(volume).collect(), next })
+}
 
-    async fn resize(
-        &self,
-        request: Request<pb::ResizeVolumeRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.resize", async {
-            Ok(volume(&leadership.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
-        })
-        .await
-    }
+async fn get(leadership: &Leadership, asked: pb::GetVolumeRequest) -> Result<pb::Volume, Refusal> {
+    Ok(volume(&leadership.volumes.get(&name(&asked.name)?).await?))
+}
 
-    async fn rename(
-        &self,
-        request: Request<pb::RenameVolumeRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.rename", async {
-            let (old, new) = (name(&asked.name)?, name(&asked.new_name)?);
-            Ok(volume(&leadership.volumes.rename(&old, new, asked.force).await?))
-        })
-        .await
-    }
+async fn resize(
+    leadership: &Leadership,
+    asked: pb::ResizeVolumeRequest,
+) -> Result<pb::Volume, Refusal> {
+    Ok(volume(&leadership.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
+}
 
-    async fn set_limits(
-        &self,
-        request: Request<pb::SetLimitsRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.set_limits", async {
-            let changes = asked.changes.parse().map_err(Refusal::invalid)?;
-            Ok(volume(
-                &leadership.volumes.set_limits(&name(&asked.name)?, changes, author()).await?,
-            ))
-        })
-        .await
-    }
+async fn rename(
+    leadership: &Leadership,
+    asked: pb::RenameVolumeRequest,
+) -> Result<pb::Volume, Refusal> {
+    let (old, new) = (name(&asked.name)?, name(&asked.new_name)?);
+    Ok(volume(&leadership.volumes.rename(&old, new, asked.force).await?))
+}
 
-    async fn label(
-        &self,
-        request: Request<pb::LabelRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.label", async {
-            let (name, changes) = (name(&asked.name)?, label_list(&asked.changes)?);
-            let command = |id| AttributeCommand::LabelVolume(id, changes);
-            Ok(volume(
-                &leadership.volumes.set_attributes(&name, "a label", author(), command).await?,
-            ))
-        })
-        .await
-    }
+async fn set_limits(
+    leadership: &Leadership,
+    asked: pb::SetLimitsRequest,
+) -> Result<pb::Volume, Refusal> {
+    let changes = asked.changes.parse().map_err(Refusal::invalid)?;
+    Ok(volume(&leadership.volumes.set_limits(&name(&asked.name)?, changes, author()).await?))
+}
 
-    async fn protect(
-        &self,
-        request: Request<pb::ProtectVolumeRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.protect", async {
-            let (name, command) =
-                (name(&asked.name)?, |id| AttributeCommand::Protect(id, asked.protected));
-            Ok(volume(
-                &leadership.volumes.set_attributes(&name, "protection", author(), command).await?,
-            ))
-        })
-        .await
-    }
+async fn label(leadership: &Leadership, asked: pb::LabelRequest) -> Result<pb::Volume, Refusal> {
+    let (name, changes) = (name(&asked.name)?, label_list(&asked.changes)?);
+    let command = |id| AttributeCommand::LabelVolume(id, changes);
+    Ok(volume(&leadership.volumes.set_attributes(&name, "a label", author(), command).await?))
+}
 
-    async fn delete(
-        &self,
-        request: Request<pb::DeleteVolumeRequest>,
-    ) -> Result<Response<pb::DeleteVolumeReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("volumes.delete", async {
-            let fate = match asked.snapshots.as_str() {
-                "" => None,
-                "delete" => Some(SnapshotDisposal::Delete),
-                "keep" => Some(SnapshotDisposal::Keep),
-                other => {
-                    return Err(Refusal::invalid(format!(
-                        "snapshots must be delete or keep: value={other:.64}"
-                    )));
-                }
-            };
-            let name = name(&asked.name)?;
-            let deleted = leadership.volumes.delete(&name, asked.force, fate, asked.purge);
-            Ok(pb::DeleteVolumeReply { expires_unix_ms: deleted.await? })
-        })
-        .await
-    }
+async fn protect(
+    leadership: &Leadership,
+    asked: pb::ProtectVolumeRequest,
+) -> Result<pb::Volume, Refusal> {
+    let (name, command) = (name(&asked.name)?, |id| AttributeCommand::Protect(id, asked.protected));
+    Ok(volume(&leadership.volumes.set_attributes(&name, "protection", author(), command).await?))
+}
+
+async fn delete(
+    leadership: &Leadership,
+    asked: pb::DeleteVolumeRequest,
+) -> Result<pb::DeleteVolumeReply, Refusal> {
+    let fate = match asked.snapshots.as_str() {
+        "" => None,
+        "delete" => Some(SnapshotDisposal::Delete),
+        "keep" => Some(SnapshotDisposal::Keep),
+        other => {
+            return Err(Refusal::invalid(format!(
+                "snapshots must be delete or keep: value={other:.64}"
+            )));
+        }
+    };
+    let name = name(&asked.name)?;
+    let deleted = leadership.volumes.delete(&name, asked.force, fate, asked.purge);
+    Ok(pb::DeleteVolumeReply { expires_unix_ms: deleted.await? })
 }
 
 /// The message for a volume. The answer to an opened session contains it too.

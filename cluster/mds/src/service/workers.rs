@@ -2,7 +2,9 @@
 
 use super::Service;
 use super::backups::{listed, location, store, tier_settings};
+use super::routes::Routes;
 use crate::ops::context::Context;
+use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::store_query::{Question, Reply, Seen, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use crate::ops::tasks::clipped;
@@ -14,10 +16,11 @@ use crate::state::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question as QuestionMessage;
 use spline_rpc::mds::task_order::Work as WorkMessage;
+use spline_rpc::router::Router;
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Instant;
-use tonic::{Request, Response, Status};
 
 /// Most hurt backups that a task's row names. `backup ls` shows all.
 const HURT_MAX: usize = 16;
@@ -25,105 +28,86 @@ const HURT_MAX: usize = 16;
 /// it can have.
 const NOTES_MAX: usize = 64;
 
-#[tonic::async_trait]
-impl pb::workers_server::Workers for Service {
-    async fn poll(
-        &self,
-        request: Request<pb::PollWorkRequest>,
-    ) -> Result<Response<pb::PollWorkReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("workers.poll", async {
-            let Orders { begin, stop, questions } = leadership.tasks.poll(&report(asked)?).await?;
-            let stopped = |Attempt { task, number }| pb::TaskAttempt {
-                task: task.0,
-                attempt: number,
-                progress: None,
-            };
-            Ok(pb::PollWorkReply {
-                orders: Vec::from_iter(
-                    leadership.context.meta_log.peek(|state| order(state, begin?)),
-                ),
-                stop: stop.into_iter().map(stopped).collect(),
-                questions: questions.into_iter().map(question).collect(),
-                stores: leadership.context.meta_log.peek(watched_stores),
-                has_mirror_work: leadership
-                    .context
-                    .meta_log
-                    .peek(|it| it.level() >= Level::MIRRORS),
-            })
-        })
-        .await
-    }
+pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
+    Routes::new(service)
+        .route(pb::workers::Poll, poll)
+        .route(pb::workers::Finish, finish)
+        .route(pb::workers::Answer, answer)
+        .route(pb::workers::FindLayer, find_layer)
+        .into_router()
+        .with_request_limit(super::REQUEST_BYTES_MAX)
+}
 
-    async fn finish(
-        &self,
-        request: Request<pb::FinishTaskRequest>,
-    ) -> Result<Response<pb::WorkReceipt>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("workers.finish", async {
-            let (attempt, progress) = attempt(asked.attempt.unwrap_or_default());
-            let ending = match asked.failure {
-                None => Ending::Done(findings(asked.outcome.unwrap_or_default())),
-                Some(failure) if failure.transient => Ending::Hindered(clipped(&failure.message)),
-                Some(failure) => Ending::Failed(clipped(&failure.message)),
-            };
-            leadership.tasks.finish(attempt, progress, ending).await.map(|()| pb::WorkReceipt {})
-        })
-        .await
-    }
+async fn poll(
+    leadership: &Leadership,
+    asked: pb::PollWorkRequest,
+) -> Result<pb::PollWorkReply, Refusal> {
+    let Orders { begin, stop, questions } = leadership.tasks.poll(&report(asked)?).await?;
+    let stopped = |Attempt { task, number }| pb::TaskAttempt {
+        task: task.0,
+        attempt: number,
+        progress: None,
+    };
+    Ok(pb::PollWorkReply {
+        orders: Vec::from_iter(leadership.context.meta_log.peek(|state| order(state, begin?))),
+        stop: stop.into_iter().map(stopped).collect(),
+        questions: questions.into_iter().map(question).collect(),
+        stores: leadership.context.meta_log.peek(watched_stores),
+        has_mirror_work: leadership.context.meta_log.peek(|it| it.level() >= Level::MIRRORS),
+    })
+}
 
-    async fn answer(
-        &self,
-        request: Request<pb::StoreAnswer>,
-    ) -> Result<Response<pb::WorkReceipt>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("workers.answer", async {
-            let backups = asked.backups.into_iter().map(listed).collect();
-            let segments = asked.segments.into_iter().map(SegmentIndex::new).collect();
-            let warnings =
-                asked.warnings.iter().take(NOTES_MAX).map(|text| clipped(text)).collect();
-            let (unwritable, same_as) = (clipped(&asked.unwritable), asked.same_as);
-            let reply = Reply {
-                backups,
-                segments,
-                warnings,
-                unwritable,
-                same_as,
-                is_full: asked.full,
-                is_new: asked.is_new,
-                marker: clipped(&asked.marker),
-            };
-            let answer = asked.failure.map(refusal).map_or(Ok(reply), Err);
-            leadership.context.worker_registry().answer(asked.question, answer);
-            Ok(pb::WorkReceipt {})
-        })
-        .await
-    }
+async fn finish(
+    leadership: &Leadership,
+    asked: pb::FinishTaskRequest,
+) -> Result<pb::WorkReceipt, Refusal> {
+    let (attempt, progress) = attempt(asked.attempt.unwrap_or_default());
+    let ending = match asked.failure {
+        None => Ending::Done(findings(asked.outcome.unwrap_or_default())),
+        Some(failure) if failure.transient => Ending::Hindered(clipped(&failure.message)),
+        Some(failure) => Ending::Failed(clipped(&failure.message)),
+    };
+    leadership.tasks.finish(attempt, progress, ending).await.map(|()| pb::WorkReceipt {})
+}
 
-    async fn find_layer(
-        &self,
-        request: Request<pb::FindLayerRequest>,
-    ) -> Result<Response<pb::FindLayerReply>, Status> {
-        let asked = request.into_inner();
-        let leadership = self.leadership().await?;
-        self.serve("workers.find_layer", async {
-            let found = leadership
-                .context
-                .meta_log
-                .read(|state| layer(state, VolumeId::new(asked.volume_id)))
-                .await?;
-            if found.is_err() {
-                // Guests get errors for a layer that is gone, so an old copy must not say that.
-                leadership.context.may_decide().await?;
-                leadership.context.meta_log.peek(MetaState::require_recovered)?;
-            }
-            found
-        })
-        .await
+async fn answer(
+    leadership: &Leadership,
+    asked: pb::StoreAnswer,
+) -> Result<pb::WorkReceipt, Refusal> {
+    let backups = asked.backups.into_iter().map(listed).collect();
+    let segments = asked.segments.into_iter().map(SegmentIndex::new).collect();
+    let warnings = asked.warnings.iter().take(NOTES_MAX).map(|text| clipped(text)).collect();
+    let (unwritable, same_as) = (clipped(&asked.unwritable), asked.same_as);
+    let reply = Reply {
+        backups,
+        segments,
+        warnings,
+        unwritable,
+        same_as,
+        is_full: asked.full,
+        is_new: asked.is_new,
+        marker: clipped(&asked.marker),
+    };
+    let answer = asked.failure.map(refusal).map_or(Ok(reply), Err);
+    leadership.context.worker_registry().answer(asked.question, answer);
+    Ok(pb::WorkReceipt {})
+}
+
+async fn find_layer(
+    leadership: &Leadership,
+    asked: pb::FindLayerRequest,
+) -> Result<pb::FindLayerReply, Refusal> {
+    let found = leadership
+        .context
+        .meta_log
+        .read(|state| layer(state, VolumeId::new(asked.volume_id)))
+        .await?;
+    if found.is_err() {
+        // Guests get errors for a layer that is gone, so an old copy must not say that.
+        leadership.context.may_decide().await?;
+        leadership.context.meta_log.peek(MetaState::require_recovered)?;
     }
+    found
 }
 
 /// Adds the living workers as the members of their copyset, if anybody may read from them.

@@ -121,16 +121,10 @@ impl Store {
     /// # Errors
     /// If the file can not be read or written, another process uses it, or its format is unknown.
     pub fn open(path: &Path) -> io::Result<Self> {
-        // The rows have the secrets of NVMe hosts.
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(OWNER_ONLY)
-            .open(path)?;
+        // The rows have the secrets of NVMe hosts. redb would create the file for all to read.
+        File::options().append(true).create(true).mode(OWNER_ONLY).open(path)?;
         let database =
-            Database::builder().set_cache_size(CACHE_BYTES).create_file(file).map_err(|error| {
+            Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(|error| {
                 failed(&format!("can not open the tables: path={}", path.display()), error)
             })?;
         let store = Self { database };

@@ -105,7 +105,13 @@ pub(super) async fn keep_exchanging_state(services: Arc<Services>, site: Arc<Sit
         }
 
         let (mirror, problem) = (Some(mirror.clone()), Some(problem));
-        _ = services.mds.meet(pb::MeetRequest { mirror, problem, ..Default::default() }).await;
+        _ = services
+            .mds
+            .ensure(
+                pb::mirror_work::Meet,
+                pb::MeetRequest { mirror, problem, ..Default::default() },
+            )
+            .await;
         sleep(PAUSE).await;
     }
 }
@@ -121,12 +127,14 @@ async fn exchange_state(
     let mut news = about.clone();
 
     loop {
-        let own = services.mds.meet(news).await?.own.unwrap_or_default();
+        let own = services.mds.ensure(pb::mirror_work::Meet, news).await?.own.unwrap_or_default();
         let Kind::Side(peer) = connection.ask(Kind::Side(own)).await? else {
             return Err(out_of_turn());
         };
-        let reply =
-            services.mds.meet(pb::MeetRequest { peer: Some(peer), ..about.clone() }).await?;
+        let reply = services
+            .mds
+            .ensure(pb::mirror_work::Meet, pb::MeetRequest { peer: Some(peer), ..about.clone() })
+            .await?;
 
         // A problem stays until what has failed has succeeded.
         let is_solved = match reply.step.clone() {
@@ -137,7 +145,9 @@ async fn exchange_state(
             Some(Step::Offer(offer)) => {
                 connection.send(Kind::Offer(offer)).await.map(|()| false)?
             }
-            Some(Step::Cut(_)) => services.mds.cut(mirror.clone()).await.map(|_| false)?,
+            Some(Step::Cut(_)) => {
+                services.mds.change(pb::mirror_work::Cut, mirror.clone()).await.map(|_| false)?
+            }
             Some(Step::Round(round)) => {
                 let sender = Sender::new(services, site, mirror, &mut connection, reply);
                 sender.send_round(round).await.map(|()| true)?

@@ -2,6 +2,7 @@
 
 use crate::Shared;
 use anyhow::anyhow;
+use spline_rpc::Method;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::mirror_work_client::MirrorWorkClient;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
@@ -17,49 +18,37 @@ pub(super) struct MirrorMds {
     leader: Leader,
 }
 
-macro_rules! calls {
-    ($($name:ident($request:ident) -> $reply:ident, $repeat:ident;)*) => {$(
-        pub(super) async fn $name(&self, message: pb::$request) -> anyhow::Result<pb::$reply> {
-            let send = |mut to: MirrorWorkClient, request| async move { to.$name(request).await };
-            self.ask(Repeat::$repeat, message, send).await
-        }
-    )*};
-}
-
 impl MirrorMds {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self { leader: shared.client.metadata_leader().for_large_messages(CALL_LIMIT), shared }
     }
 
-    calls! {
-        meet(MeetRequest) -> MeetReply, Harmless;
-        cut(MirrorRef) -> MirrorDone, Never;
-        verified(VerifiedRequest) -> MirrorDone, Harmless;
-        accept(AcceptRequest) -> MirrorDone, Harmless;
-        receive(ReceiveRequest) -> ReceiveReply, Harmless;
-        advance(AdvanceRequest) -> MirrorDone, Never;
-    }
-
-    pub(super) async fn poll(
+    /// Makes a call that may be sent again.
+    pub(super) async fn ensure<M: Method>(
         &self,
-        message: pb::PollSitesRequest,
-    ) -> anyhow::Result<Vec<pb::SiteOrder>> {
-        let send = |mut to: MirrorWorkClient, request| async move { to.poll(request).await };
-        Ok(self.ask(Repeat::Harmless, message, send).await?.sites)
+        method: M,
+        request: M::Request,
+    ) -> anyhow::Result<M::Reply> {
+        self.ask(Repeat::Harmless, method, request).await
     }
 
-    async fn ask<M: Clone, T, F>(
+    /// Makes a call that must not take effect twice.
+    pub(super) async fn change<M: Method>(
+        &self,
+        method: M,
+        request: M::Request,
+    ) -> anyhow::Result<M::Reply> {
+        self.ask(Repeat::Never, method, request).await
+    }
+
+    async fn ask<M: Method>(
         &self,
         repeat: Repeat,
-        message: M,
-        send: impl Fn(MirrorWorkClient, Request<M>) -> F,
-    ) -> anyhow::Result<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
+        method: M,
+        request: M::Request,
+    ) -> anyhow::Result<M::Reply> {
         let call = Call { cluster: self.shared.mds.cluster(), repeat };
-        let send = |to, request| send(MirrorWorkClient::new(to), request);
-        match self.leader.ask(call, message, send).await {
+        match self.leader.ask(call, method, request).await {
             Ok(answered) => Ok(answered.message),
             Err(Failure::Refused { status, .. }) => Err(anyhow!("{}", status.message())),
             Err(failure) => Err(anyhow!("{failure}")),

@@ -49,7 +49,8 @@ impl<'a> Receiver<'a> {
         let (mirror, attempt) = (mirror.clone(), rand::random());
         let asked =
             pb::ReceiveRequest { mirror: Some(mirror.clone()), round: Some(round), attempt };
-        let pb::ReceiveReply { position, volumes, holder } = services.mds.receive(asked).await?;
+        let pb::ReceiveReply { position, volumes, holder } =
+            services.mds.ensure(pb::mirror_work::Receive, asked).await?;
 
         let receiver = Self {
             services,
@@ -108,7 +109,11 @@ impl<'a> Receiver<'a> {
 
     async fn advance(&self, position: Option<pb::MirrorPosition>) -> Result<()> {
         let (mirror, attempt) = (Some(self.mirror.clone()), self.attempt);
-        self.services.mds.advance(pb::AdvanceRequest { mirror, attempt, position }).await.map(drop)
+        self.services
+            .mds
+            .change(pb::mirror_work::Advance, pb::AdvanceRequest { mirror, attempt, position })
+            .await
+            .map(drop)
     }
 
     async fn writer_of(&mut self, index: u32) -> Result<Arc<VolumeWriter>> {

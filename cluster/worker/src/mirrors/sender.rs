@@ -120,7 +120,7 @@ impl<'a> Sender<'a> {
             // Another attempt would begin anew, and the rounds would wait for ever.
             let failed =
                 pb::VerifiedRequest { mirror: Some(self.mirror.clone()), ..Default::default() };
-            _ = self.services.mds.verified(failed).await;
+            _ = self.services.mds.ensure(pb::mirror_work::Verified, failed).await;
         }
         self.count("verify", outcome)
     }
@@ -131,7 +131,13 @@ impl<'a> Sender<'a> {
 
         let (Purpose::Verification(point) | Purpose::Round(point)) = self.purpose;
         let (mirror, differing_bytes) = (Some(self.mirror.clone()), self.differing_bytes);
-        self.services.mds.verified(pb::VerifiedRequest { mirror, point, differing_bytes }).await?;
+        self.services
+            .mds
+            .ensure(
+                pb::mirror_work::Verified,
+                pb::VerifiedRequest { mirror, point, differing_bytes },
+            )
+            .await?;
         Ok(())
     }
 
@@ -332,12 +338,15 @@ impl<'a> Sender<'a> {
 
     /// Reports to this cluster's metadata server, and returns this side.
     async fn ensure_wanted(&self, problem: Option<String>) -> Result<Option<pb::MirrorSide>> {
-        let reply = self.services.mds.meet(pb::MeetRequest {
-            mirror: Some(self.mirror.clone()),
-            unsent_bytes: Some(self.unsent_bytes),
-            problem,
-            peer: None,
-        });
+        let reply = self.services.mds.ensure(
+            pb::mirror_work::Meet,
+            pb::MeetRequest {
+                mirror: Some(self.mirror.clone()),
+                unsent_bytes: Some(self.unsent_bytes),
+                problem,
+                peer: None,
+            },
+        );
         let pb::MeetReply { own, pending, verifying, .. } = reply.await?;
 
         let is_wanted = match self.purpose {

@@ -137,7 +137,10 @@ impl Server<'_> {
             }
             Kind::Offer(offer) => {
                 let (mirror, offer) = (Some(self.mirror.clone()), Some(offer));
-                self.services.mds.accept(pb::AcceptRequest { mirror, offer }).await?;
+                self.services
+                    .mds
+                    .ensure(pb::mirror_work::Accept, pb::AcceptRequest { mirror, offer })
+                    .await?;
             }
             Kind::Begin(round) if self.receiver.is_none() => {
                 let begun = Receiver::begin(self.services, self.site, &self.mirror, round);
@@ -179,6 +182,9 @@ impl Server<'_> {
 
     async fn exchange_state(&self, peer: Option<pb::MirrorSide>) -> Result<pb::MeetReply> {
         let mirror = Some(self.mirror.clone());
-        self.services.mds.meet(pb::MeetRequest { mirror, peer, ..Default::default() }).await
+        self.services
+            .mds
+            .ensure(pb::mirror_work::Meet, pb::MeetRequest { mirror, peer, ..Default::default() })
+            .await
     }
 }

@@ -3,6 +3,7 @@
 
 use super::conversions;
 use crate::backup_layers::BackupLocation;
+use spline_rpc::Method;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::workers_client::WorkersClient;
@@ -17,8 +18,6 @@ use tonic::{Code, Request, Response, Status};
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// Longest call: half of the silence after which a task goes to another worker.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// Largest answer: orders with the segments of all layers of the largest volumes.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 pub(crate) struct Mds {
     leader: Leader,
@@ -49,10 +48,7 @@ impl Mds {
     /// The backup that a layer stands for; `None` if nothing needs the layer any more.
     pub(crate) async fn layer(&self, id: VolumeId) -> anyhow::Result<Option<BackupLocation>> {
         let request = pb::FindLayerRequest { volume_id: id.get() };
-        let found = match self
-            .ask(request, |mut to, request| async move { to.find_layer(request).await })
-            .await
-        {
+        let found = match self.ask(pb::workers::FindLayer, request).await {
             Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => {
                 return Ok(None);
             }
@@ -69,16 +65,13 @@ impl Mds {
         report: pb::PollWorkRequest,
     ) -> Result<pb::PollWorkReply, Failure> {
         let request = pb::PollWorkRequest { worker: Some(self.me.clone()), ..report };
-        self.ask(request, |mut to, request| async move { to.poll(request).await }).await
+        self.ask(pb::workers::Poll, request).await
     }
 
     /// Tries until a leader has heard it, so that finished work is not done again.
     pub(super) async fn finish(&self, end: pb::FinishTaskRequest) -> Result<(), Failure> {
         loop {
-            match self
-                .ask(end.clone(), |mut to, request| async move { to.finish(request).await })
-                .await
-            {
+            match self.ask(pb::workers::Finish, end.clone()).await {
                 Err(Failure::Unreachable { .. }) => tokio::time::sleep(PAUSE).await,
                 heard => return heard.map(drop),
             }
@@ -86,24 +79,12 @@ impl Mds {
     }
 
     pub(super) async fn answer(&self, answer: pb::StoreAnswer) -> Result<(), Failure> {
-        self.ask(answer, |mut to, request| async move { to.answer(request).await }).await.map(drop)
+        self.ask(pb::workers::Answer, answer).await.map(drop)
     }
 
-    async fn ask<M: Clone, T, F>(
-        &self,
-        message: M,
-        send: impl Fn(WorkersClient, Request<M>) -> F,
-    ) -> Result<T, Failure>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let send = |to, request| {
-            send(WorkersClient::new(to).max_decoding_message_size(ANSWER_BYTES_MAX), request)
-        };
-        let answered = self
-            .leader
-            .ask(Call { cluster: self.cluster(), repeat: Repeat::Harmless }, message, send)
-            .await?;
+    async fn ask<M: Method>(&self, method: M, request: M::Request) -> Result<M::Reply, Failure> {
+        let call = Call { cluster: self.cluster(), repeat: Repeat::Harmless };
+        let answered = self.leader.ask(call, method, request).await?;
         if let Some(cluster) = answered.cluster {
             self.cluster.get_or_init(|| cluster);
         }

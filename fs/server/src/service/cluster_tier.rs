@@ -58,9 +58,8 @@ impl ClusterTier {
             pb::DescribeTierRequest { volume_id: self.origin.volume, store: place.store.clone() };
         let cluster = self.client.cluster_id();
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
-        let send =
-            |to, request| async move { FileSystemsClient::new(to).describe_tier(request).await };
-        let answer = self.client.metadata_leader().ask(call, request, send).await;
+        let answer =
+            self.client.metadata_leader().ask(call, pb::file_systems::DescribeTier, request).await;
         answer.map(|answer| answer.message).map_err(failed)
     }
 }
@@ -156,9 +155,12 @@ impl TierLink for ClusterTier {
         Box::pin(async move {
             let cluster = self.client.cluster_id();
             let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
-            let send =
-                |to, request| async move { FileSystemsClient::new(to).note_tier(request).await };
-            self.client.metadata_leader().ask(call, request, send).await.map(drop).map_err(failed)
+            self.client
+                .metadata_leader()
+                .ask(call, pb::file_systems::NoteTier, request)
+                .await
+                .map(drop)
+                .map_err(failed)
         })
     }
 }

@@ -131,8 +131,7 @@ impl Session {
         let (request, cluster) =
             (pb::GetVolumeRequest { name: self.name() }, self.client.cluster_id());
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
-        let send = |to, request| async move { VolumesClient::new(to).get(request).await };
-        let answer = self.client.metadata_leader().ask(call, request, send).await;
+        let answer = self.client.metadata_leader().ask(call, pb::volumes::Get, request).await;
         answer.is_ok_and(|it| !matches!(&*it.message.health, "unavailable" | "unknown"))
     }
 

@@ -135,8 +135,8 @@ impl Snapshots {
         let request = pb::LocateFileSystemRequest { volume_id, snapshot_era, ..Default::default() };
         let cluster = self.client.cluster_id();
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
-        let send = |to, request| async move { FileSystemsClient::new(to).locate(request).await };
-        let answer = self.client.metadata_leader().ask(call, request, send).await;
+        let answer =
+            self.client.metadata_leader().ask(call, pb::file_systems::Locate, request).await;
         answer.map(|it| it.message.name).map_err(|failure| failure.to_string())
     }
 

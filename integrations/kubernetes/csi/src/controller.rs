@@ -14,11 +14,9 @@ use crate::metrics::Metrics;
 use crate::names::Prefix;
 use snapshots::Snapshots;
 use spline_admin::MdsClient;
-use spline_rpc::csi::controller_server::{self, ControllerServer};
-use spline_rpc::csi::group_controller_server::{GroupController, GroupControllerServer};
-use spline_rpc::csi::identity_server::IdentityServer;
 use spline_rpc::csi::{self as pb, Empty};
-use tonic::service::Routes;
+use spline_rpc::router::Router;
+use spline_rpc::server::Service;
 use tonic::{Request, Response, Status};
 use volumes::Volumes;
 
@@ -50,15 +48,37 @@ impl Controller {
     }
 
     /// The services, for a socket.
-    pub fn routes(&self) -> Routes {
-        Routes::new(IdentityServer::new(crate::identity::Identity))
-            .add_service(ControllerServer::new(self.clone()))
-            .add_service(GroupControllerServer::new(self.clone()))
+    pub fn routes(&self) -> Service {
+        Router::<Self>::new(self.clone())
+            .route(pb::controller::ControllerGetCapabilities, Self::controller_get_capabilities)
+            .route(pb::controller::CreateVolume, Self::create_volume)
+            .route(pb::controller::DeleteVolume, Self::delete_volume)
+            .route(pb::controller::ValidateVolumeCapabilities, Self::validate_volume_capabilities)
+            .route(pb::controller::ListVolumes, Self::list_volumes)
+            .route(pb::controller::GetCapacity, Self::get_capacity)
+            .route(pb::controller::ControllerExpandVolume, Self::controller_expand_volume)
+            .route(pb::controller::CreateSnapshot, Self::create_snapshot)
+            .route(pb::controller::DeleteSnapshot, Self::delete_snapshot)
+            .route(pb::controller::ListSnapshots, Self::list_snapshots)
+            .route(
+                pb::group_controller::GroupControllerGetCapabilities,
+                Self::group_controller_get_capabilities,
+            )
+            .route(
+                pb::group_controller::CreateVolumeGroupSnapshot,
+                Self::create_volume_group_snapshot,
+            )
+            .route(
+                pb::group_controller::DeleteVolumeGroupSnapshot,
+                Self::delete_volume_group_snapshot,
+            )
+            .route(pb::group_controller::GetVolumeGroupSnapshot, Self::get_volume_group_snapshot)
+            .merge(crate::identity::Identity::router())
+            .into_service()
     }
 }
 
-#[tonic::async_trait]
-impl controller_server::Controller for Controller {
+impl Controller {
     async fn controller_get_capabilities(&self, _: Request<Empty>) -> Answer<pb::Capabilities> {
         Ok(capabilities(&[
             CREATE_DELETE_VOLUME,
@@ -128,8 +148,7 @@ impl controller_server::Controller for Controller {
     }
 }
 
-#[tonic::async_trait]
-impl GroupController for Controller {
+impl Controller {
     async fn group_controller_get_capabilities(
         &self,
         _: Request<Empty>,

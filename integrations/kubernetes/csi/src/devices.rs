@@ -17,13 +17,14 @@ use serde::Deserialize;
 use spline_admin::MdsClient;
 use spline_export::status::{State, Status as Export};
 use spline_nbd_device::{Device, backend};
-use spline_rpc::devices::devices_server::{self, DevicesServer};
+use spline_rpc::devices::devices as methods;
 use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState, ReplicaHealth};
+use spline_rpc::router::Router;
+use spline_rpc::server::Service;
 use spline_types::VolumeName;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
-use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 /// How long a map waits for another node's lease: the default lease, and some more. The kubelet's
@@ -60,8 +61,13 @@ impl Devices {
     }
 
     /// The service, for a socket.
-    pub fn routes(&self) -> Routes {
-        Routes::new(DevicesServer::new(self.clone()))
+    pub fn routes(&self) -> Service {
+        Router::<Self>::new(self.clone())
+            .route(methods::Map, Self::map)
+            .route(methods::Unmap, Self::unmap)
+            .route(methods::Inspect, Self::inspect)
+            .route(methods::Replicas, Self::replicas)
+            .into_service()
     }
 
     /// Checks all devices now and then. Calls `on_ready` once, when the gateway answers and all
@@ -197,8 +203,7 @@ impl Devices {
     }
 }
 
-#[tonic::async_trait]
-impl devices_server::Devices for Devices {
+impl Devices {
     async fn map(&self, request: Request<DeviceRequest>) -> Result<Response<DeviceState>, Status> {
         let DeviceRequest { volume, migrate } = request.into_inner();
         self.change("Map", &volume, |it, name| async move { it.map_volume(&name, migrate).await })

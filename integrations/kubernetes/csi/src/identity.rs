@@ -1,6 +1,7 @@
 //! CSI's Identity service.
 
-use spline_rpc::csi::{self as pb, Empty, identity_server};
+use spline_rpc::csi::{self as pb, Empty};
+use spline_rpc::router::Router;
 use tonic::{Request, Response, Status};
 
 const CONTROLLER_SERVICE: i32 = 1;
@@ -11,8 +12,14 @@ const ONLINE_EXPANSION: i32 = 1;
 #[derive(Debug)]
 pub struct Identity;
 
-#[tonic::async_trait]
-impl identity_server::Identity for Identity {
+impl Identity {
+    pub(crate) fn router() -> Router<Self> {
+        Router::new(Self)
+            .route(pb::identity::GetPluginInfo, Self::get_plugin_info)
+            .route(pb::identity::GetPluginCapabilities, Self::get_plugin_capabilities)
+            .route(pb::identity::Probe, Self::probe)
+    }
+
     async fn get_plugin_info(&self, _: Request<Empty>) -> Result<Response<pb::PluginInfo>, Status> {
         let (name, vendor_version) = (crate::DRIVER.into(), spline_process::VERSION.into());
         Ok(Response::new(pb::PluginInfo { name, vendor_version }))

@@ -24,12 +24,11 @@ use crate::names;
 use crate::status::{internal, required};
 use shared::SharedVolume;
 use spline_admin::MdsClient;
-use spline_rpc::csi::identity_server::IdentityServer;
-use spline_rpc::csi::node_server::{self, NodeServer};
 use spline_rpc::csi::{self as pb, Empty};
+use spline_rpc::router::Router;
+use spline_rpc::server::Service;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use volume::NodeVolume;
@@ -70,10 +69,20 @@ pub struct Node {
 
 impl Node {
     /// The services of a node, for a socket.
-    pub fn routes(settings: NodeSettings, metrics: Metrics) -> Routes {
+    pub fn routes(settings: NodeSettings, metrics: Metrics) -> Service {
         let (busy, questions) = Default::default();
         let node = Self { settings: Arc::new(settings), busy, questions, metrics };
-        Routes::new(IdentityServer::new(Identity)).add_service(NodeServer::new(node))
+        Router::<Self>::new(node)
+            .route(pb::node::NodeGetCapabilities, Self::node_get_capabilities)
+            .route(pb::node::NodeGetInfo, Self::node_get_info)
+            .route(pb::node::NodeStageVolume, Self::node_stage_volume)
+            .route(pb::node::NodeUnstageVolume, Self::node_unstage_volume)
+            .route(pb::node::NodePublishVolume, Self::node_publish_volume)
+            .route(pb::node::NodeUnpublishVolume, Self::node_unpublish_volume)
+            .route(pb::node::NodeGetVolumeStats, Self::node_get_volume_stats)
+            .route(pb::node::NodeExpandVolume, Self::node_expand_volume)
+            .merge(Identity::router())
+            .into_service()
     }
 
     fn volume(&self, id: &str) -> Result<NodeVolume, Status> {
@@ -106,8 +115,7 @@ impl Node {
     }
 }
 
-#[tonic::async_trait]
-impl node_server::Node for Node {
+impl Node {
     async fn node_get_capabilities(&self, _: Request<Empty>) -> Answer<pb::Capabilities> {
         Ok(capabilities(&[
             STAGE_UNSTAGE_VOLUME,

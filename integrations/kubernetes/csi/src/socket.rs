@@ -1,10 +1,10 @@
 //! gRPC on unix sockets.
 
 use anyhow::Context;
+use spline_rpc::server::Service;
 use std::path::Path;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
-use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint, Server};
 
 /// Calls of one connection at a time. A kubelet makes one for each volume.
@@ -16,7 +16,7 @@ const CALLS_MAX: u32 = 256;
 /// If the socket can not be made.
 pub fn serve(
     path: &Path,
-    routes: Routes,
+    routes: Service,
 ) -> anyhow::Result<impl Future<Output = anyhow::Result<()>> + use<>> {
     let listen = || {
         path.parent().map(std::fs::create_dir_all).transpose()?;
@@ -26,8 +26,8 @@ pub fn serve(
     };
     let listener = listen().with_context(|| format!("can not listen: path={}", path.display()))?;
 
-    let router = Server::builder().max_concurrent_streams(CALLS_MAX).add_routes(routes);
-    Ok(async { Ok(router.serve_with_incoming(UnixListenerStream::new(listener)).await?) })
+    let server = Server::builder().max_concurrent_streams(CALLS_MAX);
+    Ok(async { Ok(server.serve_with_incoming(routes, UnixListenerStream::new(listener)).await?) })
 }
 
 /// A connection that is made when it is used, and again after its server was replaced.

@@ -5,12 +5,12 @@
 
 use super::Caller;
 use crate::server::Connection;
+use crate::server::Incoming;
 use std::io;
 use std::mem::size_of;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
-use tokio_stream::Stream;
 
 /// Pause after a failed accept, most likely because the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -19,22 +19,23 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If this runtime can not use the socket.
-pub fn incoming(
-    listener: std::os::unix::net::UnixListener,
-) -> io::Result<impl Stream<Item = Connection> + Send> {
+pub fn incoming(listener: std::os::unix::net::UnixListener) -> io::Result<Incoming> {
     listener.set_nonblocking(true)?;
-    Ok(futures_util::stream::unfold(UnixListener::from_std(listener)?, |listener| async move {
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) => {
-                    let caller = caller_of(&stream);
-                    return Some((Connection::new(stream, caller), listener));
+    Ok(Box::pin(futures_util::stream::unfold(
+        UnixListener::from_std(listener)?,
+        |listener| async move {
+            loop {
+                match listener.accept().await {
+                    Ok((stream, _)) => {
+                        let caller = caller_of(&stream);
+                        return Some((Connection::new(stream, caller), listener));
+                    }
+                    Err(error) => tracing::warn!(%error, "could not accept a connection"),
                 }
-                Err(error) => tracing::warn!(%error, "could not accept a connection"),
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-        }
-    }))
+        },
+    )))
 }
 
 fn caller_of(stream: &UnixStream) -> Caller {

@@ -7,7 +7,6 @@
 
 use super::blocking;
 use crate::mds as pb;
-use crate::mds::hosts_client::HostsClient;
 use crate::metadata_leader::{Call, Failure, Leader};
 use spline_trust::{Certificate, Credentials, HostDir, HostKey, HostLock, Trust, TrustError};
 use std::sync::Arc;
@@ -35,9 +34,7 @@ pub(super) async fn renew(
         generation: host.generation.get(),
         public_key: key.public().as_bytes().to_vec(),
     };
-    let asked = leader.ask(call, request, |channel, request| async move {
-        HostsClient::new(channel).renew(request).await
-    });
+    let asked = leader.ask(call, pb::hosts::Renew, request);
     let issued = asked.await?.message;
     let authorities = issued.authorities.iter().map(certificate).collect::<Result<_, _>>()?;
     let (new, trust) =

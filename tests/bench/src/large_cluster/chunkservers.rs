@@ -141,9 +141,7 @@ impl Simulated {
                 continue;
             }
 
-            let asked = leader.ask(CALL, self.report.clone(), |to, request| async {
-                ClusterClient::new(to).heartbeat(request).await
-            });
+            let asked = leader.ask(CALL, pb::cluster::Heartbeat, self.report.clone());
             let answered = asked.await;
             let mut metrics = metrics.lock().unwrap_or_else(PoisonError::into_inner);
             match answered {

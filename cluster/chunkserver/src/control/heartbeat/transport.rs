@@ -14,8 +14,6 @@ use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
 use spline_rpc::fault::cause_of;
-use spline_rpc::mds::cluster_client::ClusterClient;
-use spline_rpc::mds::disks_client::DisksClient;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
 use spline_rpc::metadata_leader::is_passing;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
@@ -30,9 +28,6 @@ const SERVERS_FILE: &str = "mds.servers";
 /// Longest wait for an answer: a little more than two heartbeats, so that a slow leader is not
 /// asked twice.
 const ANSWER: Duration = Duration::from_millis(2500);
-
-/// Largest answer to a heartbeat. Orders to salvage name each volume that must be fenced.
-const ORDERS_BYTES_MAX: usize = 64 << 20;
 
 /// The failure domain of a new chunkserver for which none is configured.
 const ZONE: &str = "default";
@@ -131,10 +126,7 @@ impl MdsClient {
             keeps_zone: zone.is_empty(),
             class: class.to_owned(),
         };
-
-        let send =
-            |channel, request| async move { ClusterClient::new(channel).register(request).await };
-        let answer = self.leader.ask(self.call(), request, send).await?;
+        let answer = self.leader.ask(self.call(), pb::cluster::Register, request).await?;
         let reply = answer.message;
         if reply.chunkserver_id == 0 {
             return Err(MdsError::Unavailable("the metadata server gave id 0".into()));
@@ -173,10 +165,8 @@ impl MdsClient {
             old_copy: told.is_old_copy,
             accepts_old_copy: told.accepts_old_copy,
         };
-        let send =
-            |channel, request| async move { DisksClient::new(channel).announce(request).await };
 
-        match self.leader.ask(self.call(), request, send).await {
+        match self.leader.ask(self.call(), pb::disks::Announce, request).await {
             Ok(answer) => Ok(refusal_of(answer.message)),
             // An older build does not know the call, or who may make it.
             Err(Failure::Refused { status, .. }) if !is_passing(&status) => {
@@ -196,12 +186,8 @@ impl MdsClient {
     ) -> Result<Result<Orders, Refusal>, MdsError> {
         let Revision { history, revision } = self.seen;
         let request = pb::HeartbeatRequest { history, revision, ..request_of(report) };
-        let send = |channel, request| async move {
-            let mut client =
-                ClusterClient::new(channel).max_decoding_message_size(ORDERS_BYTES_MAX);
-            client.heartbeat(request).await
-        };
-        let mut reply = self.leader.ask(self.call(), request, send).await?.message;
+        let mut reply =
+            self.leader.ask(self.call(), pb::cluster::Heartbeat, request).await?.message;
         if let Some(refusal) = reply.refusal.take().and_then(refusal_of) {
             return Ok(Err(refusal));
         }

@@ -6,7 +6,6 @@ use super::{Inventory, RecoveryReport, RecoveryRequest, VolumeInventory};
 use crate::control::address_book::{PeerAddress, Revision};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::recovery_client::RecoveryClient;
 use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_types::{CopysetId, VolumeId};
 use spline_wire::Identity;
@@ -15,8 +14,6 @@ use std::time::Duration;
 
 /// Longest time for a call: the largest catalogue over a busy network.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Largest answer: the catalogue of 100,000 open volumes with the longest names.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// The metadata servers.
 pub(crate) struct Mds {
@@ -74,12 +71,7 @@ impl Mds {
         };
 
         let call = Call { cluster: self.cluster.as_ref(), repeat: Repeat::Harmless };
-        let asked = self.leader.ask(call, message, |channel, request| async move {
-            RecoveryClient::new(channel)
-                .max_decoding_message_size(ANSWER_BYTES_MAX)
-                .attend(request)
-                .await
-        });
+        let asked = self.leader.ask(call, pb::recovery::Attend, message);
         let reply = asked
             .await
             .inspect_err(|failure| tracing::debug!(?failure, "no catalogue and no census"))

@@ -1,6 +1,6 @@
 //! The calls about eras and snapshots, and the translation of layers. Part of the metadata client.
 
-use super::{ANSWER_BYTES_MAX, Mds, block_size, policy};
+use super::{Mds, block_size, policy};
 use crate::eras::{Hold, SessionEra};
 use crate::layer::{Layer, Segments};
 use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
@@ -33,8 +33,7 @@ impl Mds {
                 hold: HOLDS.iter().find(|pair| pair.0 == hold).map_or(0, |pair| pair.1.into()),
             };
         let request = pb::FollowErasRequest { sessions: sessions.iter().map(report).collect() };
-        let send = |channel, request| async move { eras(channel).follow(request).await };
-        let (_, reply) = self.ask("follow", request, send).await?;
+        let (_, reply) = self.ask("follow", pb::eras::Follow, request).await?;
         let order = |order: pb::SessionEra| SessionEra {
             session: (VolumeId::new(order.volume_id), Epoch::new(order.epoch)),
             era: Era::new(order.era),
@@ -56,12 +55,11 @@ impl Mds {
             WhichSnapshot::Named(name) => (name.to_string(), None),
             WhichSnapshot::Known(volume, era) => (String::new(), Some(snapshot_ref((volume, era)))),
         };
-        let send = |channel, request| async move { eras(channel).open_snapshot(request).await };
         let (from, reply) = self
             .ask(
                 "open_snapshot",
+                pb::eras::OpenSnapshot,
                 pb::OpenSnapshotRequest { name, known, reader, knows_keys: true },
-                send,
             )
             .await?;
         let opened = opened(reply)
@@ -82,13 +80,10 @@ impl Mds {
     ) -> Result<bool, MetaError> {
         let request =
             pb::KeepSnapshotRequest { snapshot: Some(snapshot_ref(snapshot)), reader, done };
-        let send = |channel, request| async move { eras(channel).keep_snapshot(request).await };
-        self.ask("keep_snapshot", request, send).await.map(|(_, reply)| !reply.gone)
+        self.ask("keep_snapshot", pb::eras::KeepSnapshot, request)
+            .await
+            .map(|(_, reply)| !reply.gone)
     }
-}
-
-fn eras(channel: Channel) -> ErasClient {
-    ErasClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
 const fn snapshot_ref((volume, era): (VolumeId, Era)) -> pb::SnapshotRef {

@@ -72,8 +72,6 @@ impl Mds {
             unlisted: raw(unlisted),
             with_older: raw(with_older),
         };
-        let send =
-            |channel, request| async move { SalvageClient::new(channel).report(request).await };
-        self.ask("report_evidence", request, send).await.map(drop)
+        self.ask("report_evidence", pb::salvage::Report, request).await.map(drop)
     }
 }

@@ -1,6 +1,6 @@
 //! The calls of a migration's destination. Part of the metadata client.
 
-use super::{Mds, described, explained, opened, sessions};
+use super::{Mds, described, explained, opened};
 use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use spline_rpc::mds as pb;
 use spline_types::limits::SEGMENT_CHUNKS;
@@ -18,8 +18,7 @@ impl Mds {
     ) -> Result<OpenedSession, MetaError> {
         let ask = |open| {
             let request = pb::WaitForVolumeRequest { open: Some(open), waiter, segments_known };
-            let send = |channel, request| async move { sessions(channel).wait(request).await };
-            self.ask("wait", request, send)
+            self.ask("wait", pb::sessions::Wait, request)
         };
         let request = self.opening(volume, gateway, options);
         self.negotiate(request, ask, |reply| described(unfolded(reply)))
@@ -33,8 +32,7 @@ impl Mds {
         waiter: u64,
     ) -> Result<(), MetaError> {
         let request = pb::StopWaitingRequest { volume_id: volume.get(), waiter };
-        let send = |channel, request| async move { sessions(channel).stop_waiting(request).await };
-        self.ask("stop_waiting", request, send).await.map(drop)
+        self.ask("stop_waiting", pb::sessions::StopWaiting, request).await.map(drop)
     }
 
     pub(crate) async fn take_over(
@@ -44,8 +42,7 @@ impl Mds {
         options: SessionOptions,
     ) -> Result<OpenedSession, MetaError> {
         let request = self.opening(volume, gateway, options);
-        let send = |channel, request| async move { sessions(channel).take_over(request).await };
-        let ask = |request| self.ask("take_over", request, send);
+        let ask = |request| self.ask("take_over", pb::sessions::TakeOver, request);
         self.negotiate(request, ask, |reply| opened(unfolded(reply)))
             .await
             .map_err(explained("a migration"))

@@ -1,6 +1,7 @@
 //! Tests of the metadata client that need no server: errors name addresses, answers are checked.
 
 use super::*;
+use spline_rpc::router::Router;
 use spline_types::Fault;
 
 fn mds(addresses: &[&str]) -> Mds {
@@ -102,9 +103,15 @@ impl Server {
         server.becomes(cluster);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let address = listener.local_addr().expect("bound").to_string();
-        let serving = tonic::transport::Server::builder()
-            .add_service(pb::sessions_server::SessionsServer::new(server.clone()))
-            .serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener));
+        let router = Router::<Self>::new(server.clone())
+            .route(pb::sessions::Open, Self::open)
+            .route(pb::sessions::Renew, Self::renew)
+            .route(pb::sessions::Close, Self::close)
+            .route(pb::sessions::AllocateSegment, Self::allocate_segment);
+        let serving = tonic::transport::Server::builder().serve_with_incoming(
+            router.into_service(),
+            tonic::transport::server::TcpIncoming::from(listener),
+        );
         tokio::spawn(serving);
         (server, address)
     }
@@ -122,8 +129,7 @@ impl Server {
     }
 }
 
-#[tonic::async_trait]
-impl pb::sessions_server::Sessions for Server {
+impl Server {
     async fn open(
         &self,
         _: Request<pb::OpenSessionRequest>,
@@ -167,34 +173,6 @@ impl pb::sessions_server::Sessions for Server {
         let mut refused = Status::failed_precondition("no such session");
         *refused.metadata_mut() = self.named(()).metadata().clone();
         Err(refused)
-    }
-
-    async fn wait(
-        &self,
-        _: Request<pb::WaitForVolumeRequest>,
-    ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn stop_waiting(
-        &self,
-        _: Request<pb::StopWaitingRequest>,
-    ) -> Result<Response<pb::StopWaitingReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn record_move(
-        &self,
-        _: Request<pb::RecordMoveRequest>,
-    ) -> Result<Response<pb::RecordMoveReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn take_over(
-        &self,
-        _: Request<pb::OpenSessionRequest>,
-    ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        Err(Status::unimplemented(""))
     }
 
     async fn allocate_segment(

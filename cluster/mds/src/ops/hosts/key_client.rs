@@ -25,9 +25,7 @@ impl KeyClient {
         let request =
             pb::FetchKeysRequest { authorities: wanted.iter().map(ToString::to_string).collect() };
         let call = Call { cluster: None, repeat: Repeat::Harmless };
-        let asked = self.0.ask(call, request, |channel, request| async move {
-            HostsClient::new(channel).fetch_keys(request).await
-        });
+        let asked = self.0.ask(call, pb::hosts::FetchKeys, request);
         let reply = tokio::time::timeout(LIMIT, asked).await.ok()?.ok()?.message;
         let keys =
             reply.keys.values().filter_map(|text| Authority::decode(text).ok()).map(keyring::entry);

@@ -3,13 +3,12 @@
 
 use crate::storage::audited_call::sanitizer::Details;
 use prost::Message;
-use spline_rpc::mds as pb;
+use spline_rpc::{Method, mds as pb};
 use std::collections::{BTreeMap, HashMap};
 
 /// An audited call.
 pub(super) struct Action {
-    /// Its path within the package.
-    call: &'static str,
+    pub(super) path: &'static str,
     /// Its name in the log.
     pub(super) name: &'static str,
     /// Reads its request. `None` if this one is not audited, or is no such message, which the
@@ -17,126 +16,127 @@ pub(super) struct Action {
     pub(super) details: fn(&[u8]) -> Option<Details>,
 }
 
-/// Rows are `call => name, request { fields }`, and `if flag` if only requests with that flag
+impl Action {
+    /// The part of its path that names its service.
+    pub(super) fn service(&self) -> &'static str {
+        self.path.rsplit_once('/').map_or(self.path, |(service, _)| service)
+    }
+}
+
+/// Rows are `call => name { fields of the request }`, and `if flag` if only requests with that flag
 /// count.
 macro_rules! actions {
-    (
-        $($call:literal => $name:literal, $request:ident { $($field:ident),* } $(if $flag:ident $(.$test:ident())?)?;)*
-    ) => {
+    ($(
+        $service:ident::$call:ident => $name:literal { $($field:ident),* }
+        $(if $flag:ident $(.$test:ident())?)?;
+    )*) => {
         &[$(Action {
-            call: $call,
+            path: pb::$service::$call::PATH,
             name: $name,
             details: |bytes| {
-                let pb::$request { $($field,)* $($flag,)? .. } = Message::decode(bytes).ok()?;
-                $($flag$(.$test())?.then_some(())?;)?
-                Some(details(&[$((stringify!($field), &$field)),*]))
+                let _asked = <pb::$service::$call as Method>::Request::decode(bytes).ok()?;
+                $(_asked.$flag$(.$test())?.then_some(())?;)?
+                Some(details(&[$((stringify!($field), &_asked.$field)),*]))
             },
         }),*]
     };
 }
 
 const ACTIONS: &[Action] = actions! {
-    "Volumes/Create" => "volume.create",
-        CreateVolumeRequest { name, size_bytes, limits, pool, encrypt, kind };
-    "Volumes/Resize" => "volume.resize", ResizeVolumeRequest { name, size_bytes };
-    "Volumes/Rename" => "volume.rename", RenameVolumeRequest { name, new_name, force };
-    "Volumes/SetLimits" => "volume.limit", SetLimitsRequest { name, changes };
-    "Volumes/Delete" => "volume.delete", DeleteVolumeRequest { name, force, snapshots, purge };
-    "Volumes/Label" => "volume.label", LabelRequest { name, changes };
-    "Volumes/Protect" => "volume.protect", ProtectVolumeRequest { name, protected };
-    "Moves/Start" => "volume.move", StartMoveRequest { name, pool, encrypt };
-    "Moves/Cancel" => "volume.cancel_move", GetVolumeRequest { name };
-    "Moves/Complete" => "volume.complete_move", GetVolumeRequest { name };
-    "Trash/Restore" => "trash.restore", RestoreTrashRequest { id, name };
-    "Trash/Purge" => "trash.purge", PurgeTrashRequest {};
-    "Pools/Create" => "pool.create", PoolRequest { name, class, replicas };
-    "Pools/Set" => "pool.set", PoolRequest { name, class, replicas, new_name };
-    "Pools/Remove" => "pool.remove", RemovePoolRequest { name };
-    "Quotas/Set" => "quota.set", SetQuotaRequest { prefix, max_bytes, max_volumes };
-    "Keys/Add" => "key.add", AddKeyRequest { name };
-    "Keys/Rotate" => "key.rotate", RotateKeyRequest { name, force };
-    "Keys/Remove" => "key.remove", RemoveKeyRequest { name };
-    "Keys/Require" => "pool.encrypt", RequireEncryptionRequest { pool, encrypt };
-    "Keys/DeclarePlain" => "volume.declare_plain", DeclarePlainRequest { volume };
-    "Nvme/Export" => "nvme.export", ExportNvmeRequest { volume, portals, hosts, networks, force };
-    "Nvme/Allow" => "nvme.allow", AllowNvmeRequest { volume, host, secret, networks };
-    "Nvme/Deny" => "nvme.deny", DenyNvmeRequest { volume, host };
-    "Nvme/Remove" => "nvme.remove", RemoveNvmeRequest { volume, force };
-    "FileSystems/Adopt" => "fs.adopt", AdoptFileSystemRequest { name };
-    "Sessions/Open" => "volume.force_open", OpenSessionRequest { volume, gateway } if force;
-    "Sessions/TakeOver" => "volume.take_over", OpenSessionRequest { volume, gateway };
-    "Snapshots/Create" => "snapshot.create", CreateSnapshotsRequest { force, names };
-    "Snapshots/Rename" => "snapshot.rename", RenameSnapshotRequest { name, new_name };
-    "Snapshots/Label" => "snapshot.label", LabelRequest { name, changes };
-    "Snapshots/Delete" => "snapshot.delete", SnapshotRequest { name };
-    "Snapshots/Rollback" => "snapshot.rollback", RollbackRequest { name, force };
-    "Snapshots/CreateClone" => "volume.clone",
-        CreateCloneRequest { source, name, size_bytes, pool };
-    "Cluster/Remove" => "disk.lose", RemoveChunkserverRequest { chunkserver_id, force };
-    "Cluster/Upgrade" => "cluster.upgrade", UpgradeClusterRequest { force };
-    "Cluster/Scrub" => "cluster.scrub", ScrubRequest { volume, bytes_per_second };
-    "Disks/Drain" => "disk.drain", DisksRequest { what };
-    "Disks/Keep" => "disk.keep", DisksRequest { what };
-    "Disks/Forget" => "disk.remove", DisksRequest { what };
-    "Disks/Lose" => "disk.lose", DisksRequest { what, force };
-    "Disks/Maintain" => "disk.maintain", MaintainDisksRequest { what, seconds };
-    "Disks/BalanceLeaders" => "cluster.balance", BalanceLeadersRequest {};
-    "Salvage/Run" => "cluster.salvage", SalvageRequest { chunkservers } if confirmed;
-    "Salvage/AcceptLoss" => "volume.accept_loss", GetVolumeRequest { name };
-    "Members/Set" => "cluster.set", ClusterSettings { values };
-    "Members/Remove" => "mds.remove", RemoveMemberRequest { id };
-    "Recovery/Backup" => "mds.backup", BackupRequest {};
-    "Recovery/AcceptLoss" => "mds.accept_loss", AcceptLossRequest {} if confirmed;
-    "FileSystems/Evict" => "fs.evict", EvictMountsRequest { name, host, force };
-    "FileSystems/SetQuota" => "fs.quota", SetDirectoryQuotaRequest { name, path, bytes_max, files_max };
-    "FileSystems/Walk" => "fs.walk", WalkFilesRequest { name, action, path } if cursor.is_empty();
-    "FileSystems/SetTier" => "fs.tier", SetTierRequest { name, off, store, after_seconds, keep_seconds, take_over };
-    "Tasks/Flatten" => "volume.flatten", FlattenRequest { volume };
-    "Tasks/Cancel" => "task.cancel", TaskRequest { id };
-    "Backups/AddStore" => "store.add", BackupStore { name, url, endpoint };
-    "Backups/RemoveStore" => "store.remove", RemoveStoreRequest { name };
-    "Backups/Sweep" => "store.sweep", SweepStoreRequest { store, all_clusters };
-    "Backups/Create" => "backup.create", CreateBackupRequest { source, store, name, full };
-    "Backups/Delete" => "backup.delete", DeleteBackupRequest { id, store, pin };
-    "Backups/Restore" => "backup.restore", RestoreBackupRequest { id, store, volume, lazy, pool };
-    "Backups/Verify" => "backup.verify", VerifyBackupsRequest { id, store, percent };
-    "Schedules/Set" => "schedule.set", SetScheduleRequest { volume, backups, store, rule };
-    "Tenants/Add" => "tenant.add", TenantRequest
-        { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
-    "Tenants/Set" => "tenant.set", TenantRequest
-        { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
-    "Tenants/Remove" => "tenant.remove", NamedTenant { name };
-    "Tenants/CollectGarbage" => "tenant.gc", NamedTenant { name };
-    "Sites/Add" => "site.add", SiteRequest
-        { name, fingerprint, prefix, pool, rate_bytes, addresses };
-    "Sites/Set" => "site.set", SiteRequest
-        { name, fingerprint, prefix, pool, rate_bytes, addresses };
-    "Sites/Remove" => "site.remove", NamedSite { name };
-    "Mirrors/Add" => "mirror.add", AddMirrorRequest { name, site, every_ms, volumes };
-    "Mirrors/Remove" => "mirror.remove", MirrorRequest { name };
-    "Mirrors/Pause" => "mirror.pause", MirrorRequest { name };
-    "Mirrors/Resume" => "mirror.resume", MirrorRequest { name };
-    "Mirrors/Verify" => "mirror.verify", MirrorRequest { name };
-    "Mirrors/Test" => "mirror.test", TestMirrorRequest { name, prefix };
-    "Mirrors/Promote" => "mirror.promote", MirrorRequest { name, force };
-    "Mirrors/Demote" => "mirror.demote", MirrorRequest { name, force };
-    "Tokens/Add" => "token.add", AddTokenRequest { name, role, prefix, seconds, tenant };
-    "Tokens/Remove" => "token.remove", RemoveTokenRequest { name };
-    "Tokens/LinkAsAdmin" => "token.link", LinkRequest { seconds };
-    "Hosts/Add" => "host.add", AddHostsRequest { all, tenant, roles, names };
-    "Hosts/Join" => "host.join", JoinHostRequest {};
-    "Hosts/Remove" => "host.remove", RemoveHostRequest { name, force };
-    "Hosts/OrderRenewal" => "host.renew", OrderRenewalRequest { names };
-    "Hosts/MoveDisks" => "host.adopt", MoveDisksRequest { host, chunkservers };
-    "Hosts/Close" => "cluster.close", CloseClusterRequest { force };
-    "Hosts/Open" => "cluster.open", OpenClusterRequest { seconds, networks };
-    "Hosts/ReplaceAuthority" => "authority.replace", ReplaceAuthorityRequest {};
+    volumes::Create => "volume.create" { name, size_bytes, limits, pool, encrypt, kind };
+    volumes::Resize => "volume.resize" { name, size_bytes };
+    volumes::Rename => "volume.rename" { name, new_name, force };
+    volumes::SetLimits => "volume.limit" { name, changes };
+    volumes::Delete => "volume.delete" { name, force, snapshots, purge };
+    volumes::Label => "volume.label" { name, changes };
+    volumes::Protect => "volume.protect" { name, protected };
+    moves::Start => "volume.move" { name, pool, encrypt };
+    moves::Cancel => "volume.cancel_move" { name };
+    moves::Complete => "volume.complete_move" { name };
+    trash::Restore => "trash.restore" { id, name };
+    trash::Purge => "trash.purge" {};
+    pools::Create => "pool.create" { name, class, replicas };
+    pools::Set => "pool.set" { name, class, replicas, new_name };
+    pools::Remove => "pool.remove" { name };
+    quotas::Set => "quota.set" { prefix, max_bytes, max_volumes };
+    keys::Add => "key.add" { name };
+    keys::Rotate => "key.rotate" { name, force };
+    keys::Remove => "key.remove" { name };
+    keys::Require => "pool.encrypt" { pool, encrypt };
+    keys::DeclarePlain => "volume.declare_plain" { volume };
+    nvme::Export => "nvme.export" { volume, portals, hosts, networks, force };
+    nvme::Allow => "nvme.allow" { volume, host, secret, networks };
+    nvme::Deny => "nvme.deny" { volume, host };
+    nvme::Remove => "nvme.remove" { volume, force };
+    file_systems::Adopt => "fs.adopt" { name };
+    sessions::Open => "volume.force_open" { volume, gateway } if force;
+    sessions::TakeOver => "volume.take_over" { volume, gateway };
+    snapshots::Create => "snapshot.create" { force, names };
+    snapshots::Rename => "snapshot.rename" { name, new_name };
+    snapshots::Label => "snapshot.label" { name, changes };
+    snapshots::Delete => "snapshot.delete" { name };
+    snapshots::Rollback => "snapshot.rollback" { name, force };
+    snapshots::CreateClone => "volume.clone" { source, name, size_bytes, pool };
+    cluster::Remove => "disk.lose" { chunkserver_id, force };
+    cluster::Upgrade => "cluster.upgrade" { force };
+    cluster::Scrub => "cluster.scrub" { volume, bytes_per_second };
+    disks::Drain => "disk.drain" { what };
+    disks::Keep => "disk.keep" { what };
+    disks::Forget => "disk.remove" { what };
+    disks::Lose => "disk.lose" { what, force };
+    disks::Maintain => "disk.maintain" { what, seconds };
+    disks::BalanceLeaders => "cluster.balance" {};
+    salvage::Run => "cluster.salvage" { chunkservers } if confirmed;
+    salvage::AcceptLoss => "volume.accept_loss" { name };
+    members::Set => "cluster.set" { values };
+    members::Remove => "mds.remove" { id };
+    recovery::Backup => "mds.backup" {};
+    recovery::AcceptLoss => "mds.accept_loss" {} if confirmed;
+    file_systems::Evict => "fs.evict" { name, host, force };
+    file_systems::SetQuota => "fs.quota" { name, path, bytes_max, files_max };
+    file_systems::Walk => "fs.walk" { name, action, path } if cursor.is_empty();
+    file_systems::SetTier => "fs.tier" { name, off, store, after_seconds, keep_seconds, take_over };
+    tasks::Flatten => "volume.flatten" { volume };
+    tasks::Cancel => "task.cancel" { id };
+    backups::AddStore => "store.add" { name, url, endpoint };
+    backups::RemoveStore => "store.remove" { name };
+    backups::Sweep => "store.sweep" { store, all_clusters };
+    backups::Create => "backup.create" { source, store, name, full };
+    backups::Delete => "backup.delete" { id, store, pin };
+    backups::Restore => "backup.restore" { id, store, volume, lazy, pool };
+    backups::Verify => "backup.verify" { id, store, percent };
+    schedules::Set => "schedule.set" { volume, backups, store, rule };
+    tenants::Add => "tenant.add" { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
+    tenants::Set => "tenant.set" { name, max_bytes, max_volumes, max_stored_bytes, pool, key };
+    tenants::Remove => "tenant.remove" { name };
+    tenants::CollectGarbage => "tenant.gc" { name };
+    sites::Add => "site.add" { name, fingerprint, prefix, pool, rate_bytes, addresses };
+    sites::Set => "site.set" { name, fingerprint, prefix, pool, rate_bytes, addresses };
+    sites::Remove => "site.remove" { name };
+    mirrors::Add => "mirror.add" { name, site, every_ms, volumes };
+    mirrors::Remove => "mirror.remove" { name };
+    mirrors::Pause => "mirror.pause" { name };
+    mirrors::Resume => "mirror.resume" { name };
+    mirrors::Verify => "mirror.verify" { name };
+    mirrors::Test => "mirror.test" { name, prefix };
+    mirrors::Promote => "mirror.promote" { name, force };
+    mirrors::Demote => "mirror.demote" { name, force };
+    tokens::Add => "token.add" { name, role, prefix, seconds, tenant };
+    tokens::Remove => "token.remove" { name };
+    tokens::LinkAsAdmin => "token.link" { seconds };
+    hosts::Add => "host.add" { all, tenant, roles, names };
+    hosts::Join => "host.join" {};
+    hosts::Remove => "host.remove" { name, force };
+    hosts::OrderRenewal => "host.renew" { names };
+    hosts::MoveDisks => "host.adopt" { host, chunkservers };
+    hosts::Close => "cluster.close" { force };
+    hosts::Open => "cluster.open" { seconds, networks };
+    hosts::ReplaceAuthority => "authority.replace" {};
 };
 
 /// The row for the path of a request.
 pub(super) fn of(path: &str) -> Option<&'static Action> {
-    let call = path.strip_prefix("/spline.mds.v1.")?;
-    ACTIONS.iter().find(|action| action.call == call)
+    ACTIONS.iter().find(|action| action.path == path)
 }
 
 fn details(fields: &[(&str, &dyn Field)]) -> Details {
@@ -186,7 +186,7 @@ impl Field for HashMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_rpc::required_roles::{self, RIGHTS, Role};
+    use spline_rpc::required_roles::{RIGHTS, Role};
 
     #[test]
     fn every_call_of_admins_is_audited_unless_it_only_lists() {
@@ -200,9 +200,6 @@ mod tests {
                 "{}",
                 right.call
             );
-        }
-        for Action { call, .. } in ACTIONS {
-            assert!(required_roles::of(&format!("/spline.mds.v1.{call}")).is_some(), "{call}");
         }
     }
 }

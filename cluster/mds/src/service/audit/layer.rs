@@ -7,16 +7,18 @@ use super::actions::{self, Action};
 use crate::ops::audit::rate_limit::RateLimit;
 use crate::ops::leadership::Leaderships;
 use crate::storage::audited_call::Call;
+use bytes::Bytes;
 use spline_rpc::caller::Origin;
+use spline_rpc::raw_message;
 use spline_rpc::required_roles::{self, Role};
+use spline_rpc::server::Service;
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::body::Body;
+use tonic::codegen::Body as _;
 use tonic::codegen::http::{Request, Response};
-use tonic::codegen::{Body as _, BoxFuture, Context, Poll, Service};
-use tonic::server::NamedService;
-use tonic::service::AxumBody;
 use tonic::{Code, Status};
 
 /// Most bytes of an audited request: gRPC's usual limit.
@@ -30,70 +32,39 @@ const FAILURES_LOGGED: (u32, Duration) = (30, Duration::from_secs(3600));
 /// The same for the journal.
 const FAILURES_TOLD: (u32, Duration) = (10, Duration::from_secs(1));
 
-/// A service whose calls are audited.
-#[derive(Clone)]
-pub(crate) struct Audited<S> {
-    inner: S,
-    recorder: Arc<Recorder>,
-}
-
 struct Recorder {
     leaderships: Arc<Leaderships>,
-    /// Of the log and of the journal.
-    rations: Mutex<[RateLimit; 2]>,
+    /// Of the log and of the journal, by service: so failed joins push no other failures out.
+    rations: Mutex<BTreeMap<&'static str, [RateLimit; 2]>>,
 }
 
-impl<S> Audited<S> {
-    pub(crate) fn new(inner: S, leaderships: &Arc<Leaderships>) -> Self {
-        let rations = Mutex::new(
-            [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| RateLimit::new(rate, Instant::now())),
-        );
-        Self {
-            inner,
-            recorder: Arc::new(Recorder { leaderships: Arc::clone(leaderships), rations }),
-        }
-    }
+/// A service whose calls are audited.
+pub(crate) fn around(inner: Service, leaderships: &Arc<Leaderships>) -> Service {
+    let leaderships = Arc::clone(leaderships);
+    let recorder = Arc::new(Recorder { leaderships, rations: Mutex::default() });
+    Service::new(move |request| match actions::of(request.uri().path()) {
+        Some(action) => Box::pin(serve(inner.clone(), Arc::clone(&recorder), action, request)),
+        None => inner.answer(request),
+    })
 }
 
-impl<S: NamedService> NamedService for Audited<S> {
-    const NAME: &'static str = S::NAME;
-}
+async fn serve(
+    inner: Service,
+    recorder: Arc<Recorder>,
+    action: &'static Action,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (request, call) = match begin(action, request).await {
+        Ok((request, Some(call))) => (request, call),
+        Ok((request, None)) => return inner.answer(request).await,
+        Err(status) => return status.into_http(),
+    };
 
-impl<S> Service<Request<Body>> for Audited<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
-    S::Future: Send + 'static,
-    S::Error: Send + 'static,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = BoxFuture<Response<Body>, S::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let path = request.uri().path();
-        let Some(action) = actions::of(path) else { return Box::pin(self.inner.call(request)) };
-        let by_admin = required_roles::of(path).is_some_and(|right| right.role == Role::Admin)
-            && !spline_rpc::token::is_scoped();
-        // Call the instance for which `poll_ready` has succeeded, not its clone.
-        let next = self.clone();
-        let Self { mut inner, recorder } = std::mem::replace(self, next);
-        Box::pin(async move {
-            let (request, call) = match begin(action, request).await {
-                Ok((request, Some(call))) => (request, call),
-                Ok((request, None)) => return inner.call(request).await,
-                Err(status) => return Ok(status.into_http()),
-            };
-            let response = call.run(inner.call(request)).await?;
-            let error = Status::from_header_map(response.headers())
-                .filter(|status| status.code() != Code::Ok);
-            recorder.end(&call, error, by_admin).await;
-            Ok(response)
-        })
-    }
+    let response = call.run(inner.answer(request)).await;
+    let error =
+        Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+    recorder.end(action, &call, error).await;
+    response
 }
 
 /// Reads a request, and returns it as new.
@@ -115,7 +86,10 @@ async fn begin(
     })?;
     let who = head.extensions.get::<Origin>().cloned().unwrap_or_default();
     let call = (action.details)(message).map(|details| Call::new(&who, action.name, details));
-    Ok((Request::from_parts(head, Body::new(AxumBody::from(bytes))), call))
+    Ok((
+        Request::from_parts(head, raw_message::body(Bytes::from(bytes).slice(PREFIX_BYTES..))),
+        call,
+    ))
 }
 
 /// Anything else is refused, so that the log and the service can not read different things.
@@ -125,7 +99,10 @@ fn only_message(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 impl Recorder {
-    async fn end(&self, call: &Call, error: Option<Status>, by_admin: bool) {
+    async fn end(&self, action: &Action, call: &Call, error: Option<Status>) {
+        let by_admin = required_roles::of(action.path)
+            .is_some_and(|right| right.role == Role::Admin)
+            && !spline_rpc::token::is_scoped();
         let is_too_fast = |status: &Status| !by_admin && status.code() == Code::ResourceExhausted;
         if error.as_ref().is_some_and(|status| {
             spline_rpc::metadata_leader::is_not_leader(status) || is_too_fast(status)
@@ -133,8 +110,11 @@ impl Recorder {
             // It was not looked at, and the caller repeats it.
             return call.forget();
         }
-        let [may_log, may_tell] =
-            if by_admin || error.is_none() { [true; 2] } else { self.take_rations() };
+        let [may_log, may_tell] = if by_admin || error.is_none() {
+            [true; 2]
+        } else {
+            self.take_rations(action.service())
+        };
         if !may_log && !may_tell {
             call.forget();
         }
@@ -150,12 +130,11 @@ impl Recorder {
         }
     }
 
-    fn take_rations(&self) -> [bool; 2] {
-        self.rations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .each_mut()
-            .map(|ration| ration.take(Instant::now()))
+    fn take_rations(&self, service: &'static str) -> [bool; 2] {
+        let now = Instant::now();
+        let full = || [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| RateLimit::new(rate, now));
+        let mut rations = self.rations.lock().unwrap_or_else(PoisonError::into_inner);
+        rations.entry(service).or_insert_with(full).each_mut().map(|ration| ration.take(now))
     }
 }
 

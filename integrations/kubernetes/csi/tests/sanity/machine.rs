@@ -2,8 +2,10 @@
 
 use spline_csi::node::{FileSystem, Mount, Mounter};
 use spline_nbd_device::Device;
-use spline_rpc::devices::devices_server::Devices;
+use spline_rpc::devices::devices as methods;
 use spline_rpc::devices::{DeviceHealth, DeviceRequest, DeviceState, ReplicaHealth};
+use spline_rpc::router::Router;
+use spline_rpc::server::Service;
 use spline_types::ByteSize;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -62,8 +64,17 @@ impl Machine {
     }
 }
 
-#[tonic::async_trait]
-impl Devices for Machine {
+impl Machine {
+    /// Serves the calls of `Devices`.
+    pub(crate) fn devices(self: &Arc<Self>) -> Service {
+        Router::<Self>::new(Arc::clone(self))
+            .route(methods::Map, Self::map)
+            .route(methods::Unmap, Self::unmap)
+            .route(methods::Inspect, Self::inspect)
+            .route(methods::Replicas, Self::replicas)
+            .into_service()
+    }
+
     async fn map(&self, request: Request<DeviceRequest>) -> Result<Response<DeviceState>, Status> {
         let volume = request.into_inner().volume;
         self.change(|state| {

@@ -11,13 +11,12 @@ use spline_harness::{tool, wait_until};
 use spline_rpc::csi::controller_client::ControllerClient;
 use spline_rpc::csi::node_client::NodeClient;
 use spline_rpc::csi::{self as pb, Mode};
-use spline_rpc::devices::devices_server::DevicesServer;
+use spline_rpc::server::Service;
 use std::fmt::Debug;
 use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
-use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -46,7 +45,7 @@ impl Rig {
         controller.arg("--token-file").arg(at("token")).arg("--endpoint").arg(at("controller"));
 
         let machine = Arc::new(Machine::default());
-        let devices = Routes::new(DevicesServer::from_arc(Arc::clone(&machine)));
+        let devices = machine.devices();
         tokio::spawn(socket::serve(&at("devices"), devices)?);
         let settings = NodeSettings {
             name: "node1".into(),
