@@ -506,6 +506,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'spline_warning{cluster="a",kind="file_system_tier"}', values: 0 1x90}
+    alert_rule_test:
+      - {alertname: SplineTierFails, eval_time: 1m, exp_alerts: []}
+      - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}
+      - alertname: SplineTierFails
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a, kind: file_system_tier}
+            exp_annotations:
+              summary: "The store of a file system's tier hangs, is full or has lost data"
+              runbook: monitoring.md#splinetierfails
+
+  - interval: 1m
+    input_series:
       - {series: 'spline_warning{cluster="a",kind="no_file_server"}', values: 0 1x90}
     alert_rule_test:
       - {alertname: SplineFileServerDown, eval_time: 5m, exp_alerts: []}

@@ -160,7 +160,7 @@ groups:
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
             unless spline_warning{kind=~"split_brain"}
-            unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_server_down|no_file_server"}
+            unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_system_tier|file_server_down|no_file_server"}
           ) == 1
         for: 15m
         labels: {severity: warning}
@@ -289,6 +289,14 @@ groups:
         annotations:
           summary: "Calls on a file system wait: {{ $labels.kind }}"
           runbook: monitoring.md#splinemountswait
+
+      - alert: SplineTierFails
+        expr: max by (cluster, kind) (spline_warning{kind=~"file_system_tier"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The store of a file system's tier hangs, is full or has lost data"
+          runbook: monitoring.md#splinetierfails
 
       - alert: SplineFileSystemFull
         expr: max by (cluster, kind) (spline_warning{kind=~"file_system_full"}) == 1

@@ -12,7 +12,7 @@ pub(crate) mod snapshots;
 pub(crate) mod tasks;
 pub(crate) mod tenants;
 
-use crate::condition::{Condition, Warning, Writes};
+use crate::condition::{self, Condition, Writes};
 use crate::state::command::Outcome;
 use heartbeats::HeartbeatMetrics;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -316,9 +316,9 @@ impl Metrics {
                 .get_or_create(&State { state: other.name() })
                 .set(i64::from(other == *writes));
         }
-        for kind in Warning::KINDS {
-            let is_shown = warnings.iter().any(|warning| warning.kind == kind);
-            self.warnings.get_or_create(&Kind { kind }).set(i64::from(is_shown));
+        for kind in condition::Kind::ALL {
+            let is_shown = warnings.iter().any(|warning| warning.kind == *kind);
+            self.warnings.get_or_create(&Kind { kind: kind.name() }).set(i64::from(is_shown));
         }
     }
 }

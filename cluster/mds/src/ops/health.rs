@@ -32,6 +32,7 @@ mod tenant_warnings;
 pub(crate) mod volume_health;
 pub(crate) mod volumes_at_risk;
 
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::config::Config;
 use crate::scheduler::copyset_members::Site;
@@ -110,7 +111,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     if topology.is_outdated() {
         let text = "this metadata server runs on an old copy of its data, and refuses all \
                     changes: start it on the newest data, or run spline-mds restore; see its log";
-        condition.warn(Writes::Unknown, "old_copy", text.to_owned());
+        condition.warn(Writes::Unknown, Kind::OldCopy, text.to_owned());
         // This server refuses the reports of its chunkservers, so all of them would seem to be
         // down.
         return condition;
@@ -120,7 +121,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
             .map_or_else(|| "they are being created".to_owned(), |lack| lack.to_string());
         let text = format!("the cluster has no copysets yet, so nothing can be written: {why}");
         condition.writes = Writes::Wait;
-        condition.warn_about("no_copysets", why, text);
+        condition.warn_about(Kind::NoCopysets, why, text);
     }
 
     stall_warnings::warn_of_waits(&mut condition, scene);

@@ -314,8 +314,8 @@ fn scrub_reply((asked, servers): (Check, Vec<(ChunkserverId, Stage, Report)>)) -
 }
 
 pub(super) fn warning(warning: Warning) -> pb::Warning {
-    let severity = warning.severity().to_owned();
-    pb::Warning { kind: warning.kind.to_owned(), text: warning.text, severity }
+    let severity = warning.kind.severity().name().to_owned();
+    pb::Warning { kind: warning.kind.name().to_owned(), text: warning.text, severity }
 }
 
 fn raw(ids: &[ChunkserverId]) -> Vec<u32> {

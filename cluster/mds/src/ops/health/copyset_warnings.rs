@@ -7,6 +7,7 @@ use super::phrases::{LINES_MAX, NAMED_MAX, are, have, span};
 use super::rebuild_estimate::{Goal, Speeds};
 use super::volumes_at_risk::volumes_in;
 use super::{Scene, is_trial};
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::trust_plan::named;
 use crate::scheduler::copyset_members::has_enough;
@@ -24,7 +25,7 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
     if waiting > 0 && topology.is_starting(now) {
         let text = "this metadata server has just started and has not heard from every \
                     chunkserver yet; try again in some seconds";
-        condition.warn(Writes::Unknown, "starting", text.to_owned());
+        condition.warn(Writes::Unknown, Kind::Starting, text.to_owned());
     } else if waiting > 0 {
         let remedy = if survey.with(Trouble::Hangs).is_empty() {
             "start the chunkservers that are down, or repair the network between them"
@@ -36,7 +37,7 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
              majority: {remedy}{}",
             salvage_hint(survey)
         );
-        condition.warn(Writes::Wait, "unavailable", text);
+        condition.warn(Writes::Wait, Kind::Unavailable, text);
     }
 
     let full: BTreeSet<_> =
@@ -49,7 +50,7 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
              space, or delete volumes",
             are(&full)
         );
-        condition.warn(Writes::Refused, "full", text);
+        condition.warn(Writes::Refused, Kind::Full, text);
     }
 }
 
@@ -93,7 +94,7 @@ pub(super) fn warn_of_replicas(
         } else {
             "bring their chunkservers back, and do not empty or replace their disks"
         };
-        condition.warn(Writes::GoOn, "last_replica", format!("{have}: {remedy}"));
+        condition.warn(Writes::GoOn, Kind::LastReplica, format!("{have}: {remedy}"));
     }
 
     let short: Vec<_> = survey
@@ -109,7 +110,7 @@ pub(super) fn warn_of_replicas(
             short.len(),
             outlook(scene, survey, speeds, short.len())
         );
-        condition.warn(Writes::GoOn, "degraded", text);
+        condition.warn(Writes::GoOn, Kind::Degraded, text);
     }
 
     let behind = survey
@@ -120,7 +121,7 @@ pub(super) fn warn_of_replicas(
              meanwhile; if it lasts, look for a slow disk with spline top",
             have(&survey.with(Trouble::Behind))
         );
-        condition.warn(Writes::GoOn, "lagging", text);
+        condition.warn(Writes::GoOn, Kind::Lagging, text);
     }
 }
 
@@ -219,7 +220,7 @@ fn pools_without_place(scene: &Scene, survey: &Survey) -> Vec<PoolId> {
 /// Warns about replicas that are not where they should be.
 pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     for obstacle in scene.topology.obstacles().iter().take(LINES_MAX) {
-        condition.warn(Writes::GoOn, "no_place", obstacle.clone());
+        condition.warn(Writes::GoOn, Kind::NoPlace, obstacle.clone());
     }
     let (shared, total) = (survey.in_one_zone, survey.copysets.len());
     if shared > 0 {
@@ -227,7 +228,7 @@ pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &
             "{shared} of {total} copysets have two replicas in one zone, which may fail together: \
              configure the real zone of each chunkserver"
         );
-        condition.warn(Writes::GoOn, "one_zone", text);
+        condition.warn(Writes::GoOn, Kind::OneZone, text);
     }
     warn_of_shared_hosts(condition, scene, survey);
 }
@@ -259,14 +260,15 @@ fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Surve
         survey.copysets.len(),
         named(&Vec::from_iter(&survey.crowded))
     );
-    condition.warn(Writes::GoOn, "one_host", state.pools().about(pool, text));
+    condition.warn(Writes::GoOn, Kind::OneHost, state.pools().about(pool, text));
 }
 
 impl Condition {
     /// Adds to the warning about last replicas which volumes they hold. That reads all segments, so
     /// it is done only when a person asks.
     pub(crate) fn name_volumes(&mut self, state: &MetaState, survey: &Survey) {
-        let Some(warning) = self.warnings.iter_mut().find(|warning| warning.kind == "last_replica")
+        let Some(warning) =
+            self.warnings.iter_mut().find(|warning| warning.kind == Kind::LastReplica)
         else {
             return;
         };

@@ -2,6 +2,7 @@
 
 use super::phrases::{LINES_MAX, and_more, span};
 use crate::condition::Condition;
+use crate::condition::Kind;
 use crate::ops::soft_state::file_placements::{FilePlacements, FileSystemStatus};
 use crate::state::MetaState;
 use spline_rpc::activity_reporter::WAIT_MIN;
@@ -13,12 +14,12 @@ const FULL_PERCENT: u64 = 95;
 /// Returns the text of a warning, if that is due.
 type Check = fn(&VolumeName, &FileSystemStatus) -> Option<String>;
 
-const CHECKS: [(&str, Check); 5] = [
-    ("file_system_unserved", unserved),
-    ("mounts_waiting", waiting_mounts),
-    ("mounts_silent", silent_mounts),
-    ("file_system_full", nearly_full),
-    ("file_system_tier", hindered_tier),
+const CHECKS: [(Kind, Check); 5] = [
+    (Kind::FileSystemUnserved, unserved),
+    (Kind::MountsWaiting, waiting_mounts),
+    (Kind::MountsSilent, silent_mounts),
+    (Kind::FileSystemFull, nearly_full),
+    (Kind::FileSystemTier, hindered_tier),
 ];
 
 impl Condition {
@@ -40,13 +41,13 @@ impl Condition {
         if placements.servers.up().next().is_none() {
             let text = "no file server runs, so no file system can be mounted: start \
                         spline-fileserver on a host of the cluster";
-            self.warn_about("no_file_server", String::new(), text.to_owned());
+            self.warn_about(Kind::NoFileServer, String::new(), text.to_owned());
         } else if let Some(first) = down.next() {
             let text = format!(
                 "these file servers are down; start spline-fileserver on their hosts: {}",
                 and_more(first, down.count())
             );
-            self.warn_about("file_server_down", first.to_owned(), text);
+            self.warn_about(Kind::FileServerDown, first.to_owned(), text);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::phrases::{LINES_MAX, and_more, span};
 use crate::condition::Condition;
+use crate::condition::Kind;
 use crate::ops::context::Context;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::{Heartbeat, MoveStage};
@@ -47,7 +48,7 @@ impl Condition {
             Some((gateway.gateway.id.clone(), text))
         };
         for (gateway, text) in lacking.into_iter().filter_map(warning).take(LINES_MAX) {
-            self.warn_about("wrapping_key_missing", gateway, text);
+            self.warn_about(Kind::WrappingKeyMissing, gateway, text);
         }
     }
 
@@ -58,7 +59,7 @@ impl Condition {
         }
         for destination in state.doubted_destinations().take(LINES_MAX) {
             self.warn_about(
-                "move_in_doubt",
+                Kind::MoveInDoubt,
                 destination.name.to_string(),
                 state.doubt(destination),
             );
@@ -81,7 +82,7 @@ impl Condition {
             Some((name.to_string(), text))
         });
         for (name, text) in stopped.take(LINES_MAX) {
-            self.warn_about("move_stopped", name, text);
+            self.warn_about(Kind::MoveStopped, name, text);
         }
     }
 }

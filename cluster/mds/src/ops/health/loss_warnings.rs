@@ -5,6 +5,7 @@
 use super::Scene;
 use super::copyset_survey::{Health, Survey, Trouble};
 use super::phrases::{LINES_MAX, NAMED_MAX, and_more};
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::state::record::is_majority;
 use std::collections::BTreeSet;
@@ -37,13 +38,13 @@ pub(super) fn warn_of_lost_quorums(condition: &mut Condition, scene: &Scene, sur
         hit.len(),
         survey.copysets.len()
     );
-    condition.warn(Writes::GoOn, "quorum_lost", text);
+    condition.warn(Writes::GoOn, Kind::QuorumLost, text);
 }
 
 /// Warns about volumes that a salvage has made read-only, and about directories that are refused.
 pub(super) fn warn_of_losses(condition: &mut Condition, scene: &Scene) {
     for denial in scene.topology.denials(scene.now).take(LINES_MAX) {
-        condition.warn_about("refused_directory", denial.to_owned(), denial.to_owned());
+        condition.warn_about(Kind::RefusedDirectory, denial.to_owned(), denial.to_owned());
     }
 
     let names = Vec::from_iter(scene.state.with_losses().map(|volume| volume.name.as_str()));
@@ -54,7 +55,7 @@ pub(super) fn warn_of_losses(condition: &mut Condition, scene: &Scene) {
              or may have: {}; for each: spline volume losses {first}",
             and_more(&named.join(", "), names.len() - named.len())
         );
-        condition.warn(Writes::GoOn, "lost_data", text);
+        condition.warn(Writes::GoOn, Kind::LostData, text);
     }
 }
 
@@ -65,6 +66,6 @@ pub(super) fn warn_of_two_replicas(condition: &mut Condition, scene: &Scene) {
         let text = "with two replicas a quorum needs both, so guests wait while either disk is \
                     away, and its loss needs a salvage: add a third zone, and set three replicas";
         let text = pools.about(pool, text.to_owned());
-        condition.warn_about("two_replicas", pool.name.to_string(), text);
+        condition.warn_about(Kind::TwoReplicas, pool.name.to_string(), text);
     }
 }

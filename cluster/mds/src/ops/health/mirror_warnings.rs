@@ -4,6 +4,7 @@ use super::Scene;
 use super::mirror_info::MirrorInfo;
 use super::phrases::LINES_MAX;
 use crate::condition::Condition;
+use crate::condition::Kind;
 use crate::ops::soft_state::mirror_registry::MirrorRegistry;
 
 impl Condition {
@@ -16,7 +17,7 @@ impl Condition {
         for site in state.mirrors().sites() {
             if let Some(problem) = registry.problem_of_site(&site.name, now) {
                 let text = format!("site {} is not reached: {problem}", site.name);
-                self.warn_about("site_unreached", site.name.to_string(), text);
+                self.warn_about(Kind::SiteUnreached, site.name.to_string(), text);
             }
         }
 
@@ -28,7 +29,7 @@ impl Condition {
                 || "has no recovery point".to_owned(),
                 |age| format!("has a recovery point of {} s ago", age.as_secs()),
             );
-            let kind = if row.split.is_some() { "split_brain" } else { "mirror_behind" };
+            let kind = if row.split.is_some() { Kind::SplitBrain } else { Kind::MirrorBehind };
             let text = format!("mirror {} {age}: {}", row.name, problem.unwrap_or_default());
             self.warn_about(kind, row.name.to_string(), text);
         }

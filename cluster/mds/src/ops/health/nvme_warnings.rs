@@ -2,6 +2,7 @@
 
 use super::phrases::and_more;
 use crate::condition::Condition;
+use crate::condition::Kind;
 use crate::ops::soft_state::portal_registry::{MissingPath, PortalRegistry};
 use crate::state::MetaState;
 use std::time::Instant;
@@ -34,9 +35,10 @@ impl Condition {
         let single_text = "these NVMe exports have only one portal that is up, or only portals \
                            that share one gateway; start spline-nvme on the other hosts, or name \
                            more with spline nvme export --portal";
-        for (kind, ids, text) in
-            [("nvme_unserved", unserved, unserved_text), ("nvme_one_portal", single, single_text)]
-        {
+        for (kind, ids, text) in [
+            (Kind::NvmeUnserved, unserved, unserved_text),
+            (Kind::NvmeOnePortal, single, single_text),
+        ] {
             if let Some(first) = ids.first().and_then(|id| state.volume(*id)) {
                 let names = and_more(first.name.as_str(), ids.len() - 1);
                 self.warn_about(kind, first.name.to_string(), format!("{text}: {names}"));
@@ -65,7 +67,7 @@ impl Condition {
             portal.port(),
             export.nqn
         );
-        self.warn_about("nvme_one_path", volume.name.to_string(), text);
+        self.warn_about(Kind::NvmeOnePath, volume.name.to_string(), text);
     }
 }
 
@@ -140,7 +142,8 @@ mod tests {
 
             let mut condition = Condition::default();
             condition.warn_of_exports(&state, &portals, now);
-            let texts = condition.warnings.iter().map(|it| format!("{}: {}", it.kind, it.text));
+            let texts =
+                condition.warnings.iter().map(|it| format!("{}: {}", it.kind.name(), it.text));
             let texts = Vec::from_iter(texts);
             assert_eq!(texts.len(), usize::from(expected.is_some()), "minute {minute}: {texts:?}");
             assert!(expected.is_none_or(|part| texts[0].contains(part)), "{texts:?}");

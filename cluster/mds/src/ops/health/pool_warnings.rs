@@ -5,6 +5,7 @@
 use super::Scene;
 use super::copyset_survey::Survey;
 use super::phrases::{have, names, span};
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::scheduler::pool_space::Space;
 use crate::scheduler::trash_purge::PURGE_PERCENT;
@@ -36,7 +37,7 @@ impl Condition {
             };
             let (name, left) = (&pool.name, ByteSize(*available));
             let text = format!("pool {name} is {percent} % full, {left} are left: {remedy}");
-            self.warn_about("pool_nearly_full", name.to_string(), text);
+            self.warn_about(Kind::PoolNearlyFull, name.to_string(), text);
         }
 
         if let Some(EarlyPurge { name, at_ms }) = &pool.purged
@@ -49,7 +50,7 @@ impl Condition {
                 pool.name,
                 span(ago)
             );
-            self.warn_about("trash_purged", pool.name.to_string(), text);
+            self.warn_about(Kind::TrashPurged, pool.name.to_string(), text);
         }
     }
 }
@@ -67,7 +68,7 @@ pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
              or set class in the configuration there",
             have(&idle)
         );
-        condition.warn_about("no_pool", names(&idle), text);
+        condition.warn_about(Kind::NoPool, names(&idle), text);
     }
 
     if survey.outside_pool > 0 {
@@ -77,6 +78,6 @@ pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
             survey.outside_pool,
             survey.copysets.len()
         );
-        condition.warn(Writes::GoOn, "outside_pool", text);
+        condition.warn(Writes::GoOn, Kind::OutsidePool, text);
     }
 }

@@ -3,6 +3,7 @@
 
 use super::phrases::{LINES_MAX, span};
 use crate::condition::Condition;
+use crate::condition::Kind;
 use crate::ops::soft_state::host_reports::outward;
 use crate::ops::trust_plan::{View, named};
 use std::time::Duration;
@@ -41,7 +42,7 @@ impl Condition {
                  volumes through it: set listen in its configuration to an address that they can \
                  reach, then restart it"
             );
-            self.warn_about("worker_address", host, text);
+            self.warn_about(Kind::WorkerAddress, host, text);
         }
     }
 
@@ -55,7 +56,7 @@ impl Condition {
             "the cluster is open{left}: programs in {networks} may do everything without a key; \
              when all hosts have joined, run spline cluster close"
         );
-        self.warn_about("open", networks, text);
+        self.warn_about(Kind::Open, networks, text);
         let speakers = view.speak_plain();
         if !speakers.is_empty() {
             let text = format!(
@@ -63,7 +64,7 @@ impl Condition {
                  each host",
                 named(&speakers)
             );
-            self.warn_about("plain", String::new(), text);
+            self.warn_about(Kind::Plain, String::new(), text);
         }
     }
 
@@ -92,7 +93,7 @@ impl Condition {
             Some((format!("{host} {address}"), text))
         });
         for (subject, text) in suspects.take(LINES_MAX) {
-            self.warn_about("copied_key", subject, text);
+            self.warn_about(Kind::CopiedKey, subject, text);
         }
 
         let misplaced = view.reports.misplaced.keys().filter_map(|(id, host)| {
@@ -103,7 +104,7 @@ impl Condition {
                 "host {host} speaks for chunkserver {id} of host {owner}, and is refused: if the \
                  disk was moved, run spline host adopt {host} {id}"
             );
-            self.warn_about("moved_disk", id.to_string(), text);
+            self.warn_about(Kind::MovedDisk, id.to_string(), text);
         }
 
         for host in view.workers_without_role().into_iter().take(LINES_MAX) {
@@ -111,11 +112,11 @@ impl Condition {
                 "host {host} runs a worker but lacks that role, so other hosts refuse it: stop \
                  it, or run spline host add {host} --role worker, and its line there"
             );
-            self.warn_about("worker_role", host.to_string(), text);
+            self.warn_about(Kind::WorkerRole, host.to_string(), text);
         }
         if let Some(trouble) = &view.reports.own.trouble {
             self.warn_about(
-                "no_certificate",
+                Kind::NoCertificate,
                 String::new(),
                 format!("the leading metadata server has no certificate: {trouble}"),
             );
@@ -129,21 +130,21 @@ impl Condition {
                  or run spline host rm",
                 named(&hosts)
             );
-            self.warn_about("replacing", phase.to_owned(), text);
+            self.warn_about(Kind::Replacing, phase.to_owned(), text);
         }
         let own = &view.reports.own;
         if own.lacks_key {
             let text = "the leading metadata server lacks the authority's key, so no host joins \
                         or renews: start a metadata server that has it, copy a backup's key file \
                         to authority.key in data_dir, or run spline authority replace";
-            self.warn_about("key_missing", "leader".to_owned(), text.to_owned());
+            self.warn_about(Kind::KeyMissing, "leader".to_owned(), text.to_owned());
         } else if !own.others_lack_key.is_empty() {
             let text = format!(
                 "the authority's key is missing on the metadata servers {}: they get it when \
                  their hosts have joined with the role mds",
                 named(&own.others_lack_key)
             );
-            self.warn_about("key_missing", "others".to_owned(), text);
+            self.warn_about(Kind::KeyMissing, "others".to_owned(), text);
         }
     }
 }

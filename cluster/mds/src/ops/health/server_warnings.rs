@@ -7,6 +7,7 @@
 use super::copyset_survey::{Survey, Trouble};
 use super::phrases::{LINES_MAX, are, have, names, span};
 use super::{Scene, is_unspecified};
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::scheduler::topology::Unsound;
 use crate::state::record::Chunkserver;
@@ -40,7 +41,7 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
     let stopped = survey.with(Trouble::Stopped);
     let text =
         format!("replicas have failed on {}: see the log there, then restart it", names(&stopped));
-    warn("stopped", &stopped, text);
+    warn(Kind::Stopped, &stopped, text);
 
     let is_down = |id| {
         !topology.is_up(id, now)
@@ -52,9 +53,10 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
         let down = down.iter().map(|server| server.id).collect();
         let remedy =
             "check their hosts and the network; there: journalctl -u 'spline-chunkserver@*'";
-        warn("down", &down, format!("{} down: {remedy}", are(&down)));
+        warn(Kind::Down, &down, format!("{} down: {remedy}", are(&down)));
     } else {
-        down.iter().for_each(|server| warn("down", &[server.id].into(), silence(scene, server)));
+        down.iter()
+            .for_each(|server| warn(Kind::Down, &[server.id].into(), silence(scene, server)));
     }
 
     let lost = members(scene, survey)
@@ -69,14 +71,14 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
          restart it",
         have(&lost)
     );
-    warn("address", &lost, text);
+    warn(Kind::Address, &lost, text);
 
     let text = format!(
         "{} up, but the others can not reach it: set advertise in its configuration to an address \
          that they can reach, open the firewall between them, or check its MTU",
         are(&out_of_reach)
     );
-    warn("out_of_reach", &out_of_reach, text);
+    warn(Kind::OutOfReach, &out_of_reach, text);
 }
 
 fn silence(scene: &Scene, server: &Chunkserver) -> String {
@@ -114,7 +116,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
              volumes",
             are(&filling)
         );
-        condition.warn_about("nearly_full", names(&filling), text);
+        condition.warn_about(Kind::NearlyFull, names(&filling), text);
     }
 
     let finders = |count: fn(Unsound) -> u64| -> BTreeSet<_> {
@@ -128,7 +130,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
              cluster scrub",
             have(&damaged)
         );
-        condition.warn_about("damaged", names(&damaged), text);
+        condition.warn_about(Kind::Damaged, names(&damaged), text);
     }
 
     let differing = finders(|found| found.chunks);
@@ -139,7 +141,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
              differs; then run spline cluster scrub",
             have(&differing)
         );
-        condition.warn_about("differing", names(&differing), text);
+        condition.warn_about(Kind::Differing, names(&differing), text);
     }
 }
 
@@ -150,13 +152,13 @@ pub(super) fn warn_of_foreign_callers(condition: &mut Condition, scene: &Scene) 
     if topology.has_foreign_callers(now) {
         let text = "gateways or chunkservers of another cluster call this metadata server and are \
                     refused: see its log, and configure the address of their own metadata server";
-        condition.warn(Writes::GoOn, "other_cluster", text.to_owned());
+        condition.warn(Writes::GoOn, Kind::OtherCluster, text.to_owned());
     }
 
     for refusal in topology.waiting(now) {
         condition.warn(
             Writes::GoOn,
-            "waiting",
+            Kind::Waiting,
             format!("a chunkserver can not join yet: {refusal}"),
         );
     }
@@ -165,7 +167,7 @@ pub(super) fn warn_of_foreign_callers(condition: &mut Condition, scene: &Scene) 
             "a chunkserver at {address} reports as {id}, but was removed or never belonged here: \
              stop it; to use its disk anew, empty its data_dir"
         );
-        condition.warn_about("unknown_servers", address.to_owned(), text);
+        condition.warn_about(Kind::UnknownServers, address.to_owned(), text);
     }
 
     let up = || state.chunkservers().map(|server| server.id).filter(|id| topology.is_up(*id, now));
@@ -173,7 +175,7 @@ pub(super) fn warn_of_foreign_callers(condition: &mut Condition, scene: &Scene) 
         up().flat_map(|id| topology.refusals(id).iter().map(move |text| (id, text))).take(LINES_MAX)
     {
         let text = format!("chunkserver {id} refuses a connection: {refusal}");
-        condition.warn_about("refusals", text.clone(), text);
+        condition.warn_about(Kind::Refusals, text.clone(), text);
     }
 
     let has_strays = |id: &ChunkserverId| {
@@ -190,7 +192,7 @@ pub(super) fn warn_of_foreign_callers(condition: &mut Condition, scene: &Scene) 
              an old copy, stop it and run spline-mds restore",
             have(&strays)
         );
-        condition.warn_about("unknown_replicas", names(&strays), text);
+        condition.warn_about(Kind::UnknownReplicas, names(&strays), text);
     }
 }
 
@@ -234,11 +236,11 @@ pub(super) fn warn_of_builds(
              the same build everywhere",
             have(&others)
         );
-        condition.warn(Writes::GoOn, "builds", text);
+        condition.warn(Writes::GoOn, Kind::Builds, text);
     }
     if scene.state.level() < Level::newest() && own_age >= UPGRADE_TIME {
         let text = "the cluster's level is older than this build: when all servers and gateways \
                     run this build, run spline cluster upgrade";
-        condition.warn(Writes::GoOn, "level", text.to_owned());
+        condition.warn(Writes::GoOn, Kind::Level, text.to_owned());
     }
 }

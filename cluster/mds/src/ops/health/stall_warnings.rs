@@ -5,6 +5,7 @@
 
 use super::Scene;
 use super::phrases::{LINES_MAX, names, span};
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::leases::Leases;
 use crate::scheduler::topology::{Cause, Demotion, GatewayReport, RefusedVolume, VolumeWait};
@@ -32,12 +33,12 @@ pub(super) fn warn_of_waits(condition: &mut Condition, scene: &Scene) {
             span(wait.time),
             reason(scene, from, wait)
         );
-        condition.warn(Writes::Wait, "guest_waits", text);
+        condition.warn(Writes::Wait, Kind::GuestWaits, text);
     }
     if waits.len() > LINES_MAX {
         condition.warn(
             Writes::Wait,
-            "guest_waits",
+            Kind::GuestWaits,
             format!("{} more volumes wait: see spline top", waits.len() - LINES_MAX),
         );
     }
@@ -54,11 +55,11 @@ pub(super) fn warn_of_refused(condition: &mut Condition, scene: &Scene) {
             host(from),
             span(*time)
         );
-        condition.warn(Writes::Wait, "guest_waits", text);
+        condition.warn(Writes::Wait, Kind::GuestWaits, text);
     }
     if let more @ 1.. = refused.count() {
         let text = format!("gateways can not open {more} more volumes: see their logs");
-        condition.warn(Writes::Wait, "guest_waits", text);
+        condition.warn(Writes::Wait, Kind::GuestWaits, text);
     }
 }
 
@@ -173,7 +174,7 @@ impl Condition {
                  guests run on its host, check that it runs and reaches the cluster",
                 span(*time)
             );
-            self.warn(Writes::Unknown, "silent_gateway", text);
+            self.warn(Writes::Unknown, Kind::SilentGateway, text);
         }
     }
 }
@@ -189,7 +190,11 @@ pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
     for of_a_kind in demoted.chunk_by(|(_, a), (_, b)| a.cause.name() == b.cause.name()) {
         for (id, demotion) in of_a_kind.iter().take(LINES_MAX) {
             condition.warn_about(
-                demotion.cause.name(),
+                match demotion.cause {
+                    Cause::SlowDisk => Kind::SlowDisk,
+                    Cause::HangingDisk(_) => Kind::HangingDisk,
+                    Cause::BadNetwork => Kind::BadNetwork,
+                },
                 id.to_string(),
                 demotion_text(scene, *id, demotion),
             );
@@ -206,7 +211,7 @@ pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
             "{from} reaches {to} only by way of chunkserver {relay}: check the network and the \
              firewall between the two hosts"
         );
-        condition.warn_about("relayed", format!("{from} {id}"), text);
+        condition.warn_about(Kind::Relayed, format!("{from} {id}"), text);
     }
 }
 

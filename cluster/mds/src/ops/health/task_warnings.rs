@@ -1,6 +1,7 @@
 //! Warnings about workers, tasks, backups and schedules.
 
 use super::phrases::{LINES_MAX, and_more};
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::state::MetaState;
@@ -36,7 +37,7 @@ impl Condition {
             );
             (id, text)
         });
-        self.warn_of_some("backup_mismatch", mismatches);
+        self.warn_of_some(Kind::BackupMismatch, mismatches);
 
         let damage = alarms(|task| task.findings.damaged_objects > 0).map(|(id, task)| {
             let (store, count) =
@@ -59,7 +60,7 @@ impl Condition {
             );
             (id, text)
         });
-        self.warn_of_some("backup_damaged", damage.chain(archived));
+        self.warn_of_some(Kind::BackupDamaged, damage.chain(archived));
 
         let failing = open.iter().filter(|(_, task)| task.failures >= FAILURES_TOLD);
         let failures =
@@ -80,7 +81,7 @@ impl Condition {
                     ),
                 )
             });
-        self.warn_of_some("task_failed", failures);
+        self.warn_of_some(Kind::TaskFailed, failures);
 
         let troubled = schedules.iter().filter(|(_, row)| !row.trouble().is_empty()).filter_map(
             |(id, row)| {
@@ -98,7 +99,7 @@ impl Condition {
                 ))
             },
         );
-        self.warn_of_some("schedule_failed", troubled);
+        self.warn_of_some(Kind::ScheduleFailed, troubled);
         self.warn_of_stale_schedules(state);
     }
 
@@ -117,7 +118,7 @@ impl Condition {
             );
             Some((id, text))
         });
-        self.warn_of_some("schedule_stale", lines);
+        self.warn_of_some(Kind::ScheduleStale, lines);
     }
 
     /// Adds what stands still, before it has failed often enough for [`Self::warn_of_tasks`].
@@ -143,7 +144,7 @@ impl Condition {
         };
         let untold =
             state.task_table().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
-        self.warn_of_some("task_failed", untold.filter_map(stalled));
+        self.warn_of_some(Kind::TaskFailed, untold.filter_map(stalled));
 
         let stores = state.task_table().stores().map(|store| &store.location);
         let unserved = stores.filter(|store| worker_registry.waits_for(store, now)).map(|store| {
@@ -154,13 +155,13 @@ impl Condition {
             );
             (store, text)
         });
-        self.warn_of_some("backup_unserved", unserved);
+        self.warn_of_some(Kind::BackupUnserved, unserved);
 
         let differing = state.task_table().stores().flat_map(|row| {
             let lines = differences(&row.location, worker_registry, now);
             lines.into_iter().map(move |text| (&row.location.name, text))
         });
-        self.warn_of_some("store_differs", differing);
+        self.warn_of_some(Kind::StoreDiffers, differing);
     }
 
     fn warn_of_no_worker(&mut self, state: &MetaState) {
@@ -172,7 +173,7 @@ impl Condition {
                  backups ({}): start spline-worker",
                 and_more(first.name.as_str(), restored.count())
             );
-            self.warn(Writes::GoOn, "backup_unserved", text);
+            self.warn(Writes::GoOn, Kind::BackupUnserved, text);
         }
         let scheduled =
             state.active_schedules().filter(|schedule| schedule.store.is_some()).count();
@@ -182,14 +183,14 @@ impl Condition {
                  start spline-worker",
                 open.len()
             );
-            self.warn(Writes::GoOn, "no_worker", text);
+            self.warn(Writes::GoOn, Kind::NoWorker, text);
         }
     }
 
     /// Adds the first few of these subjects and texts, and how many more there are.
     fn warn_of_some(
         &mut self,
-        kind: &'static str,
+        kind: Kind,
         mut lines: impl Iterator<Item = (impl ToString, String)>,
     ) {
         for (subject, text) in lines.by_ref().take(LINES_MAX - 1) {

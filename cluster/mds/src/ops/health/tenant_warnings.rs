@@ -2,6 +2,7 @@
 
 use super::phrases::LINES_MAX;
 use crate::condition::Condition;
+use crate::condition::Kind;
 use crate::scheduler::topology::Topology;
 use crate::state::MetaState;
 use crate::state::record::tenants::Provenance;
@@ -18,7 +19,7 @@ impl Condition {
                  --stored SIZE",
                 ByteSize(topology.bytes_of_tenant(row.tenant.id))
             );
-            self.warn_about("tenant_full", name.to_string(), text);
+            self.warn_about(Kind::TenantFull, name.to_string(), text);
         }
 
         let found = state.tenants().iter().filter(|it| it.provenance != Provenance::Added);
@@ -36,7 +37,7 @@ impl Condition {
                      --key that it had"
                 ),
             };
-            self.warn_about("tenant_found", name.to_string(), text);
+            self.warn_about(Kind::TenantFound, name.to_string(), text);
         }
 
         let distrusted = state.restored().into_iter().flat_map(|it| &it.distrusted);
@@ -47,7 +48,7 @@ impl Condition {
                  restore a backup of the volume, and delete it",
                 volume.name
             );
-            self.warn_about("false_numbers", volume.name.to_string(), text);
+            self.warn_about(Kind::FalseNumbers, volume.name.to_string(), text);
         }
     }
 }

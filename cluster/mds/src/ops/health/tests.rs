@@ -1,5 +1,4 @@
 use super::*;
-use crate::condition::Warning;
 use crate::scheduler::topology::{
     GatewayReport, HealthReport, Heartbeat, ReplicaReport, Unsound, VolumeWait,
 };
@@ -106,8 +105,7 @@ impl Lab {
     /// The condition at `now`: the state of writes, and the kinds of the warnings.
     fn told(&self, now: Instant) -> (Writes, Vec<&'static str>) {
         let condition = self.condition(now);
-        assert!(condition.warnings.iter().all(|warning| Warning::KINDS.contains(&warning.kind)));
-        (condition.writes, condition.warnings.iter().map(|warning| warning.kind).collect())
+        (condition.writes, condition.warnings.iter().map(|warning| warning.kind.name()).collect())
     }
 
     fn text(&self, now: Instant) -> String {

@@ -1,6 +1,7 @@
 //! How far the recovery after a restore has come: the inventory under way, the volumes that were
 //! counted, and the last catalogue.
 
+use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::inventory::{Inventory, Missing};
 use crate::state::MetaState;
@@ -97,7 +98,7 @@ impl Recovery {
                 .retain(|warning| !matches!(warning.kind, "no_copysets" | "unknown_replicas"));
         }
         if let Some(text) = self.warning(state) {
-            condition.warn(Writes::GoOn, "recovering", text);
+            condition.warn(Writes::GoOn, Kind::Recovering, text);
             condition.warnings.rotate_right(1);
         }
         condition

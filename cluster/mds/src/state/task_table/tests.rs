@@ -4,7 +4,7 @@
 use super::tasks::{FAILURES_MAX, HISTORY_MAX};
 use super::upkeep::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
 use super::*;
-use crate::condition::{Condition, Warning};
+use crate::condition::Condition;
 use crate::state::command::snapshots::{
     Cut, Done, NewClone, Part, SnapshotCommand, SnapshotDisposal, Stripe,
 };
@@ -186,8 +186,7 @@ impl Lab {
     fn warnings(&self, lacks_worker: bool) -> String {
         let mut condition = Condition::default();
         condition.warn_of_tasks(&self.state, lacks_worker);
-        let kinds = condition.warnings.iter().map(|warning| warning.kind);
-        Vec::from_iter(kinds.inspect(|kind| assert!(Warning::KINDS.contains(kind)))).join(" ")
+        Vec::from_iter(condition.warnings.iter().map(|warning| warning.kind.name())).join(" ")
     }
 }
 
