@@ -47,11 +47,6 @@ impl<K: Ord, T> Reports<K, T> {
         self.0.values().map(|(_, report)| Arc::clone(report)).collect()
     }
 
-    /// As [`Reports::current`], without removing the others.
-    pub(crate) fn iter(&self, now: Instant) -> impl Iterator<Item = &T> {
-        self.0.values().filter(move |(at, _)| now - *at <= ROUND).map(|(_, report)| &**report)
-    }
-
     fn expire(&mut self, now: Instant) {
         self.0.retain(|_, (at, _)| now - *at <= ROUND);
     }

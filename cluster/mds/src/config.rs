@@ -10,21 +10,12 @@ pub(crate) use settings::may_be_stored;
 use serde::{Deserialize, Serialize};
 use spline_process::config::{address, duration};
 use spline_raft::Thresholds;
+use spline_scheduler::settings::{COPYSETS_MAX, QUIET_MAX, Settings};
 use spline_types::Level;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Most copysets of a cluster. A heartbeat lists those of one chunkserver, and must stay far below
-/// gRPC's limit of 4 MiB.
-pub(crate) const COPYSETS_MAX: u32 = 10_000;
-/// Copysets for each of the first chunkservers, unless `copysets` is set: 12 for three. With fewer,
-/// more writes share a log entry. With too few, disks do not fill evenly: see the growth test in
-/// `scheduler/simulation.rs`.
-const COPYSETS_PER_CHUNKSERVER: u32 = 4;
-/// A cluster that begins with fewer chunkservers has enough copysets for so many, because it will
-/// want three replicas.
-pub(crate) const CHUNKSERVERS_MIN: usize = 3;
 /// Most replicas of a copyset. A write waits for a majority of them.
 pub(crate) const REPLICAS_MAX: u32 = 7;
 
@@ -123,8 +114,9 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
+        let scheduling = Settings::default();
         let Thresholds { stall_after, slow_above, slow_factor, loss_percent } =
-            Thresholds::default();
+            scheduling.thresholds;
         Self {
             data_dir: PathBuf::from("/var/lib/spline/mds"),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 6700)),
@@ -133,21 +125,21 @@ impl Default for Config {
             local_tls: false,
             advertise: None,
             join: Vec::new(),
-            copysets: 0,
-            replicas: 3,
-            scatter_width: 12,
-            initial_chunkservers: 0,
+            copysets: scheduling.copysets,
+            replicas: scheduling.replicas,
+            scatter_width: scheduling.scatter_width,
+            initial_chunkservers: scheduling.initial_chunkservers,
             initial_level: Level::newest().get(),
             lease: Duration::from_secs(10),
             heartbeat: Duration::from_secs(1),
-            down_after: Duration::from_secs(5),
-            rebuild_after: Duration::from_secs(600),
-            operators_max: 16,
+            down_after: scheduling.down_after,
+            rebuild_after: scheduling.rebuild_after,
+            operators_max: scheduling.operators_max,
             stall_after,
             slow_above,
             slow_factor,
             loss_percent,
-            demote_for: Duration::from_secs(30),
+            demote_for: scheduling.demote_for,
             trash_time: Duration::ZERO,
             metrics_listen: None,
             makes_authority: true,
@@ -241,25 +233,22 @@ impl Config {
         Thresholds { stall_after, slow_above, slow_factor, loss_percent }
     }
 
-    /// How many chunkservers must have registered before the copysets are created.
-    pub fn chunkservers_needed(&self) -> usize {
-        self.initial_chunkservers.max(self.replicas) as usize
-    }
-
-    /// How many copysets a new cluster begins with: `copysets`, or else a number in proportion to
-    /// its first chunkservers.
-    pub fn first_copysets(&self) -> u32 {
-        if self.copysets > 0 { self.copysets } else { self.default_copysets() }
-    }
-
-    pub(crate) fn default_copysets(&self) -> u32 {
-        let chunkservers = self.chunkservers_needed().max(CHUNKSERVERS_MIN) as u32;
-        chunkservers.saturating_mul(COPYSETS_PER_CHUNKSERVER).min(COPYSETS_MAX)
+    /// What the schedulers follow.
+    pub(crate) fn scheduling(&self) -> Settings {
+        Settings {
+            copysets: self.copysets,
+            replicas: self.replicas,
+            scatter_width: self.scatter_width,
+            initial_chunkservers: self.initial_chunkservers,
+            operators_max: self.operators_max,
+            down_after: self.down_after,
+            rebuild_after: self.rebuild_after,
+            demote_for: self.demote_for,
+            thresholds: self.thresholds(),
+            ignores_disk_size: self.ignores_disk_size,
+        }
     }
 }
-
-/// The longest quiet time. After as long without a demotion, the next one is no relapse.
-pub(crate) const QUIET_MAX: Duration = Duration::from_hours(1);
 
 #[cfg(test)]
 mod tests {

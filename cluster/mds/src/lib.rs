@@ -5,9 +5,9 @@
 //! placement, operators. Must never know: the data plane, chunk contents, how raft or a chunkserver
 //! works, what guests do with a volume.
 //!
-//! A request passes [`service`] (gRPC) → [`ops`] (what the leader does, with the [`scheduler`]) →
-//! [`storage`] (the log and the tables) → [`state`] (the rows, and the commands that change them).
-//! [`node`] is this server among the other metadata servers.
+//! A request passes [`service`] (gRPC) → [`ops`] (what the leader does, with
+//! [`spline_scheduler`]) → [`storage`] (the log and the tables) → [`spline_metadata`] (the rows, and
+//! the commands that change them). [`node`] is this server among the other metadata servers.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated
 //! state), `replicas_identical` (`apply` is deterministic), `bounded` (every list that a request
@@ -17,12 +17,11 @@ mod activity;
 mod clock;
 mod condition;
 mod config;
+mod grpc_status;
 mod metrics;
 mod node;
 mod ops;
-mod scheduler;
 mod service;
-pub mod state;
 pub mod storage;
 
 pub use config::Config;

@@ -13,7 +13,6 @@ pub(crate) mod tasks;
 pub(crate) mod tenants;
 
 use crate::condition::{self, Condition, Writes};
-use crate::state::command::Outcome;
 use heartbeats::HeartbeatMetrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -21,6 +20,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use spline_metadata::command::Outcome;
 use spline_process::metrics::latency_histogram;
 use spline_types::Level;
 use std::time::Duration;

@@ -38,11 +38,12 @@ mod trash;
 mod volumes;
 mod workers;
 
+use crate::grpc_status::status_of;
 use crate::node::members::Members;
 use crate::ops::hosts::Hosts;
 use crate::ops::leadership::{Leadership, Leaderships};
 use crate::ops::volume::AskedAttributes;
-use crate::state::refusal::{Refusal, RefusalKind};
+use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, Refused};
 use spline_rpc::guard::Guard;
 use spline_rpc::required_roles::RIGHTS;
@@ -131,7 +132,7 @@ impl Service {
                 self.members.why_not_leading(),
                 &self.members.addresses(),
             ),
-            _ => refusal.into(),
+            _ => status_of(refusal),
         })
     }
 
@@ -195,7 +196,7 @@ impl Service {
         } else {
             tracing::debug!(method, %refusal, "request refused");
         }
-        Refusal { message: without_hidden_names(refusal.message), ..refusal }.into()
+        status_of(Refusal { message: without_hidden_names(refusal.message), ..refusal })
     }
 }
 

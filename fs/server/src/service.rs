@@ -27,7 +27,6 @@ use spline_client::ClusterClient;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::fault_of;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::file_systems_client::FileSystemsClient;
 use spline_rpc::metadata_leader::{Call, Failure, Repeat};
 use spline_rpc::policy_follower::{self, Process};
 use spline_types::{Fault, Level};

@@ -11,7 +11,6 @@ use spline_client::ClusterClient;
 use spline_keys::KeyDir;
 use spline_link::Identity;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::gateways_client::GatewaysClient;
 use spline_rpc::metadata_leader::{Call, Failure, Repeat, is_passing};
 use std::collections::HashMap;
 use std::sync::Arc;

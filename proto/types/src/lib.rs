@@ -13,6 +13,7 @@ mod clone_bitmap;
 pub mod duration;
 mod fault;
 pub mod geometry;
+mod health;
 mod ids;
 mod labels;
 mod level;
@@ -23,6 +24,8 @@ mod number_with_unit;
 mod pool;
 mod range;
 mod request;
+#[cfg(feature = "serde")]
+mod serialization;
 mod size;
 mod tenant;
 mod token_bucket;
@@ -35,6 +38,7 @@ pub use chunk::{ChunkChanges, ChunkCommand, ChunkId, ChunkOp, FenceTag, View};
 pub use clone_bitmap::CloneBitmap;
 pub use fault::{Fault, Invalid, Unavailable};
 pub use geometry::{BlockSize, Geometry};
+pub use health::{Symptom, Thresholds};
 pub use ids::{
     AssignmentId, ChunkIndex, ChunkserverId, CopysetId, Epoch, Era, PoolId, ReplicaId, RequestId,
     SegmentIndex, Seq, VolumeId,

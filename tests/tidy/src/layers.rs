@@ -61,6 +61,8 @@ const NEVER: &[(&str, &[&str], &str)] = &[
         "clients know contracts, not servers",
     ),
     ("spline-tree", &["tokio*", "redb"], "it does no IO"),
+    ("spline-metadata", &["tonic*", "redb", "spline-raft", "spline-wire"], "it does no IO"),
+    ("spline-scheduler", &["tonic*", "redb", "spline-raft", "spline-wire"], "it does no IO"),
     ("spline-api", &["spline-client", "spline-raft", "spline-mds"], "it only passes calls on"),
     ("spline-nvme", &["spline-client", "spline-raft", "spline-nebd"], "it only starts nebds"),
     ("spline-csi", &["spline-client", "spline-gateway", "spline-mds"], "it only starts servers"),
@@ -91,6 +93,8 @@ const LEVELS: &[(&str, u8)] = &[
     ("spline-rbd", 2),
     ("spline-nbd-device", 2),
     ("spline-disk", 2),
+    ("spline-metadata", 2),
+    ("spline-scheduler", 3),
     ("spline-admin", 3),
     ("spline-client", 3),
     ("spline-raft", 3),
@@ -120,8 +124,8 @@ pub fn check(graph: &Graph) -> Vec<String> {
     complaints.extend(openraft(graph));
     complaints.extend(levels(graph));
     if let Some(types) = graph.member("spline-types") {
-        complaints.extend(graph.direct(types).map(|found| {
-            format!("spline-types depends on {found}: the vocabulary depends on nothing")
+        complaints.extend(graph.direct(types).filter(|found| *found != "serde").map(|found| {
+            format!("spline-types depends on {found}: the vocabulary depends only on serde")
         }));
     }
     complaints
@@ -226,7 +230,7 @@ mod tests {
             ("spline-mds", "openraft"),
             ("spline-chunkserver", "spline-mds"),
             ("spline-mds", "spline-chunkserver"),
-            ("spline-types", "serde"),
+            ("spline-types", "serde_json"),
             ("spline-client", "spline-raft"),
             ("spline-wire", "spline-rpc"),
             ("spline-types", "spline-wire"),

@@ -25,8 +25,6 @@ use spline_rpc::Method;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::{cause_of, fault_of};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::cluster_client::ClusterClient;
-use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat, is_passing};
 use spline_types::limits::SEGMENT_CHUNKS;
 use spline_types::{
@@ -39,8 +37,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
 /// The answer to a renewal.
 pub(crate) struct Renewed {

@@ -4,10 +4,10 @@
 //! they do not change with the leader. A stored value wins over the configuration.
 
 use super::Config;
-use crate::state::MetaState;
-use crate::state::record::members::Settings;
-use crate::state::record::pools::Pool;
 use serde_json::Value;
+use spline_metadata::MetaState;
+use spline_metadata::record::members::Settings;
+use spline_metadata::record::pools::Pool;
 use spline_types::{Level, PoolId};
 
 /// The keys, each with the level from which it may be stored. A build fails to lead if one is
@@ -105,11 +105,6 @@ impl Config {
         }
     }
 
-    /// The members that each copyset of a pool should have.
-    pub(crate) fn replicas_of(&self, pool: &Pool) -> u32 {
-        pool.replicas.unwrap_or(self.replicas)
-    }
-
     /// The configuration that holds in a cluster with this state.
     ///
     /// # Errors
@@ -122,7 +117,8 @@ impl Config {
 
         // A changed default must not change how a cluster grows.
         let is_former = config.copysets == 0 && has_former_copysets(state);
-        let copysets = if is_former { FORMER_COPYSETS } else { config.first_copysets() };
+        let copysets =
+            if is_former { FORMER_COPYSETS } else { config.scheduling().first_copysets() };
         Ok(Self { copysets, ignores_disk_size: state.founded_at() < Level::SALVAGE, ..config })
     }
 }
@@ -130,7 +126,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::command::{Command, MemberCommand, Members};
+    use spline_metadata::command::{Command, MemberCommand, Members};
     use std::time::Duration;
 
     fn cluster(level: Level, copysets: usize) -> MetaState {
@@ -178,7 +174,7 @@ mod tests {
         let config = Config { initial_chunkservers: 25, ..Config::default() };
         let follows_disk_size = |level| {
             let config = config.in_effect(&cluster(level, 100)).expect("readable");
-            crate::scheduler::Limits::from(&config).follows_disk_size
+            spline_scheduler::Limits::from(&config).follows_disk_size
         };
         assert_eq!([Level::POOLS, Level::SALVAGE].map(follows_disk_size), [false, true]);
     }

@@ -1,8 +1,8 @@
 //! Metrics of hosts and their certificates.
 
-use crate::state::hosts::Register;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
+use spline_metadata::hosts::Register;
 
 type Label = [(&'static str, &'static str); 1];
 

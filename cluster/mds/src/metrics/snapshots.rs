@@ -2,12 +2,12 @@
 //!
 //! Registered by [`crate::metrics`], counted by [`crate::ops::snapshot::Snapshots`].
 
-use crate::state::snapshots::Tally;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use spline_metadata::snapshots::Tally;
 use spline_process::metrics::latency_histogram;
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The metrics of tasks, workers and schedules. Registered by [`crate::metrics`].
 
-use crate::state::MetaState;
-use crate::state::record::tasks::Stage;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
+use spline_metadata::MetaState;
+use spline_metadata::record::tasks::Stage;
 
 type Labels = [(&'static str, &'static str); 2];
 

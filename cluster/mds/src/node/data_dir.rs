@@ -8,8 +8,6 @@ use crate::metrics::Metrics;
 use crate::node::identity::{self, Identity, random_id};
 use crate::node::{Retired, peer_client};
 use crate::ops::hosts::own_certificate::uses_trust_dir;
-use crate::state::command::Command;
-use crate::state::record::members::MemberId;
 use crate::storage::meta_log::MetaLog;
 use crate::storage::state_machine::Machine;
 use crate::storage::tables::{Store, TABLES};
@@ -17,6 +15,8 @@ use crate::storage::voters::node_of;
 use anyhow::{Context as _, bail, ensure};
 use prometheus_client::registry::Registry;
 use spline_atomic_file::{create_private, sync_directory};
+use spline_metadata::command::Command;
+use spline_metadata::record::members::MemberId;
 use spline_raft::{Group, GroupId, ProposeError, RaftConfig, RaftHost};
 use spline_rpc::metadata_leader::Failure;
 use spline_trust::{Credentials, HostDir, Role};
@@ -298,7 +298,7 @@ mod tests {
         assert!(refused.to_string().contains(remedy), "{refused:#}");
         assert!(Identity::load(&config.data_dir).expect("reads").is_none(), "it can still join");
 
-        let (copy, mut state) = (dir.path().join("copy"), crate::state::MetaState::default());
+        let (copy, mut state) = (dir.path().join("copy"), spline_metadata::MetaState::default());
         state.apply(&Command::Found { cluster: random_id() }).expect("founded");
         std::fs::create_dir(&copy).expect("made");
         Store::open(&copy.join(TABLES)).expect("opens").replace(&state, None).expect("written");

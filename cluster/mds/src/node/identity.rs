@@ -1,10 +1,10 @@
 //! The file `member.json`: which metadata server a data directory is. An emptied directory has
 //! forgotten its votes, so it becomes another server.
 
-use crate::state::record::members::MemberId;
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use spline_atomic_file::{Options, replace_durably};
+use spline_metadata::record::members::MemberId;
 use spline_types::{Level, Versions};
 use std::fs;
 use std::io::ErrorKind;

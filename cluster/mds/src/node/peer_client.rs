@@ -1,10 +1,11 @@
 //! Calls of other metadata servers, and the message for peer info.
 
+use crate::grpc_status::status_of;
 use crate::node::identity::Identity;
 use crate::node::peer_info::{PeerInfo, Receiver};
-use crate::state::record::members::MemberId;
-use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
+use spline_metadata::record::members::MemberId;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::members_client::MembersClient;
@@ -44,8 +45,10 @@ impl Peer {
         let asked = self.0.ask(call, pb::members::Greet, message_of(peer_info));
         let late = |_| Failure::Unreachable { tried: "no answer in time".to_owned() };
         let answer = tokio::time::timeout(GREET_LIMIT, asked).await.map_err(late)??;
-        peer_info_of(answer.message)
-            .map_err(|refusal| Failure::Refused { address: answer.address, status: refusal.into() })
+        peer_info_of(answer.message).map_err(|refusal| Failure::Refused {
+            address: answer.address,
+            status: status_of(refusal),
+        })
     }
 }
 

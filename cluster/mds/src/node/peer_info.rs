@@ -1,8 +1,8 @@
 //! Peer info: what metadata servers tell each other beside raft. Raft does not say where a server
 //! has moved, that one was removed, or that one runs on an old copy. Has no side effects.
 
-use crate::state::record::members::MemberId;
 use crate::storage::meta_log::Revision;
+use spline_metadata::record::members::MemberId;
 use spline_types::Level;
 use std::net::SocketAddr;
 

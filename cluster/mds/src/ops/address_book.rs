@@ -1,7 +1,7 @@
 //! The addresses of the chunkservers, as they and the gateways are told them.
 
-use crate::state::MetaState;
-use crate::state::record::Chunkserver;
+use spline_metadata::MetaState;
+use spline_metadata::record::Chunkserver;
 use spline_types::ChunkserverId;
 use std::hash::Hash;
 

@@ -7,11 +7,11 @@
 pub(crate) mod rate_limit;
 
 use crate::ops::context::Context;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::refusal::Refusal;
 use crate::storage::audited_call::{Call, LEVEL};
 use futures_util::FutureExt;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 
 /// Records the outcome of a call; without `context` only in the journal. Returns whether the log

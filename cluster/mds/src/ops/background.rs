@@ -6,8 +6,8 @@
 use crate::ops::TICK;
 use crate::ops::leadership::{Leadership, Leaderships};
 use crate::ops::tasks::tick_and_store_cleanup::Job;
-use crate::state::MetaState;
-use crate::state::snapshots::Tally;
+use spline_metadata::MetaState;
+use spline_metadata::snapshots::Tally;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

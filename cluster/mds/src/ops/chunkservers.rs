@@ -29,15 +29,6 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::{lack, sites};
 use crate::ops::volume::no_such_volume;
-use crate::scheduler::completeness::Completeness;
-use crate::scheduler::copyset_members::{Shape, plan_copysets};
-use crate::scheduler::salvage_verdicts::Answers;
-use crate::scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
-use crate::state::MetaState;
-use crate::state::command::pools::PoolCommand;
-use crate::state::command::{Answer, Command, LeaderReport, Members};
-use crate::state::record::{Chunkserver, Copyset};
-use crate::state::refusal::{Refusal, RefusalKind};
 use crate::storage::meta_log::Revision;
 use heartbeat_reply::{Digests, Orders};
 use registration::{
@@ -45,6 +36,15 @@ use registration::{
     kept_zone,
 };
 use scrub::{RATE_MIN, Report, Scrubs, Stage};
+use spline_metadata::MetaState;
+use spline_metadata::command::pools::PoolCommand;
+use spline_metadata::command::{Answer, Command, LeaderReport, Members};
+use spline_metadata::record::{Chunkserver, Copyset};
+use spline_metadata::refusal::{Refusal, RefusalKind};
+use spline_scheduler::completeness::Completeness;
+use spline_scheduler::copyset_members::{Shape, plan_copysets};
+use spline_scheduler::salvage_verdicts::Answers;
+use spline_scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, VolumeId, VolumeName};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -196,7 +196,7 @@ impl Cluster {
         let Some(known) = known else {
             if self.context.meta_log.peek(|state| state.has_forgotten(id)) {
                 self.context.topology().unknown_came(id, address, Instant::now());
-                return Err(crate::state::replicas::forgotten(id));
+                return Err(spline_metadata::replicas::forgotten(id));
             }
             if !store_uuid.is_empty() && self.context.meta_log.peek(MetaState::history) > 0 {
                 let command = Command::AdoptChunkserver {
@@ -289,7 +289,7 @@ impl Cluster {
 
         // One that was removed because its disk hangs is not back yet.
         let hangs =
-            heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config));
+            heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config.scheduling()));
         if (zone != known.zone || known.gone) && !hangs {
             check_text("zone", zone)?;
             // The same values as at its registration, except for the zone.
@@ -337,7 +337,7 @@ impl Cluster {
         self.context.meta_log.peek(|state| {
             let pool = |id| Some(state.pools().of(state.chunkserver(id)?)?.id);
             let (config, is_peer) = (&self.context.config, |other| pool(other) == pool(id));
-            self.context.topology().judge_health(id, is_peer, config, Instant::now());
+            self.context.topology().judge_health(id, is_peer, &config.scheduling(), Instant::now());
         });
         self.context.has_reported();
         leading
@@ -513,7 +513,7 @@ impl Cluster {
             return;
         }
         let shape = Shape {
-            copysets: config.first_copysets() as usize,
+            copysets: config.scheduling().first_copysets() as usize,
             replicas: config.replicas as usize,
             scatter_width: config.scatter_width as usize,
         };

@@ -15,9 +15,9 @@ use crate::ops::soft_state::mirror_registry::MirrorRegistry;
 use crate::ops::soft_state::portal_registry::PortalRegistry;
 use crate::ops::soft_state::takeover_leases::Waiters;
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
-use crate::scheduler::topology::Topology;
-use crate::state::refusal::Refusal;
 use crate::storage::meta_log::{MetaLog, Revision};
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::topology::Topology;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -167,7 +167,7 @@ impl Context {
     /// Like [`Context::may_decide`], for a change that needs the level of pools.
     ///
     /// # Errors
-    /// Also as [`crate::state::MetaState::require_pools`].
+    /// Also as [`spline_metadata::MetaState::require_pools`].
     pub(crate) async fn may_use_pools(&self, what: &str) -> Result<(), Refusal> {
         self.may_decide().await?;
         self.meta_log.read(|state| state.require_pools(what)).await?

@@ -5,13 +5,13 @@
 
 use crate::ops::context::Context;
 use crate::ops::soft_state::gateway_registry::{GatewayRegistry, Heartbeat, MoveStage, Rounds};
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::moves::MoveCommand;
-use crate::state::moves::NamedMove;
-use crate::state::record::Gateway;
-use crate::state::record::keys::KnownKey;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::moves::MoveCommand;
+use spline_metadata::moves::NamedMove;
+use spline_metadata::record::Gateway;
+use spline_metadata::record::keys::KnownKey;
+use spline_metadata::refusal::Refusal;
 use spline_types::{Level, VolumeId, VolumeName};
 use std::time::{Duration, Instant};
 

@@ -35,11 +35,11 @@ pub(crate) mod volumes_at_risk;
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::config::Config;
-use crate::scheduler::copyset_members::Site;
-use crate::scheduler::topology::Topology;
-use crate::state::MetaState;
 use copyset_survey::Survey;
 use rebuild_estimate::Speeds;
+use spline_metadata::MetaState;
+use spline_scheduler::copyset_members::Site;
+use spline_scheduler::topology::Topology;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -213,7 +213,7 @@ impl fmt::Display for Lack {
 
 /// What is missing for the first copysets, if anything.
 pub(crate) fn lack(sites: &[Site], config: &Config) -> Option<Lack> {
-    let (up, needed) = (sites.len(), config.chunkservers_needed());
+    let (up, needed) = (sites.len(), config.scheduling().chunkservers_needed());
     if up < needed {
         return Some(Lack::Chunkservers { up, needed });
     }

@@ -1,7 +1,7 @@
 //! Security between hosts: tokens, certificates, the authority, and the policy.
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
-//! [register](crate::state::hosts), so the next leader carries them on; the reports of hosts belong
+//! [register](spline_metadata::hosts), so the next leader carries them on; the reports of hosts belong
 //! to a leadership. `operator_commands` serves operators, `certificates` and `policy_sync` serve
 //! hosts. `background` is what a server does unasked, as [`super::trust_plan`] decides. [`keyring`]
 //! has the secrets, which `key_client` fetches from other servers, [`own_certificate`] this host's
@@ -24,13 +24,13 @@ pub(crate) use operator_commands::Invitee;
 
 use crate::ops::context::Context;
 use crate::ops::leadership::Leaderships;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::hosts::HostCommand;
-use crate::state::record::members::MemberId;
-use crate::state::refusal::Refusal;
 use futures_util::future::BoxFuture;
 use keyring::Keyring;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::hosts::HostCommand;
+use spline_metadata::record::members::MemberId;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_trust::{Role, Trust};
 use spline_types::ChunkserverId;

@@ -1,14 +1,14 @@
-//! Changes wrapping keys. [`crate::state`] knows which volumes need one; only the stores know which
+//! Changes wrapping keys. [`spline_metadata`] knows which volumes need one; only the stores know which
 //! backups do.
 //!
 //! Called by [`crate::service`]. Must never know: generated types, secrets.
 
 use crate::ops::leadership::Leadership;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::keys::KeyCommand;
-use crate::state::refusal::Refusal;
 use spline_keys::{KeyName, WrappedKey};
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::keys::KeyCommand;
+use spline_metadata::refusal::Refusal;
 
 /// Logs a change.
 pub(crate) async fn change(leadership: &Leadership, command: KeyCommand) -> Result<(), Refusal> {

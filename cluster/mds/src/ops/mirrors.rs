@@ -1,6 +1,6 @@
 //! Operations on mirrors for operators.
 //!
-//! Called by [`crate::service`]. [`crate::state::mirrors`] has the rules. Parts: [`rounds`] serves
+//! Called by [`crate::service`]. [`spline_metadata::mirrors`] has the rules. Parts: [`rounds`] serves
 //! the workers. Must never know: generated types.
 
 pub(crate) mod rounds;
@@ -10,14 +10,14 @@ use crate::ops::context::Context;
 use crate::ops::file_systems;
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::no_such_volume;
-use crate::scheduler::trash_purge::nearly_full_pools;
-use crate::state::MetaState;
-use crate::state::access::Operation;
-use crate::state::command::Command;
-use crate::state::command::mirrors::{MirrorChange, MirrorCommand};
-use crate::state::mirrors::MIRROR_VOLUMES_MAX;
-use crate::state::record::mirrors::{Mirror, MirrorId, Role, ShortName};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::access::Operation;
+use spline_metadata::command::Command;
+use spline_metadata::command::mirrors::{MirrorChange, MirrorCommand};
+use spline_metadata::mirrors::MIRROR_VOLUMES_MAX;
+use spline_metadata::record::mirrors::{Mirror, MirrorId, Role, ShortName};
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::trash_purge::nearly_full_pools;
 use spline_types::{PoolName, TenantName, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

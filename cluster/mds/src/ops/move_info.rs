@@ -3,9 +3,9 @@
 use crate::ops::context::Context;
 use crate::ops::gateways;
 use crate::ops::soft_state::gateway_registry::MoveStage;
-use crate::state::MetaState;
-use crate::state::moves::NamedMove;
-use crate::state::record::Volume;
+use spline_metadata::MetaState;
+use spline_metadata::moves::NamedMove;
+use spline_metadata::record::Volume;
 use spline_types::{PoolName, VolumeId, VolumeName};
 use std::time::Instant;
 

@@ -7,12 +7,12 @@ use crate::clock::unix_ms;
 use crate::ops::gateways;
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::{AskedAttributes, VolumeInfo, check_count, no_such_volume};
-use crate::state::MetaState;
-use crate::state::access::Operation;
-use crate::state::command::Command;
-use crate::state::command::moves::{MoveCommand, Switch};
-use crate::state::record::Volume;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::access::Operation;
+use spline_metadata::command::Command;
+use spline_metadata::command::moves::{MoveCommand, Switch};
+use spline_metadata::record::Volume;
+use spline_metadata::refusal::Refusal;
 use spline_types::{Epoch, VolumeId, VolumeName};
 use std::time::{Duration, Instant};
 

@@ -1,13 +1,13 @@
-//! Changes quotas. [`crate::state`] keeps volumes within them.
+//! Changes quotas. [`spline_metadata`] keeps volumes within them.
 //!
 //! Called by [`crate::service`]. Must never know: generated types.
 
 use crate::ops::context::Context;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::pools::AttributeCommand;
-use crate::state::record::pools::Quota;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::pools::AttributeCommand;
+use spline_metadata::record::pools::Quota;
+use spline_metadata::refusal::Refusal;
 use spline_types::VolumeName;
 
 /// What becomes of a limit: `None` leaves it, `Some(None)` removes it.

@@ -13,14 +13,14 @@ use crate::ops::file_systems::Target;
 use crate::ops::gateways;
 use crate::ops::recovery::{self, sessions as restored};
 use crate::ops::volume::{VolumeInfo, no_such_volume};
-use crate::scheduler::segment_allocation::Allocator;
-use crate::state::MetaState;
-use crate::state::access::Operation;
-use crate::state::command::pools::AttributeCommand;
-use crate::state::command::{Answer, Command};
-use crate::state::record::{Gateway, Segment, Volume};
-use crate::state::refusal::{Refusal, RefusalKind};
-use crate::state::snapshots::LayerLocation;
+use spline_metadata::MetaState;
+use spline_metadata::access::Operation;
+use spline_metadata::command::pools::AttributeCommand;
+use spline_metadata::command::{Answer, Command};
+use spline_metadata::record::{Gateway, Segment, Volume};
+use spline_metadata::refusal::{Refusal, RefusalKind};
+use spline_metadata::snapshots::LayerLocation;
+use spline_scheduler::segment_allocation::Allocator;
 use spline_types::{
     AssignmentId, CopysetId, Epoch, MoveId, MoveRecord, SegmentIndex, VolumeId, VolumeLimits,
     VolumeName,
@@ -261,7 +261,7 @@ impl Sessions {
             match caller {
                 Caller::FileServer | Caller::Receiver => Ok(()),
                 Caller::Forgets => state.permit_forgetting(volume),
-                Caller::Resumes { epoch, .. } => restored::may_resume(state, volume, epoch),
+                Caller::Resumes { epoch, .. } => state.may_resume(volume, epoch),
                 Caller::FollowsMove(id) if volume.attributes.move_record.is_destination_of(id) => {
                     // Its source has led it here, so the move has switched.
                     let is_in_doubt = state.move_in_doubt(volume).is_some();
@@ -477,7 +477,7 @@ impl Sessions {
                 self.allocator.place(
                     state,
                     &self.context.topology(),
-                    &self.context.config,
+                    &self.context.config.scheduling(),
                     pool,
                     now,
                 )

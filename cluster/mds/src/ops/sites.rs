@@ -5,10 +5,10 @@
 use crate::ops::context::Context;
 use crate::ops::mirrors::log;
 use crate::ops::soft_state::mirror_registry::SiteWorker;
-use crate::state::MetaState;
-use crate::state::command::mirrors::MirrorCommand;
-use crate::state::record::mirrors::{MirrorId, ShortName, Site};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::mirrors::MirrorCommand;
+use spline_metadata::record::mirrors::{MirrorId, ShortName, Site};
+use spline_metadata::refusal::Refusal;
 use spline_trust::{Fingerprint, Policy};
 use spline_types::{ByteSize, PoolName, VolumeName};
 use std::time::Instant;

@@ -1,7 +1,7 @@
 //! Operations on tasks, backups and schedules. Workers do the work; this decides what is to be
 //! done, and by whom.
 //!
-//! Called by [`crate::service`]. The rows are in [`crate::state::task_table`]. Must never know:
+//! Called by [`crate::service`]. The rows are in [`spline_metadata::task_table`]. Must never know:
 //! generated types, the keys or the layout of a backup store.
 //!
 //! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks stores through
@@ -25,12 +25,12 @@ use crate::ops::context::Context;
 use crate::ops::snapshot::Snapshots;
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::ops::volume::no_such_volume;
-use crate::state::MetaState;
-use crate::state::command::tasks::TaskCommand;
-use crate::state::command::{Answer, Command, Outcome};
-use crate::state::record::Volume;
-use crate::state::record::tasks::{Address, Attempt, Location, RowId, Stage, Task, Work};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::tasks::TaskCommand;
+use spline_metadata::command::{Answer, Command, Outcome};
+use spline_metadata::record::Volume;
+use spline_metadata::record::tasks::{Address, Attempt, Location, RowId, Stage, Task, Work};
+use spline_metadata::refusal::Refusal;
 use spline_types::VolumeName;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -200,3 +200,6 @@ fn why_store_unseen(state: &MetaState, workers: &WorkerRegistry, work: &Work) ->
 pub(crate) fn clipped(text: &str) -> String {
     text.chars().take(TEXT_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
+
+#[cfg(test)]
+mod tests;

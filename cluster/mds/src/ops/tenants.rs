@@ -1,4 +1,4 @@
-//! Lists, adds, changes and removes tenants. [`crate::state`] keeps their volumes within their
+//! Lists, adds, changes and removes tenants. [`spline_metadata`] keeps their volumes within their
 //! limits.
 //!
 //! Called by [`crate::service`]. Must never know: generated types.
@@ -7,13 +7,13 @@ use crate::ops::context::Context;
 use crate::ops::health::volume_health::VolumeHealth;
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::VOLUMES_MAX;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::tenants::{Garbage, TenantChange, TenantCommand};
-use crate::state::record::pools::Promised;
-use crate::state::record::tenants::{OnlyPool, Provenance, TenantRow, TenantSettings};
-use crate::state::refusal::Refusal;
 use spline_keys::KeyName;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::tenants::{Garbage, TenantChange, TenantCommand};
+use spline_metadata::record::pools::Promised;
+use spline_metadata::record::tenants::{OnlyPool, Provenance, TenantRow, TenantSettings};
+use spline_metadata::refusal::Refusal;
 use spline_types::limits::VOLUME_BYTES_MIN;
 use spline_types::{ByteSize, CopysetId, Level, PoolName, TenantId, TenantName, VolumeId};
 use std::collections::BTreeMap;

@@ -5,11 +5,11 @@
 use crate::clock::Reading;
 use crate::ops::context::Context;
 use crate::ops::quotas::check_prefix;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::tokens::TokenCommand;
-use crate::state::record::tokens::{Purpose, Token};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::tokens::TokenCommand;
+use spline_metadata::record::tokens::{Purpose, Token};
+use spline_metadata::refusal::Refusal;
 use spline_trust::{HostName, TokenHash, TokenRole};
 use spline_types::{TenantId, TenantName};
 use std::time::Duration;

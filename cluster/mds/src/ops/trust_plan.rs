@@ -5,9 +5,9 @@
 
 pub(super) mod worker_role;
 use super::soft_state::host_reports::{MEMORY, Process, Report, Reports, outward};
-use crate::state::MetaState;
-use crate::state::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, Register};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, Register};
+use spline_metadata::refusal::Refusal;
 use spline_rpc::policy_follower::COMMAND;
 use spline_trust::{HostName, Role};
 use std::collections::{BTreeMap, BTreeSet};

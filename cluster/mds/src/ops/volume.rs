@@ -11,19 +11,19 @@ use crate::ops::health::Scene;
 use crate::ops::health::volume_health::{RecentSurvey, VolumeHealth, VolumeSurvey};
 use crate::ops::move_info::MoveInfo;
 use crate::ops::volume_query::{Order, VolumeQuery};
-use crate::state::MetaState;
-use crate::state::access::{Operation, State};
-use crate::state::command::Command;
-use crate::state::command::pools::{AttributeCommand, TrashCommand};
-use crate::state::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
-use crate::state::command::tenants::TenantCommand;
-use crate::state::record::Volume;
-use crate::state::record::file_systems::FileSystem;
-use crate::state::record::keys::{Encryption, KnownKey};
-use crate::state::record::pools::Attributes;
-use crate::state::record::snapshots::PendingOrder;
-use crate::state::refusal::Refusal;
 use spline_keys::{VolumeKey, WrappedKey};
+use spline_metadata::MetaState;
+use spline_metadata::access::{Operation, State};
+use spline_metadata::command::Command;
+use spline_metadata::command::pools::{AttributeCommand, TrashCommand};
+use spline_metadata::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
+use spline_metadata::command::tenants::TenantCommand;
+use spline_metadata::record::Volume;
+use spline_metadata::record::file_systems::FileSystem;
+use spline_metadata::record::keys::{Encryption, KnownKey};
+use spline_metadata::record::pools::Attributes;
+use spline_metadata::record::snapshots::PendingOrder;
+use spline_metadata::refusal::Refusal;
 use spline_types::ByteSize;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use spline_types::volume_spec::{self, ExistingVolume, VolumeSpec};
@@ -686,7 +686,7 @@ fn require_unused(info: &VolumeInfo, force: bool) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::refusal::RefusalKind;
+    use spline_metadata::refusal::RefusalKind;
 
     #[test]
     fn sizes_are_checked() {

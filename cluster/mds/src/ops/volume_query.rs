@@ -1,8 +1,8 @@
 //! Chooses one page of the volumes, by filters and an order. Pure.
 
-use crate::state::MetaState;
-use crate::state::record::Volume;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
+use spline_metadata::refusal::Refusal;
 use spline_types::{LabelSelector, PoolName, VolumeName};
 use std::cmp::Reverse;
 use std::str::FromStr;

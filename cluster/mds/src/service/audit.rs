@@ -9,9 +9,9 @@ pub(super) use layer::around;
 use super::Service;
 use super::routes::Routes;
 use crate::ops::leadership::Leadership;
-use crate::state::MetaState;
-use crate::state::record::audit::{End, Entry};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::audit::{End, Entry};
+use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ fn matches(asked: &pb::ListAuditRequest, entry: &Entry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::command::Command;
+    use spline_metadata::command::Command;
 
     #[test]
     fn pages_have_each_match_once() {

@@ -8,7 +8,7 @@ use crate::ops::chunkservers::admission::{OldCopy, Process};
 use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
 use crate::ops::hosts;
 use crate::ops::leadership::Leadership;
-use crate::state::refusal::Refusal;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;

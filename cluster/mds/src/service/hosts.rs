@@ -5,10 +5,10 @@ mod messages;
 
 use super::routes::{Call, Routes};
 use super::{Service, authority_keys};
-use crate::state::MetaState;
-use crate::state::hosts::Roles;
-use crate::state::refusal::Refusal;
 use messages::{parse, parse_all, texts};
+use spline_metadata::MetaState;
+use spline_metadata::hosts::Roles;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};

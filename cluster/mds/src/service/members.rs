@@ -3,11 +3,12 @@
 
 use super::routes::{Call, Routes};
 use super::{Service, millis};
+use crate::grpc_status::status_of;
 use crate::node::members::status::Server;
 use crate::node::peer_client::{message_of, peer_info_of};
 use crate::ops::leadership::Leadership;
-use crate::state::record::members::MemberId;
-use crate::state::refusal::Refusal;
+use spline_metadata::record::members::MemberId;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::Method;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
@@ -45,7 +46,9 @@ async fn greet(
     service: &Service,
     request: Request<pb::MemberCard>,
 ) -> Result<Response<pb::MemberCard>, Status> {
-    Ok(Response::new(message_of(service.members.meet(peer_info_of(request.into_inner())?))))
+    Ok(Response::new(message_of(
+        service.members.meet(peer_info_of(request.into_inner()).map_err(status_of)?),
+    )))
 }
 
 async fn list(

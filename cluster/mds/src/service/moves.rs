@@ -6,7 +6,7 @@ use super::volumes::volume;
 use super::{Service, attributes, name};
 use crate::ops::leadership::Leadership;
 use crate::ops::moves::{self, SessionId};
-use crate::state::refusal::Refusal;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
 use spline_types::Epoch;

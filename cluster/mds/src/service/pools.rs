@@ -7,12 +7,12 @@ use crate::condition::Condition;
 use crate::ops::chunkservers::pools::PoolChange;
 use crate::ops::leadership::Leadership;
 use crate::ops::quotas::{self, LimitChange};
-use crate::scheduler::pool_space::Space;
-use crate::state::MetaState;
-use crate::state::record::pools::Quota;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::pools::Quota;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
+use spline_scheduler::pool_space::Space;
 use spline_types::{ByteSize, DiskClass};
 use std::sync::Arc;
 

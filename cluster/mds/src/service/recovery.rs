@@ -11,15 +11,15 @@ use crate::ops::recovery::{self, metadata_copies};
 use crate::ops::session::check_gateway;
 use crate::ops::soft_state::inventory::{BitmapSummary, Holdings, ReplicaInventory};
 use crate::ops::volume::check_size;
-use crate::state::MetaState;
-use crate::state::command::recovery::{
-    Claim, Group, Past, RecoveryReport, ReportedLayer, Rollback,
-};
-use crate::state::record::Segment;
-use crate::state::record::snapshots::SnapshotId;
-use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use spline_metadata::MetaState;
+use spline_metadata::command::recovery::{
+    Claim, Group, Past, RecoveryReport, ReportedLayer, Rollback,
+};
+use spline_metadata::record::Segment;
+use spline_metadata::record::snapshots::SnapshotId;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::method::Messages;

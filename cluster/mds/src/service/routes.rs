@@ -5,10 +5,10 @@
 
 use super::Service;
 use crate::ops::leadership::Leadership;
-use crate::state::refusal::Refusal;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::metadata_leader::unreached_in;
 use spline_rpc::method::{Messages, Method, decode, encode};

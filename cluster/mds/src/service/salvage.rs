@@ -6,11 +6,11 @@ use super::volumes::volume;
 use super::{Service, name};
 use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume};
 use crate::ops::leadership::Leadership;
-use crate::scheduler::salvage_verdicts::Evidence;
-use crate::state::record::salvage::{LostRange, Verdict};
-use crate::state::refusal::Refusal;
+use spline_metadata::record::salvage::{LostRange, Verdict};
+use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
+use spline_scheduler::salvage_verdicts::Evidence;
 use spline_types::{ChunkserverId, CopysetId, Epoch};
 use std::sync::Arc;
 

@@ -5,9 +5,9 @@
 use super::{name, optional, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::{Author, check_name};
-use crate::state::record::Gateway;
-use crate::state::refusal::Refusal;
 use crate::storage::meta_log::Revision;
+use spline_metadata::record::Gateway;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::token;
 use spline_types::{Access, Level, MoveRecord, Origin, TenantId, VolumeId, VolumeName};
 

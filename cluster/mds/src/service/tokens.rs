@@ -3,13 +3,14 @@
 
 use super::routes::{Call, Routes};
 use super::{Service, optional, parsed};
+use crate::grpc_status::status_of;
 use crate::ops::leadership::Leadership;
 use crate::ops::tokens;
 use crate::ops::tokens::AskedRights;
-use crate::state::MetaState;
-use crate::state::record::tenants::TenantRow;
-use crate::state::record::tokens::{Purpose, Token};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::tenants::TenantRow;
+use spline_metadata::record::tokens::{Purpose, Token};
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
@@ -32,7 +33,7 @@ impl Service {
             state.tokens().get(&hash).filter(|it| has_its_tenant(state, it)).cloned()
         };
         let context = &self.leadership().await?.context;
-        let found = context.meta_log.read(find).await?;
+        let found = context.meta_log.read(find).await.map_err(status_of)?;
         let Some(Token { name, purpose, role, prefix, tenant, .. }) =
             found.filter(|token| token.is_valid(context.clock.read().earliest_ms))
         else {

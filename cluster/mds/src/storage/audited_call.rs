@@ -3,9 +3,9 @@
 pub(crate) mod sanitizer;
 
 use crate::clock::unix_ms;
-use crate::state::command::Command;
-use crate::state::record::audit::{End, Entry};
 use sanitizer::Details;
+use spline_metadata::command::Command;
+use spline_metadata::record::audit::{End, Entry};
 use spline_rpc::caller::Origin;
 use spline_types::Level;
 use std::fmt::Display;

@@ -10,14 +10,14 @@
 //!   (u32), a snapshot's era (u64), length (u32), JSON
 //! - end: CRC-32C of everything before it (u32)
 
-use crate::state::MetaState;
-use crate::state::record::mirrors::MirrorId;
-use crate::state::record::snapshots::SnapshotId;
-use crate::state::record::tasks::RowId;
-use crate::state::row_key::Key;
-use crate::state::rows::Loading;
 use crate::storage::tables::{Store, check_format};
 use bytes::{Buf, BufMut, TryGetError};
+use spline_metadata::MetaState;
+use spline_metadata::record::mirrors::MirrorId;
+use spline_metadata::record::snapshots::SnapshotId;
+use spline_metadata::record::tasks::RowId;
+use spline_metadata::row_key::Key;
+use spline_metadata::rows::Loading;
 use spline_raft::LogPosition;
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, VolumeId};
 use std::io;
@@ -231,15 +231,27 @@ mod tests {
         assert_eq!(keys, golden);
         put_key(&mut keys, Key::NvmeExport(VolumeId::new(7)));
         assert!(keys.ends_with(b"\x0e\x07\0\0\0\0\0\0\0"));
+        put_key(&mut keys, Key::Snapshot(SnapshotId::new(1, 2)));
+        assert!(keys.ends_with(b"\x06\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0"));
+        put_key(&mut keys, Key::PendingOrders(VolumeId::new(1)));
+        assert!(keys.ends_with(b"\x07\x01\0\0\0\0\0\0\0"));
     }
 
     #[test]
     fn tokens_and_exports_are_dumped_and_replaced() {
-        let samples = include_str!("../state/rows/rows.tsv").lines();
+        let samples = include_str!("../../../metadata/src/rows/rows.tsv").lines();
         let rows = samples.filter_map(|sample| {
             let (key, row) = sample.split_once('\t')?;
             let key = serde_json::from_str(key).expect(key);
-            matches!(key, Key::Tokens | Key::NvmeExport(_)).then(|| (key, row.into()))
+            let is_taken = matches!(
+                key,
+                Key::Tokens
+                    | Key::NvmeExport(_)
+                    | Key::Snapshot(_)
+                    | Key::PendingOrders(_)
+                    | Key::Sites
+            );
+            is_taken.then(|| (key, row.into()))
         });
 
         let (without, store, _dir) = filled();

@@ -6,15 +6,15 @@
 //! The futures that reach into Raft are boxed. Otherwise the compiler proves again for each
 //! operation and each handler that all of openraft's futures are `Send`.
 
-use crate::state::MetaState;
-use crate::state::command::{Command, Outcome};
-use crate::state::refusal::Refusal;
 use crate::storage::audited_call;
 use crate::storage::state_machine::SharedState;
 use crate::storage::tables::Store;
 use crate::storage::voters::Voters;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use spline_metadata::MetaState;
+use spline_metadata::command::{Command, Outcome};
+use spline_metadata::refusal::Refusal;
 use spline_raft::{Group, LogCommand, ProposeError, ReadLease};
 use spline_types::ClusterLevel;
 use std::sync::Arc;

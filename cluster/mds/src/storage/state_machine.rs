@@ -8,14 +8,14 @@
 mod snapshot;
 
 use crate::metrics::ApplyMetrics;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::refusal::Refusal;
-use crate::state::shadow::Shadow;
 use crate::storage::tables::Store;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::refusal::Refusal;
+use spline_metadata::shadow::Shadow;
 use spline_raft::{
     Answer, Checkpoint, CheckpointJob, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
     StateMachine,
@@ -115,7 +115,7 @@ impl Machine {
     }
 }
 
-fn encode(outcome: &crate::state::command::Outcome) -> io::Result<Answer> {
+fn encode(outcome: &spline_metadata::command::Outcome) -> io::Result<Answer> {
     Ok(Bytes::from(serde_json::to_vec(outcome)?))
 }
 

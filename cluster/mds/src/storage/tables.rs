@@ -5,12 +5,6 @@
 //! that is applied again after a restart is recognised. Must never know: the meaning of rows,
 //! raft's encodings.
 
-use crate::state::record::mirrors::MirrorId;
-use crate::state::record::snapshots::SnapshotId;
-use crate::state::record::tasks::RowId;
-use crate::state::row_key::Key;
-use crate::state::rows::Loading;
-use crate::state::{MetaState, json_encoding};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableHandle,
     WriteTransaction,
@@ -18,6 +12,12 @@ use redb::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use spline_atomic_file::OWNER_ONLY;
+use spline_metadata::record::mirrors::MirrorId;
+use spline_metadata::record::snapshots::SnapshotId;
+use spline_metadata::record::tasks::RowId;
+use spline_metadata::row_key::Key;
+use spline_metadata::rows::Loading;
+use spline_metadata::{MetaState, json_encoding};
 use spline_raft::{Checkpoint, LogPosition};
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, VolumeId};
 use std::borrow::Cow;
@@ -433,7 +433,7 @@ mod tests {
     use super::*;
 
     /// Has a row of each kind, which the tests of the rows check.
-    const SAMPLES: &str = include_str!("../state/rows/rows.tsv");
+    const SAMPLES: &str = include_str!("../../../metadata/src/rows/rows.tsv");
 
     fn keys_in(store: &Store) -> Vec<Key> {
         let mut keys = Vec::new();

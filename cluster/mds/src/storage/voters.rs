@@ -4,8 +4,8 @@
 //! number bears no more losses than the odd one below it.
 
 use crate::metrics::MemberMetrics;
-use crate::state::record::members::{MemberId, Roster};
-use crate::state::refusal::Refusal;
+use spline_metadata::record::members::{MemberId, Roster};
+use spline_metadata::refusal::Refusal;
 use spline_raft::{Group, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -210,7 +210,7 @@ fn list(ids: &BTreeSet<MemberId>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::record::members::Member;
+    use spline_metadata::record::members::Member;
 
     /// One word for each server; the first one leads. `v`: votes, `l`: learns, `-`: not in the
     /// group, `?`: silent, `x`: leaving.

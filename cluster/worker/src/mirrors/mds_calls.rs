@@ -3,12 +3,9 @@
 use crate::Shared;
 use anyhow::anyhow;
 use spline_rpc::Method;
-use spline_rpc::mds as pb;
-use spline_rpc::mds::mirror_work_client::MirrorWorkClient;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::{Request, Response, Status};
 
 /// Longest call: a cut that waits for its turn and for a gateway.
 const CALL_LIMIT: Duration = Duration::from_secs(15);

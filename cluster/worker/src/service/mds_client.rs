@@ -6,13 +6,12 @@ use crate::backup_layers::BackupLocation;
 use spline_rpc::Method;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::workers_client::WorkersClient;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_types::{Level, VolumeId};
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
-use tonic::{Code, Request, Response, Status};
+use tonic::Code;
 
 /// Pause after a call has failed: less than an election takes.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);

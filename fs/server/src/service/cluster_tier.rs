@@ -12,7 +12,7 @@ use spline_client::ClusterClient;
 use spline_files::{Origin, TierUsage};
 use spline_keys::VolumeKey;
 use spline_rpc::mds::tier_event::Event;
-use spline_rpc::mds::{self as pb, file_systems_client::FileSystemsClient};
+use spline_rpc::mds::{self as pb};
 use spline_rpc::metadata_leader::{Call, Failure, Repeat};
 use spline_tree::{History, TierPlace, TierSettings};
 use spline_types::VolumeId;

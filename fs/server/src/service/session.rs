@@ -15,7 +15,7 @@ use crate::volume::{Lender, Volume};
 use spline_backup::Stores;
 use spline_client::{ClusterClient, FileSystemSession, MetaError, SessionOptions};
 use spline_files::Origin;
-use spline_rpc::mds::{self as pb, volumes_client::VolumesClient};
+use spline_rpc::mds::{self as pb};
 use spline_rpc::metadata_leader::{Call, Repeat};
 use spline_types::{AssignmentId, Fault, VolumeName};
 use std::sync::Arc;

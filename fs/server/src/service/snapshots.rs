@@ -9,7 +9,7 @@ use crate::storage::ScratchVolume;
 use spline_backup::Stores;
 use spline_client::ClusterClient;
 use spline_files::Origin;
-use spline_rpc::mds::{self as pb, file_systems_client::FileSystemsClient};
+use spline_rpc::mds::{self as pb};
 use spline_rpc::metadata_leader::{Call, Repeat};
 use spline_types::{Era, VolumeId};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 
 use crate::opener::{CALL, CALL_LIMIT};
 use prost::Message;
-use spline_mds::state::MetaState;
+use spline_metadata::MetaState;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::metadata_leader::Leader;

@@ -2,13 +2,13 @@
 //! would take many minutes.
 
 use serde_json::json;
-use spline_mds::state::MetaState;
-use spline_mds::state::command::tenants::{TenantChange, TenantCommand};
-use spline_mds::state::command::{Answer, Command, Members};
-use spline_mds::state::record::Gateway;
-use spline_mds::state::record::pools::Attributes;
-use spline_mds::state::record::tenants::TenantSettings;
 use spline_mds::storage::tables::Store;
+use spline_metadata::MetaState;
+use spline_metadata::command::tenants::{TenantChange, TenantCommand};
+use spline_metadata::command::{Answer, Command, Members};
+use spline_metadata::record::Gateway;
+use spline_metadata::record::pools::Attributes;
+use spline_metadata::record::tenants::TenantSettings;
 use spline_trust::Authority;
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex, VolumeLimits,

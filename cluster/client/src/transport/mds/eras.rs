@@ -5,12 +5,10 @@ use crate::eras::{Hold, SessionEra};
 use crate::layer::{Layer, Segments};
 use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::eras_client::ErasClient;
 use spline_types::limits::{SEGMENT_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
 use spline_types::{CopysetId, Epoch, Era, Geometry, SegmentIndex, VolumeId};
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
 
 const HOLDS: [(Hold, pb::Hold); 4] = [
     (Hold::None, pb::Hold::None),

@@ -4,7 +4,6 @@ use super::{Mds, session_ref};
 use crate::mds_types::MetaError;
 use crate::unsynced_changes::{Evidence, Survivor};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::salvage_client::SalvageClient;
 use spline_types::{ChunkserverId, CopysetId, Epoch, VolumeId};
 use std::collections::BTreeSet;
 use std::sync::{PoisonError, RwLock};

@@ -2,8 +2,8 @@
 //! it knows.
 
 use super::Members;
-use crate::state::record::members::MemberId;
 use crate::storage::voters::Voters;
+use spline_metadata::record::members::MemberId;
 use std::net::SocketAddr;
 use std::time::Duration;
 

@@ -4,11 +4,11 @@
 //! Called by [`super::restore`], and by `service::catalogue_fetch` for each call. Must never know:
 //! generated types.
 
-use crate::state::MetaState;
-use crate::state::command::Command;
 use crate::storage::dump;
 use crate::storage::meta_log::Revision;
 use anyhow::{bail, ensure};
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -129,8 +129,8 @@ pub(super) async fn gather(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::row_key::Key;
     use crate::storage::tables::Store;
+    use spline_metadata::row_key::Key;
 
     const BOOK: [ChunkserverId; 3] =
         [ChunkserverId::new(1), ChunkserverId::new(2), ChunkserverId::new(3)];

@@ -4,8 +4,8 @@
 use super::Source;
 use crate::config::Config;
 use crate::ops::hosts::keyring::{self, Keys};
-use crate::state::hosts::Register;
 use anyhow::ensure;
+use spline_metadata::hosts::Register;
 use spline_trust::{
     Credentials, Generation, Host, HostDir, HostKey, Policy, Role, Settings, Trust,
 };

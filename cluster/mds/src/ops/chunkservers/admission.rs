@@ -5,14 +5,14 @@
 //! know: generated types.
 
 use super::Cluster;
-use crate::scheduler::topology::Topology;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::salvage::{SalvageCommand, ServerProgress};
-use crate::state::record::Chunkserver;
-use crate::state::record::salvage::{Progress, Stamp};
-use crate::state::refusal::Refusal;
-use crate::state::replicas::banned;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::salvage::{SalvageCommand, ServerProgress};
+use spline_metadata::record::Chunkserver;
+use spline_metadata::record::salvage::{Progress, Stamp};
+use spline_metadata::refusal::Refusal;
+use spline_metadata::replicas::banned;
+use spline_scheduler::topology::Topology;
 use spline_types::{ChunkserverId, ReplicaId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

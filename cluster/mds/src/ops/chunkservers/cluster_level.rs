@@ -5,11 +5,11 @@
 
 use super::Cluster;
 use crate::ops::soft_state::leases::Leases;
-use crate::scheduler::topology::Topology;
-use crate::state::command::Command;
-use crate::state::record::Volume;
-use crate::state::refusal::Refusal;
-use crate::state::{MetaState, named};
+use spline_metadata::command::Command;
+use spline_metadata::record::Volume;
+use spline_metadata::refusal::Refusal;
+use spline_metadata::{MetaState, named};
+use spline_scheduler::topology::Topology;
 use spline_types::Level;
 use std::time::Instant;
 
@@ -168,8 +168,8 @@ fn are_gone(state: &MetaState, leases: &Leases, next: Level, now: Instant) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scheduler::topology::Heartbeat;
-    use crate::state::refusal::RefusalKind;
+    use spline_metadata::refusal::RefusalKind;
+    use spline_scheduler::topology::Heartbeat;
     use spline_types::ChunkserverId;
     use std::time::Duration;
 

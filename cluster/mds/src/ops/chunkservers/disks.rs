@@ -6,14 +6,14 @@
 use super::Cluster;
 use crate::clock::unix_ms;
 use crate::config::Config;
-use crate::scheduler::topology::{ServerState, Topology};
-use crate::scheduler::{Limits, View, leader_balance, removal_safety};
-use crate::state::MetaState;
-use crate::state::command::replicas::Decision;
-use crate::state::command::{Command, Members};
-use crate::state::pools::PoolTable;
-use crate::state::record::Chunkserver;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::replicas::Decision;
+use spline_metadata::command::{Command, Members};
+use spline_metadata::pools::PoolTable;
+use spline_metadata::record::Chunkserver;
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::topology::{ServerState, Topology};
+use spline_scheduler::{Limits, View, leader_balance, removal_safety};
 use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};
 
@@ -68,7 +68,7 @@ pub(crate) struct Disks {
     pub dependent: usize,
     /// NVMe exports that have yet to leave those of their hosts that are in maintenance.
     pub dependent_exports: usize,
-    /// See [`crate::scheduler::Plan::obstacles`].
+    /// See [`spline_scheduler::Plan::obstacles`].
     pub obstacles: Vec<String>,
 }
 
@@ -181,7 +181,7 @@ impl Cluster {
         let (view, pools) = self.context.meta_log.read(look).await?;
         let is_even = view.is_complete
             && pools.iter().all(|pool| {
-                let limits = Limits::of(&self.context.config, pool);
+                let limits = Limits::of(&self.context.config.scheduling(), pool);
                 leader_balance::are_even(&view.of_pool(pool.id), limits)
             });
         self.plans.memory().rapid_since = (!is_even).then_some(now);
@@ -220,7 +220,7 @@ fn commands(
         DiskAction::Drain => {
             view.require_complete()?;
             for pool in pools.iter() {
-                removal_safety::may_drain(&view.of_pool(pool.id), ids, Limits::of(config, pool))
+                removal_safety::may_drain(&view.of_pool(pool.id), ids, Limits::of(&config.scheduling(), pool))
                     .map_err(|why| Refusal::precondition(pools.about(pool, why)))?;
             }
             Decision::Drain(chunkservers)
@@ -291,7 +291,7 @@ fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scheduler::topology::{Heartbeat, ReplicaReport};
+    use spline_scheduler::topology::{Heartbeat, ReplicaReport};
     use spline_types::{CopysetId, ReplicaId};
 
     fn cluster() -> MetaState {

@@ -6,9 +6,9 @@
 use super::scrub::Check;
 use crate::config::Config;
 use crate::ops::address_book::{PeerAddress, book};
-use crate::scheduler::topology::Topology;
-use crate::state::MetaState;
-use crate::state::record::salvage::SalvageOrder;
+use spline_metadata::MetaState;
+use spline_metadata::record::salvage::SalvageOrder;
+use spline_scheduler::topology::Topology;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, TenantId, VolumeId};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -4,17 +4,18 @@
 //! replicas. Must never know: generated types.
 
 use super::Cluster;
-use crate::config::{COPYSETS_MAX, REPLICAS_MAX};
+use crate::config::REPLICAS_MAX;
+use spline_scheduler::settings::COPYSETS_MAX;
 use crate::ops::health::is_trial;
-use crate::scheduler::copyset_members::{Shape, Site, has_enough, plan_copysets};
-use crate::scheduler::pool_space::Space;
-use crate::scheduler::{Limits, ServerView, View, removal_safety};
-use crate::state::MetaState;
-use crate::state::command::pools::PoolCommand;
-use crate::state::command::{Command, Members};
-use crate::state::record::Chunkserver;
-use crate::state::record::pools::Pool;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::pools::PoolCommand;
+use spline_metadata::command::{Command, Members};
+use spline_metadata::record::Chunkserver;
+use spline_metadata::record::pools::Pool;
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::copyset_members::{Shape, Site, has_enough, plan_copysets};
+use spline_scheduler::pool_space::Space;
+use spline_scheduler::{Limits, ServerView, View, removal_safety};
 use spline_types::{DiskClass, PoolId, PoolName};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -40,7 +41,7 @@ impl Cluster {
     /// `Unavailable`.
     pub(crate) async fn pools(&self) -> Result<Vec<Space>, Refusal> {
         let context = &self.context;
-        context.meta_log.read(|it| Space::of_all(it, &context.topology(), &context.config)).await
+        context.meta_log.read(|it| Space::of_all(it, &context.topology(), &context.config.scheduling())).await
     }
 
     /// Creates a pool of the disks of a class, unless it exists as asked.
@@ -74,7 +75,7 @@ impl Cluster {
             self.may_leave_default(state, view, |server| server.class.as_ref() == Some(class))?;
             let pool =
                 Pool { id: PoolId::new(u32::MAX), replicas: Some(wanted), ..Pool::default() };
-            let copysets = first_copysets(state, &sites, Limits::of(&self.context.config, &pool))?;
+            let copysets = first_copysets(state, &sites, Limits::of(&self.context.config.scheduling(), &pool))?;
             let (name, class) = (name.clone(), class.clone());
             Ok(Some(PoolCommand::Create { name, class, replicas: wanted, copysets }))
         })
@@ -97,7 +98,7 @@ impl Cluster {
             let new = changed(old, &change)?;
             state.pools().ensure_free(Some(old.id), &new.name, new.class.as_ref())?;
 
-            let replicas = self.context.config.replicas_of(&new);
+            let replicas = self.context.config.scheduling().replicas_of(&new);
             if let Some(class) = &new.class
                 && (new.class != old.class || new.replicas > old.replicas)
             {
@@ -178,7 +179,7 @@ impl Cluster {
         leaves: impl Fn(&Chunkserver) -> bool,
     ) -> Result<(), Refusal> {
         let leaving = Vec::from_iter(state.chunkservers().filter(|it| leaves(it)).map(|it| it.id));
-        let limits = Limits::from(&self.context.config);
+        let limits = Limits::from(&self.context.config.scheduling());
         removal_safety::may_drain(&view.of_pool(PoolId::DEFAULT), &leaving, limits).map_err(|why| {
             Refusal::precondition(format!(
                 "the pool default can not do without the disks that would leave it: {why}"

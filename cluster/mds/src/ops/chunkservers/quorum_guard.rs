@@ -1,10 +1,10 @@
 //! Refuses to give up chunkservers without which data would have no quorum.
 
 use crate::ops::health::volumes_at_risk::volumes_in;
-use crate::scheduler::topology::Topology;
-use crate::state::MetaState;
-use crate::state::record::is_majority;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::is_majority;
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::topology::Topology;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::collections::BTreeSet;
 

@@ -3,11 +3,11 @@
 //! Called by [`crate::ops::chunkservers`], which passes the state, the reports and the time. Has no
 //! side effects. Must never know: the log, generated types.
 
-use crate::scheduler::topology::Topology;
-use crate::state::MetaState;
-use crate::state::record::Chunkserver;
-use crate::state::refusal::Refusal;
-use crate::state::replicas::hosts::host_of;
+use spline_metadata::MetaState;
+use spline_metadata::record::Chunkserver;
+use spline_metadata::refusal::Refusal;
+use spline_metadata::replicas::hosts::host_of;
+use spline_scheduler::topology::Topology;
 use spline_types::Level;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -239,8 +239,8 @@ fn port(address: &str) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::command::Command;
-    use crate::state::refusal::RefusalKind;
+    use spline_metadata::command::Command;
+    use spline_metadata::refusal::RefusalKind;
     use std::time::Duration;
 
     #[test]

@@ -4,15 +4,15 @@
 //! ban, the losses of volumes, the restart of the copysets. Must never know: generated types.
 
 use super::Cluster;
-use crate::scheduler::salvage_plan::{Plan, Planner, TERM_STEP};
-use crate::scheduler::salvage_verdicts::{self, Answers, Evidence};
-use crate::scheduler::topology::{ReplicaReport, Topology};
-use crate::state::MetaState;
-use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
-use crate::state::command::{Command, Members};
-use crate::state::record::Volume;
-use crate::state::record::salvage::{Loss, LostRange, Start, Verdict};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::salvage::{SalvageCommand, VolumeLoss};
+use spline_metadata::command::{Command, Members};
+use spline_metadata::record::Volume;
+use spline_metadata::record::salvage::{Loss, LostRange, Start, Verdict};
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::salvage_plan::{Plan, Planner, TERM_STEP};
+use spline_scheduler::salvage_verdicts::{self, Answers, Evidence};
+use spline_scheduler::topology::{ReplicaReport, Topology};
 use spline_types::{ChunkserverId, CopysetId, Epoch, LogPosition, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

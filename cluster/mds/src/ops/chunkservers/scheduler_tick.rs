@@ -5,16 +5,16 @@
 use super::Cluster;
 use crate::clock::unix_ms;
 use crate::ops::file_systems;
-use crate::scheduler::change_progress::Memory;
-use crate::scheduler::topology::ServerState;
-use crate::scheduler::{self, Limits, Operator, View};
-use crate::state::MetaState;
-use crate::state::command::pools::PoolCommand;
-use crate::state::command::replicas::{Decision, Observation};
-use crate::state::command::{Command, Members};
-use crate::state::pools::PoolTable;
-use crate::state::record::Reason;
 use futures_util::future::join_all;
+use spline_metadata::MetaState;
+use spline_metadata::command::pools::PoolCommand;
+use spline_metadata::command::replicas::{Decision, Observation};
+use spline_metadata::command::{Command, Members};
+use spline_metadata::pools::PoolTable;
+use spline_metadata::record::Reason;
+use spline_scheduler::change_progress::Memory;
+use spline_scheduler::topology::ServerState;
+use spline_scheduler::{self, Limits, Operator, View};
 use spline_types::{ChunkserverId, CopysetId, PoolId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -68,8 +68,8 @@ impl Cluster {
     async fn schedule(&self, view: &View, pools: &PoolTable, now: Instant) {
         let (mut operators, mut obstacles) = (Vec::new(), Vec::new());
         for pool in pools.iter() {
-            let limits = Limits::of(&self.context.config, pool);
-            let plan = scheduler::plan(&view.of_pool(pool.id), limits, &mut rand::rng());
+            let limits = Limits::of(&self.context.config.scheduling(), pool);
+            let plan = spline_scheduler::plan(&view.of_pool(pool.id), limits, &mut rand::rng());
             operators.extend(plan.operators.into_iter().map(|operator| (pool.id, operator)));
             let told = plan.obstacles.into_iter().filter(|_| view.is_complete);
             obstacles.extend(told.map(|text| pools.about(pool, text)));

@@ -3,11 +3,11 @@
 
 use super::{SnapshotTarget, Target, locate, locate_snapshot};
 use crate::ops::context::Context;
-use crate::state::refusal::{Refusal, RefusalKind};
 use spline_fileclient::{Admin, AdminError};
 use spline_files::{
     DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, TierUsage, Walk, WalkError, WalkStep,
 };
+use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::{Era, VolumeName};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

@@ -4,12 +4,12 @@
 use super::{Target, server_client};
 use crate::ops::context::Context;
 use crate::ops::soft_state::store_query::StoredBackup;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::tiers::TierCommand;
-use crate::state::record::Volume;
-use crate::state::record::tiers::{Tier, TierMode, TierSettings};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::tiers::TierCommand;
+use spline_metadata::record::Volume;
+use spline_metadata::record::tiers::{Tier, TierMode, TierSettings};
+use spline_metadata::refusal::Refusal;
 use spline_types::{ByteSize, VolumeId, VolumeName};
 use std::ops::RangeInclusive;
 

@@ -6,11 +6,11 @@
 
 use super::Scene;
 use super::rebuild_estimate::Goal;
-use crate::scheduler::cluster_view::server_state;
-use crate::scheduler::pool_space::Space;
-use crate::scheduler::salvage_plan::TERM_STEP;
-use crate::scheduler::topology::ServerState;
-use crate::state::record::{Copyset, is_majority};
+use spline_metadata::record::{Copyset, is_majority};
+use spline_scheduler::cluster_view::server_state;
+use spline_scheduler::pool_space::Space;
+use spline_scheduler::salvage_plan::TERM_STEP;
+use spline_scheduler::topology::ServerState;
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -119,7 +119,7 @@ impl Health {
 
         // Before this level a copyset keeps its number of members, whatever is configured.
         let wanted = if state.format_level() >= Level::MANAGED {
-            members.len().max(scene.config.replicas_of(state.pools().get(copyset.pool)) as usize)
+            members.len().max(scene.config.scheduling().replicas_of(state.pools().get(copyset.pool)) as usize)
         } else {
             members.len()
         };
@@ -257,7 +257,7 @@ impl Survey {
             survey.count_copies(scene, &health, copyset);
             survey.copysets.push(health);
         }
-        Self { pools: Space::of_all(scene.state, scene.topology, scene.config), ..survey }
+        Self { pools: Space::of_all(scene.state, scene.topology, &scene.config.scheduling()), ..survey }
     }
 
     /// How many copysets are so.

@@ -10,11 +10,11 @@ use super::{Scene, is_trial};
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::trust_plan::named;
-use crate::scheduler::copyset_members::has_enough;
-use crate::scheduler::round::is_mass_silence;
-use crate::state::MetaState;
-use crate::state::record::Chunkserver;
-use crate::state::record::is_majority;
+use spline_metadata::MetaState;
+use spline_metadata::record::Chunkserver;
+use spline_metadata::record::is_majority;
+use spline_scheduler::copyset_members::has_enough;
+use spline_scheduler::round::is_mass_silence;
 use spline_types::{ByteSize, ChunkserverId, Level, PoolId};
 use std::collections::BTreeSet;
 
@@ -239,7 +239,7 @@ fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Surve
         return;
     }
     let pool = state.pools().get(survey.crowded_pool);
-    let replicas = scene.config.replicas_of(pool) as usize;
+    let replicas = scene.config.scheduling().replicas_of(pool) as usize;
     let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
     let hosts: BTreeSet<&str> = lasting
         .filter(|(server, _)| {

@@ -4,7 +4,7 @@ use super::phrases::{LINES_MAX, and_more, span};
 use crate::condition::Condition;
 use crate::condition::Kind;
 use crate::ops::soft_state::file_placements::{FilePlacements, FileSystemStatus};
-use crate::state::MetaState;
+use spline_metadata::MetaState;
 use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_types::VolumeName;
 

@@ -6,8 +6,8 @@ use crate::condition::Kind;
 use crate::ops::context::Context;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::{Heartbeat, MoveStage};
-use crate::state::MetaState;
-use crate::state::record::Volume;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
 use std::time::{Duration, Instant};
 
 /// A move that copies nothing for longer is reported. A migration or a restart takes less.

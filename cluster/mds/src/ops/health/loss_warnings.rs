@@ -7,7 +7,7 @@ use super::copyset_survey::{Health, Survey, Trouble};
 use super::phrases::{LINES_MAX, NAMED_MAX, and_more};
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
-use crate::state::record::is_majority;
+use spline_metadata::record::is_majority;
 use std::collections::BTreeSet;
 
 /// Warns about copysets that no chunkserver can bring back by starting.
@@ -62,7 +62,9 @@ pub(super) fn warn_of_losses(condition: &mut Condition, scene: &Scene) {
 /// Warns about pools with two replicas.
 pub(super) fn warn_of_two_replicas(condition: &mut Condition, scene: &Scene) {
     let pools = scene.state.pools();
-    for pool in pools.iter().filter(|pool| scene.config.replicas_of(pool) == 2).take(LINES_MAX) {
+    for pool in
+        pools.iter().filter(|pool| scene.config.scheduling().replicas_of(pool) == 2).take(LINES_MAX)
+    {
         let text = "with two replicas a quorum needs both, so guests wait while either disk is \
                     away, and its loss needs a salvage: add a third zone, and set three replicas";
         let text = pools.about(pool, text.to_owned());

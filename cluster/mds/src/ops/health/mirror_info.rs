@@ -1,8 +1,8 @@
 //! How a mirror is, for the list, the warnings and the metrics. Has no side effects.
 
 use crate::ops::soft_state::mirror_registry::{MirrorRegistry, SideReport};
-use crate::state::MetaState;
-use crate::state::record::mirrors::{Mirror, Pause, Role};
+use spline_metadata::MetaState;
+use spline_metadata::record::mirrors::{Mirror, Pause, Role};
 use spline_types::VolumeName;
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@ use super::phrases::and_more;
 use crate::condition::Condition;
 use crate::condition::Kind;
 use crate::ops::soft_state::portal_registry::{MissingPath, PortalRegistry};
-use crate::state::MetaState;
+use spline_metadata::MetaState;
 use std::time::Instant;
 
 impl Condition {
@@ -76,8 +76,8 @@ mod tests {
     use super::*;
     use crate::ops::soft_state::gateway_location::GatewayLocation;
     use crate::ops::soft_state::portal_registry::{Poll, Report};
-    use crate::state::command::Command;
-    use crate::state::command::nvme::NvmeCommand;
+    use spline_metadata::command::Command;
+    use spline_metadata::command::nvme::NvmeCommand;
     use spline_types::{BlockSize, Level, OnUnavailable, VolumeId, VolumeLimits};
     use std::net::SocketAddr;
     use std::time::Duration;

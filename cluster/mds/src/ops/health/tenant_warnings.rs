@@ -3,9 +3,9 @@
 use super::phrases::LINES_MAX;
 use crate::condition::Condition;
 use crate::condition::Kind;
-use crate::scheduler::topology::Topology;
-use crate::state::MetaState;
-use crate::state::record::tenants::Provenance;
+use spline_metadata::MetaState;
+use spline_metadata::record::tenants::Provenance;
+use spline_scheduler::topology::Topology;
 use spline_types::ByteSize;
 
 impl Condition {

@@ -1,10 +1,10 @@
 use super::*;
-use crate::scheduler::topology::{
+use spline_metadata::command::pools::PoolCommand;
+use spline_metadata::command::replicas::Decision;
+use spline_metadata::command::{Command, Members};
+use spline_scheduler::topology::{
     GatewayReport, HealthReport, Heartbeat, ReplicaReport, Unsound, VolumeWait,
 };
-use crate::state::command::pools::PoolCommand;
-use crate::state::command::replicas::Decision;
-use crate::state::command::{Command, Members};
 use spline_types::{CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
@@ -339,7 +339,7 @@ fn chunkservers_out_of_reach_are_reported() {
 
 #[test]
 fn a_leader_behind_a_closed_port_hands_over_before_the_status_is_sure() {
-    use crate::scheduler::{Limits, Operator, View, plan};
+    use spline_scheduler::{Limits, Operator, View, plan};
 
     let mut lab = Lab::new();
     let now = lab.start;

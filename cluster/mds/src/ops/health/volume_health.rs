@@ -2,8 +2,8 @@
 
 use super::Scene;
 use super::copyset_survey::{Health, PAUSE_PER_COPYSET};
-use crate::state::MetaState;
-use crate::state::record::Volume;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
 use spline_types::CopysetId;
 use std::borrow::Borrow;
 use std::collections::HashMap;

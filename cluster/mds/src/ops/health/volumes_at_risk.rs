@@ -1,8 +1,8 @@
 //! Names the volumes that a set of copysets concerns.
 
 use super::phrases::NAMED_MAX;
-use crate::state::MetaState;
-use crate::state::record::Volume;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
 use spline_types::CopysetId;
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 //! role.
 
 use crate::ops::quotas::check_prefix;
-use crate::state::MetaState;
-use crate::state::hosts::{HostRow, Roles};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::hosts::{HostRow, Roles};
+use spline_metadata::refusal::Refusal;
 use spline_trust::{HostName, Network};
 use spline_types::Level;
 

@@ -1,10 +1,10 @@
 //! The policy that follows from the register, and its copy in the host's directory. That copy
 //! outlives `data_dir`, for a restore.
 
-use crate::state::MetaState;
-use crate::state::hosts::{HostRow, Later};
-use crate::state::record::tenants::TenantRow;
 use spline_atomic_file::{Options, replace_durably};
+use spline_metadata::MetaState;
+use spline_metadata::hosts::{HostRow, Later};
+use spline_metadata::record::tenants::TenantRow;
 use spline_trust::{Host, HostDir, Plain, Policy, Role};
 
 use std::fs;

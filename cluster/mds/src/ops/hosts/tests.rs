@@ -11,9 +11,9 @@ use super::{keyring, own_certificate, policy};
 use crate::condition::Condition;
 use crate::ops::soft_state::host_reports::{HostCertificate, Process, Report, Reports};
 use crate::ops::trust_plan::{self, View};
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::hosts::{HostCommand, HostRow, Invitation, Plain, Signing};
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::hosts::{HostCommand, HostRow, Invitation, Plain, Signing};
 use spline_trust::{
     Authority, Certificate, Generation, Host, HostName, PublicKey, Role, SecretHash,
 };
@@ -379,7 +379,7 @@ fn the_formats_are_those_that_were_written() {
         r#""is_used":false},"addresses":["10.0.0.2"]}},"owners":{"1":"host2"},"floor":1000,"#,
         r#""restored":{"from":1,"to":6,"is_merging":true,"is_overruled":false}}"#
     );
-    let register: crate::state::hosts::Register = serde_json::from_str(row).expect("reads");
+    let register: spline_metadata::hosts::Register = serde_json::from_str(row).expect("reads");
     assert_eq!(serde_json::to_string(&register).expect("writes"), row);
     let command = Command::Hosts(Box::new(HostCommand::Retire(name(2), Generation::new(3))));
     assert_eq!(

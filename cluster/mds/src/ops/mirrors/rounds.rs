@@ -9,15 +9,15 @@ use crate::ops::gateways::require_unreserved;
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::mirror_registry::{Outline, SideReport};
 use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size, usual_pool};
-use crate::scheduler::trash_purge::nearly_full_pools;
-use crate::state::MetaState;
-use crate::state::command::mirrors::{MirrorChange, MirrorCommand, Round};
-use crate::state::command::snapshots::NewVolume;
-use crate::state::record::mirrors::{
+use spline_keys::WrappedKey;
+use spline_metadata::MetaState;
+use spline_metadata::command::mirrors::{MirrorChange, MirrorCommand, Round};
+use spline_metadata::command::snapshots::NewVolume;
+use spline_metadata::record::mirrors::{
     Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName, Side,
 };
-use crate::state::refusal::Refusal;
-use spline_keys::WrappedKey;
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::trash_purge::nearly_full_pools;
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
 use std::time::{Duration, Instant};
 

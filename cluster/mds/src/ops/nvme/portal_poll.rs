@@ -3,10 +3,10 @@
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::soft_state::portal_registry::Poll;
-use crate::state::MetaState;
-use crate::state::record::Volume;
-use crate::state::record::nvme::NvmeExport;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
+use spline_metadata::record::nvme::NvmeExport;
+use spline_metadata::refusal::Refusal;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

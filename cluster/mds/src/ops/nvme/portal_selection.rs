@@ -1,7 +1,7 @@
 //! Selects the portals of a new export for which the operator has named none. Pure.
 
 use crate::ops::soft_state::gateway_location::GatewayLocation;
-use crate::state::nvme::PORTALS_MAX;
+use spline_metadata::nvme::PORTALS_MAX;
 use spline_types::VolumeId;
 use std::net::SocketAddr;
 

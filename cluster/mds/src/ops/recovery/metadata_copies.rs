@@ -5,10 +5,10 @@
 
 use crate::ops::context::Context;
 use crate::ops::soft_state::recovery_progress::Catalogue;
-use crate::state::MetaState;
-use crate::state::refusal::Refusal;
-use crate::state::row_key::Key;
 use crate::storage::meta_log::Revision;
+use spline_metadata::MetaState;
+use spline_metadata::refusal::Refusal;
+use spline_metadata::row_key::Key;
 use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};
 

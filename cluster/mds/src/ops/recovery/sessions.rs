@@ -5,11 +5,11 @@
 //! Called by [`crate::ops::session`]. Has no side effects.
 
 use crate::ops::soft_state::recovery_progress::Recovery;
-use crate::state::command::recovery::Claim;
-use crate::state::moves::COPY_EPOCH_GAP;
-use crate::state::record::{Gateway, Volume, Writer};
-use crate::state::refusal::Refusal;
-use crate::state::{MetaState, RESTORE_GAP};
+use spline_metadata::command::recovery::Claim;
+use spline_metadata::moves::COPY_EPOCH_GAP;
+use spline_metadata::record::{Gateway, Volume, Writer};
+use spline_metadata::refusal::Refusal;
+use spline_metadata::{MetaState, RESTORE_GAP};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{Epoch, SegmentIndex, VolumeId, VolumeName};
 
@@ -63,35 +63,6 @@ pub(crate) fn under_other_name<'a>(
             && state.volume_named(name).is_none_or(|it| it.identity() != *known)
     })?;
     state.volumes().find(|it| it.identity() == known)
-}
-
-/// Lets a guest wait whose volume may have a newer copy. A move that keeps the name keeps the
-/// identity too, so the guest would go on with stale data.
-pub(crate) fn may_resume(
-    state: &MetaState,
-    volume: &Volume,
-    resumed: Epoch,
-) -> Result<(), Refusal> {
-    // An epoch of the source proves nothing: this export may have missed the switch.
-    if let Some(destination) = state.move_in_doubt(volume).filter(|it| it.id != volume.id) {
-        return Err(Refusal::unavailable(state.doubt(destination)));
-    }
-    if resumed <= volume.epoch || !state.predates_restore(volume) {
-        return Ok(());
-    }
-
-    // Where the volume's next session would have begun. A larger lead comes from another restore.
-    let next = volume.epoch.get().max(state.restored().map_or(0, |it| it.epoch_floor));
-    let lead = resumed.get().saturating_sub(next);
-    if state.has_named_moves() && (COPY_EPOCH_GAP..RESTORE_GAP).contains(&lead) {
-        return Err(Refusal::unavailable(format!(
-            "the volume has moved after the backup of the metadata, and this is its stale copy; \
-             give its name to the new copy, which spline volume ls shows as found-ID, and start \
-             the export again: name={}",
-            volume.name
-        )));
-    }
-    Ok(())
 }
 
 /// Lets an allocation wait until it is certain that the segment has no data anywhere, and that the

@@ -6,13 +6,13 @@ use super::sessions;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::soft_state::inventory::{Holdings, Inventory, ReplicaInventory};
 use crate::ops::soft_state::recovery_progress::Recovery;
-use crate::state::MetaState;
-use crate::state::command::recovery::{Claim, Group, RecoveryReport, Step};
-use crate::state::command::{Answer, Command};
-use crate::state::record::{Volume, Writer};
-use crate::state::refusal::RefusalKind;
-use crate::state::row_key::Key;
 use proptest::prelude::*;
+use spline_metadata::MetaState;
+use spline_metadata::command::recovery::{Claim, Group, RecoveryReport, Step};
+use spline_metadata::command::{Answer, Command};
+use spline_metadata::record::{Volume, Writer};
+use spline_metadata::refusal::RefusalKind;
+use spline_metadata::row_key::Key;
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, OnUnavailable, ReplicaId, SegmentIndex,

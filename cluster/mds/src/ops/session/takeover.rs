@@ -6,9 +6,9 @@
 
 use super::{OpenedSession, Sessions, on_record};
 use crate::ops::soft_state::takeover_leases::may_follow;
-use crate::state::MetaState;
-use crate::state::record::{Gateway, Volume};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::{Gateway, Volume};
+use spline_metadata::refusal::Refusal;
 use spline_types::{Epoch, VolumeId, VolumeName};
 use std::time::Instant;
 

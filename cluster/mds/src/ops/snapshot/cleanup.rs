@@ -5,8 +5,8 @@
 //! done, not the number of snapshots.
 
 use super::Snapshots;
-use crate::state::command::snapshots::{Done, SnapshotCommand};
-use crate::state::record::snapshots::Order;
+use spline_metadata::command::snapshots::{Done, SnapshotCommand};
+use spline_metadata::record::snapshots::Order;
 use spline_types::{CopysetId, Epoch, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::PoisonError;

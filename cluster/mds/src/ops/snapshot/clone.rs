@@ -6,13 +6,13 @@ use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{
     AskedAttributes, VolumeInfo, check_count, check_name, check_size, no_such_volume, usual_pool,
 };
-use crate::state::MetaState;
-use crate::state::command::snapshots::{NewClone, SnapshotCommand, Stripe};
-use crate::state::record::Volume;
-use crate::state::record::pools::Attributes;
-use crate::state::record::snapshots::{SegmentSet, SnapshotId, Source};
-use crate::state::refusal::{Refusal, RefusalKind};
 use futures_util::future::try_join_all;
+use spline_metadata::MetaState;
+use spline_metadata::command::snapshots::{NewClone, SnapshotCommand, Stripe};
+use spline_metadata::record::Volume;
+use spline_metadata::record::pools::Attributes;
+use spline_metadata::record::snapshots::{SegmentSet, SnapshotId, Source};
+use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::{PoolId, VolumeId, VolumeName};
 use std::time::Instant;
 
@@ -144,11 +144,11 @@ impl Snapshots {
     ) -> Result<Vec<Stripe>, Refusal> {
         let count = segments.iter().take(PLACES_MAX).count();
         let placed = self.context.meta_log.peek(|state| {
-            crate::scheduler::segment_allocation::place_many(
+            spline_scheduler::segment_allocation::place_many(
                 state,
                 &self.context.topology(),
                 count,
-                &self.context.config,
+                &self.context.config.scheduling(),
                 pool,
                 Instant::now(),
             )

@@ -6,9 +6,9 @@
 use super::Snapshots;
 use super::diff_client::UNREACHABLE;
 use crate::ops::address_book::{self, PeerAddress};
-use crate::state::MetaState;
-use crate::state::refusal::Refusal;
 use futures_util::future::try_join_all;
+use spline_metadata::MetaState;
+use spline_metadata::refusal::Refusal;
 use spline_types::geometry::{locate, segment_of};
 use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, SEGMENT_BYTES};
 use spline_types::{

@@ -2,9 +2,9 @@
 
 use super::Snapshots;
 use crate::ops::volume::no_such_volume;
-use crate::state::MetaState;
-use crate::state::record::snapshots::{Snapshot, SnapshotId, Stage};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::snapshots::{Snapshot, SnapshotId, Stage};
+use spline_metadata::refusal::Refusal;
 use spline_types::{LabelSelector, TenantId, VolumeId, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -4,7 +4,7 @@
 //! Called by [`super::Snapshots`], which passes the time. A reader that loses its lease gets
 //! errors, never wrong data. Must never know: the log, the network.
 
-use crate::state::record::snapshots::SnapshotId;
+use spline_metadata::record::snapshots::SnapshotId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

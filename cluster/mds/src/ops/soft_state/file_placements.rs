@@ -6,9 +6,9 @@
 //! network.
 
 use super::file_servers::{FileServers, Report, Stage, TierReport, Usage};
-use crate::state::MetaState;
-use crate::state::record::Volume;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
+use spline_metadata::refusal::Refusal;
 use spline_types::{AssignmentId, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

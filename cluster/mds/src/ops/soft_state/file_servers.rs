@@ -3,8 +3,9 @@
 //! Called by [`super::file_placements`], which passes the time. Must never know: assignments that
 //! nobody has reported, the log, the network.
 
-use crate::state::refusal::Refusal;
 use spline_files::TierUsage;
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::roster::{Roster, Terms};
 use spline_types::{AssignmentId, Epoch, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -87,35 +88,32 @@ pub(crate) struct Heartbeat {
     pub reports: BTreeMap<VolumeId, Report>,
 }
 
-#[derive(Debug)]
-struct Server {
-    last: Heartbeat,
-    heard_at: Instant,
-}
-
 /// The servers by address, as of the last [`FileServers::advance`].
 #[derive(Debug)]
 pub(crate) struct FileServers {
-    servers: BTreeMap<String, Server>,
-    started_at: Instant,
+    servers: Roster<String, Heartbeat>,
     now: Instant,
 }
 
 impl FileServers {
     pub(super) fn new(now: Instant) -> Self {
-        Self { servers: BTreeMap::new(), started_at: now, now }
+        let terms = Terms {
+            down_after: SILENCE_MAX,
+            forgotten_after: REMEMBERED_FOR,
+            members_max: SERVERS_MAX,
+        };
+        Self { servers: Roster::new(terms, now), now }
     }
 
     /// Lets time pass. A stall of this leader does not count as the silence of servers.
     pub(super) fn advance(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.now);
         if passed >= STALL_MIN {
-            self.started_at += passed;
-            self.servers.values_mut().for_each(|server| server.heard_at += passed);
+            self.servers.excuse(passed);
         }
 
         self.now += passed;
-        self.servers.retain(|_, server| now < server.heard_at + REMEMBERED_FOR);
+        self.servers.forget_silent(now);
     }
 
     pub(crate) fn hear(
@@ -125,35 +123,34 @@ impl FileServers {
         now: Instant,
     ) -> Result<(), Refusal> {
         self.advance(now);
-        if self.servers.len() >= SERVERS_MAX && !self.servers.contains_key(address) {
-            return Err(Refusal::no_space(format!(
-                "the cluster has too many file servers, stop some: limit={SERVERS_MAX}"
-            )));
+        // A poll that a server gave up may arrive after the one with which it leaves.
+        let has_just_left = self.servers.get_live(address, now).is_some_and(|it| it.is_leaving);
+        if has_just_left && !last.is_first {
+            return Ok(());
         }
 
-        // A poll that a server gave up may arrive after the one with which it leaves.
-        let has_just_left = |it: &Server| it.last.is_leaving && now < it.heard_at + SILENCE_MAX;
-        if last.is_first || !self.servers.get(address).is_some_and(has_just_left) {
-            self.servers.insert(address.to_owned(), Server { last, heard_at: now });
-        }
-        Ok(())
+        self.servers.hear(address.to_owned(), last, now).map_err(|_| {
+            Refusal::no_space(format!(
+                "the cluster has too many file servers, stop some: limit={SERVERS_MAX}"
+            ))
+        })
     }
 
     /// Whether servers may run that have not found this leader yet.
     pub(crate) fn is_starting(&self) -> bool {
-        self.now < self.started_at + SILENCE_MAX
+        self.servers.is_starting(self.now)
     }
 
     /// Whether a server is up, or may be.
     pub(crate) fn is_live(&self, address: &str) -> bool {
         self.servers.get(address).map_or(self.is_starting(), |server| {
-            !server.last.is_leaving && self.now < server.heard_at + SILENCE_MAX
+            !server.is_leaving && self.servers.get_live(address, self.now).is_some()
         })
     }
 
     /// The servers that have polled and not left, each with its last heartbeat.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&str, &Heartbeat)> {
-        let all = self.servers.iter().map(|(address, server)| (address.as_str(), &server.last));
+        let all = self.servers.all().map(|(address, last)| (address.as_str(), last));
         all.filter(|(_, last)| !last.is_leaving)
     }
 
@@ -166,11 +163,11 @@ impl FileServers {
     }
 
     pub(super) fn may_use_stores(&self, address: &str) -> bool {
-        self.servers.get(address).is_some_and(|server| server.last.may_use_stores)
+        self.servers.get(address).is_some_and(|server| server.may_use_stores)
     }
 
     pub(super) fn report(&self, address: &str, volume: VolumeId) -> Option<&Report> {
-        self.servers.get(address)?.last.reports.get(&volume)
+        self.servers.get(address)?.reports.get(&volume)
     }
 }
 

@@ -5,9 +5,9 @@
 //! created later, unless other copysets use those disks too.
 
 use crate::config::REPLICAS_MAX;
-use crate::state::MetaState;
-use crate::state::command::recovery::FoundPool;
-use crate::state::record::Copyset;
+use spline_metadata::MetaState;
+use spline_metadata::command::recovery::FoundPool;
+use spline_metadata::record::Copyset;
 use spline_types::{CopysetId, DiskClass, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 

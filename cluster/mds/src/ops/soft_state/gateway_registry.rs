@@ -4,11 +4,12 @@
 //! Callers pass the time. Must never know: the log, generated types.
 
 use super::gateway_location::GatewayLocation;
-use crate::state::moves::NamedMove;
-use crate::state::record::keys::KnownKey;
-use crate::state::record::{Gateway, Volume};
-use crate::state::refusal::Refusal;
 use spline_keys::KeyId;
+use spline_metadata::moves::NamedMove;
+use spline_metadata::record::keys::KnownKey;
+use spline_metadata::record::{Gateway, Volume};
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::roster::{Roster, Terms};
 use spline_types::{TenantId, VolumeId, VolumeName};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -66,17 +67,6 @@ pub(crate) enum MoveStage {
     Failed(String),
 }
 
-struct Member {
-    heartbeat: Heartbeat,
-    heard: Instant,
-}
-
-impl Member {
-    fn is_live(&self, now: Instant) -> bool {
-        now < self.heard + DOWN_AFTER
-    }
-}
-
 /// What the leader has noted about one move.
 #[derive(Clone, Copy)]
 struct MoveNotes {
@@ -88,9 +78,8 @@ struct MoveNotes {
 
 /// The gateways of one leadership.
 pub(crate) struct GatewayRegistry {
-    started: Instant,
     rounds: Rounds,
-    members: BTreeMap<(String, Option<String>), Member>,
+    members: Roster<(String, Option<String>), Heartbeat>,
     moves: BTreeMap<VolumeId, MoveNotes>,
 }
 
@@ -98,31 +87,32 @@ impl GatewayRegistry {
     /// `first_round` must differ from the rounds of earlier leaders.
     pub(crate) fn new(first_round: u64, now: Instant) -> Self {
         let rounds = Rounds { exports: first_round, keys: first_round };
-        Self { started: now, rounds, members: BTreeMap::new(), moves: BTreeMap::new() }
+        let terms = Terms {
+            down_after: DOWN_AFTER,
+            forgotten_after: RETURN_LIMIT,
+            members_max: GATEWAYS_MAX,
+        };
+        Self { rounds, members: Roster::new(terms, now), moves: BTreeMap::new() }
     }
 
     /// Whether live gateways may not have found this leader yet.
     pub(crate) fn is_starting(&self, now: Instant) -> bool {
-        now < self.started + DOWN_AFTER
+        self.members.is_starting(now)
     }
 
     pub(crate) fn hear(&mut self, heartbeat: Heartbeat, now: Instant) -> Result<(), Refusal> {
         let key = (heartbeat.gateway.id.clone(), heartbeat.gateway.place.clone());
-        if !self.members.contains_key(&key) {
-            self.members.retain(|_, member| now < member.heard + RETURN_LIMIT);
+        if self.members.get(&key).is_none() {
+            self.members.forget_silent(now);
             self.make_room(&heartbeat);
-            if self.members.len() >= GATEWAYS_MAX {
-                return Err(Refusal::no_space(format!(
-                    "too many gateways, stop some: limit={GATEWAYS_MAX}"
-                )));
-            }
         }
 
         for (copy, _) in heartbeat.moves.iter().filter(|(_, it)| it.stage == MoveStage::Copying) {
             self.moves.entry(*copy).and_modify(|notes| notes.advanced = now);
         }
-        self.members.insert(key, Member { heartbeat, heard: now });
-        Ok(())
+        let full =
+            |_| Refusal::no_space(format!("too many gateways, stop some: limit={GATEWAYS_MAX}"));
+        self.members.hear(key, heartbeat, now).map_err(full)
     }
 
     /// Tenants may invent gateways, so theirs give way where a limit is reached.
@@ -139,9 +129,9 @@ impl GatewayRegistry {
 
     /// Forgets the gateway of a group that was heard first, if the group has `limit` members.
     fn keep_below(&mut self, limit: usize, is_in_group: impl Fn(&Heartbeat) -> bool) {
-        let group = || self.members.iter().filter(|(_, it)| is_in_group(&it.heartbeat));
+        let group = || self.members.all().filter(|(_, it)| is_in_group(it)).map(|(key, _)| key);
         if group().count() >= limit
-            && let Some(key) = group().min_by_key(|(_, it)| it.heard).map(|(key, _)| key.clone())
+            && let Some(key) = group().min_by_key(|key| self.members.heard(key)).cloned()
         {
             self.members.remove(&key);
         }
@@ -170,13 +160,12 @@ impl GatewayRegistry {
 
     /// The last heartbeats of the gateways that are up.
     pub(crate) fn live(&self, now: Instant) -> impl Iterator<Item = &Heartbeat> {
-        self.members.values().filter(move |it| it.is_live(now)).map(|it| &it.heartbeat)
+        self.members.live(now)
     }
 
     /// Also those of the gateways that may be restarting.
     pub(crate) fn recent(&self, now: Instant) -> impl Iterator<Item = &Heartbeat> {
-        let recent = self.members.values().filter(move |it| now < it.heard + RETURN_LIMIT);
-        recent.map(|it| &it.heartbeat)
+        self.members.heard_within(RETURN_LIMIT, now)
     }
 
     /// Begins to note the moves that are new, and forgets those that have ended.
@@ -218,7 +207,7 @@ impl GatewayRegistry {
         let is_free = replacement.closed_at == Some(source.epoch.get());
         if let Some(last) = source.run.as_ref().map(|run| &run.gateway) {
             // A command that writes a volume itself has no place, and no guest.
-            let is_unheard = last.place.is_some() && now < self.started + RETURN_LIMIT;
+            let is_unheard = last.place.is_some() && now < self.members.started() + RETURN_LIMIT;
             let may_return = is_unheard || self.recent(now).any(|it| it.gateway.is(last));
             match self.of(last, now) {
                 Some(gateway) if has_keys(&gateway) => return Ok(gateway),
@@ -251,8 +240,7 @@ impl GatewayRegistry {
 
     /// The last heartbeat of a gateway that is up.
     pub(crate) fn of(&self, gateway: &Gateway, now: Instant) -> Option<&Heartbeat> {
-        let member = self.members.get(&(gateway.id.clone(), gateway.place.clone()))?;
-        member.is_live(now).then_some(&member.heartbeat)
+        self.members.get_live(&(gateway.id.clone(), gateway.place.clone()), now)
     }
 }
 

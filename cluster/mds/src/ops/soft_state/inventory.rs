@@ -7,10 +7,10 @@
 use super::found_pools;
 use crate::config::REPLICAS_MAX;
 use crate::ops::address_book::PeerAddress;
-use crate::state::MetaState;
-use crate::state::command::Command;
-use crate::state::command::recovery::{Covers, FoundPool, Group, Past, Step, VolumeData};
-use crate::state::record::{Chunkserver, Volume};
+use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::command::recovery::{Covers, FoundPool, Group, Past, Step, VolumeData};
+use spline_metadata::record::{Chunkserver, Volume};
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
 };

@@ -1,9 +1,9 @@
 //! What the leader has heard about sites and mirrors: which worker calls a site, how the other
 //! sides are, and how old each point is. Pure: callers pass the time.
 
-use crate::state::MetaState;
-use crate::state::record::Volume;
-use crate::state::record::mirrors::{Mirror, MirrorId, PointId, Role, ShortName, Side};
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
+use spline_metadata::record::mirrors::{Mirror, MirrorId, PointId, Role, ShortName, Side};
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

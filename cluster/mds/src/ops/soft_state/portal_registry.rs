@@ -4,10 +4,11 @@
 //! exports of that portal. Must never know: the log, generated types.
 
 use super::gateway_location::GatewayLocation;
-use crate::scheduler::portal_choice::{Candidate, Choice, Presence, choose};
-use crate::state::MetaState;
-use crate::state::record::nvme::NvmeExport;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::nvme::NvmeExport;
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::portal_choice::{Candidate, Choice, Presence, choose};
+use spline_scheduler::roster::{Roster, Terms};
 use spline_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -54,7 +55,6 @@ pub(crate) struct MissingPath {
 
 struct Portal {
     poll: Poll,
-    heard: Instant,
     wake: Arc<Notify>,
     /// The version of its newest orders, and when they were made.
     offered: Option<(u64, Instant)>,
@@ -64,8 +64,7 @@ struct Portal {
 
 /// The portals of one leadership.
 pub(crate) struct PortalRegistry {
-    started: Instant,
-    portals: BTreeMap<SocketAddr, Portal>,
+    portals: Roster<SocketAddr, Portal>,
     choices: BTreeMap<VolumeId, Choice>,
     /// See [`MetaState::maintained_hosts`].
     maintained: BTreeSet<String>,
@@ -75,13 +74,15 @@ pub(crate) struct PortalRegistry {
 
 impl PortalRegistry {
     pub(crate) fn new(now: Instant) -> Self {
-        let (portals, choices, maintained, one_path_since) = Default::default();
-        Self { started: now, portals, choices, maintained, one_path_since }
+        let terms =
+            Terms { down_after: DOWN_AFTER, forgotten_after: DOWN_AFTER, members_max: LIVE_MAX };
+        let (choices, maintained, one_path_since) = Default::default();
+        Self { portals: Roster::new(terms, now), choices, maintained, one_path_since }
     }
 
     /// Whether live portals may not have found this leader yet.
     pub(crate) fn is_starting(&self, now: Instant) -> bool {
-        now < self.started + DOWN_AFTER
+        self.portals.is_starting(now)
     }
 
     /// Notes a poll. Returns what is notified when the portal's orders may have changed.
@@ -91,21 +92,16 @@ impl PortalRegistry {
         poll: Poll,
         now: Instant,
     ) -> Result<Arc<Notify>, Refusal> {
-        if let Some(portal) = self.portals.get_mut(&address) {
-            (portal.poll, portal.heard) = (poll, now);
+        if let Some(portal) = self.portals.hear_again(&address, now) {
+            portal.poll = poll;
             portal.confirm();
             return Ok(Arc::clone(&portal.wake));
         }
 
-        self.portals.retain(|_, portal| portal.is_live(now));
-        if self.portals.len() >= LIVE_MAX {
-            return Err(Refusal::no_space(format!(
-                "too many portals, stop some: limit={LIVE_MAX}"
-            )));
-        }
-        let portal =
-            Portal { poll, heard: now, wake: Arc::default(), offered: None, followed: None };
-        Ok(Arc::clone(&self.portals.entry(address).or_insert(portal).wake))
+        let wake = Arc::<Notify>::default();
+        let portal = Portal { poll, wake: Arc::clone(&wake), offered: None, followed: None };
+        let full = |_| Refusal::no_space(format!("too many portals, stop some: limit={LIVE_MAX}"));
+        self.portals.hear(address, portal, now).map(|()| wake).map_err(full)
     }
 
     /// Chooses again for the exports of a portal, and wakes the portals that this concerns.
@@ -163,12 +159,15 @@ impl PortalRegistry {
 
     /// The portals that are live, and not about to stop.
     pub(crate) fn staying(&self, now: Instant) -> impl Iterator<Item = SocketAddr> {
-        self.portals.keys().copied().filter(move |it| self.presence(*it, now) < Presence::Leaving)
+        self.portals
+            .all()
+            .map(|(address, _)| *address)
+            .filter(move |it| self.presence(*it, now) < Presence::Leaving)
     }
 
     /// The gateway of a live portal, if it has named one.
     pub(crate) fn gateway_of(&self, portal: SocketAddr, now: Instant) -> Option<&GatewayLocation> {
-        self.portals.get(&portal).filter(|it| it.is_live(now))?.poll.gateway.as_ref()
+        self.portals.get_live(&portal, now)?.poll.gateway.as_ref()
     }
 
     /// Whether several portals of an export are live, and all depend on the same gateway.
@@ -194,7 +193,7 @@ impl PortalRegistry {
 
     /// What a portal says of an export, unless it is down.
     pub(crate) fn report(&self, at: SocketAddr, of: &NvmeExport, now: Instant) -> Option<&Report> {
-        self.portals.get(&at).filter(|portal| portal.is_live(now))?.poll.reports.get(&of.nqn)
+        self.portals.get_live(&at, now)?.poll.reports.get(&of.nqn)
     }
 
     pub(crate) fn candidates(
@@ -244,7 +243,9 @@ impl PortalRegistry {
         }
 
         let is_there = |it: &Candidate| match self.portals.get(&it.address) {
-            Some(portal) => portal.is_live(now) && portal.is_on(hosts),
+            Some(portal) => {
+                self.portals.get_live(&it.address, now).is_some() && portal.is_on(hosts)
+            }
             None => it.presence == Presence::Unheard,
         };
         let depends = |(_, export): &(_, &NvmeExport)| {
@@ -284,7 +285,7 @@ impl PortalRegistry {
     }
 
     fn presence(&self, address: SocketAddr, now: Instant) -> Presence {
-        match self.portals.get(&address).filter(|portal| portal.is_live(now)) {
+        match self.portals.get_live(&address, now) {
             None if self.is_starting(now) => Presence::Unheard,
             None => Presence::Down,
             Some(portal) if portal.poll.is_leaving => Presence::Leaving,
@@ -295,10 +296,6 @@ impl PortalRegistry {
 }
 
 impl Portal {
-    fn is_live(&self, now: Instant) -> bool {
-        now < self.heard + DOWN_AFTER
-    }
-
     fn is_on(&self, hosts: &BTreeSet<String>) -> bool {
         self.poll.host_names.iter().any(|name| hosts.contains(name))
     }

@@ -4,8 +4,8 @@
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::inventory::{Inventory, Missing};
-use crate::state::MetaState;
 use crate::storage::meta_log::Revision;
+use spline_metadata::MetaState;
 use spline_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -95,7 +95,7 @@ impl Recovery {
             condition.writes = condition.writes.max(Writes::Unknown);
             condition
                 .warnings
-                .retain(|warning| !matches!(warning.kind, "no_copysets" | "unknown_replicas"));
+                .retain(|warning| !matches!(warning.kind, Kind::NoCopysets | Kind::UnknownReplicas));
         }
         if let Some(text) = self.warning(state) {
             condition.warn(Writes::GoOn, Kind::Recovering, text);

@@ -1,6 +1,6 @@
 //! What the leader asks a backup store through a worker, and the answer. Plain data.
 
-use crate::state::record::tasks::{Address, Location};
+use spline_metadata::record::tasks::{Address, Location};
 use spline_types::{Era, SegmentIndex, VolumeId};
 
 /// What a worker is to do with a store. Each may be done twice.
@@ -140,7 +140,7 @@ pub(crate) struct StoredBackup {
     /// The cold data of its file system may be gone.
     pub(crate) expired: bool,
     pub(crate) kind: spline_types::VolumeKind,
-    pub(crate) tier: Option<crate::state::record::tiers::TierSettings>,
+    pub(crate) tier: Option<spline_metadata::record::tiers::TierSettings>,
     pub(crate) key: Option<spline_keys::WrappedKey>,
 }
 

@@ -5,8 +5,8 @@
 //! keeps others away from a volume that a guest may be reading. Whether a takeover is safe is
 //! decided by the volume's run ([`may_follow`]). Must never know: the log, the network.
 
-use crate::state::record::{Gateway, Volume};
-use crate::state::refusal::Refusal;
+use spline_metadata::record::{Gateway, Volume};
+use spline_metadata::refusal::Refusal;
 use spline_types::{Epoch, VolumeId};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

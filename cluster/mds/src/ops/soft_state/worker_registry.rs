@@ -7,8 +7,9 @@
 mod sightings;
 
 use crate::ops::soft_state::store_query::{Addressee, Question, Reply, Sighting};
-use crate::state::record::tasks::{Attempt, Location, Progress};
-use crate::state::refusal::Refusal;
+use spline_metadata::record::tasks::{Attempt, Location, Progress};
+use spline_metadata::refusal::Refusal;
+use spline_scheduler::roster::{Roster, Terms};
 use spline_types::ChunkserverId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -47,7 +48,6 @@ struct Member {
     worker: Worker,
     /// Its id in the reserved copyset.
     server_id: ChunkserverId,
-    heard: Instant,
     stalls: Stalls,
     /// `None`: its build reads no markers.
     sightings: Option<Vec<Sighting>>,
@@ -73,8 +73,7 @@ struct PendingQuestion {
 
 /// The workers.
 pub(crate) struct WorkerRegistry {
-    began: Instant,
-    members: BTreeMap<u64, Member>,
+    members: Roster<u64, Member>,
     /// Workers that left recently. Their delayed polls must not register them again.
     departed: VecDeque<u64>,
     attempts: BTreeMap<Attempt, (Instant, Progress)>,
@@ -87,9 +86,10 @@ impl WorkerRegistry {
     pub(crate) fn new(began: Instant) -> Self {
         // An answer to a question of another leadership must not fit one of this leadership.
         let last_question = rand::random::<u64>() / 2;
+        let members_max = WORKERS_MAX as usize;
+        let terms = Terms { down_after: SILENCE, forgotten_after: SILENCE, members_max };
         Self {
-            began,
-            members: BTreeMap::new(),
+            members: Roster::new(terms, began),
             departed: VecDeque::new(),
             attempts: BTreeMap::new(),
             questions: BTreeMap::new(),
@@ -108,27 +108,25 @@ impl WorkerRegistry {
             return Ok(());
         }
 
-        self.members.retain(|_, member| now < member.heard + SILENCE);
+        self.members.forget_silent(now);
         let is_free = |server_id: &ChunkserverId| {
-            self.members.values().all(|member| member.server_id != *server_id)
+            self.members.all().all(|(_, member)| member.server_id != *server_id)
         };
-        let server_id = (self.members.get(&worker.id).map(|member| member.server_id))
-            .or_else(|| {
-                (0..WORKERS_MAX).map(|number| ChunkserverId::new(u32::MAX - number)).find(is_free)
-            })
-            .ok_or_else(|| {
-                Refusal::precondition(format!(
-                    "too many workers run, stop some: limit={WORKERS_MAX}"
-                ))
-            })?;
+        let full = || {
+            Refusal::precondition(format!("too many workers run, stop some: limit={WORKERS_MAX}"))
+        };
+        let mut ids = (0..WORKERS_MAX).map(|number| ChunkserverId::new(u32::MAX - number));
+        let known = self.members.get(&worker.id).map(|member| member.server_id);
+        let server_id = known.or_else(|| ids.find(is_free)).ok_or_else(full)?;
+
         let member = Member {
             worker: worker.clone(),
             server_id,
-            heard: now,
             stalls: Stalls::default(),
             sightings: None,
         };
-        if self.members.insert(worker.id, member).is_none() {
+        self.members.hear(worker.id, member, now).map_err(|_| full())?;
+        if known.is_none() {
             tracing::info!(address = %worker.address, "a worker has joined");
         }
         for (id, asked) in &mut self.questions {
@@ -141,14 +139,16 @@ impl WorkerRegistry {
 
     /// Notes what a worker that was just heard waits for.
     pub(in crate::ops) fn hear_stalls(&mut self, worker: u64, stalls: Stalls) {
-        self.members.entry(worker).and_modify(|member| member.stalls = stalls);
+        if let Some(member) = self.members.get_mut(&worker) {
+            member.stalls = stalls;
+        }
     }
 
     /// Why a running attempt stands still, if it does.
     pub(crate) fn stall(&self, attempt: Attempt) -> Option<&str> {
         self.members
-            .values()
-            .find_map(|member| member.stalls.attempts.get(&attempt))
+            .all()
+            .find_map(|(_, member)| member.stalls.attempts.get(&attempt))
             .map(String::as_str)
     }
 
@@ -156,24 +156,20 @@ impl WorkerRegistry {
     /// it does not see the store go to one that does.
     pub(crate) fn waits_for(&self, store: &Location, now: Instant) -> bool {
         let may_use = |member: &Member| self.may_use(member.worker.id, store, now);
-        let is_served = self.living_members(now).any(may_use);
-        self.living_members(now).any(|member| {
+        let is_served = self.members.live(now).any(may_use);
+        self.members.live(now).any(|member| {
             member.stalls.stores.contains(&store.name) && (may_use(member) || !is_served)
         })
     }
 
-    fn living_members(&self, now: Instant) -> impl Iterator<Item = &Member> {
-        self.members.values().filter(move |member| now < member.heard + SILENCE)
-    }
-
     /// Whether a worker has called so recently that a question for it is worth the wait.
     pub(in crate::ops) fn is_calling(&self, worker: u64, now: Instant) -> bool {
-        self.members.get(&worker).is_some_and(|member| now < member.heard + QUESTION_SILENCE)
+        self.members.heard(&worker).is_some_and(|heard| now < heard + QUESTION_SILENCE)
     }
 
     /// Whether the workers have had time to find this leader.
     pub(in crate::ops) fn is_settled(&self, now: Instant) -> bool {
-        now >= self.began + QUESTION_SILENCE
+        now >= self.members.started() + QUESTION_SILENCE
     }
 
     pub(in crate::ops) fn leave(&mut self, worker: u64) {
@@ -183,12 +179,12 @@ impl WorkerRegistry {
     }
 
     pub(in crate::ops) fn has(&self, worker: u64) -> bool {
-        self.members.contains_key(&worker)
+        self.members.get(&worker).is_some()
     }
 
     /// The living workers, with their ids in the reserved copyset.
     pub(crate) fn living(&self, now: Instant) -> impl Iterator<Item = (ChunkserverId, &Worker)> {
-        self.living_members(now).map(|member| (member.server_id, &member.worker))
+        self.members.live(now).map(|member| (member.server_id, &member.worker))
     }
 
     /// Whether no worker lives, although they have had time to find this leader.
@@ -303,7 +299,7 @@ impl WorkerRegistry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::record::tasks::RowId;
+    use spline_metadata::record::tasks::RowId;
 
     pub(super) fn worker(id: u64) -> Worker {
         Worker {

@@ -5,12 +5,12 @@ use super::store_queries::random_id;
 use crate::clock::unix_ms;
 use crate::ops::file_systems::tiers;
 use crate::ops::soft_state::store_query::Question;
-use crate::state::MetaState;
-use crate::state::command::tasks::TaskCommand;
-use crate::state::record::snapshots::SnapshotId;
-use crate::state::record::tasks::{Address, Backup, RowId, Work};
-use crate::state::refusal::Refusal;
-use crate::state::task_table::BackupSpec;
+use spline_metadata::MetaState;
+use spline_metadata::command::tasks::TaskCommand;
+use spline_metadata::record::snapshots::SnapshotId;
+use spline_metadata::record::tasks::{Address, Backup, RowId, Work};
+use spline_metadata::refusal::Refusal;
+use spline_metadata::task_table::BackupSpec;
 use spline_types::{SnapshotName, VolumeName};
 
 /// A request for a backup.

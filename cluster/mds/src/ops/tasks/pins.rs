@@ -3,9 +3,9 @@
 
 use super::Tasks;
 use crate::ops::soft_state::store_query::{Question, Reply};
-use crate::state::MetaState;
-use crate::state::record::tasks::{Address, Location};
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::record::tasks::{Address, Location};
+use spline_metadata::refusal::Refusal;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 
 impl Tasks {

@@ -7,12 +7,12 @@ use crate::clock::unix_ms;
 use crate::ops::audit;
 use crate::ops::snapshot::Origin;
 use crate::ops::soft_state::store_query::{Question, StoredBackup};
-use crate::state::MetaState;
-use crate::state::access::Operation;
-use crate::state::command::tasks::TaskCommand;
-use crate::state::record::tasks::{Address, Backup, RowId, Schedule, Work};
-use crate::state::refusal::Refusal;
-use crate::state::schedule_rule::{Rule, name_at};
+use spline_metadata::MetaState;
+use spline_metadata::access::Operation;
+use spline_metadata::command::tasks::TaskCommand;
+use spline_metadata::record::tasks::{Address, Backup, RowId, Schedule, Work};
+use spline_metadata::refusal::Refusal;
+use spline_metadata::schedule_rule::{Rule, name_at};
 use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Era, VolumeName};
 

@@ -4,12 +4,12 @@
 use super::Tasks;
 use crate::ops::soft_state::store_query::{Addressee, Question, Reply, StoredBackup};
 use crate::ops::soft_state::worker_registry::QUESTION_SILENCE;
-use crate::state::MetaState;
-use crate::state::record::tasks::{Address, Location};
-use crate::state::refusal::Refusal;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use spline_metadata::MetaState;
+use spline_metadata::record::tasks::{Address, Location};
+use spline_metadata::refusal::Refusal;
 use spline_types::VolumeId;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -2,10 +2,10 @@
 
 use super::{TEXT_MAX, Tasks};
 use crate::ops::soft_state::store_query::{Question, Reply};
-use crate::state::MetaState;
-use crate::state::command::tasks::TaskCommand;
-use crate::state::record::tasks::Location;
-use crate::state::refusal::Refusal;
+use spline_metadata::MetaState;
+use spline_metadata::command::tasks::TaskCommand;
+use spline_metadata::record::tasks::Location;
+use spline_metadata::refusal::Refusal;
 use spline_types::Level;
 use std::time::Duration;
 

@@ -7,12 +7,12 @@
 use super::Tasks;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::Question;
-use crate::state::MetaState;
-use crate::state::command::tasks::{Ending, TaskCommand};
-use crate::state::record::Volume;
-use crate::state::record::tasks::{Cleanup, RowId, Stage};
-use crate::state::refusal::Refusal;
-use crate::state::task_table::TaskTable;
+use spline_metadata::MetaState;
+use spline_metadata::command::tasks::{Ending, TaskCommand};
+use spline_metadata::record::Volume;
+use spline_metadata::record::tasks::{Cleanup, RowId, Stage};
+use spline_metadata::refusal::Refusal;
+use spline_metadata::task_table::TaskTable;
 use std::collections::BTreeSet;
 use std::time::Instant;
 

@@ -5,11 +5,11 @@ use super::Tasks;
 use crate::clock::unix_ms;
 use crate::ops::soft_state::store_query::{Question, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
-use crate::state::MetaState;
-use crate::state::command::Answer;
-use crate::state::command::tasks::{Ending, TaskCommand};
-use crate::state::record::tasks::{Attempt, Location, Progress};
-use crate::state::refusal::{Refusal, RefusalKind};
+use spline_metadata::MetaState;
+use spline_metadata::command::Answer;
+use spline_metadata::command::tasks::{Ending, TaskCommand};
+use spline_metadata::record::tasks::{Attempt, Location, Progress};
+use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::Level;
 use std::time::{Duration, Instant};
 

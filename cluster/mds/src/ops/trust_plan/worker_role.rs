@@ -1,8 +1,8 @@
 //! Judges when `worker` becomes a role of its own, and which hosts get it.
 
 use crate::ops::trust_plan::{View, name_all};
-use crate::state::MetaState;
-use crate::state::hosts::{HostCommand, HostRow};
+use spline_metadata::MetaState;
+use spline_metadata::hosts::{HostCommand, HostRow};
 use spline_trust::Role;
 use spline_types::Level;
 use std::collections::BTreeSet;

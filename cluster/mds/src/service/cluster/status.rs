@@ -3,10 +3,10 @@
 use super::raw;
 use crate::ops::chunkservers::status::{RemainingCopy, ServerStatus, Status};
 use crate::ops::health::copyset_survey::Health;
-use crate::scheduler::topology::Cause;
 use crate::service::millis;
-use crate::state::pools::PoolTable;
+use spline_metadata::pools::PoolTable;
 use spline_rpc::mds as pb;
+use spline_scheduler::topology::Cause;
 use spline_types::{ChunkserverId, Level};
 
 pub(super) fn reply(status: Status) -> pb::StatusReply {

@@ -2,11 +2,11 @@
 
 use crate::ops::soft_state::file_servers::TierReport;
 use crate::service::backups::{tier_settings, told_tier_settings};
-use crate::state::command::tiers::TierCommand;
-use crate::state::record::tiers::Tier;
-use crate::state::refusal::Refusal;
 use spline_files::codec::Codec;
 use spline_files::{TierUsage, Walk, WalkAction, WalkStep};
+use spline_metadata::command::tiers::TierCommand;
+use spline_metadata::record::tiers::Tier;
+use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::tier_event::Event;
 use spline_types::Epoch;

@@ -6,8 +6,8 @@ use crate::ops::soft_state::host_reports::{
     HostCertificate, MEMORY, Process, Report, Reports, SIGHTINGS_MAX,
 };
 use crate::ops::trust_plan::View;
-use crate::state::hosts::{HostRow, Roles};
-use crate::state::refusal::Refusal;
+use spline_metadata::hosts::{HostRow, Roles};
+use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_trust::{Generation, HostName, PublicKey};

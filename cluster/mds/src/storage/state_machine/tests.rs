@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::metrics::Metrics;
-use crate::state::record::Volume;
 use prometheus_client::registry::Registry;
+use spline_metadata::record::Volume;
 use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
 use std::path::Path;
 
@@ -124,7 +124,7 @@ async fn a_refused_command_is_answered_as_refused() {
     let mut machine = machine(dir.path());
     let answers =
         machine.apply(&[(at(1), create("a")), (at(2), create("a"))]).await.expect("applied");
-    let outcome: crate::state::command::Outcome =
+    let outcome: spline_metadata::command::Outcome =
         serde_json::from_slice(&answers[1]).expect("parses");
-    assert_eq!(outcome.expect_err("refused").kind, crate::state::refusal::RefusalKind::Exists);
+    assert_eq!(outcome.expect_err("refused").kind, spline_metadata::refusal::RefusalKind::Exists);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ops::trust_plan::name_all;
-use crate::state::command::MemberCommand;
+use spline_metadata::command::MemberCommand;
 
 fn open() -> Lab {
     let mut lab = Lab::with(&[1]);

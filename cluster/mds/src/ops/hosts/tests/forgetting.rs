@@ -1,7 +1,7 @@
 //! Removed hosts leave the register, and stay refused.
 
 use super::*;
-use crate::state::hosts::{HOSTS_MAX, REMOVED_MAX};
+use spline_metadata::hosts::{HOSTS_MAX, REMOVED_MAX};
 
 /// Host 1 stays. Host 2 was removed.
 fn lab_at(level: Level) -> Lab {
@@ -19,7 +19,7 @@ fn node(number: usize) -> HostName {
 /// Lets so many nodes come and go that earlier ones are forgotten. Returns their certificates.
 fn churn(lab: &mut Lab, first: usize) -> Vec<Host> {
     let come_and_go = |name: HostName| {
-        let roles = crate::state::hosts::Roles::from([Role::Gateway]);
+        let roles = spline_metadata::hosts::Roles::from([Role::Gateway]);
         lab.must(HostCommand::Certify(name.clone(), roles.clone(), lab.signing(9), None));
         let generation = lab.state.register().hosts[&name].generation().expect("has joined");
         lab.must(HostCommand::Remove(name.clone()));

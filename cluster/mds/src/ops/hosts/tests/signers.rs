@@ -1,7 +1,7 @@
 //! What the register lets a signer do.
 
 use super::*;
-use crate::state::command::MemberCommand;
+use spline_metadata::command::MemberCommand;
 
 fn invite(lab: &mut Lab, host: u8, role: Role, is_by_signer: bool) -> Result<SecretHash, String> {
     let hash = format!("{:032x}", lab.state.register().revision).parse().expect("a hash");

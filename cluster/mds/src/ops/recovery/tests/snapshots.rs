@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::ops::soft_state::inventory::BitmapSummary;
-use crate::state::command::recovery::{Past, ReportedLayer, Rollback};
-use crate::state::command::snapshots::{Cut, Done, Part, SnapshotCommand};
-use crate::state::command::tasks::TaskCommand;
-use crate::state::record::snapshots::{Order, SnapshotId};
-use crate::state::record::tasks::Work;
+use spline_metadata::command::recovery::{Past, ReportedLayer, Rollback};
+use spline_metadata::command::snapshots::{Cut, Done, Part, SnapshotCommand};
+use spline_metadata::command::tasks::TaskCommand;
+use spline_metadata::record::snapshots::{Order, SnapshotId};
+use spline_metadata::record::tasks::Work;
 
 const A: VolumeId = VolumeId::new(2);
 const B: VolumeId = VolumeId::new(3);
@@ -164,8 +164,10 @@ fn a_clone_that_is_covered_is_flat_although_the_copy_has_its_pin() {
     let clone = r#"{"layered":true,"source":{"backup":"b"},
         "layer":{"id":{"volume":9,"era":1},"size":2147483648,"segments":[[0,1]],"is_backup":true}}"#;
     let pin = r#"{"pin":{"backup":{"store":"s","cluster":"c","volume":2,"id":"b"},"user":"u","created_ms":1,"layer":9}}"#;
-    let rows =
-        [volume(3, clone), (Key::TaskTable(crate::state::record::tasks::RowId(1)), pin.to_owned())];
+    let rows = [
+        volume(3, clone),
+        (Key::TaskTable(spline_metadata::record::tasks::RowId(1)), pin.to_owned()),
+    ];
     let parent = |rig, whole| {
         let rig = end(rig, tells(1, 5, past(4, 4, &[1]), Some(whole)));
         rig.state.parent(rig.volume(3))
@@ -211,7 +213,7 @@ fn a_lost_layer_of_unknown_size_grows_with_its_volume() {
 
     let (grown, mut rig) = resized(end(upgraded(rig(&[])), told()));
     assert_eq!(grown, (5, 5));
-    let gateway = crate::state::record::Gateway { level: Level::WORKERS, .."h".into() };
+    let gateway = spline_metadata::record::Gateway { level: Level::WORKERS, .."h".into() };
     let open = Command::OpenSession {
         volume: B,
         epoch: Epoch::new(5),
@@ -348,7 +350,8 @@ fn a_flatten_waits_for_a_gateway_that_may_know_other_segments() {
         if testifies {
             rig.log(open_clone(1, &[(2, 1)]));
         } else {
-            let gateway = crate::state::record::Gateway { level: Level::SNAPSHOTS, .."h".into() };
+            let gateway =
+                spline_metadata::record::Gateway { level: Level::SNAPSHOTS, .."h".into() };
             let open = Command::OpenSession {
                 volume: B,
                 epoch: Epoch::new(5),

@@ -1,10 +1,10 @@
 //! What a waiting export is told after a restore of the metadata.
 
 use super::*;
-use crate::state::command::Command;
-use crate::state::command::recovery::Step;
-use crate::state::command::salvage::{SalvageCommand, VolumeLoss};
-use crate::state::refusal::RefusalKind;
+use spline_metadata::command::Command;
+use spline_metadata::command::recovery::Step;
+use spline_metadata::command::salvage::{SalvageCommand, VolumeLoss};
+use spline_metadata::refusal::RefusalKind;
 use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
 
 const VOLUME: VolumeId = VolumeId::new(1);

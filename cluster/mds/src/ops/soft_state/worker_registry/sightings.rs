@@ -2,7 +2,7 @@
 
 use super::{Member, WorkerRegistry};
 use crate::ops::soft_state::store_query::{Rank, Seen, Sighting};
-use crate::state::record::tasks::Location;
+use spline_metadata::record::tasks::Location;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -37,7 +37,9 @@ impl Member {
 impl WorkerRegistry {
     /// Notes what a worker that was just heard sees.
     pub(in crate::ops) fn hear_sightings(&mut self, worker: u64, sightings: Option<Vec<Sighting>>) {
-        self.members.entry(worker).and_modify(|member| member.sightings = sightings);
+        if let Some(member) = self.members.get_mut(&worker) {
+            member.sightings = sightings;
+        }
     }
 
     /// Whether a worker gets tasks and questions for a store.
@@ -55,7 +57,7 @@ impl WorkerRegistry {
         }
 
         self.is_settled(now)
-            && !self.living_members(now).any(|other| other.has_yet_to_report(store))
+            && !self.members.live(now).any(|other| other.has_yet_to_report(store))
             && !self.is_outranked(rank, store, now)
     }
 
@@ -63,12 +65,12 @@ impl WorkerRegistry {
     /// that it fails or is retried, and does not wait without limit.
     fn fails_everywhere(&self, store: &Location, now: Instant) -> bool {
         let fails = |member: &Member| matches!(member.seen(store), Some(Seen::Failure(_)));
-        self.is_settled(now) && self.living_members(now).all(fails)
+        self.is_settled(now) && self.members.live(now).all(fails)
     }
 
     /// Whether a worker sees another disk of the store, which comes before this one.
     fn is_outranked(&self, rank: Rank, store: &Location, now: Instant) -> bool {
-        let best = self.living_members(now).filter_map(|member| member.rank(store)).min();
+        let best = self.members.live(now).filter_map(|member| member.rank(store)).min();
         best.is_some_and(|best| best.age != rank.age)
     }
 
@@ -96,7 +98,8 @@ impl WorkerRegistry {
         store: &Location,
         now: Instant,
     ) -> BTreeMap<SocketAddr, &str> {
-        self.living_members(now)
+        self.members
+            .live(now)
             .filter(|member| member.has_matched(store) || member.sees_any_marker(store))
             .filter_map(|member| Some((member.worker.address, self.problem(member, store, now)?)))
             .collect()
@@ -104,12 +107,12 @@ impl WorkerRegistry {
 
     /// What is wrong, if workers live and none of them sees a store.
     pub(in crate::ops) fn why_unseen(&self, store: &Location, now: Instant) -> Option<String> {
-        let is_seen = self.living_members(now).any(|it| self.problem(it, store, now).is_none());
+        let is_seen = self.members.live(now).any(|it| self.problem(it, store, now).is_none());
         if is_seen || !self.is_settled(now) {
             return None;
         }
 
-        let member = self.living_members(now).min_by_key(|it| !it.has_matched(store))?;
+        let member = self.members.live(now).min_by_key(|it| !it.has_matched(store))?;
         let remedy = if store.is_bucket() {
             "check the bucket and the workers' keys; if its marker is missing"
         } else {
@@ -136,7 +139,7 @@ impl WorkerRegistry {
         now: Instant,
     ) -> Vec<SocketAddr> {
         let mut workers = BTreeMap::new();
-        for member in self.living_members(now) {
+        for member in self.members.live(now) {
             if let Some(Sighting { seen: Seen::Marker(id), .. }) = member.sighting(store)
                 && !id.is_empty()
             {

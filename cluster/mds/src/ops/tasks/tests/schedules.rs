@@ -1,0 +1,102 @@
+//! Tests of schedules after a restore of the metadata, and of rules that need level 4.
+
+use super::*;
+use spline_metadata::RESTORE_GAP;
+use spline_types::Era;
+
+impl Lab {
+    fn raise(&mut self) {
+        self.apply(Command::RaiseLevel { level: Level::WORKERS, force: true }).unwrap();
+    }
+
+    fn run(&mut self, schedule: RowId) -> Vec<SnapshotId> {
+        self.log(self.state.run_command(schedule, None, self.now).unwrap());
+        self.state.snapshots().listed_of(VOLUME).map(|(id, _)| id).collect()
+    }
+}
+
+#[test]
+fn a_schedule_of_restored_metadata_deletes_nothing_older_until_it_is_set_again() {
+    for is_raised in [false, true] {
+        let mut lab = Lab::new();
+        if is_raised {
+            lab.raise();
+        }
+        let schedule = lab.schedule(None);
+        let old = ["auto1", "auto2"].map(|name| lab.cut(VOLUME, name));
+        lab.now = HOUR;
+        lab.apply(Command::Restore { now_ms: HOUR }).unwrap();
+        lab.state.change_volume(VOLUME, |volume| volume.lineage.era = Era::new(2 * RESTORE_GAP));
+
+        let new = ["auto3", "auto4"].map(|name| lab.cut(VOLUME, name));
+        assert_eq!(lab.run(schedule), [&old, &new[usize::from(is_raised)..]].concat());
+        assert_eq!(lab.state.deletable_from(schedule), new[0].era);
+        assert_eq!(lab.warnings(false), "schedule_stale");
+        assert_eq!([2 * HOUR - 1, 2 * HOUR].map(|now| lab.state.task_table.due(now).len()), [0, 1]);
+
+        lab.log(Unschedule(vec![schedule]));
+        let schedule = lab.schedule(None);
+        assert_eq!((lab.run(schedule), lab.warnings(false).as_str()), (vec![new[1]], ""));
+    }
+}
+
+#[test]
+fn what_has_changed_since_the_leader_decided_is_not_deleted() {
+    let mut lab = Lab::new();
+    lab.raise();
+    let schedule = lab.schedule(None);
+    let [renamed, _, _] = ["auto1", "auto2", "auto3"].map(|name| lab.cut(VOLUME, name));
+    let decided = lab.state.run_command(schedule, None, lab.now).unwrap();
+
+    lab.log(Schedule(VOLUME, None, "every 1h keep 9".parse().unwrap()));
+    lab.log(decided.clone());
+    assert_eq!(lab.state.snapshots().listed_of(VOLUME).count(), 3);
+
+    lab.schedule(None);
+    lab.change(SnapshotCommand::Rename(renamed, "mine".parse().unwrap()));
+    lab.log(decided);
+    assert_eq!(lab.state.snapshots().listed_of(VOLUME).count(), 2);
+}
+
+#[test]
+fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
+    let mut lab = Lab::new();
+    let set = |lab: &Lab| {
+        lab.state.schedule_command(
+            VOLUME,
+            None,
+            "daily at 12:00 Asia/Tokyo keep 1".parse().unwrap(),
+            1,
+        )
+    };
+    assert!(set(&lab).unwrap_err().message.ends_with("level=3 needed=4"));
+
+    lab.raise();
+    let set = set(&lab).unwrap();
+    lab.log(set.clone());
+    let schedule = lab.state.task_table.last();
+    for name in ["auto1", "auto2"] {
+        lab.cut(VOLUME, name);
+    }
+    let ran = lab.state.run_command(schedule, None, 3 * HOUR).unwrap();
+
+    let rule = r#""rule":"every day at 12:00 Asia/Tokyo keep 1 last""#;
+    for (change, golden) in [
+        (
+            set,
+            format!(
+                r#"{{"schedule_from":{{"volume":{VOLUME},"store":null,{rule},"next_ms":10800000}}}}"#
+            ),
+        ),
+        (
+            ran,
+            format!(
+                r#"{{"decided":[{schedule},{{{rule},"next_ms":97200000,"expired":[1],"error":null}}]}}"#
+            ),
+        ),
+    ] {
+        let written =
+            String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
+        assert_eq!(written, format!(r#"{{"v":7,"command":{{"agenda":[{golden},9]}}}}"#));
+    }
+}

@@ -1,0 +1,177 @@
+//! The folders of tiers: who owns one, and when it is deleted.
+
+use super::*;
+use spline_metadata::command::tiers::TierCommand;
+use spline_metadata::record::Gateway;
+use spline_metadata::record::file_systems::FileSystem;
+use spline_metadata::record::pools::Attributes;
+use spline_metadata::record::tiers::{Tier, TierMode, TierSettings};
+use spline_types::Epoch;
+
+const DAY_SECONDS: u64 = 24 * 3600;
+
+fn settings(days: u64) -> TierSettings {
+    let (store, folder) = ("s".into(), "c/tier-1".into());
+    TierSettings { store, folder, after_seconds: 0, keep_seconds: days * DAY_SECONDS }
+}
+
+fn turn_on(days: u64) -> TierCommand {
+    TierCommand::TurnOn { settings: settings(days), takes_over: false }
+}
+
+impl Lab {
+    fn with_file_systems() -> Self {
+        let mut lab = Self::new();
+        lab.apply(Command::RaiseLevel { level: Level::FILE_SYSTEMS, force: false }).unwrap();
+        lab
+    }
+
+    fn restore_tiered(
+        &mut self,
+        name: &str,
+        days: u64,
+        is_foreign: bool,
+    ) -> Result<VolumeId, Refusal> {
+        let mode = if is_foreign { TierMode::Leaving } else { TierMode::On };
+        let tier = Some(Box::new(Tier::inherited(settings(days), mode, is_foreign)));
+        let attributes =
+            Attributes { tier, file_system: Some(FileSystem::default()), ..Default::default() };
+        let clone = clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0));
+
+        let pin = self.log(Pin(address("old"), name.into()));
+        let restore = Restore { pin, clone: NewClone { attributes, ..clone }.into(), lazy: true };
+        self.apply(Command::TaskTable(restore.into(), self.now))?;
+        Ok(self.state.volume_named(&name.parse().unwrap()).unwrap().id)
+    }
+
+    fn tier(&self, id: VolumeId) -> Option<Tier> {
+        self.state.owner(id).unwrap().tier().cloned()
+    }
+
+    /// As the file server that opens it next.
+    fn report(&mut self, volume: VolumeId, report: impl FnOnce(Epoch) -> TierCommand) {
+        let (epoch, now_ms) = (self.state.volume(volume).unwrap().epoch, self.now);
+        let gateway = Gateway { id: "g".into(), place: None, level: Level::FILE_SYSTEMS };
+        self.apply(Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms })
+            .unwrap();
+
+        let epoch = self.state.volume(volume).unwrap().epoch;
+        self.apply(Command::Tier(volume, report(epoch))).unwrap();
+        self.apply(Command::CloseSession { volume, epoch }).unwrap();
+    }
+
+    fn fetch_all(&mut self, id: VolumeId) {
+        self.apply(Command::Tier(id, TierCommand::TurnOff)).unwrap();
+        let revision = self.tier(id).unwrap().revision;
+        self.report(id, |epoch| TierCommand::Fetched(epoch, revision));
+    }
+
+    fn delete(&mut self, id: VolumeId, snapshots: SnapshotDisposal) {
+        let epoch = self.state.volume(id).unwrap().epoch;
+        self.change(SnapshotCommand::DeleteVolume(id, epoch, snapshots));
+        self.log(Upkeep);
+    }
+
+    fn deletes_folder_after(&mut self, days: u64) -> bool {
+        self.now += days * 24 * HOUR;
+        self.log(Upkeep);
+        self.state.task_table.open.values().any(|task| task.work.kind() == "delete_tier")
+    }
+}
+
+#[test]
+fn a_folder_has_one_owner_and_outlives_the_backups_of_all() {
+    let mut lab = Lab::with_file_systems();
+    let first = lab.restore_tiered("a", 1, false).unwrap();
+    lab.apply(Command::Tier(first, turn_on(30))).unwrap();
+    assert!(lab.apply(Command::Tier(first, turn_on(2))).unwrap_err().message.contains("lowered"));
+    assert!(lab.restore_tiered("b", 1, false).unwrap_err().message.contains("in place"));
+
+    lab.delete(first, SnapshotDisposal::Delete);
+    let second = lab.restore_tiered("b", 1, false).unwrap();
+    assert!(!lab.deletes_folder_after(40));
+    lab.delete(second, SnapshotDisposal::Delete);
+
+    assert!(!lab.deletes_folder_after(29) && lab.deletes_folder_after(1));
+    let owners = lab.state.task_table.abandoned("c/tier-1").unwrap().owners();
+    assert_eq!(owners, [second.get(), first.get()]);
+}
+
+#[test]
+fn a_folder_stays_while_a_copy_reads_it() {
+    let mut lab = Lab::with_file_systems();
+    let original = lab.restore_tiered("a", 1, false).unwrap();
+    lab.delete(original, SnapshotDisposal::Delete);
+    assert!(lab.deletes_folder_after(1));
+
+    let copy = lab.restore_tiered("b", 1, true).unwrap();
+    assert!(!lab.deletes_folder_after(0) && !lab.deletes_folder_after(9));
+    assert!(
+        lab.apply(Command::Tier(copy, turn_on(1))).unwrap_err().message.contains("--take-over")
+    );
+
+    lab.fetch_all(copy);
+    assert!(lab.deletes_folder_after(1));
+}
+
+#[test]
+fn only_what_may_have_cold_data_needs_the_store_and_can_not_be_cloned() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_tiered("a", 1, false).unwrap();
+    let cold = lab.cut(id, "cold");
+    lab.refuses(RemoveStore("s".into()), "spline fs tier a --off");
+
+    lab.fetch_all(id);
+    let hot = lab.cut(id, "hot");
+    lab.refuses(RemoveStore("s".into()), "snapshots of the file system a");
+    lab.delete(id, SnapshotDisposal::Keep);
+
+    let volume = lab.state.owner(id).unwrap();
+    assert!(volume.ensure_clonable(cold.era).is_err() && volume.ensure_clonable(hot.era).is_ok());
+}
+
+#[test]
+fn a_rollback_reopens_a_tier_and_outdates_the_reports_about_it() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_tiered("a", 1, false).unwrap();
+    let cold = lab.cut(id, "cold");
+    lab.fetch_all(id);
+    let Tier { revision, mode, .. } = lab.tier(id).unwrap();
+    assert_eq!(mode.name(), "off");
+
+    lab.change(SnapshotCommand::RollBack(cold, lab.state.volume(id).unwrap().epoch));
+    assert_eq!(lab.tier(id).unwrap().mode, TierMode::Leaving);
+    assert!(lab.tier(id).unwrap().revision > revision);
+}
+
+#[test]
+fn the_volume_corrects_a_time_that_restored_metadata_has_too_low() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_tiered("a", 1, false).unwrap();
+    let found =
+        |epoch| TierCommand::Found { epoch, settings: settings(9), is_on: true, is_foreign: false };
+    lab.report(id, found);
+    assert_eq!(lab.tier(id).unwrap().settings, settings(9));
+}
+
+#[test]
+fn the_store_of_a_tier_may_get_another_endpoint_but_no_other_disk() {
+    let mut lab = Lab::with_file_systems();
+    let disk = |marker: &str| AddStore(Location { marker: marker.into(), ..store("s", false) });
+    let bucket = |endpoint: &str, marker: &str| {
+        let (url, endpoint, marker) = ("s3://b".into(), endpoint.into(), marker.into());
+        AddStore(Location { url, endpoint, marker, ..store("t", false) })
+    };
+    lab.log(disk("a"));
+    lab.log(bucket("http://old", "b"));
+    lab.refuses(bucket("http://new", "b"), "exists");
+
+    let id = lab.restore_tiered("a", 1, false).unwrap();
+    lab.refuses(disk("other"), "another disk");
+
+    let settings = TierSettings { store: "t".into(), folder: "c/tier-2".into(), ..settings(1) };
+    lab.report(id, |epoch| TierCommand::Found { epoch, settings, is_on: true, is_foreign: false });
+    lab.refuses(bucket("http://new", "other"), "another disk or bucket");
+    lab.log(bucket("http://new", "b"));
+    assert_eq!(lab.state.task_table.store("t").unwrap().endpoint, "http://new");
+}

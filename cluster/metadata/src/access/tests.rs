@@ -1,0 +1,221 @@
+//! Walks every operation against every state, with the commands that the operations log.
+
+use super::*;
+use crate::command::moves::MoveCommand;
+use crate::command::nvme::NvmeCommand;
+use crate::command::pools::{AttributeCommand, TrashCommand};
+use crate::command::snapshots::{SnapshotCommand, SnapshotDisposal};
+use crate::command::{Command, Outcome};
+use crate::moves::lab::{Lab, SIZE};
+use crate::record::file_systems::FileSystem;
+use crate::record::mirrors::MirrorId;
+use crate::record::snapshots::{Layer, SnapshotId};
+use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
+use spline_types::{CopysetId, Level, SegmentIndex};
+
+/// `+` is allowed and `-` refused. `6` is refused too, but `apply` takes it below level 6.
+const EXPECTED: &str = "
+    state            Open OpenAsOwner ExportOverNvme Resize Rename Configure Snapshot RollBack Move MoveKeepingName FillByMove Delete Adopt
+    Plain            +    +           +              +      +      +         +        +        +    +               +          +      +
+    Restoring        +    +           +              +      +      +         +        +        +    +               +          +      +
+    Open             +    +           6              +      6      +         +        6        +    +               +          6      -
+    InTrash          -    -           -              -      -      -         -        -        -    -               -          -      -
+    MoveInDoubt      -    -           6              6      6      +         6        6        6    -               6          6      -
+    CopyInDoubt      -    -           -              6      6      +         -        -        6    -               6          6      -
+    OldCopy          -    -           -              -      +      -         -        -        -    -               -          +      -
+    Protected        +    +           +              +      +      +         +        -        +    +               +          -      +
+    ExportedOverNvme -    +           +              +      -      +         +        -        -    +               -          -      -
+    Moved            +    +           -              -      +      -         -        -        +    -               +          +      -
+    Unfinished       +    +           -              +      +      +         -        -        +    -               +          +      -
+    Moving           +    +           +              -      -      +         +        -        -    -               -          -      -
+    MoveSource       +    +           6              +      6      +         +        +        +    -               +          6      -
+    RollingBack      +    +           +              +      +      +         -        -        +    -               +          +      +
+    Loading          +    +           -              +      +      +         +        +        +    -               +          +      -
+    Lost             +    +           +              +      +      +         +        +        +    -               +          +      +
+    FileSystem       -    -           -              +      +      +         +        +        -    -               -          +      +
+    Unformatted      -    -           -              +      +      +         -        +        -    -               -          +      +
+    Mirrored         +    +           +              +      +      +         +        +        -    -               -          -      -
+    Standby          -    -           -              -      +      +         -        -        -    -               -          -      -
+    Superseded       -    -           -              +      +      +         +        +        -    -               -          -      -
+";
+
+const OPERATIONS: [Operation; 13] = [
+    Operation::Open,
+    Operation::OpenAsOwner,
+    Operation::ExportOverNvme,
+    Operation::Resize,
+    Operation::Rename,
+    Operation::Configure,
+    Operation::Snapshot,
+    Operation::RollBack,
+    Operation::Move,
+    Operation::MoveKeepingName,
+    Operation::FillByMove,
+    Operation::Delete,
+    Operation::Adopt,
+];
+const REDIRECT: &str = "1 to=b id=8 since=1 epoch=1 next=1 block_size=512 volatile_cache=false \
+                        rotational=false discard_bytes=0";
+
+fn nvme_export(volume: &Volume) -> Command {
+    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
+    Command::Nvme(
+        volume.id,
+        NvmeCommand::Export { portals, replaces: true, hosts: Default::default() },
+    )
+}
+
+/// Puts `db`, which has two snapshots and a session, into a state. Returns its row.
+fn enter(lab: &mut Lab, state: &str) -> Volume {
+    let db = lab.open("db");
+    let (index, copysets) = (SegmentIndex::new(0), vec![CopysetId::new(1)]);
+    lab.must(Command::AllocateSegment { volume: db.id, epoch: db.epoch, index, copysets });
+    for name in ["first", "second"] {
+        lab.snapshot(&lab.row("db"), name).expect("is made");
+    }
+
+    let (id, epoch) = (db.id, db.epoch);
+    match state {
+        "Plain" | "Open" => {}
+        "Restoring" => lab.0.change_volume(id, |row| {
+            let layer = Layer {
+                id: SnapshotId::new(99, 1),
+                size: SIZE,
+                segments: Default::default(),
+                is_backup: true,
+            };
+            (row.lineage.layer, row.lineage.layered) = (Some(layer), true);
+        }),
+        "InTrash" => {
+            let snapshots = Some(SnapshotDisposal::Keep);
+            lab.must(Command::Trash(TrashCommand::Add {
+                volume: id,
+                epoch,
+                snapshots,
+                now_ms: 1,
+                expires_ms: 2,
+            }));
+        }
+        "MoveSource" | "MoveInDoubt" => {
+            lab.create("b");
+            let destination = lab.open("b");
+            lab.record(&destination, "1 from=db id=8 complete=false").expect("is stored");
+            if state == "MoveInDoubt" {
+                lab.restore();
+            }
+        }
+        "OldCopy" => {
+            let switch = lab.copying();
+            lab.must(Command::Moves(MoveCommand::Switch(switch)));
+        }
+        "Protected" => lab.must(Command::Attributes(AttributeCommand::Protect(id, true))),
+        "ExportedOverNvme" => lab.must(nvme_export(&db)),
+        "Moved" => drop(lab.record(&db, REDIRECT).expect("is stored")),
+        "Unfinished" => drop(lab.record(&db, "1 from=a id=8 complete=false").expect("is stored")),
+        "CopyInDoubt" => {
+            lab.record(&db, "1 from=a id=8 complete=false").expect("is stored");
+            lab.restore();
+        }
+        "Moving" => drop(lab.begin(&db).expect("begins")),
+        "RollingBack" => {
+            let session = db.session.clone();
+            lab.must(Command::Snapshots(SnapshotCommand::RollBack(
+                SnapshotId::new(id.get(), 2),
+                epoch,
+            )));
+            // So that only its state can refuse what needs a session.
+            lab.0.change_volume(id, |row| row.session = session);
+        }
+        "Loading" => lab.0.change_volume(id, |row| row.lineage.provisional = true),
+        "Lost" => lab.0.change_volume(id, |row| row.loss = Some(Default::default())),
+        "FileSystem" | "Unformatted" => lab.0.change_volume(id, |row| {
+            let may_format = state == "Unformatted";
+            row.attributes.file_system = Some(FileSystem { generation: 0, may_format });
+        }),
+        "Mirrored" | "Standby" | "Superseded" => {
+            let role = if state == "Standby" { Role::Standby } else { Role::Primary };
+            let [name, site] = ["m", "b"].map(|name| name.parse().expect("a name"));
+            let (volumes, split) = (vec![id], (state == "Superseded").then_some(2));
+            lab.0.put_mirror(Mirror {
+                volumes,
+                split,
+                ..Mirror::new(MirrorId(1), name, site, role, 0)
+            });
+        }
+        other => panic!("no such state: {other}"),
+    }
+    lab.0.owner(id).expect("exists").clone()
+}
+
+/// Applies the command of an operation. `None` if the leader decides alone.
+fn apply(lab: &mut Lab, row: &Volume, operation: Operation) -> Option<Outcome> {
+    let (volume, epoch) = (row.id, row.epoch);
+    let command = match operation {
+        Operation::Open | Operation::OpenAsOwner | Operation::Configure => return None,
+        Operation::Snapshot => return Some(lab.snapshot(row, "third")),
+        Operation::Move => return Some(lab.record(row, REDIRECT)),
+        Operation::FillByMove => return Some(lab.record(row, "1 from=c id=9 complete=false")),
+        Operation::MoveKeepingName => return Some(lab.begin(row)),
+        Operation::Adopt => {
+            lab.0.change_volume(volume, |row| row.size = FILE_SYSTEM_BYTES_MIN);
+            Command::Attributes(AttributeCommand::AdoptFileSystem(volume, epoch))
+        }
+        Operation::ExportOverNvme => nvme_export(row),
+        Operation::Resize => Command::ResizeVolume { volume, size: 2 * SIZE },
+        Operation::Rename => {
+            Command::RenameVolume { volume, name: "other".parse().expect("a name") }
+        }
+        Operation::RollBack => {
+            Command::Snapshots(SnapshotCommand::RollBack(SnapshotId::new(volume.get(), 1), epoch))
+        }
+        Operation::Delete => {
+            Command::Snapshots(SnapshotCommand::DeleteVolume(volume, epoch, SnapshotDisposal::Keep))
+        }
+        other => panic!("the tests of mirrors have {other:?}"),
+    };
+    Some(lab.0.apply(&command))
+}
+
+#[test]
+fn every_operation_has_a_result_in_every_state() {
+    let mut rows = EXPECTED.trim().lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let titles = rows.next().expect("has titles");
+    assert_eq!(titles[1..], OPERATIONS.map(|it| format!("{it:?}")));
+    let rows = Vec::from_iter(rows);
+    for state in OPERATIONS.iter().flat_map(|it| it.refused_in()) {
+        assert!(rows.iter().any(|row| row[0] == format!("{state:?}")), "add a row for {state:?}");
+    }
+
+    for row in rows {
+        let (state, cells) = (row[0], &row[1..]);
+        assert_eq!(cells.len(), OPERATIONS.len(), "{state} lacks a result");
+        for (operation, cell) in OPERATIONS.into_iter().zip(cells) {
+            check(state, operation, cell);
+        }
+    }
+}
+
+fn check(state: &str, operation: Operation, cell: &str) {
+    let pair = format!("{operation:?} in {state}");
+    let mut lab = Lab::at(Level::SALVAGE);
+    let volume = enter(&mut lab, state);
+
+    // Only the leader knows leases, so it refuses an open volume before anything is logged.
+    let is_in_use = state == "Open" && operation.refused_in().contains(&State::Open);
+    let permitted = lab.0.permit(&volume, operation);
+    assert_eq!(permitted.is_ok() && !is_in_use, cell == "+", "{pair}: {permitted:?}");
+    if let Some(applied) = apply(&mut lab, &volume, operation) {
+        assert_eq!(applied.is_ok(), permitted.is_ok(), "{pair}: {applied:?}");
+    }
+
+    if !["Moving", "OldCopy", "FileSystem", "Unformatted", "Mirrored", "Standby", "Superseded"]
+        .contains(&state)
+        && ![Operation::MoveKeepingName, Operation::Adopt].contains(&operation)
+    {
+        let mut older = Lab::at(Level::POOLS);
+        let volume = enter(&mut older, state);
+        if let Some(applied) = apply(&mut older, &volume, operation) {
+            assert_eq!(applied.is_ok(), cell != "-", "{pair} at level 5: {applied:?}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The commands of the task table. None is written before version 6.
+
+use crate::command::snapshots::NewClone;
+use crate::json_encoding::text;
+use crate::record::tasks::{Address, Attempt, Backup, Findings, Location, Progress, RowId, Work};
+use crate::schedule_rule::Rule;
+use serde::{Deserialize, Serialize};
+use spline_types::{Era, VolumeId};
+
+/// A change of the task table. Returns `Done` unless it says otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TaskCommand {
+    /// Orders a task, unless an open one will do the same. Returns `Row`.
+    Start(Work),
+    /// Orders a backup, unless another call has ordered the same meanwhile. Returns `Row`.
+    BackUp {
+        /// The backup.
+        backup: Backup,
+        /// The caller has named the snapshot.
+        by_era: bool,
+        /// The caller has named the backup.
+        by_name: bool,
+        /// The newest row before the store was searched.
+        seen: RowId,
+    },
+    /// The worker at this address begins an attempt. A `Conflict` unless it is the next one of a
+    /// task that waits.
+    Take(Attempt, String),
+    /// Ends an attempt. Returns `Row` if it was the newest and still ran; otherwise nothing
+    /// changes.
+    End(Attempt, Progress, Ending),
+    /// Cancels a task, or ends its alarm.
+    Cancel(RowId),
+    /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and
+    /// its tasks pause no longer. From format 9 on, it takes the new `marker` too.
+    AddStore(Location),
+    /// Forgets a store and its cleanups.
+    RemoveStore(String),
+    /// A restore is about to pin a backup under this name. Returns `Row`.
+    Pin(Address, String),
+    /// Makes a clone over a pinned backup.
+    Restore {
+        /// The pin.
+        pin: RowId,
+        /// The clone. Its layer gets an id here.
+        clone: Box<NewClone>,
+        /// It is not flattened.
+        lazy: bool,
+    },
+    /// Has a pin removed, unless a volume needs it.
+    Release(RowId),
+    /// A cleanup is done.
+    Cleared(RowId),
+    /// Sets a volume's schedule for a store, or without one for snapshots.
+    Schedule(VolumeId, Option<String>, #[serde(with = "text")] Rule),
+    /// The same for a rule whose times only the leader computes. Not before version 7.
+    ScheduleFrom {
+        /// The volume.
+        volume: VolumeId,
+        /// `None`: it makes snapshots.
+        store: Option<String>,
+        /// The rule.
+        #[serde(with = "text")]
+        rule: Rule,
+        /// Its first run.
+        next_ms: u64,
+    },
+    /// A schedule has run, and this follows. From version 7 on, in place of `Ran`.
+    Decided(RowId, RunResult),
+    /// Removes schedules. What they have made stays.
+    Unschedule(Vec<RowId>),
+    /// A schedule has run, so its expired snapshots go; or it has failed for this reason.
+    Ran(RowId, Option<String>),
+    /// A schedule has deleted the backups that expired by this task, or failed for this reason.
+    Pruned(RowId, Result<RowId, String>),
+    /// Does what [`crate::MetaState::needs_upkeep`] looks for.
+    Upkeep,
+}
+
+/// How an attempt ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Ending {
+    /// The task is done.
+    Done(Findings),
+    /// Another attempt may succeed.
+    Hindered(String),
+    /// Another attempt would fail too.
+    Failed(String),
+    /// Its worker does not report.
+    Silent,
+    /// Its worker was stopped. That is no failure.
+    Left,
+}
+
+impl Ending {
+    /// The name for logs and metric labels.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Done(_) => "done",
+            Self::Hindered(_) => "hindered",
+            Self::Failed(_) => "failed",
+            Self::Silent => "silent",
+            Self::Left => "left",
+        }
+    }
+}
+
+impl TaskCommand {
+    /// A short name for logs and metric labels.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Start(_) | Self::BackUp { .. } => "start_task",
+            Self::Take(..) => "take_task",
+            Self::End(..) => "end_attempt",
+            Self::Cancel(_) => "cancel_task",
+            Self::AddStore(_) | Self::RemoveStore(_) => "backup_store",
+            Self::Pin(..) | Self::Restore { .. } | Self::Release(_) => "restore_volume",
+            Self::Schedule(..) | Self::Unschedule(_) | Self::Ran(..) | Self::Pruned(..) => {
+                "schedule"
+            }
+            Self::ScheduleFrom { .. } | Self::Decided(..) => "schedule",
+            Self::Cleared(_) | Self::Upkeep => "upkeep",
+        }
+    }
+}
+
+/// What follows from a run of a schedule. The leader decides it, because its rules for time zones
+/// may differ from those of the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunResult {
+    /// The rule by which it was decided.
+    #[serde(with = "text")]
+    pub(crate) rule: Rule,
+    pub(crate) next_ms: u64,
+    /// The snapshots to delete.
+    pub(crate) expired: Vec<Era>,
+    /// Why the run has failed.
+    pub(crate) error: Option<String>,
+}

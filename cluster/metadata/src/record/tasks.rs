@@ -1,0 +1,322 @@
+//! The rows of the task table. Their JSON form is part of the tables and of commands. Times are
+//! milliseconds since 1970.
+
+use crate::json_encoding::text;
+use crate::schedule_rule::Rule;
+use serde::{Deserialize, Serialize};
+use spline_types::{Era, VolumeId};
+use std::fmt;
+
+/// The number of a row, whatever its kind. Never used twice.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RowId(pub u64);
+
+impl fmt::Display for RowId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Where backups are kept. Its keys are known only to workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    /// The store's name in this cluster.
+    pub name: String,
+    /// `s3://BUCKET/PREFIX`, or a directory.
+    pub url: String,
+    /// Empty for a directory.
+    pub endpoint: String,
+    /// May be empty.
+    pub region: String,
+    /// Nothing is written to it, not even pins. Not before format 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: bool,
+    /// The id in its marker at its last test; empty if none is recorded. Not before format 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub marker: String,
+    /// The ids of its earlier disks, the newest first. Not before format 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former_markers: Vec<String>,
+}
+
+/// A backup store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Store {
+    /// Where it is.
+    pub location: Location,
+    /// When its last sweep was ordered, or else when it was added.
+    pub swept_ms: u64,
+}
+
+/// Where a backup lies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Address {
+    /// Name of the store.
+    pub store: String,
+    /// The cluster that made it.
+    pub cluster: String,
+    /// The volume in that cluster.
+    pub volume: VolumeId,
+    /// 16 hex digits.
+    pub id: String,
+}
+
+/// A backup that is to be made.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// The same in all attempts.
+    pub address: Address,
+    /// The snapshot of the address's volume.
+    pub era: Era,
+    /// When that was cut.
+    pub cut_ms: u64,
+    /// The volume's name.
+    pub volume: String,
+    /// Its own name; may be empty.
+    pub name: String,
+    /// A schedule makes it, and will delete it.
+    pub scheduled: bool,
+    /// It builds on no other.
+    pub full: bool,
+}
+
+/// What a task does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Work {
+    /// Copies up all that a clone reads from its layers.
+    Flatten(VolumeId),
+    /// Copies a snapshot to a store.
+    Backup(Backup),
+    /// Frees the space of deleted backups.
+    Sweep {
+        /// The store.
+        store: String,
+        /// Also what other clusters have written.
+        all_clusters: bool,
+    },
+    /// Reads backups and compares their hashes.
+    Verify {
+        /// The store.
+        store: String,
+        /// `None`: all its backups.
+        only: Option<Address>,
+        /// The share of the objects.
+        percent: u32,
+    },
+    /// Deletes the cold data of a file system that is gone. Not before format 9.
+    DeleteTier {
+        /// The store.
+        store: String,
+        /// The tier's folder.
+        folder: String,
+        /// Its last owner.
+        volume: VolumeId,
+    },
+}
+
+impl Work {
+    /// The name for people, programs and metric labels.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Flatten(_) => "flatten",
+            Self::Backup(_) => "backup",
+            Self::Sweep { .. } => "sweep",
+            Self::Verify { .. } => "verify",
+            Self::DeleteTier { .. } => "delete_tier",
+        }
+    }
+
+    /// The store that it uses.
+    pub fn store(&self) -> Option<&str> {
+        match self {
+            Self::Flatten(_) => None,
+            Self::Backup(backup) => Some(&backup.address.store),
+            Self::Sweep { store, .. }
+            | Self::Verify { store, .. }
+            | Self::DeleteTier { store, .. } => Some(store),
+        }
+    }
+
+    /// The store that it writes to.
+    pub fn written_store(&self) -> Option<&str> {
+        self.store().filter(|_| !matches!(self, Self::Verify { .. }))
+    }
+
+    /// The backup that it makes.
+    pub const fn backup(&self) -> Option<&Backup> {
+        match self {
+            Self::Backup(backup) => Some(backup),
+            _ => None,
+        }
+    }
+
+    /// Tasks of one lane run one after the other. So each backup can build on the one before.
+    pub fn lane(&self) -> (&'static str, Option<&str>, Option<VolumeId>) {
+        let volume = match self {
+            Self::Flatten(volume) | Self::DeleteTier { volume, .. } => Some(*volume),
+            Self::Backup(backup) => Some(backup.address.volume),
+            Self::Sweep { .. } => None,
+            Self::Verify { only, .. } => only.as_ref().map(|address| address.volume),
+        };
+        (self.kind(), self.store(), volume)
+    }
+}
+
+/// Where a task stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// No worker has it.
+    Waiting,
+    /// The newest attempt may end it.
+    Running,
+    /// It has succeeded.
+    Done,
+    /// It was given up.
+    Failed,
+    /// It is not wanted any more.
+    Cancelled,
+}
+
+impl Stage {
+    /// The name for people, programs and metric labels.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+/// How far an attempt has come, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Dealt with.
+    pub done: u64,
+    /// To deal with, as far as it is known.
+    pub total: u64,
+    /// Read.
+    pub read: u64,
+    /// Sent.
+    pub sent: u64,
+}
+
+/// What a task has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// The backup that the new one builds on, or nothing.
+    pub base: String,
+    /// Data that counted as unchanged differed from the base.
+    pub mismatch: bool,
+    /// Objects that were removed or checked.
+    pub objects: u64,
+    /// Bytes that were removed.
+    pub removed_bytes: u64,
+    /// Objects that are missing or damaged.
+    pub damaged_objects: u64,
+    /// Some backups that need those.
+    pub hurt: Vec<String>,
+    /// Objects that are needed, but can not be read at once. Not before format 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub archived_objects: u64,
+}
+
+impl Findings {
+    /// Whether an operator must hear of them.
+    pub const fn are_bad(&self) -> bool {
+        self.mismatch || self.damaged_objects > 0 || self.archived_objects > 0
+    }
+}
+
+/// Something long that a worker does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// What it does.
+    pub work: Work,
+    /// What it works on, for people.
+    pub target: String,
+    /// Where it stands.
+    pub stage: Stage,
+    /// How often it was taken.
+    pub attempt: u32,
+    /// How many attempts have failed.
+    pub failures: u32,
+    /// Address of the worker that took it last.
+    pub worker: String,
+    /// Why the last attempt failed, or the task was cancelled.
+    pub error: String,
+    /// When it was ordered.
+    pub created_ms: u64,
+    /// It is not taken before then.
+    pub retry_ms: u64,
+    /// 0 until it ends.
+    pub ended_ms: u64,
+    /// At the end of the last attempt.
+    pub progress: Progress,
+    /// Empty until it is done.
+    pub findings: Findings,
+    /// It has ended badly, and neither an operator nor a later task has settled that.
+    pub alarms: bool,
+}
+
+/// One run of a task by one worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Attempt {
+    /// The task.
+    pub task: RowId,
+    /// Counted from 1.
+    pub number: u32,
+}
+
+/// Makes snapshots or backups of a volume, and deletes the old ones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// The volume.
+    pub volume: VolumeId,
+    /// `None`: it makes snapshots.
+    pub store: Option<String>,
+    /// When it runs, and what it keeps.
+    #[serde(with = "text")]
+    pub rule: Rule,
+    /// When it is due.
+    pub next_ms: u64,
+    /// When it ran last; 0: never.
+    pub last_ms: u64,
+    /// Why that failed.
+    pub error: String,
+    /// The task of its newest backup, until the backups are deleted that expire by it.
+    pub unpruned: Option<RowId>,
+    /// Why that deletion fails.
+    pub prune_error: String,
+}
+
+/// Keeps a backup for a restore. The row is there before the pin in the store, so that none is
+/// forgotten.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pin {
+    /// The backup.
+    pub backup: Address,
+    /// The pin's name in the store.
+    pub user: String,
+    /// When the restore began.
+    pub created_ms: u64,
+    /// The id of the backup as a layer; 0 until the volume is made.
+    pub layer: VolumeId,
+}
+
+/// What is still to be cleared away in a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cleanup {
+    /// The backup.
+    pub backup: Address,
+    /// The pin to remove; `None`: the backup itself, which was not finished.
+    pub pin: Option<String>,
+}

@@ -1,0 +1,60 @@
+//! What the rows say about the tiers of file systems. Not written before format 9.
+
+use serde::{Deserialize, Serialize};
+use spline_types::{Era, VolumeId};
+
+/// The store to which the cold data of a file system goes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Tier {
+    /// What the volume's own rows know too.
+    pub settings: TierSettings,
+    /// Whether data goes there, or comes back.
+    pub mode: TierMode,
+    /// The volume is a copy of the one that owns the folder. It only reads there.
+    pub is_foreign: bool,
+    /// No snapshot of an earlier era has cold data.
+    pub since: Era,
+    /// Rises with each change, so that a late report of a file server is ignored.
+    pub revision: u64,
+    /// The last volumes that have had the folder before. Its owner mark may still name one.
+    pub former_owners: Vec<u64>,
+}
+
+/// Where a tier lies, and its times.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct TierSettings {
+    /// The name of the backup store.
+    pub store: String,
+    /// `CLUSTER/tier-ID`.
+    pub folder: String,
+    /// Data is cold after so long.
+    pub after_seconds: u64,
+    /// A dead object stays for so long, and a backup is valid for so long. Never falls.
+    pub keep_seconds: u64,
+}
+
+/// The way that data takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TierMode {
+    /// To the store.
+    On,
+    /// Back to the volume.
+    Leaving,
+    /// From this era on, the volume has all data. The store may still have objects.
+    Off(Era),
+}
+
+/// The folder of a file system that is gone with all its snapshots. It stays while backups are
+/// valid.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbandonedTier {
+    /// As they were last.
+    pub settings: TierSettings,
+    /// Its owner.
+    pub volume: VolumeId,
+    /// As in [`Tier`].
+    pub former_owners: Vec<u64>,
+    /// When its deletion is ordered next, milliseconds since 1970; 0: not decided yet.
+    pub due_ms: u64,
+}

@@ -1,0 +1,111 @@
+//! Where the chunks of a segment lie.
+//!
+//! Used by [`crate`]. A large cluster has a million segments, and in nearly all of them
+//! three copysets take turns. Only those are kept. Must never know: how copysets are chosen.
+
+use spline_types::limits::SEGMENT_CHUNKS;
+use spline_types::{CopysetId, Level};
+
+const CHUNKS: usize = SEGMENT_CHUNKS as usize;
+/// Most copysets that fit into the 16 bytes of a [`Segment`].
+const INLINE: usize = 3;
+
+/// The copysets of the 64 chunks of a segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Segment(Stripe);
+
+/// The length of the shortest list that repeats, and the copysets of the first chunks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Stripe {
+    Few(u8, [CopysetId; INLINE]),
+    Many(u8, Box<[CopysetId; CHUNKS]>),
+}
+
+impl Segment {
+    /// The segment in which these copysets take turns. `None` unless there are 1 to 64.
+    pub fn new(stripe: &[CopysetId]) -> Option<Self> {
+        if stripe.len() > CHUNKS {
+            return None;
+        }
+        let at = |chunk: usize| stripe[chunk % stripe.len()];
+        let repeats = |count: &usize| {
+            *count == stripe.len() || (*count..CHUNKS).all(|chunk| at(chunk) == at(chunk - count))
+        };
+        Some(Self(match (1..=stripe.len()).find(repeats)? {
+            count @ ..=INLINE => Stripe::Few(count as u8, std::array::from_fn(at)),
+            count => Stripe::Many(count as u8, Box::new(std::array::from_fn(at))),
+        }))
+    }
+
+    /// The shortest list of copysets that take turns.
+    pub fn stripe(&self) -> &[CopysetId] {
+        match &self.0 {
+            Stripe::Few(count, first) => &first[..usize::from(*count)],
+            Stripe::Many(count, all) => &all[..usize::from(*count)],
+        }
+    }
+
+    /// The copyset of each chunk.
+    pub fn copysets(&self) -> impl Iterator<Item = CopysetId> {
+        self.stripe().iter().copied().cycle().take(CHUNKS)
+    }
+
+    /// The copyset of each chunk, as gateways get them.
+    pub fn to_vec(&self) -> Vec<CopysetId> {
+        self.copysets().collect()
+    }
+
+    /// The list that rows and commands contain in the formats of `level`. Older builds expect
+    /// all 64.
+    pub fn written(&self, level: Level) -> Vec<CopysetId> {
+        if level >= Level::MANAGED { self.stripe().to_vec() } else { self.to_vec() }
+    }
+
+    /// The number of chunks for each turn. A copyset may have several turns.
+    pub fn counts(&self) -> impl Iterator<Item = (CopysetId, u32)> {
+        let stripe = self.stripe();
+        stripe
+            .iter()
+            .enumerate()
+            .map(|(turn, copyset)| (*copyset, (CHUNKS - turn).div_ceil(stripe.len()) as u32))
+    }
+}
+
+/// Number of copysets that hold a segment. Few, because raft works per group and round, and writes
+/// to one busy region then share rounds. More than one, so that a busy region has several leaders.
+pub const SEGMENT_COPYSETS: usize = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn three_that_take_turns_need_sixteen_bytes() {
+        let all: Vec<_> =
+            [7, 8, 9].into_iter().cycle().take(CHUNKS + 1).map(CopysetId::new).collect();
+        assert_eq!(
+            Segment::new(&all[..CHUNKS]),
+            Some(Segment(Stripe::Few(3, [7, 8, 9].map(CopysetId::new))))
+        );
+        assert_eq!(size_of::<Segment>(), 16);
+        assert_eq!((Segment::new(&[]), Segment::new(&all)), (None, None));
+    }
+
+    proptest! {
+        #[test]
+        fn every_chunk_keeps_its_copyset(
+            stripe in proptest::collection::vec((1u32..4).prop_map(CopysetId::new), 1..=CHUNKS)
+        ) {
+            let all: Vec<_> = stripe.iter().copied().cycle().take(CHUNKS).collect();
+            let segment = Segment::new(&stripe).expect("fits");
+            prop_assert_eq!(&segment.written(Level::NAMED), &all);
+            for level in [Level::NAMED, Level::MANAGED] {
+                prop_assert_eq!(Segment::new(&segment.written(level)), Some(segment.clone()));
+            }
+            let counted: u32 =
+                segment.counts().filter(|(id, _)| *id == all[0]).map(|(_, chunks)| chunks).sum();
+            prop_assert_eq!(counted as usize, all.iter().filter(|id| **id == all[0]).count());
+        }
+    }
+}

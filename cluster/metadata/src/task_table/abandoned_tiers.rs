@@ -1,0 +1,75 @@
+//! The folders of file systems that are gone. Each waits until no backup can need it, and then a
+//! task deletes it (`space_comes_back`).
+
+use super::{Row, TaskTable};
+use crate::MetaState;
+use crate::record::Volume;
+use crate::record::tasks::{RowId, Work};
+use crate::record::tiers::{AbandonedTier, Tier, TierSettings};
+
+/// A deletion that has failed, or was cancelled, is ordered again after so long.
+const RETRY_MS: u64 = 24 * 3600 * 1000;
+const FORMER_OWNERS_MAX: usize = 16;
+
+impl AbandonedTier {
+    /// All whose mark the folder may have, the last first.
+    pub fn owners(&self) -> Vec<u64> {
+        [&[self.volume.get()], &self.former_owners[..]].concat()
+    }
+
+    fn work(&self) -> Work {
+        let TierSettings { store, folder, .. } = self.settings.clone();
+        Work::DeleteTier { store, folder, volume: self.volume }
+    }
+}
+
+impl TaskTable {
+    /// The abandoned tier with this folder.
+    pub fn abandoned(&self, folder: &str) -> Option<&AbandonedTier> {
+        self.abandoned_tiers.values().find(|row| row.settings.folder == folder)
+    }
+
+    pub(super) fn forget_abandoned(&mut self, is_meant: impl Fn(&TierSettings) -> bool) {
+        let rows = self.abandoned_tiers.iter().filter(|(_, row)| is_meant(&row.settings));
+        Vec::from_iter(rows.map(|(id, _)| *id)).into_iter().for_each(|id| self.remove(id));
+    }
+}
+
+impl MetaState {
+    /// For a volume that is erased.
+    pub(crate) fn abandon_tier(&mut self, volume: &Volume) {
+        if let Some(tier) = volume.tier().filter(|tier| !tier.is_foreign) {
+            let Tier { settings, former_owners, .. } = tier.clone();
+            let row = AbandonedTier { settings, volume: volume.id, former_owners, due_ms: 0 };
+            self.add_task_row(Row::AbandonedTier(row));
+        }
+    }
+
+    /// For a folder that gets an owner again. Later backups of the former owner stay valid.
+    pub(crate) fn reclaim_folder(&mut self, Tier { settings, former_owners, .. }: &mut Tier) {
+        let Some(row) = self.task_table.abandoned(&settings.folder) else { return };
+        settings.keep_seconds = settings.keep_seconds.max(row.settings.keep_seconds);
+        *former_owners = row.owners().into_iter().take(FORMER_OWNERS_MAX).collect();
+        self.task_table.forget_abandoned(|other| other.folder == settings.folder);
+    }
+
+    /// Whether a folder has no owner, and no copy reads it.
+    pub(super) fn may_delete_folder(&self, folder: &str) -> bool {
+        self.task_table.abandoned(folder).is_some_and(|row| !self.is_folder_read(&row.settings))
+    }
+
+    /// Sets the time of a new row, or orders the deletion.
+    pub(super) fn advance_abandoned(&mut self, id: RowId, row: AbandonedTier, now_ms: u64) {
+        let wait_ms = if row.due_ms == 0 {
+            row.settings.keep_seconds.saturating_mul(1000)
+        } else {
+            let is_ordered = self.task_table.open.values().any(|task| task.work == row.work());
+            if !is_ordered && self.may_delete_folder(&row.settings.folder) {
+                self.add_task(row.work(), now_ms);
+            }
+            RETRY_MS
+        };
+        let due_ms = now_ms.saturating_add(wait_ms);
+        self.task_table.put(id, Row::AbandonedTier(AbandonedTier { due_ms, ..row }));
+    }
+}

@@ -1,0 +1,168 @@
+//! The rows of schedules: when each is due, and how its last run went.
+
+use super::{ROWS_MAX, Row, TaskTable, require_room};
+use crate::MetaState;
+use crate::command::tasks::TaskCommand;
+use crate::record::tasks::{RowId, Schedule, Stage, Task};
+use crate::refusal::Refusal;
+use crate::row_key::Key;
+use crate::schedule_rule::Rule;
+use spline_types::{Level, VolumeId};
+use std::collections::BTreeSet;
+
+/// A cut that fails is tried again after this time, so that the restart of a gateway does not cost
+/// a day's backup.
+pub(super) const RETRY_MS: u64 = 60_000;
+/// How far the clocks of two leaders may differ without a run too many.
+const SKEW_MS: u64 = 60_000;
+
+impl Schedule {
+    /// What is wrong with it; empty if nothing.
+    pub fn trouble(&self) -> String {
+        let mut troubles = [self.error.clone(), self.prune_error.clone()]
+            .into_iter()
+            .chain(self.rule.zone().err());
+        troubles.find(|text| !text.is_empty()).unwrap_or_default()
+    }
+
+    /// When it runs next. A run that had to be logged as a failure without a text is not repeated:
+    /// see [`MetaState::run_command`].
+    pub fn due_ms(&self) -> u64 {
+        if self.error.is_empty() && self.last_ms > 0 && self.next_ms == self.last_ms + RETRY_MS {
+            return self.rule.next_after(self.last_ms);
+        }
+        self.next_ms
+    }
+}
+
+impl TaskTable {
+    /// Gives the schedules of one volume to another, in place of its own.
+    pub(crate) fn move_schedules(&mut self, from: VolumeId, to: VolumeId) {
+        let rows = self.schedules.iter().filter(|(_, row)| [from, to].contains(&row.volume));
+        for (id, volume) in Vec::from_iter(rows.map(|(id, row)| (*id, row.volume))) {
+            if volume == from {
+                self.change_schedule(id, |row| (row.volume, row.unpruned) = (to, None));
+            } else {
+                self.remove(id);
+            }
+        }
+    }
+
+    /// A volume's schedule for a store, or without one for snapshots.
+    pub fn schedule_of(&self, volume: VolumeId, store: Option<&str>) -> Option<(RowId, &Schedule)> {
+        let mut all = self.schedules.iter().map(|(id, schedule)| (*id, schedule));
+        all.find(|(_, schedule)| schedule.volume == volume && schedule.store.as_deref() == store)
+    }
+
+    /// The schedules that are to run, the most overdue first. One whose last backup has not ended
+    /// waits for that.
+    pub fn due(&self, now_ms: u64) -> Vec<RowId> {
+        let scheduled = self.backups().filter(|(_, backup)| backup.scheduled);
+        let busy: BTreeSet<_> = scheduled
+            .map(|(_, backup)| (backup.address.volume, Some(&backup.address.store)))
+            .collect();
+        let due = self.schedules.iter().filter(|(_, schedule)| {
+            let (Schedule { volume, store, rule, .. }, due_ms) = (schedule, schedule.due_ms());
+            // A clock that was far ahead must not stop a schedule until that time comes.
+            let is_due = due_ms <= now_ms || due_ms > rule.next_after(now_ms + SKEW_MS);
+            is_due && !busy.contains(&(*volume, store.as_ref()))
+        });
+        BTreeSet::from_iter(due.map(|(id, schedule)| (schedule.due_ms(), *id)))
+            .into_iter()
+            .map(|(_, id)| id)
+            .collect()
+    }
+
+    /// Notes how a scheduled backup has ended. Only one that is done lets older ones expire.
+    pub(super) fn tell_schedule(&mut self, id: RowId, task: &Task) {
+        if let Some(backup) = task.work.backup().filter(|backup| backup.scheduled)
+            && let Some((schedule, _)) = self.schedule_of(backup.address.volume, task.work.store())
+        {
+            self.change_schedule(schedule, |schedule| match task.stage {
+                Stage::Done => (schedule.unpruned, schedule.error) = (Some(id), String::new()),
+                Stage::Failed => schedule.error = format!("task {id} has failed"),
+                _ => {}
+            });
+        }
+    }
+
+    pub(super) fn schedule_pruned(&mut self, id: RowId, result: Result<RowId, String>) {
+        self.change_schedule(id, |schedule| {
+            schedule.unpruned.take_if(|task| result == Ok(*task));
+            schedule.prune_error = result.err().unwrap_or_default();
+        });
+    }
+
+    pub(super) fn change_schedule(&mut self, id: RowId, change: impl FnOnce(&mut Schedule)) {
+        self.schedules.entry(id).and_modify(change);
+        self.changed.insert(Key::TaskTable(id));
+    }
+}
+
+impl MetaState {
+    /// The schedules that do not rest because their volume is in the trash.
+    pub fn active_schedules(&self) -> impl Iterator<Item = &Schedule> {
+        self.task_table.schedules.values().filter(|row| self.in_trash(row.volume).is_none())
+    }
+
+    /// The command that sets a schedule.
+    ///
+    /// # Errors
+    /// `Precondition` if older metadata servers could not read the rule.
+    pub fn schedule_command(
+        &self,
+        volume: VolumeId,
+        store: Option<String>,
+        rule: Rule,
+        now_ms: u64,
+    ) -> Result<TaskCommand, Refusal> {
+        if rule.level() <= Level::SNAPSHOTS {
+            return Ok(TaskCommand::Schedule(volume, store, rule));
+        }
+        if self.format_level() < rule.level() {
+            return Err(Refusal::precondition(format!(
+                "a schedule with months, several days or times, or a time zone needs a newer \
+                 level of the cluster: when all servers and gateways run this build, run `spline \
+                 cluster upgrade`, then try again: level={} needed={}",
+                self.level(),
+                rule.level()
+            )));
+        }
+        Ok(TaskCommand::ScheduleFrom { next_ms: rule.next_after(now_ms), volume, store, rule })
+    }
+
+    pub(super) fn set_schedule(
+        &mut self,
+        volume: VolumeId,
+        store: Option<String>,
+        rule: Rule,
+        next_ms: u64,
+    ) -> Result<(), Refusal> {
+        store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
+        match self.task_table.schedule_of(volume, store.as_deref()) {
+            Some((_, old)) if old.rule == rule => {}
+            Some((id, _)) => {
+                self.task_table.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms))
+            }
+            None => {
+                require_room(
+                    self.task_table.schedules.len(),
+                    ROWS_MAX,
+                    "schedules, turn some off",
+                )?;
+                let (error, prune_error) = Default::default();
+                self.add_task_row(Row::Schedule(Schedule {
+                    volume,
+                    store,
+                    rule,
+                    next_ms,
+                    last_ms: 0,
+                    error,
+                    unpruned: None,
+                    prune_error,
+                }));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,364 @@
+//! The input of the schedulers: replicated and soft state at one moment.
+
+use super::projected_load::REPLICA_BYTES;
+use crate::topology::{ServerState, Topology};
+use spline_metadata::MetaState;
+use spline_metadata::record::{Chunkserver, Copyset, Reason};
+use spline_metadata::refusal::Refusal;
+use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// The cluster at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// All chunkservers.
+    pub servers: BTreeMap<ChunkserverId, ServerView>,
+    /// All copysets, by id.
+    pub copysets: Vec<CopysetView>,
+    /// Transfers of leadership in progress, each with its copyset and next leader.
+    pub transfers: BTreeMap<CopysetId, ChunkserverId>,
+    /// The metadata can store other changes than repairs.
+    pub is_managed: bool,
+    /// All chunkservers have reported to this leader, or had the time to.
+    pub is_complete: bool,
+    /// An operator waits for leadership to be even.
+    pub is_rapid: bool,
+    /// The number of copysets that it leaves out, because they are in other pools.
+    pub other_copysets: usize,
+}
+
+/// A chunkserver at one moment.
+#[derive(Clone, Debug)]
+pub struct ServerView {
+    /// Its failure zone.
+    pub zone: String,
+    /// Its pool, if it has one.
+    pub pool: Option<PoolId>,
+    /// Up, down or gone. One whose disk hangs counts as down.
+    pub state: ServerState,
+    /// Time since its last message, or since its disk began to hang.
+    pub silent_for: Duration,
+    /// Time since it came up.
+    pub up_for: Duration,
+    /// It has no room for another chunk.
+    pub full: bool,
+    /// Bytes that chunks may still take.
+    pub free: u64,
+    /// How many others can not reach it.
+    pub missed_by: usize,
+    /// Its host, see [`MetaState::hosts_by_chunkserver`].
+    pub host: String,
+    /// Time since it joined the cluster.
+    pub age: Duration,
+    /// Bytes that chunks may take in all.
+    pub capacity: u64,
+    /// Its replicas are to be moved away.
+    pub is_draining: bool,
+    /// It may be stopped at any moment, and will be back.
+    pub is_maintained: bool,
+    /// Its build can only replace one replica by another.
+    pub is_old: bool,
+    /// Its disk or its network is far worse than the others'.
+    pub is_demoted: bool,
+}
+
+/// A copyset at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct CopysetView {
+    /// The copyset.
+    pub id: CopysetId,
+    /// Its pool.
+    pub pool: PoolId,
+    /// Bytes that a replica takes.
+    pub bytes: u64,
+    /// The raft voters.
+    pub members: Vec<ChunkserverId>,
+    /// The leader, if it is known and up.
+    pub leader: Option<ChunkserverId>,
+    /// Members that the others can not reach.
+    pub out_of_reach: Vec<ChunkserverId>,
+    /// Members of which the others have only just said so.
+    pub suspected: Vec<ChunkserverId>,
+    /// Members that are up, but have lost their replica.
+    pub missing: Vec<ChunkserverId>,
+    /// Members whose replica has failed.
+    pub stopped: Vec<ChunkserverId>,
+    /// Members that are far behind the leader.
+    pub lagging: Vec<ChunkserverId>,
+    /// Chunkservers to which a copy has stalled lately.
+    pub stalled_on: Vec<ChunkserverId>,
+    /// It never had a leader.
+    pub is_new: bool,
+    /// The change in progress.
+    pub change: Option<Moving>,
+}
+
+/// A change. A replica may be replaced on its own chunkserver, if it was lost there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Moving {
+    /// The chunkservers that get a new replica.
+    pub add: Vec<ChunkserverId>,
+    /// The chunkserver whose replica is removed.
+    pub remove: Option<ChunkserverId>,
+    /// Why.
+    pub reason: Reason,
+    /// Time since its last progress.
+    pub stalled_for: Duration,
+    /// A new replica was lost, or has failed.
+    pub is_lost: bool,
+    /// A new replica is a member.
+    pub has_joined: bool,
+    /// The old replica is no longer a member.
+    pub has_left: bool,
+}
+
+impl ServerView {
+    /// Whether it is up and in normal use.
+    pub fn takes_replicas(&self) -> bool {
+        self.state == ServerState::Up && !self.is_draining && !self.is_maintained
+    }
+
+    /// Whether it should have its share of leaders.
+    pub(crate) fn takes_leaders(&self) -> bool {
+        self.takes_replicas() && !self.is_demoted
+    }
+
+    fn of(
+        server: &Chunkserver,
+        host: &str,
+        pool: Option<PoolId>,
+        topology: &Topology,
+        now: Instant,
+        now_ms: u64,
+    ) -> Self {
+        let id = server.id;
+        // A new leader goes by the logged silence only when the chunkserver had the time to report
+        // to it.
+        let is_logged = server.silent_since_ms > 0
+            && topology.server(id).is_none()
+            && !topology.is_starting(now);
+        let logged = Duration::from_millis(if is_logged {
+            now_ms.saturating_sub(server.silent_since_ms)
+        } else {
+            0
+        });
+        let hangs_for = topology.hangs_for(id, now);
+
+        Self {
+            zone: server.zone.clone(),
+            pool,
+            host: host.to_owned(),
+            state: server_state(server.gone, topology.can_store(id, now)),
+            silent_for: hangs_for.unwrap_or(topology.silent_for(id, now).max(logged)),
+            is_demoted: topology.demotion(id, now).is_some(),
+            up_for: topology.up_for(id, now),
+            age: Duration::from_millis(now_ms.saturating_sub(server.registered_ms))
+                .max(topology.up_for(id, now)),
+            full: if has_reported(topology, id) { topology.is_full(id) } else { server.full },
+            capacity: topology.capacity(id),
+            free: topology.free(id),
+            missed_by: topology.missed_by(id, now),
+            is_draining: server.draining,
+            is_maintained: server.maintained_until_ms > now_ms,
+            is_old: topology.newest_level(id) < Level::MANAGED,
+        }
+    }
+}
+
+impl CopysetView {
+    /// The members after a change.
+    pub fn after(
+        &self,
+        add: &[ChunkserverId],
+        remove: Option<ChunkserverId>,
+    ) -> Vec<ChunkserverId> {
+        let staying = self.members.iter().filter(|id| Some(**id) != remove && !add.contains(id));
+        staying.chain(add).copied().collect()
+    }
+
+    /// What a replica counts for when disks are compared, in bytes.
+    pub(crate) fn weight(&self) -> u64 {
+        self.bytes.saturating_add(REPLICA_BYTES)
+    }
+
+    fn of(id: CopysetId, copyset: &Copyset, topology: &Topology, now: Instant) -> Self {
+        let members = copyset.servers();
+        let those = |is_so: &dyn Fn(ChunkserverId) -> bool| -> Vec<_> {
+            members.iter().copied().filter(|member| is_so(*member)).collect()
+        };
+        Self {
+            id,
+            pool: copyset.pool,
+            bytes: topology.bytes_of(id),
+            out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
+            suspected: those(&|member| topology.is_suspected(&members, member, now)),
+            missing: (copyset.replicas.iter())
+                .filter(|replica| topology.has_lost(id, **replica))
+                .map(|replica| replica.chunkserver())
+                .collect(),
+            stopped: those(&|member| topology.has_stopped(id, member)),
+            lagging: those(&|member| topology.may_lag(id, member)),
+            stalled_on: Vec::new(),
+            is_new: !copyset.led,
+            leader: topology.leader(id, now).map(|leader| leader.chunkserver),
+            change: copyset.change().map(|change| Moving {
+                add: change.add.iter().map(|replica| replica.chunkserver()).collect(),
+                remove: change.remove.first().map(|replica| replica.chunkserver()),
+                reason: change.reason,
+                stalled_for: Duration::ZERO,
+                is_lost: change.add.iter().any(|replica| topology.is_absent(id, *replica)),
+                has_joined: change.add.iter().any(|replica| copyset.replicas.contains(replica)),
+                has_left: change.remove.iter().any(|replica| !copyset.replicas.contains(replica)),
+            }),
+            members,
+        }
+    }
+}
+
+impl View {
+    /// Combines replicated state and reports at the time `now`, which is `now_ms` by the wall
+    /// clock. Has no transfers and no stalls.
+    pub fn of(state: &MetaState, topology: &Topology, now: Instant, now_ms: u64) -> Self {
+        let are_heard =
+            state.chunkservers().all(|server| server.gone || has_reported(topology, server.id));
+        Self {
+            servers: state
+                .chunkservers()
+                .zip(state.hosts_by_chunkserver().into_values())
+                .map(|(server, host)| {
+                    let pool = state.pools().of(server).map(|pool| pool.id);
+                    (server.id, ServerView::of(server, host, pool, topology, now, now_ms))
+                })
+                .collect(),
+            copysets: state
+                .copysets()
+                .map(|(id, copyset)| CopysetView::of(id, copyset, topology, now))
+                .collect(),
+            is_managed: state.format_level() >= Level::MANAGED,
+            is_complete: are_heard || !topology.is_starting(now),
+            ..Self::default()
+        }
+    }
+
+    /// One pool as if it were the whole cluster. A chunkserver outside of it that still holds some
+    /// of its replicas counts as draining.
+    pub fn of_pool(&self, pool: PoolId) -> Cow<'_, Self> {
+        let is_own = |server: &ServerView| server.pool == Some(pool);
+        if self.servers.values().all(is_own) && self.copysets.iter().all(|it| it.pool == pool) {
+            return Cow::Borrowed(self);
+        }
+
+        let copysets = Vec::from_iter(self.copysets.iter().filter(|it| it.pool == pool).cloned());
+        let holders = BTreeSet::from_iter(copysets.iter().flat_map(|copyset| {
+            copyset.members.iter().chain(copyset.change.iter().flat_map(|change| &change.add))
+        }));
+        let servers = (self.servers.iter())
+            .filter(|(id, server)| is_own(server) || holders.contains(id))
+            .map(|(id, server)| {
+                let is_draining = server.is_draining || !is_own(server);
+                (*id, ServerView { is_draining, ..server.clone() })
+            })
+            .collect();
+        let mut transfers = self.transfers.clone();
+        transfers.retain(|id, _| self.copyset(*id).is_some_and(|copyset| copyset.pool == pool));
+
+        let other_copysets = self.copysets.len() - copysets.len();
+        Cow::Owned(Self { servers, copysets, transfers, other_copysets, ..*self })
+    }
+
+    /// Refuses what must not be decided before all chunkservers have had the time to report.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub fn require_complete(&self) -> Result<(), Refusal> {
+        if self.is_complete {
+            return Ok(());
+        }
+        Err(Refusal::unavailable(
+            "this metadata server has just begun to lead, and has not heard from all chunkservers: \
+             try again in some seconds",
+        ))
+    }
+
+    /// A copyset by its id.
+    pub fn copyset(&self, id: CopysetId) -> Option<&CopysetView> {
+        self.copysets.get(self.copysets.binary_search_by_key(&id, |copyset| copyset.id).ok()?)
+    }
+
+    /// Whether a chunkserver is known, and has a property.
+    pub fn server_is(&self, id: ChunkserverId, is_so: impl FnOnce(&ServerView) -> bool) -> bool {
+        self.servers.get(&id).is_some_and(is_so)
+    }
+
+    /// Whether a chunkserver is up.
+    pub fn is_up(&self, id: ChunkserverId) -> bool {
+        self.server_is(id, |server| server.state == ServerState::Up)
+    }
+
+    /// Whether a member's replica runs, and the others reach it.
+    pub(crate) fn takes_part(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+        self.is_up(id)
+            && ![&copyset.missing, &copyset.stopped, &copyset.out_of_reach]
+                .iter()
+                .any(|those| those.contains(&id))
+    }
+
+    /// Whether a majority can rely on a member: it takes part, has caught up, and is not about to
+    /// be stopped.
+    pub fn is_sound(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+        self.takes_part(copyset, id)
+            && !copyset.lagging.contains(&id)
+            && !copyset.suspected.contains(&id)
+            && self.server_is(id, |server| !server.is_maintained)
+    }
+
+    /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up
+    /// the others.
+    pub(crate) fn is_beyond_repair(&self, copyset: &CopysetView) -> bool {
+        let is_left = |id: &&ChunkserverId| {
+            !copyset.missing.contains(id)
+                && self.server_is(**id, |server| server.state != ServerState::Gone)
+        };
+        copyset.leader.is_none()
+            && 2 * copyset.members.iter().filter(is_left).count() <= copyset.members.len()
+    }
+
+    /// Whether a copyset has a leader, and all its members take part.
+    pub fn is_whole(&self, copyset: &CopysetView) -> bool {
+        copyset.leader.is_some() && copyset.members.iter().all(|id| self.takes_part(copyset, *id))
+    }
+
+    /// Whether the sound members are a majority after a change. Newcomers only vote when they have
+    /// caught up.
+    pub(crate) fn keeps_majority(
+        &self,
+        copyset: &CopysetView,
+        add: &[ChunkserverId],
+        remove: Option<ChunkserverId>,
+    ) -> bool {
+        let after = copyset.after(add, remove);
+        let counts = |id: &&ChunkserverId| {
+            if add.contains(id) {
+                self.server_is(**id, ServerView::takes_replicas)
+            } else {
+                self.is_sound(copyset, **id)
+            }
+        };
+        2 * after.iter().filter(counts).count() > after.len()
+    }
+}
+
+fn has_reported(topology: &Topology, id: ChunkserverId) -> bool {
+    topology.server(id).is_some_and(|server| server.report.is_some())
+}
+
+/// The state of a chunkserver.
+pub const fn server_state(gone: bool, up: bool) -> ServerState {
+    match (gone, up) {
+        (true, _) => ServerState::Gone,
+        (false, true) => ServerState::Up,
+        (false, false) => ServerState::Down,
+    }
+}

@@ -1,0 +1,65 @@
+//! The rules that forbid a change which is due, in words for an operator.
+
+use spline_metadata::record::Reason;
+
+/// Why a change can not be made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rule {
+    /// No chunkserver is in a zone that the other members leave free.
+    Zones,
+    /// Those that are, are on the hosts of the other members.
+    Hosts,
+    /// None of those has room.
+    Room,
+    /// The members that take part would be no majority afterwards.
+    Majority,
+    /// The copyset's leader can only replace one replica by another.
+    OldBuild,
+    /// So many chunkservers are silent that the network is the likelier cause.
+    MassSilence,
+    /// Only a majority can change the members, and that is lost.
+    BeyondRepair,
+}
+
+impl Rule {
+    /// Tells that the rule holds up `count` changes, and what helps.
+    pub fn tell(self, reason: Reason, count: usize) -> String {
+        let what = match reason {
+            Reason::Repair => "be rebuilt",
+            Reason::Drain => "leave a draining chunkserver",
+            Reason::Replicas => "get the configured number of replicas",
+            Reason::Zone => "be spread over distinct hosts and zones",
+            Reason::Balance => "be moved",
+        };
+        let why = match self {
+            Self::Zones => {
+                "each replica needs a zone of its own: start or add a chunkserver in a zone that \
+                 the others do not use"
+            }
+            Self::Hosts => {
+                "each replica needs a host of its own: start or add a chunkserver on a host and in \
+                 a zone that the others do not use"
+            }
+            Self::Room => {
+                "no chunkserver on a free host and in a free zone has room: add space, or delete \
+                 volumes"
+            }
+            Self::Majority => {
+                "no majority would be up and caught up: start the other chunkservers, or end their \
+                 maintenance"
+            }
+            Self::BeyondRepair => {
+                "the majority is lost: bring back one of the disks that were given up"
+            }
+            Self::OldBuild => "the leader runs an older build: upgrade all chunkservers",
+            Self::MassSilence => {
+                "several hosts and more than a fifth of the chunkservers are silent: repair the \
+                 network, or give them up with spline cluster rm WHAT --lost"
+            }
+        };
+        format!(
+            "{count} copyset{} can not {what}, because {why}",
+            if count == 1 { "" } else { "s" }
+        )
+    }
+}

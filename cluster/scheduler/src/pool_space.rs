@@ -1,0 +1,142 @@
+//! How much space each pool has, and what takes it. Pure.
+//!
+//! Called for `spline df`, the gauges and the warnings. The work grows with the copysets and the
+//! trash, not with the volumes.
+
+use crate::copyset_members::{has_enough, usable_weight};
+use crate::settings::Settings;
+use crate::topology::Topology;
+use spline_metadata::MetaState;
+use spline_metadata::record::pools::Pool;
+use spline_types::ChunkserverId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A pool at one moment. All bytes but the raw ones are those of one replica.
+#[derive(Clone, Debug, Default)]
+pub struct Space {
+    /// Its row.
+    pub pool: Pool,
+    /// Members of each of its copysets.
+    pub replicas: u32,
+    /// Its chunkservers, except lost ones.
+    pub chunkservers: usize,
+    /// Their hosts.
+    pub hosts: usize,
+    /// Its copysets.
+    pub copysets: usize,
+    /// The capacity of its disks.
+    pub raw: u64,
+    /// What those that stay can hold, with each replica in a failure domain of its own.
+    pub usable: u64,
+    /// What they have left, likewise.
+    pub available: u64,
+    /// What its copysets hold.
+    pub used: u64,
+    /// The part of that which only snapshots hold.
+    pub snapshots: u64,
+    /// The part which volumes in the trash hold, with their snapshots.
+    pub trash: u64,
+    /// The number of those.
+    pub trash_volumes: usize,
+    /// All its disks and copysets have reported to this leader.
+    pub is_complete: bool,
+}
+
+/// A disk that stays in its pool.
+struct Disk<'a> {
+    id: ChunkserverId,
+    zone: &'a str,
+    host: &'a str,
+}
+
+impl Space {
+    /// All pools, `default` first.
+    pub fn of_all(state: &MetaState, topology: &Topology, settings: &Settings) -> Vec<Self> {
+        let hosts = state.hosts_by_chunkserver();
+        let of = |pool: &Pool| (pool.id, Self::of_disks(pool, state, &hosts, topology, settings));
+        let mut all = BTreeMap::from_iter(state.pools().iter().map(of));
+
+        for (id, copyset) in state.copysets() {
+            let Some(space) = all.get_mut(&copyset.pool) else { continue };
+            space.copysets += 1;
+            space.used = space.used.saturating_add(topology.bytes_of(id));
+            space.snapshots = space.snapshots.saturating_add(topology.snapshot_bytes_of(id));
+            space.is_complete &= copyset.chunks == 0 || topology.knows_usage(id);
+        }
+        for (volume, _) in state.trash() {
+            let Some(space) = all.get_mut(&volume.attributes.pool) else { continue };
+            space.trash = space.trash.saturating_add(topology.bytes_of_volume(volume.id));
+            space.trash_volumes += 1;
+        }
+        all.into_values().collect()
+    }
+
+    fn of_disks(
+        pool: &Pool,
+        state: &MetaState,
+        hosts: &BTreeMap<ChunkserverId, &str>,
+        topology: &Topology,
+        settings: &Settings,
+    ) -> Self {
+        let own = state.chunkservers().filter(|it| !it.gone && state.pools().has(pool.id, it));
+        let own = Vec::from_iter(own);
+        let host = |id| hosts.get(&id).copied().unwrap_or_default();
+        let staying = own.iter().filter(|server| !server.draining);
+        let disks = staying.map(|it| Disk { id: it.id, zone: &it.zone, host: host(it.id) });
+        let (disks, replicas) = (Vec::from_iter(disks), settings.replicas_of(pool));
+
+        let free = |id| if topology.is_full(id) { 0 } else { topology.free(id) };
+        Self {
+            pool: pool.clone(),
+            replicas,
+            chunkservers: own.len(),
+            hosts: BTreeSet::from_iter(own.iter().map(|server| host(server.id))).len(),
+            raw: own.iter().map(|it| topology.capacity(it.id)).fold(0, u64::saturating_add),
+            usable: replicated(&disks, replicas as usize, |id| topology.capacity(id)),
+            available: replicated(&disks, replicas as usize, free),
+            is_complete: own.iter().all(|server| topology.last_report(server.id).is_some()),
+            ..Self::default()
+        }
+    }
+}
+
+/// How much data fits if each disk has these `bytes`. With too few zones, each holds all of it.
+fn replicated(disks: &[Disk], replicas: usize, bytes: impl Fn(ChunkserverId) -> u64) -> u64 {
+    let (zones, hosts) = (|| disks.iter().map(|it| it.zone), || disks.iter().map(|it| it.host));
+    let replicas = replicas.min(BTreeSet::from_iter(zones()).len()).max(1);
+    // No sum overflows, whatever a chunkserver claims.
+    let weights = Vec::from_iter(disks.iter().map(|disk| (bytes(disk.id) >> 16) as usize));
+
+    let mut weight = usable_weight(zones(), &weights, replicas);
+    if has_enough(hosts(), replicas) {
+        weight = weight.min(usable_weight(hosts(), &weights, replicas));
+    }
+    ((weight / replicas) as u64).saturating_mul(1 << 16)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// GiB that fit on disks of these zones, hosts and GiB.
+    fn usable(replicas: usize, all: &[(&str, &str, u64)]) -> u64 {
+        let ids = (0..).map(ChunkserverId::new);
+        let disks = all.iter().zip(ids).map(|(&(zone, host, _), id)| Disk { id, zone, host });
+        let disks = Vec::from_iter(disks);
+        replicated(&disks, replicas, |id| all[id.get() as usize].2 << 30) >> 30
+    }
+
+    #[test]
+    fn a_zone_or_host_holds_only_one_replica_of_everything() {
+        let uneven = [("a", "1", 10), ("b", "2", 10), ("c", "3", 100)];
+        assert_eq!([1, 2, 3].map(|replicas| usable(replicas, &uneven)), [120, 20, 10]);
+        assert_eq!(
+            usable(3, &[("a", "1", 30), ("b", "2", 30), ("c", "3", 30), ("d", "4", 30)]),
+            40
+        );
+        assert_eq!(usable(2, &[("a", "1", 30), ("b", "1", 30), ("c", "2", 10)]), 10);
+        assert_eq!(usable(3, &[("a", "1", 30), ("b", "1", 30), ("c", "1", 30)]), 30, "a trial");
+        assert_eq!(usable(3, &[("a", "1", 30), ("b", "2", 20)]), 20, "a host is lost");
+        assert_eq!(usable(3, &[]), 0);
+    }
+}

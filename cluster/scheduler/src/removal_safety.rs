@@ -1,0 +1,153 @@
+//! Judges whether the cluster can do without some chunkservers: for good (drain), or for a while
+//! (maintenance).
+
+use super::failure_domains::Domains;
+use super::{CopysetView, Limits, ServerView, View};
+use crate::topology::ServerState;
+use spline_types::{ByteSize, ChunkserverId};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A drain must leave a twentieth of each disk free, for what guests write meanwhile.
+const RESERVE_PART: u64 = 20;
+
+/// Checks that all replicas of these chunkservers, and of those that are drained already, have a
+/// place on the others.
+///
+/// # Errors
+/// What is lacking, with figures.
+pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Result<(), String> {
+    let leaves = |id: &ChunkserverId| {
+        servers.contains(id) || view.server_is(*id, |server| server.is_draining)
+    };
+    if !view.copysets.iter().any(|copyset| copyset.members.iter().any(|id| servers.contains(id))) {
+        return Ok(());
+    }
+    let staying =
+        view.servers.iter().filter(|(id, server)| !leaves(id) && server.state != ServerState::Gone);
+    let mut rooms: Vec<(&ServerView, u64)> = staying
+        .filter(|(_, server)| {
+            server.state == ServerState::Up
+                || server.is_maintained
+                || server.silent_for < limits.rebuild_after
+        })
+        .map(|(_, server)| {
+            let room = server.free.saturating_sub(server.capacity / RESERVE_PART);
+            (server, if server.full { 0 } else { room })
+        })
+        .collect();
+
+    let count = |domain: fn(&ServerView) -> &str| {
+        rooms.iter().map(|(server, _)| domain(server)).collect::<BTreeSet<_>>().len()
+    };
+    let (zones, hosts) = (count(|server| &server.zone), count(|server| &server.host));
+    if zones < limits.replicas {
+        return Err(format!(
+            "too few zones would be left, each replica needs its own: add a chunkserver first: \
+             zones_left={zones} replicas={}",
+            limits.replicas
+        ));
+    }
+    let domains = Domains::new(view, limits.replicas);
+    if domains.by_host && hosts < limits.replicas {
+        return Err(format!(
+            "too few hosts would be left, each replica needs its own: add a chunkserver on \
+             another host first: hosts_left={hosts} replicas={}",
+            limits.replicas
+        ));
+    }
+
+    let mut moving: Vec<&CopysetView> =
+        view.copysets.iter().filter(|copyset| copyset.members.iter().any(leaves)).collect();
+    moving.sort_by_key(|copyset| Reverse(copyset.bytes));
+    let (mut total, mut homeless) = (0u64, 0u64);
+    for copyset in moving {
+        let kept: Vec<_> = copyset.members.iter().copied().filter(|id| !leaves(id)).collect();
+        let mut used = domains.servers(&kept);
+        // A drain must not bring two replicas into one zone, but need not end that either.
+        let may_share_zone = domains.by_host
+            && copyset.members.iter().any(|id| domains.shared_by(*id, &copyset.members).zone);
+        for _ in kept.len()..copyset.members.len().min(limits.replicas) {
+            total = total.saturating_add(copyset.bytes);
+            let places = rooms.iter_mut().filter_map(|(server, room)| {
+                let shared = domains.shared(server, &used);
+                (!shared.host && (!shared.zone || may_share_zone)).then_some((
+                    !shared.zone,
+                    room,
+                    *server,
+                ))
+            });
+            match places.max_by_key(|(is_free, room, _)| (*is_free, **room)) {
+                None => {
+                    return Err(format!(
+                        "a replica would find no chunkserver on a host and in a zone that the \
+                         other replicas leave free: add one first, or correct the zones: \
+                         copyset={}",
+                        copyset.id
+                    ));
+                }
+                Some((_, room, server)) if *room >= copyset.bytes => {
+                    *room -= copyset.bytes;
+                    used.push(server);
+                }
+                _ => homeless = homeless.saturating_add(copyset.bytes),
+            }
+        }
+    }
+    match homeless {
+        0 => Ok(()),
+        _ => Err(format!(
+            "{} would have to move, and {} of that find no room on a host and in a zone that the \
+             other replicas leave free: add space first, or delete volumes",
+            ByteSize(total),
+            ByteSize(homeless)
+        )),
+    }
+}
+
+/// Checks that no copyset has its majority on one host of these chunkservers.
+///
+/// # Errors
+/// Names the host.
+pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String> {
+    let hosts: BTreeSet<_> =
+        servers.iter().filter_map(|id| Some(&view.servers.get(id)?.host)).collect();
+    for host in hosts {
+        let is_there = |id: &&ChunkserverId| {
+            servers.contains(id) && view.server_is(**id, |server| server.host == *host)
+        };
+        let depends = |copyset: &&CopysetView| {
+            let there = copyset.members.iter().filter(is_there).count();
+            there > 1 && 2 * there >= copyset.members.len() && !view.is_beyond_repair(copyset)
+        };
+        let count = view.copysets.iter().filter(depends).count();
+        if count > 0 {
+            return Err(format!(
+                "copysets with several replicas on this host would have no majority: wait until \
+                 spline cluster status shows that these have moved, or maintain one chunkserver \
+                 at a time: host={host} copysets={count}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// How many copysets would stop, or hold an election, if these chunkservers stopped now. Only
+/// members that were heard `within` this time count, because one that has just been stopped seems
+/// up for some seconds.
+pub fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> usize {
+    let depends = |copyset: &&CopysetView| {
+        let stays = |id: &&ChunkserverId| {
+            !servers.contains(id)
+                && view.is_sound(copyset, **id)
+                && view.server_is(**id, |server| server.silent_for <= within)
+        };
+        let next = view.transfers.get(&copyset.id);
+        copyset.members.iter().any(|id| servers.contains(id))
+            && (copyset.leader.is_none()
+                || copyset.leader.iter().chain(next).any(|id| servers.contains(id))
+                || 2 * copyset.members.iter().filter(stays).count() <= copyset.members.len())
+    };
+    view.copysets.iter().filter(depends).filter(|copyset| !view.is_beyond_repair(copyset)).count()
+}
