@@ -11,9 +11,9 @@
 mod abandoned_tiers;
 mod schedules;
 mod snapshot_retention;
-mod stores;
-mod tasks;
-mod upkeep;
+pub mod stores;
+pub mod tasks;
+pub mod upkeep;
 
 pub use tasks::BackupSpec;
 
@@ -30,14 +30,14 @@ use spline_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The row that holds the last id.
-const COUNTER: RowId = RowId(0);
+pub const COUNTER: RowId = RowId(0);
 /// Most unfinished tasks, most schedules, and most pins. The leader looks at all of them twice a
 /// second.
 const ROWS_MAX: usize = 20_000;
 
 /// Ids for each step of the history, which counts milliseconds. Far more than are used, yet ids
 /// stay below 2^53, where readers of JSON begin to round.
-pub(super) const IDS_PER_MS: u64 = 1000;
+pub const IDS_PER_MS: u64 = 1000;
 
 /// A row of the table.
 #[derive(Serialize, Deserialize)]
@@ -119,7 +119,8 @@ impl TaskTable {
             .map(|(_, task)| format!("task {task}"))
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
+    /// The keys of its rows.
+    pub fn keys(&self) -> impl Iterator<Item = Key> {
         let ids = self.open.keys().chain(self.ended.keys()).chain(self.stores.keys());
         let ids =
             ids.chain(self.schedules.keys()).chain(self.pins.keys()).chain(self.cleanups.keys());

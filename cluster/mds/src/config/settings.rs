@@ -7,7 +7,6 @@ use super::Config;
 use serde_json::Value;
 use spline_metadata::MetaState;
 use spline_metadata::record::members::Settings;
-use spline_metadata::record::pools::Pool;
 use spline_types::{Level, PoolId};
 
 /// The keys, each with the level from which it may be stored. A build fails to lead if one is
@@ -174,7 +173,7 @@ mod tests {
         let config = Config { initial_chunkservers: 25, ..Config::default() };
         let follows_disk_size = |level| {
             let config = config.in_effect(&cluster(level, 100)).expect("readable");
-            spline_scheduler::Limits::from(&config).follows_disk_size
+            spline_scheduler::Limits::from(&config.scheduling()).follows_disk_size
         };
         assert_eq!([Level::POOLS, Level::SALVAGE].map(follows_disk_size), [false, true]);
     }

@@ -3,7 +3,6 @@
 use super::*;
 use crate::command::{Command, LeaderReport};
 use spline_types::Level;
-use std::time::{Duration, Instant};
 
 const FIRST: CopysetId = CopysetId::new(1);
 

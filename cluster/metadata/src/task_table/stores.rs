@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 /// The search for a backup asks all stores at once.
 const STORES_MAX: usize = 32;
 /// Most earlier disks of a store whose ids are kept: enough for one on each day of a month.
-pub(super) const FORMER_MARKERS_MAX: usize = 32;
+pub const FORMER_MARKERS_MAX: usize = 32;
 /// The layer of a pin whose volume is not made yet.
 pub(super) const NO_LAYER: VolumeId = VolumeId::new(0);
 

@@ -14,13 +14,13 @@ use std::collections::BTreeSet;
 
 /// With their pauses, so many failures outlast an outage of an hour. A task that kills its workers
 /// ends too.
-pub(super) const FAILURES_MAX: u32 = 20;
+pub const FAILURES_MAX: u32 = 20;
 /// After so many failures a task goes behind the others. A single one may come from a restart.
 const FAILURES_LAST: u32 = 2;
 /// The pause after a failure doubles from a second up to this.
 const PAUSE_MAX_MS: u64 = 300_000;
 /// Ended tasks that are remembered: enough for those who wait for one to see its end.
-pub(super) const HISTORY_MAX: usize = 1000;
+pub const HISTORY_MAX: usize = 1000;
 /// A clone with so many layers is flattened unasked, because each costs a round trip.
 const LAYERS_FLATTENED: usize = 4;
 

@@ -10,9 +10,10 @@ use crate::record::tasks::{Pin, RowId, Stage, Store, Task, Work};
 use crate::record::tiers::AbandonedTier;
 use spline_types::VolumeId;
 
-pub(super) const SWEEP_EVERY_MS: u64 = 24 * 3600 * 1000;
+/// The time between two sweeps of a store.
+pub const SWEEP_EVERY_MS: u64 = 24 * 3600 * 1000;
 /// A restore that has made no volume by then was broken off. No worker still writes its pin.
-pub(super) const RESTORE_LIMIT_MS: u64 = 180_000;
+pub const RESTORE_LIMIT_MS: u64 = 180_000;
 
 enum Step {
     End(Box<Task>),

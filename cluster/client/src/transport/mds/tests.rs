@@ -3,6 +3,7 @@
 use super::*;
 use spline_rpc::router::Router;
 use spline_types::Fault;
+use tonic::{Request, Response};
 
 fn mds(addresses: &[&str]) -> Mds {
     let config = ClientConfig {

@@ -345,7 +345,7 @@ fn a_leader_behind_a_closed_port_hands_over_before_the_status_is_sure() {
     let now = lab.start;
     let planned = |lab: &Lab| {
         let view = View::of(&lab.state, &lab.topology, now, START_MS);
-        plan(&view, Limits::from(&lab.config), &mut rand::rng()).operators
+        plan(&view, Limits::from(&lab.config.scheduling()), &mut rand::rng()).operators
     };
     let misses = || Heartbeat { lost_peers: vec![id(1)], ..Heartbeat::default() };
 

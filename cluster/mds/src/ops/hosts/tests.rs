@@ -194,7 +194,7 @@ impl Lab {
         condition
             .warnings
             .into_iter()
-            .filter(|warning| warning.kind == kind)
+            .filter(|warning| warning.kind.name() == kind)
             .map(|warning| warning.text)
             .collect()
     }

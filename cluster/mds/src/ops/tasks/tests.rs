@@ -13,10 +13,11 @@ use spline_metadata::command::{Answer, Command, Members, Outcome};
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::record::snapshots::{Layer, Source};
 use spline_metadata::record::tasks::*;
-use spline_metadata::refusal::RefusalKind;
 use spline_metadata::row_key::Key;
+use spline_metadata::task_table::stores::FORMER_MARKERS_MAX;
 use spline_metadata::task_table::tasks::{FAILURES_MAX, HISTORY_MAX};
 use spline_metadata::task_table::upkeep::{RESTORE_LIMIT_MS, SWEEP_EVERY_MS};
+use spline_metadata::task_table::{COUNTER, IDS_PER_MS};
 use spline_types::VolumeId;
 use spline_types::{BlockSize, ChunkserverId, CopysetId, Level, OnUnavailable, SegmentIndex};
 use std::collections::BTreeMap;
@@ -103,7 +104,7 @@ impl Lab {
         self.table
             .extend(self.state.take_changed().into_iter().map(|key| (key, self.state.row(key))));
         let rows = || self.table.iter().filter_map(|(key, row)| Some((*key, row.clone()?)));
-        assert_eq!(MetaState::from_rows(rows()).unwrap().task_table, self.state.task_table);
+        assert_eq!(MetaState::from_rows(rows()).unwrap().task_table(), self.state.task_table());
         assert_eq!(self.state.keys().count(), rows().count());
         assert!(outcome.is_ok() || before == self.state, "a refusal changes nothing");
         outcome
@@ -156,7 +157,7 @@ impl Lab {
 
     fn schedule(&mut self, store: Option<&str>) -> RowId {
         self.log(Schedule(VOLUME, store.map(Into::into), "every 1h keep 1".parse().unwrap()));
-        self.state.task_table.schedule_of(VOLUME, store).unwrap().0
+        self.state.task_table().schedule_of(VOLUME, store).unwrap().0
     }
 
     fn take(&mut self) -> Attempt {
@@ -167,7 +168,7 @@ impl Lab {
 
     fn end(&mut self, attempt: Attempt, ending: Ending) -> Stage {
         self.log(End(attempt, Progress::default(), ending));
-        self.state.task_table.task(attempt.task).unwrap().stage
+        self.state.task_table().task(attempt.task).unwrap().stage
     }
 
     fn work(&mut self, ending: Ending) -> Stage {
@@ -181,7 +182,7 @@ impl Lab {
         self.change(SnapshotCommand::GarbageCollect(self.state.snapshots().loose().collect()));
         self.log(Upkeep);
         self.state
-            .task_table
+            .task_table()
             .cleanups
             .values()
             .cloned()
@@ -231,8 +232,8 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
         SnapshotDisposal::Delete,
     ));
     lab.end(attempt, Ending::Failed("fenced".into()));
-    assert!(lab.cleanups().is_empty() && lab.state.task_table.schedules.is_empty());
-    assert_eq!(lab.state.task_table.ended[&flatten].stage, Stage::Cancelled);
+    assert!(lab.cleanups().is_empty() && lab.state.task_table().schedules.is_empty());
+    assert_eq!(lab.state.task_table().ended[&flatten].stage, Stage::Cancelled);
     assert_eq!(lab.work(done()), Stage::Done);
     assert_eq!(lab.cleanups(), ["me"]);
     assert_eq!(lab.warnings(true), "");
@@ -241,7 +242,7 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
 #[test]
 fn a_restore_that_was_broken_off_loses_its_pin_and_can_not_go_on() {
     let mut lab = Lab::new();
-    lab.log(Release(lab.state.task_table.last()));
+    lab.log(Release(lab.state.task_table().last()));
     let pin = lab.log(Pin(address("old"), "late".into()));
     lab.refuses(restore(pin, "v"), "exists");
     assert!(lab.cleanups().is_empty());
@@ -262,7 +263,7 @@ fn the_fourth_layer_orders_a_flatten() {
         )));
         let Answer::Volume(made) = made else { panic!("{made:?}") };
         top = made;
-        assert_eq!(lab.state.task_table.flatten_of(top).is_some(), layers == 4);
+        assert_eq!(lab.state.task_table().flatten_of(top).is_some(), layers == 4);
     }
 }
 
@@ -279,7 +280,7 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
             None,
             "it pauses, and the next one waits behind it"
         );
-        lab.now = lab.state.task_table.open[&first].retry_ms;
+        lab.now = lab.state.task_table().open[&first].retry_ms;
     }
     assert_eq!((lab.now / 60_000, lab.warnings(false).as_str()), (58, "task_failed"));
 
@@ -287,14 +288,14 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
     assert_eq!(lab.cleanups(), ["1"]);
     assert_eq!(lab.warnings(false), "task_failed schedule_failed");
     assert_eq!(
-        (lab.state.task_table.schedules[&schedule].unpruned, lab.state.task_table.due(HOUR)),
+        (lab.state.task_table().schedules[&schedule].unpruned, lab.state.task_table().due(HOUR)),
         (None, vec![])
     );
 
     lab.work(done());
     lab.log(Pruned(schedule, Ok(first)));
     assert_eq!(
-        (lab.state.task_table.schedules[&schedule].unpruned, lab.state.task_table.due(HOUR)),
+        (lab.state.task_table().schedules[&schedule].unpruned, lab.state.task_table().due(HOUR)),
         (Some(second), vec![schedule])
     );
     assert_eq!(lab.warnings(false), "");
@@ -303,7 +304,7 @@ fn a_backup_is_tried_for_an_hour_and_then_cleared_away() {
 #[test]
 fn calls_that_pass_each_other_order_one_backup() {
     let mut lab = Lab::new();
-    let (seen, first, backup) = (lab.state.task_table.last(), lab.back_up("1"), lab.backup("2"));
+    let (seen, first, backup) = (lab.state.task_table().last(), lab.back_up("1"), lab.backup("2"));
     let again = |by_era, seen| BackUp { backup: backup.clone(), by_era, by_name: true, seen };
     lab.refuses(again(true, seen), "another snapshot has this name");
     lab.work(done());
@@ -342,10 +343,12 @@ fn the_history_is_bounded_and_keeps_alarms() {
     let failed = lab.back_up("1");
     lab.work(Ending::Failed("no".into()));
     for now in 0..HISTORY_MAX as u64 + 2 {
-        lab.state.change_task_table(&sweep(), 2 + now).unwrap();
-        lab.state.change_task_table(&Cancel(lab.state.task_table.last()), 2 + now).unwrap();
+        lab.state.apply(&Command::TaskTable(sweep().into(), 2 + now)).unwrap();
+        lab.state
+            .apply(&Command::TaskTable(Cancel(lab.state.task_table().last()).into(), 2 + now))
+            .unwrap();
     }
-    let task_table = &lab.state.task_table;
+    let task_table = lab.state.task_table();
     assert!(
         task_table.ended.len() == HISTORY_MAX
             && task_table.task(failed).and(task_table.task(task_table.last())).is_ok()
@@ -365,14 +368,14 @@ fn only_a_run_that_succeeds_deletes_snapshots_and_only_its_own() {
         (lab.state.snapshots().listed_of(VOLUME).count(), lab.warnings(false).as_str()),
         (4, "schedule_failed")
     );
-    assert_eq!(lab.state.task_table.due(lab.now + 60_000), [schedule]);
+    assert_eq!(lab.state.task_table().due(lab.now + 60_000), [schedule]);
     lab.log(Ran(schedule, None));
     assert_eq!(
         Vec::from_iter(lab.state.snapshots().listed_of(VOLUME).map(|(id, _)| id)),
         [manual, renamed, newest]
     );
     let due = [HOUR, 9 * HOUR - 1, 10 * HOUR - 1, 10 * HOUR]
-        .map(|now| lab.state.task_table.due(now).len());
+        .map(|now| lab.state.task_table().due(now).len());
     assert_eq!((due, lab.warnings(false).as_str()), ([1, 0, 0, 1], ""));
 }
 
@@ -388,7 +391,7 @@ fn restored_metadata_trusts_no_old_attempt_and_removes_nothing_from_the_store() 
     assert_eq!(lab.end(flatten, done()), Stage::Running);
     assert!(lab.cleanups().is_empty());
     assert_eq!(lab.end(backup, done()), Stage::Failed);
-    assert!(lab.state.task_table.flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
+    assert!(lab.state.task_table().flatten_of(VOLUME).unwrap() > RowId(IDS_PER_MS));
 }
 
 fn store(name: &str, read_only: bool) -> Location {
@@ -426,8 +429,8 @@ fn a_store_that_is_added_again_ends_pauses_and_may_become_read_only() {
     lab.now += SWEEP_EVERY_MS;
     lab.log(Upkeep);
     assert!(
-        lab.state.task_table.open.is_empty()
-            && lab.state.task_table.ended[&backup].error.contains("read-only")
+        lab.state.task_table().open.is_empty()
+            && lab.state.task_table().ended[&backup].error.contains("read-only")
     );
     lab.refuses(sweep(), "read-only");
     lab.log(Start(Work::Verify { store: "s".into(), only: None, percent: 5 }));
@@ -442,7 +445,7 @@ fn the_marker_of_a_store_is_recorded_from_format_9_on() {
     for (level, marker, recorded) in [(Level::WORKERS, "a", ""), (Level::SALVAGE, "b", "b")] {
         lab.apply(Command::RaiseLevel { level, force: false }).unwrap();
         lab.log(marked(marker));
-        assert_eq!(lab.state.task_table.store("s").unwrap().marker, recorded);
+        assert_eq!(lab.state.task_table().store("s").unwrap().marker, recorded);
     }
 
     let written = Command::TaskTable(marked("b").into(), 9).encode(Level::SALVAGE);
@@ -455,7 +458,7 @@ fn a_store_keeps_the_ids_of_its_last_disks() {
     lab.apply(Command::RaiseLevel { level: Level::SALVAGE, force: false }).unwrap();
     let mut add = |marker: &str| {
         lab.log(AddStore(Location { marker: marker.into(), ..store("s", false) }));
-        lab.state.task_table.store("s").unwrap().former_markers.clone()
+        lab.state.task_table().store("s").unwrap().former_markers.clone()
     };
 
     assert!(add("a").is_empty());
@@ -463,7 +466,7 @@ fn a_store_keeps_the_ids_of_its_last_disks() {
     assert_eq!(add("c"), ["b", "a"]);
     assert_eq!(add("a"), ["c", "b"]);
 
-    let most = super::stores::FORMER_MARKERS_MAX;
+    let most = FORMER_MARKERS_MAX;
     for disk in 0..most {
         add(&disk.to_string());
     }
@@ -534,7 +537,7 @@ fn rows_and_commands_keep_their_bytes() {
     let commands =
         commands.map(|change| Command::TaskTable(change.into(), 9).encode(Level::SNAPSHOTS));
 
-    let rows = lab.state.task_table.keys().filter_map(|key| lab.state.row(key));
+    let rows = lab.state.task_table().keys().filter_map(|key| lab.state.row(key));
     let written: String =
         rows.chain(commands).map(|line| String::from_utf8(line).unwrap() + "\n").collect();
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/src/ops/tasks/tests/format6.jsonl");

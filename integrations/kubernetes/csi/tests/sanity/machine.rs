@@ -9,6 +9,7 @@ use spline_rpc::server::Service;
 use spline_types::ByteSize;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
 

@@ -11,7 +11,6 @@ use spline_harness::{tool, wait_until};
 use spline_rpc::csi::controller_client::ControllerClient;
 use spline_rpc::csi::node_client::NodeClient;
 use spline_rpc::csi::{self as pb, Mode};
-use spline_rpc::server::Service;
 use std::fmt::Debug;
 use std::process::{Child, Command};
 use std::sync::Arc;

@@ -26,13 +26,22 @@ fn a_schedule_of_restored_metadata_deletes_nothing_older_until_it_is_set_again()
         let old = ["auto1", "auto2"].map(|name| lab.cut(VOLUME, name));
         lab.now = HOUR;
         lab.apply(Command::Restore { now_ms: HOUR }).unwrap();
-        lab.state.change_volume(VOLUME, |volume| volume.lineage.era = Era::new(2 * RESTORE_GAP));
+        let mut volume = lab.state.volume(VOLUME).unwrap().clone();
+        volume.lineage.era = Era::new(2 * RESTORE_GAP);
+        let row = |key| match key {
+            Key::Volume(VOLUME) => (key, serde_json::to_vec(&volume).unwrap()),
+            _ => (key, lab.state.row(key).unwrap()),
+        };
+        lab.state = MetaState::from_rows(lab.state.keys().map(row)).unwrap();
 
         let new = ["auto3", "auto4"].map(|name| lab.cut(VOLUME, name));
         assert_eq!(lab.run(schedule), [&old, &new[usize::from(is_raised)..]].concat());
         assert_eq!(lab.state.deletable_from(schedule), new[0].era);
         assert_eq!(lab.warnings(false), "schedule_stale");
-        assert_eq!([2 * HOUR - 1, 2 * HOUR].map(|now| lab.state.task_table.due(now).len()), [0, 1]);
+        assert_eq!(
+            [2 * HOUR - 1, 2 * HOUR].map(|now| lab.state.task_table().due(now).len()),
+            [0, 1]
+        );
 
         lab.log(Unschedule(vec![schedule]));
         let schedule = lab.schedule(None);
@@ -74,7 +83,7 @@ fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
     lab.raise();
     let set = set(&lab).unwrap();
     lab.log(set.clone());
-    let schedule = lab.state.task_table.last();
+    let schedule = lab.state.task_table().last();
     for name in ["auto1", "auto2"] {
         lab.cut(VOLUME, name);
     }

@@ -6,6 +6,7 @@ use spline_metadata::record::Gateway;
 use spline_metadata::record::file_systems::FileSystem;
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::tiers::{Tier, TierMode, TierSettings};
+use spline_metadata::refusal::Refusal;
 use spline_types::Epoch;
 
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -75,7 +76,7 @@ impl Lab {
     fn deletes_folder_after(&mut self, days: u64) -> bool {
         self.now += days * 24 * HOUR;
         self.log(Upkeep);
-        self.state.task_table.open.values().any(|task| task.work.kind() == "delete_tier")
+        self.state.task_table().open.values().any(|task| task.work.kind() == "delete_tier")
     }
 }
 
@@ -93,7 +94,7 @@ fn a_folder_has_one_owner_and_outlives_the_backups_of_all() {
     lab.delete(second, SnapshotDisposal::Delete);
 
     assert!(!lab.deletes_folder_after(29) && lab.deletes_folder_after(1));
-    let owners = lab.state.task_table.abandoned("c/tier-1").unwrap().owners();
+    let owners = lab.state.task_table().abandoned("c/tier-1").unwrap().owners();
     assert_eq!(owners, [second.get(), first.get()]);
 }
 
@@ -173,5 +174,5 @@ fn the_store_of_a_tier_may_get_another_endpoint_but_no_other_disk() {
     lab.report(id, |epoch| TierCommand::Found { epoch, settings, is_on: true, is_foreign: false });
     lab.refuses(bucket("http://new", "other"), "another disk or bucket");
     lab.log(bucket("http://new", "b"));
-    assert_eq!(lab.state.task_table.store("t").unwrap().endpoint, "http://new");
+    assert_eq!(lab.state.task_table().store("t").unwrap().endpoint, "http://new");
 }
