@@ -23,6 +23,7 @@ use crate::upgrade::{
     ExitDecision, Expendable, HandoverSender, Launch, ListeningSockets, Outcome, Predecessor,
     Reopening, Sockets, stop_successor,
 };
+use futures_util::FutureExt;
 use spline_process::unix_listener;
 use spline_process::watchdog::Watchdog;
 use spline_rpc::guard::Guard;
@@ -178,14 +179,18 @@ impl Parts {
             // Only the process that has the sessions reports.
             let heartbeat = committed.clone().run_until_cancelled_owned(heartbeat.run());
             let stopped = leaving.clone().run_until_cancelled_owned(heartbeat);
-            servers.spawn(gone.clone().run_until_cancelled_owned(stopped));
+            servers.spawn(gone.clone().run_until_cancelled_owned(stopped).boxed());
 
             let mds = client.metadata_leader();
-            servers.spawn(gone.clone().run_until_cancelled_owned(wait_report::report(
-                id.clone(),
-                client,
-                Arc::clone(&shared),
-            )));
+            servers.spawn(
+                gone.clone()
+                    .run_until_cancelled_owned(wait_report::report(
+                        id.clone(),
+                        client,
+                        Arc::clone(&shared),
+                    ))
+                    .boxed(),
+            );
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());
@@ -193,32 +198,36 @@ impl Parts {
                 Arc::clone(&mds),
                 policy_follower::Process { name: "gateway", listen: None, cluster },
             );
-            servers.spawn(gone.clone().run_until_cancelled_owned(follows));
+            servers.spawn(gone.clone().run_until_cancelled_owned(follows).boxed());
             let reports = activity_reporter::report(
                 id.clone(),
                 mds,
                 Arc::clone(&registry),
                 Arc::clone(&shared.metrics),
             );
-            servers.spawn(gone.clone().run_until_cancelled_owned(reports));
+            servers.spawn(gone.clone().run_until_cancelled_owned(reports).boxed());
         }
-        servers.spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()));
+        servers
+            .spawn(listener.run(shared, links.clone(), leaving.clone(), committed.clone()).boxed());
 
         let admin_address = admin.as_ref().map(Admin::address);
         let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), mover, handover));
         if let Some(listener) = unix_listener::for_people(&config.admin_socket) {
-            servers.spawn(serve_people(
-                listener,
-                service.guarded(&at_socket),
-                [gone.clone(), committed.clone()],
-            ));
+            servers.spawn(
+                serve_people(
+                    listener,
+                    service.guarded(&at_socket),
+                    [gone.clone(), committed.clone()],
+                )
+                .boxed(),
+            );
         }
         if let Some(admin) = admin {
-            servers.spawn(admin.serve(service.guarded(&guard), [gone.clone(), committed]));
+            servers.spawn(admin.serve(service.guarded(&guard), [gone.clone(), committed]).boxed());
         }
 
         if let Some(watched) = Watchdog::of_environment() {
-            servers.spawn(watchdog::feed(watched, Arc::clone(&registry), gone.clone()));
+            servers.spawn(watchdog::feed(watched, Arc::clone(&registry), gone.clone()).boxed());
         }
 
         info!(id, link_socket = %link_path.display(), "gateway serves");

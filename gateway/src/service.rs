@@ -17,6 +17,7 @@ use crate::session::Session;
 use crate::session::registry::Registry;
 use crate::upgrade::{HandoverSender, UpgradeError, Upgraded};
 use anyhow::Context;
+use futures_util::FutureExt;
 use spline_rpc::caller::{Origin, unix};
 use spline_rpc::gateway as pb;
 use spline_rpc::guard::Guard;
@@ -290,7 +291,7 @@ impl Service {
         let binary = (!binary.is_empty()).then(|| PathBuf::from(binary));
 
         // Runs as a task of its own, because the caller may disconnect in the middle.
-        let upgraded = tokio::spawn(async move { handover.run(binary).await });
+        let upgraded = tokio::spawn(async move { handover.run(binary).await }.boxed());
         match upgraded.await {
             Ok(Ok(Upgraded { product, pid, sessions, links, pause, took })) => {
                 Ok(Response::new(pb::UpgradeReply {
@@ -320,7 +321,7 @@ async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, OpenError>> + Send + 'static,
 ) -> Result<T, Status> {
     let ended = |error| Status::internal(format!("the call has ended: error={error}"));
-    tokio::spawn(work).await.map_err(ended)?.map_err(status_of)
+    tokio::spawn(work.boxed()).await.map_err(ended)?.map_err(status_of)
 }
 
 fn status_of(error: OpenError) -> Status {

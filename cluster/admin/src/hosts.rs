@@ -2,6 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::{Error, Result};
+use futures_util::FutureExt;
 use serde::Serialize;
 use spline_rpc::{mds as pb, policy_follower};
 use spline_types::TenantName;
@@ -130,7 +131,7 @@ impl MdsClient {
             Arc::clone(&self.leader)
         };
         policy_follower::follow_once(&leader, &process).await.map_err(Error::TrustPolicy)?;
-        tokio::spawn(policy_follower::follow(leader, process));
+        tokio::spawn(policy_follower::follow(leader, process).boxed());
         Ok(())
     }
 

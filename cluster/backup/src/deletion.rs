@@ -5,6 +5,7 @@ use crate::object_keys::Key;
 use crate::referenced_objects::Inventory;
 use crate::sweep::Sweep;
 use crate::{BackupId, BackupRef, Error, Result, Store};
+use futures_util::FutureExt;
 
 /// What a deletion met.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,7 +31,7 @@ impl Store {
             Err(Error::Full(_)) => {
                 let ended_early =
                     |error| Error::Unavailable(format!("a deletion ended early: {error}"));
-                tokio::spawn(delete_unmarked(folder, id)).await.map_err(ended_early)??;
+                tokio::spawn(delete_unmarked(folder, id).boxed()).await.map_err(ended_early)??;
                 Ok(DeletionReport { was_full: true })
             }
             Err(error) => Err(error),

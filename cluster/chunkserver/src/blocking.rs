@@ -1,5 +1,6 @@
 //! Work that must not run in the caller's task.
 
+use futures_util::FutureExt;
 use std::io;
 
 /// Runs work that opens, renames or syncs files on a thread that may block. The runtime has very
@@ -21,5 +22,5 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) async fn to_completion<T: Send + 'static>(
     work: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::spawn(work).await?
+    tokio::spawn(work.boxed()).await?
 }

@@ -33,6 +33,7 @@ use control::heartbeat::Heartbeat;
 use control::heartbeat::transport::{MdsClient, MdsError, Registration};
 use control::orders::OrderExecutor;
 use data_dir::DataDir;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use metrics::Metrics;
 use prometheus_client::registry::Registry;
@@ -107,7 +108,7 @@ impl Chunkserver {
         queue.register(registry);
 
         // A socket belongs to the runtime on which it is made.
-        let listener = queue.runtime().spawn(TcpListener::bind(listen)).await?;
+        let listener = queue.runtime().spawn(TcpListener::bind(listen).boxed()).await?;
         let listener = listener.with_context(|| format!("could not listen on {listen}"))?;
         let address = listener.local_addr()?;
         let advertise = config.advertise(address)?;
@@ -157,16 +158,14 @@ impl Chunkserver {
 
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
-        tasks.spawn(activity.run(
-            mds.leader(),
-            data.identity.cluster_id.parse().ok(),
-            stop.clone(),
-        ));
+        tasks.spawn(
+            activity.run(mds.leader(), data.identity.cluster_id.parse().ok(), stop.clone()).boxed(),
+        );
         let trust = spline_trust::current();
         trust.register(registry);
         let follow =
             policy_follower::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(follow).boxed());
         let rejected_peers = Arc::<RejectedPeers>::default();
         let service = Service {
             copysets: Arc::clone(&copysets),
@@ -180,12 +179,14 @@ impl Chunkserver {
             stop: stop.clone(),
             tasks: tasks.clone(),
         };
-        tasks.spawn_on(Arc::new(service).run(listener), queue.runtime());
+        tasks.spawn_on(Arc::new(service).run(listener).boxed(), queue.runtime());
         let watchdog = control::watchdog::watch(queue.runtime().clone(), metrics.stalled.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(watchdog));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(watchdog).boxed());
         match Probe::new(&config.data_dir) {
             Ok(probe) => {
-                drop(tasks.spawn(stop.clone().run_until_cancelled_owned(probe.run(queue.clone()))))
+                drop(tasks.spawn(
+                    stop.clone().run_until_cancelled_owned(probe.run(queue.clone())).boxed(),
+                ))
             }
             Err(error) => {
                 tracing::warn!(
@@ -194,7 +195,7 @@ impl Chunkserver {
             }
         }
         let scrub = Scrub::new(Arc::clone(&copysets), Arc::clone(&metrics), config.scrub_rate()?);
-        tasks.spawn(Arc::clone(&scrub).run(stop.clone()));
+        tasks.spawn(Arc::clone(&scrub).run(stop.clone()).boxed());
         let recovery_reporter = control::recovery::RecoveryReporter {
             mds: control::recovery::transport::Mds::new(
                 &mds.leader(),
@@ -206,7 +207,7 @@ impl Chunkserver {
             copysets: Arc::clone(&copysets),
             server: Arc::clone(&server),
         };
-        tasks.spawn(stop.clone().run_until_cancelled_owned(recovery_reporter.run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(recovery_reporter.run()).boxed());
 
         let executor = OrderExecutor::new(
             id,
@@ -232,7 +233,7 @@ impl Chunkserver {
             metrics,
             stop: stop.clone(),
         };
-        tasks.spawn(heartbeat.run(mds, executor));
+        tasks.spawn(heartbeat.run(mds, executor).boxed());
 
         tracing::info!(chunkserver = %id, %address, "chunkserver serves");
         Ok(Self { address, id, copysets, stop, tasks, io, refused, _data: data })

@@ -2,6 +2,7 @@
 //! [`spline_chunkserver::Chunkserver`].
 
 use clap::Parser;
+use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::SetAside;
 use spline_chunkserver::store::open_file_limit;
@@ -158,7 +159,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
 
     // Work that hangs on the disk must not keep the process alive.
     let limit = if failed.is_some() || chunkserver.is_stalled() { END_LIMIT } else { STOP_LIMIT };
-    let shutdown = runtime.spawn(chunkserver.shutdown());
+    let shutdown = runtime.spawn(chunkserver.shutdown().boxed());
     if runtime.block_on(async { tokio::time::timeout(limit, shutdown).await }).is_err() {
         tracing::warn!("the disk does not respond, ending without a complete shutdown");
     }

@@ -10,6 +10,7 @@ use crate::eras::{Eras, SessionEra};
 use crate::mds_types::MetaError;
 use crate::transport::Network;
 use crate::volume::Session;
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -58,9 +59,9 @@ impl<N: Network> Followers<N> {
     pub(crate) fn add(self: &Arc<Self>, session: &Arc<Session<N>>) {
         let mut table = self.table();
         if table.sessions.is_empty() {
-            tokio::spawn(self.clone().follow_all());
+            tokio::spawn(self.clone().follow_all().boxed());
         } else {
-            tokio::spawn(self.clone().follow_new(session.clone(), table.round));
+            tokio::spawn(self.clone().follow_new(session.clone(), table.round).boxed());
         }
         table.sessions.push(Arc::downgrade(session));
     }
@@ -103,10 +104,13 @@ impl<N: Network> Followers<N> {
             };
 
             let is_cut = eras.obey(order);
-            tokio::spawn(async move {
-                eras.released().await;
-                drop(guard);
-            });
+            tokio::spawn(
+                async move {
+                    eras.released().await;
+                    drop(guard);
+                }
+                .boxed(),
+            );
             is_cut
         };
 

@@ -3,6 +3,7 @@
 //!
 //! Called by the metadata client. Must never know: data.
 
+use futures_util::future::BoxFuture;
 use spline_keys::{KeyDir, KeyError, KeyId, VolumeKey, WrappedKey};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -32,19 +33,24 @@ impl Keyring {
         Self { dir, open: Mutex::default() }
     }
 
-    pub(crate) async fn unlock(&self, wrapped: WrappedKey) -> Result<UnlockedKey, KeyError> {
-        let known = self.open().get(&wrapped.id).and_then(Weak::upgrade);
-        if let Some(key) = known {
-            return Ok(UnlockedKey { wrapped, key });
-        }
+    pub(crate) fn unlock(
+        &self,
+        wrapped: WrappedKey,
+    ) -> BoxFuture<'_, Result<UnlockedKey, KeyError>> {
+        Box::pin(async move {
+            let known = self.open().get(&wrapped.id).and_then(Weak::upgrade);
+            if let Some(key) = known {
+                return Ok(UnlockedKey { wrapped, key });
+            }
 
-        let key = Arc::new(self.dir.unlock(&wrapped).await?);
-        let mut open = self.open();
-        open.retain(|_, key| key.strong_count() > 0);
-        // Another volume may have been faster, and must not lose its entry.
-        let key = open.get(&wrapped.id).and_then(Weak::upgrade).unwrap_or(key);
-        open.insert(wrapped.id, Arc::downgrade(&key));
-        Ok(UnlockedKey { wrapped, key })
+            let key = Arc::new(self.dir.unlock(&wrapped).await?);
+            let mut open = self.open();
+            open.retain(|_, key| key.strong_count() > 0);
+            // Another volume may have been faster, and must not lose its entry.
+            let key = open.get(&wrapped.id).and_then(Weak::upgrade).unwrap_or(key);
+            open.insert(wrapped.id, Arc::downgrade(&key));
+            Ok(UnlockedKey { wrapped, key })
+        })
     }
 
     fn open(&self) -> MutexGuard<'_, HashMap<KeyId, Weak<VolumeKey>>> {

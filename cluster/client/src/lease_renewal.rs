@@ -3,6 +3,7 @@
 
 use crate::transport::Transport;
 use crate::volume::Session;
+use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::AbortHandle;
@@ -26,7 +27,10 @@ impl RenewalTask {
         renewals: impl Future<Output = ()> + Send + 'static,
     ) -> Self {
         let session = session.clone();
-        Self(tokio::spawn(async move { session.fence.or_fenced(renewals).await }).abort_handle())
+        Self(
+            tokio::spawn(async move { session.fence.or_fenced(renewals).await }.boxed())
+                .abort_handle(),
+        )
     }
 }
 

@@ -8,6 +8,7 @@
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::transport::Network;
 use fnv::FnvHashMap;
+use futures_util::FutureExt;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -260,17 +261,20 @@ impl Routes {
         }
         let routes = self.clone();
         let network = network.clone();
-        tokio::spawn(async move {
-            while let Some(wanted) = routes.take_wanted() {
-                let asked_at = Instant::now();
-                if let Err(error) = routes.learn(&*network, &wanted).await {
-                    tracing::debug!(
-                        %error, copysets = wanted.len(), "can not get routes of copysets"
-                    );
+        tokio::spawn(
+            async move {
+                while let Some(wanted) = routes.take_wanted() {
+                    let asked_at = Instant::now();
+                    if let Err(error) = routes.learn(&*network, &wanted).await {
+                        tracing::debug!(
+                            %error, copysets = wanted.len(), "can not get routes of copysets"
+                        );
+                    }
+                    tokio::time::sleep_until(asked_at + ASK_PAUSE).await;
                 }
-                tokio::time::sleep_until(asked_at + ASK_PAUSE).await;
             }
-        });
+            .boxed(),
+        );
     }
 
     /// Waits until the metadata server has answered a call, but at most for `pause`.

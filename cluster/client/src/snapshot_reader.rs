@@ -15,6 +15,7 @@ use crate::transport::{Network, Transport};
 use crate::volume::clone_layers::LayerRead;
 use crate::volume::{ChunkView, Session};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_keys::{VolumeKey, WrappedKey};
@@ -68,8 +69,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound`, `Refused`, `Unreachable`, `BadReply`.
-    pub async fn open_snapshot(&self, name: &VolumeName) -> Result<SnapshotReader, MetaError> {
-        self.reader(WhichSnapshot::Named(name)).await
+    pub fn open_snapshot<'a>(
+        &'a self,
+        name: &'a VolumeName,
+    ) -> BoxFuture<'a, Result<SnapshotReader, MetaError>> {
+        Box::pin(async move { self.reader(WhichSnapshot::Named(name)).await })
     }
 
     /// Opens a snapshot, even if it is hidden or was renamed.

@@ -31,6 +31,7 @@ pub use ops::hosts::own_certificate::trust_for;
 pub use service::restore_server::serve as serve_catalogues;
 
 use anyhow::{Context as _, bail};
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use metrics::Metrics;
 use node::data_dir::Directory;
@@ -147,17 +148,18 @@ impl Mds {
             members: Arc::clone(&members),
         };
         let (stop, stopped) = watch::channel(false);
-        let serving =
-            tokio::spawn(service::listener::serve(listener, people, router, peers, stopped));
+        let serving = tokio::spawn(
+            service::listener::serve(listener, people, router, peers, stopped).boxed(),
+        );
 
         let mut tasks = JoinSet::new();
-        tasks.spawn(ops::background::keep_tidy(Arc::clone(&leaderships)));
-        tasks.spawn(ops::background::keep_running_jobs(Arc::clone(&leaderships)));
-        tasks.spawn(ops::background::tick(leaderships));
-        tasks.spawn(hosts.keep());
-        tasks.spawn(Arc::clone(&members).keep_greeting());
-        tasks.spawn(Arc::clone(&members).keep_voters());
-        tasks.spawn(Arc::clone(&members).keep_watch());
+        tasks.spawn(ops::background::keep_tidy(Arc::clone(&leaderships)).boxed());
+        tasks.spawn(ops::background::keep_running_jobs(Arc::clone(&leaderships)).boxed());
+        tasks.spawn(ops::background::tick(leaderships).boxed());
+        tasks.spawn(hosts.keep().boxed());
+        tasks.spawn(Arc::clone(&members).keep_greeting().boxed());
+        tasks.spawn(Arc::clone(&members).keep_voters().boxed());
+        tasks.spawn(Arc::clone(&members).keep_watch().boxed());
 
         tracing::info!(%address, "metadata server is ready");
         Ok(Mds { address, host, group, stop, serving, members, tasks })

@@ -1,6 +1,7 @@
 //! The process `spline-mds`. [`spline_mds::Mds`] does the work.
 
 use clap::{Parser, Subcommand};
+use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
 use spline_mds::{Config, Mds, Retired, Source, restore_with_key};
 use spline_process::config::address::{self, Listen};
@@ -155,7 +156,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
         );
     }
     // The process must exit even if the disk hangs.
-    let shutdown = runtime.spawn(mds.shutdown());
+    let shutdown = runtime.spawn(mds.shutdown().boxed());
     if runtime.block_on(async { tokio::time::timeout(END_LIMIT, shutdown).await }).is_err() {
         tracing::warn!("exiting although disk operations are still running");
     }

@@ -2,6 +2,7 @@
 
 mod watch;
 
+use futures_util::FutureExt;
 use std::sync;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        Tokio::spawn(future)
+        Tokio::spawn(future.boxed())
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -4,6 +4,7 @@
 //! disk space. `bounded`: what is kept for the receivers of snapshots has a limit for each group,
 //! and one for the whole log.
 
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -124,12 +125,15 @@ pub(crate) fn start_checkpoints(
             continue;
         }
         let member = member.clone();
-        tokio::spawn(async move {
-            if let Err(error) = checkpoint(&member, purge).await {
-                tracing::warn!(group = %member.id, %error, "checkpoint was not made");
+        tokio::spawn(
+            async move {
+                if let Err(error) = checkpoint(&member, purge).await {
+                    tracing::warn!(group = %member.id, %error, "checkpoint was not made");
+                }
+                drop(permit);
             }
-            drop(permit);
-        });
+            .boxed(),
+        );
     }
     !pinning.is_empty()
 }
@@ -199,10 +203,13 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
 /// Makes a checkpoint although the last one has the same position. It ends even if the result is
 /// dropped, because no checkpoint may follow an unfinished one.
 pub(crate) async fn repeat_checkpoint(member: Arc<Member>) -> Result<(), RaftError> {
-    let repeating = tokio::spawn(async move {
-        let _one = member.checkpointing.lock().await;
-        member.replica.repeat_checkpoint().await
-    });
+    let repeating = tokio::spawn(
+        async move {
+            let _one = member.checkpointing.lock().await;
+            member.replica.repeat_checkpoint().await
+        }
+        .boxed(),
+    );
     repeating.await.map_err(|error| RaftError::Stopped(error.to_string()))?
 }
 

@@ -8,6 +8,7 @@ mod reads;
 
 pub use reads::{Leadership, ReadLease};
 
+use futures_util::future::BoxFuture;
 use spline_types::Replication;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -458,51 +459,58 @@ impl Group {
     ///
     /// # Errors
     /// `NotLeader`; `Refused` if another change is under way or no member would be left.
-    pub async fn change_members(&self, add: &[NodeId], remove: &[NodeId]) -> Result<(), RaftError> {
-        let status = self.status();
-        if status.role != Role::Leader {
-            return Err(RaftError::NotLeader(status.leader));
-        }
-        self.leave_joint().await?;
-
-        let status = self.status();
-        if !add.is_empty() {
-            self.member.has_grown.store(true, Ordering::Release);
-        }
-        for node in add.iter().filter(|node| !status.voters.contains(node)) {
-            self.renew_for_change().await?;
-            self.member.replica.add_learner(node.0).await?;
-            let now = self.status();
-            if !now.learners.contains(node) && !now.voters.contains(node) {
-                return Err(RaftError::Refused(format!(
-                    "the new member was removed meanwhile, node={node}"
-                )));
+    pub fn change_members<'a>(
+        &'a self,
+        add: &'a [NodeId],
+        remove: &'a [NodeId],
+    ) -> BoxFuture<'a, Result<(), RaftError>> {
+        Box::pin(async move {
+            let status = self.status();
+            if status.role != Role::Leader {
+                return Err(RaftError::NotLeader(status.leader));
             }
-        }
+            self.leave_joint().await?;
 
-        let now = self.status();
-        let mut voters: BTreeSet<u64> = now.voters.iter().chain(add).map(|node| node.0).collect();
-        voters.retain(|node| !remove.contains(&NodeId(*node)));
-        if voters.is_empty() {
-            return Err(RaftError::Refused("a group can not lose its last member".to_owned()));
-        }
-        if now.is_joint || voters != now.voters.iter().map(|node| node.0).collect() {
-            self.renew_for_change().await?;
-            self.member.replica.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
-        }
+            let status = self.status();
+            if !add.is_empty() {
+                self.member.has_grown.store(true, Ordering::Release);
+            }
+            for node in add.iter().filter(|node| !status.voters.contains(node)) {
+                self.renew_for_change().await?;
+                self.member.replica.add_learner(node.0).await?;
+                let now = self.status();
+                if !now.learners.contains(node) && !now.voters.contains(node) {
+                    return Err(RaftError::Refused(format!(
+                        "the new member was removed meanwhile, node={node}"
+                    )));
+                }
+            }
 
-        let left: BTreeSet<u64> = self
-            .status()
-            .learners
-            .iter()
-            .filter(|node| remove.contains(node))
-            .map(|node| node.0)
-            .collect();
-        if !left.is_empty() {
-            self.renew_for_change().await?;
-            self.member.replica.change(ChangeMembers::RemoveNodes(left)).await?;
-        }
-        Ok(())
+            let now = self.status();
+            let mut voters: BTreeSet<u64> =
+                now.voters.iter().chain(add).map(|node| node.0).collect();
+            voters.retain(|node| !remove.contains(&NodeId(*node)));
+            if voters.is_empty() {
+                return Err(RaftError::Refused("a group can not lose its last member".to_owned()));
+            }
+            if now.is_joint || voters != now.voters.iter().map(|node| node.0).collect() {
+                self.renew_for_change().await?;
+                self.member.replica.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
+            }
+
+            let left: BTreeSet<u64> = self
+                .status()
+                .learners
+                .iter()
+                .filter(|node| remove.contains(node))
+                .map(|node| node.0)
+                .collect();
+            if !left.is_empty() {
+                self.renew_for_change().await?;
+                self.member.replica.change(ChangeMembers::RemoveNodes(left)).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Hands leadership to another voter and waits until that one leads.
@@ -510,52 +518,54 @@ impl Group {
     /// # Errors
     /// `NotLeader`; `Refused` if `to` has no vote or does not lead in time. In the second case
     /// an election decides.
-    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
-        let status = self.status();
-        if status.role != Role::Leader {
-            return Err(RaftError::NotLeader(status.leader));
-        }
-        if to == self.member.node {
-            return Ok(());
-        }
-        if !status.voters.contains(&to) {
-            return Err(RaftError::Refused(format!(
-                "leadership can only go to a voter, node={to}"
-            )));
-        }
-
-        // From here on the followers may vote for `to` although this replica's lease still runs, so
-        // it must not read under that lease.
-        self.member.acks.begin_leader_transfer(status.term);
-        self.member.replica.transfer(to.0).await?;
-
-        let mut raft = self.member.raft.clone();
-        let from = self.member.node.0;
-        let term = status.term;
-        let wait = async {
-            loop {
-                let (leader, now) = {
-                    let raft = raft.borrow_and_update();
-                    (raft.current_leader, raft.current_term)
-                };
-                match leader {
-                    Some(leader) if leader == to.0 => return Ok(()),
-                    Some(leader) if leader != from || now > term => {
-                        return Err(RaftError::Refused(format!(
-                            "another leader was elected, leader={leader}"
-                        )));
-                    }
-                    _ => {}
-                }
-                raft.changed()
-                    .await
-                    .map_err(|_| RaftError::Stopped("replica stopped".to_owned()))?;
+    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let status = self.status();
+            if status.role != Role::Leader {
+                return Err(RaftError::NotLeader(status.leader));
             }
-        };
+            if to == self.member.node {
+                return Ok(());
+            }
+            if !status.voters.contains(&to) {
+                return Err(RaftError::Refused(format!(
+                    "leadership can only go to a voter, node={to}"
+                )));
+            }
 
-        let timeout =
-            || RaftError::Refused(format!("leadership was not taken over in time, node={to}"));
-        tokio::time::timeout(TRANSFER_LIMIT, wait).await.unwrap_or_else(|_| Err(timeout()))
+            // From here on the followers may vote for `to` although this replica's lease still runs, so
+            // it must not read under that lease.
+            self.member.acks.begin_leader_transfer(status.term);
+            self.member.replica.transfer(to.0).await?;
+
+            let mut raft = self.member.raft.clone();
+            let from = self.member.node.0;
+            let term = status.term;
+            let wait = async {
+                loop {
+                    let (leader, now) = {
+                        let raft = raft.borrow_and_update();
+                        (raft.current_leader, raft.current_term)
+                    };
+                    match leader {
+                        Some(leader) if leader == to.0 => return Ok(()),
+                        Some(leader) if leader != from || now > term => {
+                            return Err(RaftError::Refused(format!(
+                                "another leader was elected, leader={leader}"
+                            )));
+                        }
+                        _ => {}
+                    }
+                    raft.changed()
+                        .await
+                        .map_err(|_| RaftError::Stopped("replica stopped".to_owned()))?;
+                }
+            };
+
+            let timeout =
+                || RaftError::Refused(format!("leadership was not taken over in time, node={to}"));
+            tokio::time::timeout(TRANSFER_LIMIT, wait).await.unwrap_or_else(|_| Err(timeout()))
+        })
     }
 
     /// Makes a checkpoint now and purges the whole log up to it.

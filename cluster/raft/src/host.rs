@@ -5,6 +5,7 @@
 
 use crate::host_state::HostState;
 use crate::sole_member::{self, SoleMember};
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -163,48 +164,56 @@ impl RaftHost {
         clippy::unused_async,
         reason = "needs a runtime for its clock; callers must not rely on it being quick"
     )]
-    pub async fn open(config: RaftConfig, metrics: &mut Registry) -> Result<RaftHost, RaftError> {
-        let openraft = Arc::new(openraft_config(&config)?);
-        let timing = Timing {
-            heartbeat: config.heartbeat,
-            election_min: config.election_min,
-            lease: config.election_max,
-        };
+    pub fn open(
+        config: RaftConfig,
+        metrics: &mut Registry,
+    ) -> BoxFuture<'_, Result<RaftHost, RaftError>> {
+        Box::pin(async move {
+            let openraft = Arc::new(openraft_config(&config)?);
+            let timing = Timing {
+                heartbeat: config.heartbeat,
+                election_min: config.election_min,
+                lease: config.election_max,
+            };
 
-        // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but other
-        // hosts of the same process may.
-        let wal_config = WalConfig { level: config.level.clone(), ..config.wal.clone() };
-        let wal = Wal::open(&config.dir, wal_config, metrics);
-        let (wal, _recovered) = wal.map_err(std::io::Error::other)?;
+            // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but other
+            // hosts of the same process may.
+            let wal_config = WalConfig { level: config.level.clone(), ..config.wal.clone() };
+            let wal = Wal::open(&config.dir, wal_config, metrics);
+            let (wal, _recovered) = wal.map_err(std::io::Error::other)?;
 
-        let metrics = Arc::new(Metrics::register(metrics));
-        let share = proposal_quota::share(config.wal.queue_bytes);
-        let runtime =
-            config.wal.queue.as_ref().map_or_else(Handle::current, |queue| queue.runtime().clone());
-        let state = Arc::new(HostState {
-            id: config.host,
-            timing,
-            checkpoint_log_bytes: config.checkpoint_log_bytes,
-            is_batching: config.is_batching,
-            request_quota: RequestQuota::new(share, wal.clone()),
-            wal,
-            level: config.level,
-            peers: Arc::new(Peers::new(config.identity, config.peer_role, metrics.clone())),
-            health: Arc::default(),
-            wake: Arc::default(),
-            quota: Arc::new(ProposalQuota::new(share)),
-            metrics,
-            throttle: Arc::new(Throttle::new(config.snapshot_bytes_per_second)),
-            openraft,
-            runtime,
-            tracker: Arc::default(),
-            members: RwLock::default(),
-            changing: tokio::sync::Mutex::new(()),
-        });
+            let metrics = Arc::new(Metrics::register(metrics));
+            let share = proposal_quota::share(config.wal.queue_bytes);
+            let runtime = config
+                .wal
+                .queue
+                .as_ref()
+                .map_or_else(Handle::current, |queue| queue.runtime().clone());
+            let state = Arc::new(HostState {
+                id: config.host,
+                timing,
+                checkpoint_log_bytes: config.checkpoint_log_bytes,
+                is_batching: config.is_batching,
+                request_quota: RequestQuota::new(share, wal.clone()),
+                wal,
+                level: config.level,
+                peers: Arc::new(Peers::new(config.identity, config.peer_role, metrics.clone())),
+                health: Arc::default(),
+                wake: Arc::default(),
+                quota: Arc::new(ProposalQuota::new(share)),
+                metrics,
+                throttle: Arc::new(Throttle::new(config.snapshot_bytes_per_second)),
+                openraft,
+                runtime,
+                tracker: Arc::default(),
+                members: RwLock::default(),
+                changing: tokio::sync::Mutex::new(()),
+            });
 
-        state.runtime.spawn(ticker::run(Arc::downgrade(&state)));
-        state.runtime.spawn(leader_transfer::run(Arc::downgrade(&state)));
-        Ok(RaftHost(state))
+            state.runtime.spawn(ticker::run(Arc::downgrade(&state)).boxed());
+            state.runtime.spawn(leader_transfer::run(Arc::downgrade(&state)).boxed());
+            Ok(RaftHost(state))
+        })
     }
 
     /// From now on, the log leaves large data of commands to `blob_store`. Must be called before
@@ -225,14 +234,17 @@ impl RaftHost {
     ) -> BoxFuture<'_, Result<Group, RaftError>> {
         let host = self.0.clone();
         // openraft starts its tasks on the runtime that calls it.
-        let starting = self.0.runtime.spawn(async move {
-            let _one = host.changing.lock().await;
-            if host.member(id).is_some() {
-                return Err(RaftError::AlreadyStarted(id.0));
+        let starting = self.0.runtime.spawn(
+            async move {
+                let _one = host.changing.lock().await;
+                if host.member(id).is_some() {
+                    return Err(RaftError::AlreadyStarted(id.0));
+                }
+                let (raft, parts) = host.start_raft(id, node, machine).await?;
+                Ok(host.enter(id, node, Arc::new(raft), parts))
             }
-            let (raft, parts) = host.start_raft(id, node, machine).await?;
-            Ok(host.enter(id, node, Arc::new(raft), parts))
-        });
+            .boxed(),
+        );
         // An `async fn` is compiled in each crate that awaits it, and with it all of openraft.
         Box::pin(
             async move { starting.await.map_err(|error| RaftError::Stopped(error.to_string()))? },

@@ -4,6 +4,7 @@
 //! Made by `host`, and read by `ticker` and `leader_transfer`. A group's own state is in
 //! `hosted_replica`.
 
+use futures_util::FutureExt;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
@@ -194,7 +195,7 @@ impl HostState {
         };
         let member = Arc::new(Member::new(host, id, node, replica, log, acks, receivers, promise));
 
-        tokio::spawn(watch(Arc::downgrade(&member), core, machine));
+        tokio::spawn(watch(Arc::downgrade(&member), core, machine).boxed());
         self.members.write().unwrap_or_else(PoisonError::into_inner).insert(id, member.clone());
         self.wake.notify_one();
         Group { member, wal: self.wal.clone(), quota: self.quota.clone() }

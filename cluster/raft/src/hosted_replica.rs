@@ -204,11 +204,14 @@ impl Member {
         let vote = Vote { leader_id: leader, committed: true };
         let append = AppendRequest { vote, prev_log_id, leader_commit, entries: Vec::new() };
         let member = Arc::clone(self);
-        tokio::spawn(async move {
-            // After a refusal, the next heartbeat or the next leader commits.
-            let _ = member.replica.append(append).await;
-            member.is_committing.store(false, Ordering::Release);
-        });
+        tokio::spawn(
+            async move {
+                // After a refusal, the next heartbeat or the next leader commits.
+                let _ = member.replica.append(append).await;
+                member.is_committing.store(false, Ordering::Release);
+            }
+            .boxed(),
+        );
     }
 
     /// What this replica holds back as a follower; `None` if its host does not batch.

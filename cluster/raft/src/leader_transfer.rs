@@ -4,6 +4,7 @@
 //! before it steps down, so on a disk that hangs it remains leader. [`Member::is_withdrawn`]
 //! therefore says outside of openraft that a replica serves nothing.
 
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -148,6 +149,6 @@ fn try_transfer(
     member.acks.begin_leader_transfer(raft.current_term);
     let member = member.clone();
     // If it fails, an election decides: this replica sends no more heartbeats.
-    tokio::spawn(async move { drop(member.replica.transfer(target.0).await) });
+    tokio::spawn(async move { drop(member.replica.transfer(target.0).await) }.boxed());
     true
 }

@@ -10,6 +10,7 @@
 //! others wait. A round that takes longer than `ROUND_WAIT` is not waited for, so that a group
 //! without a majority does not stop the other groups.
 
+use futures_util::FutureExt as _;
 use std::iter::Peekable;
 use std::sync::Arc;
 
@@ -49,7 +50,7 @@ pub(crate) fn start(
     metrics: Arc<Metrics>,
 ) -> mpsc::Sender<Proposal> {
     let (queue, proposals) = mpsc::channel(QUEUE);
-    tokio::spawn(run(replica, tracker, metrics, proposals));
+    tokio::spawn(run(replica, tracker, metrics, proposals).boxed());
     queue
 }
 

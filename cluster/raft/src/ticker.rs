@@ -13,6 +13,7 @@
 //! first, and only while a majority can be reached. After a start, a group whose last vote made
 //! this node the leader asks at once.
 
+use futures_util::FutureExt;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
@@ -115,7 +116,7 @@ impl Clock {
         }
 
         for (peer, led) in followers {
-            tokio::spawn(heartbeats::send(host.peers.peer(peer), led, host.timing.lease));
+            tokio::spawn(heartbeats::send(host.peers.peer(peer), led, host.timing.lease).boxed());
         }
 
         if now >= self.next_greeting {
@@ -141,7 +142,7 @@ impl Clock {
 /// it can not reach. For example, a leader may be heard although clients could not reach it.
 fn greet_peers(host: &HostState, members: &[Arc<Member>]) {
     for peer in voter_hosts(host, members) {
-        tokio::spawn(heartbeats::greet(host.peers.peer(peer), GREET_EVERY));
+        tokio::spawn(heartbeats::greet(host.peers.peer(peer), GREET_EVERY).boxed());
     }
     host.metrics.peers_lost.set(host.peers.lost().len() as i64);
 }

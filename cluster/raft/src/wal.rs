@@ -34,6 +34,7 @@ mod segments;
 mod state;
 pub mod sync_latency;
 
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
@@ -127,7 +128,7 @@ impl Wal {
             cursor: found.cursor,
             queue: queue.clone(),
         };
-        queue.runtime().spawn(committer.run());
+        queue.runtime().spawn(committer.run().boxed());
 
         let preparer = SegmentPreparer {
             shared: shared.clone(),
@@ -154,7 +155,7 @@ impl Wal {
                 self.open
                     .queue
                     .runtime()
-                    .spawn(blob_writer::run(shared.clone(), blob_store.clone()));
+                    .spawn(blob_writer::run(shared.clone(), blob_store.clone()).boxed());
             }
         }
     }

@@ -21,6 +21,7 @@ mod tasks;
 pub use config::Config;
 
 use anyhow::Context;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use spline_backup::Stores;
@@ -93,14 +94,17 @@ impl Worker {
 
         let stop = CancellationToken::new();
         let mut serving = JoinSet::new();
-        serving.spawn(service::under_policy(
-            Arc::clone(&shared),
-            advertised,
-            listener::run(Arc::clone(&shared), socket),
-        ));
-        serving.spawn(backup_layers::forget_ended(Arc::clone(&shared)));
+        serving.spawn(
+            service::under_policy(
+                Arc::clone(&shared),
+                advertised,
+                listener::run(Arc::clone(&shared), socket),
+            )
+            .boxed(),
+        );
+        serving.spawn(backup_layers::forget_ended(Arc::clone(&shared)).boxed());
         let for_sites = config.site_listen.unwrap_or((listen.ip(), mirrors::PORT).into());
-        serving.spawn(mirrors::run(Arc::clone(&shared), for_sites, advertised.ip()));
+        serving.spawn(mirrors::run(Arc::clone(&shared), for_sites, advertised.ip()).boxed());
         let working = JoinSet::from_iter([service::run(shared, config.tasks, stop.clone())]);
 
         Ok(Self { address, stop, working, serving })

@@ -6,6 +6,7 @@
 
 use crate::Shared;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_trust::{ACCEPT_PAUSE, Role, Stream};
 use spline_types::{Access, ChunkOp, Fault, Invalid, Level, TenantId, Unavailable};
@@ -45,15 +46,18 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
             Ok(stream) => {
                 let peer = stream.peer().address;
                 let (shared, budgets) = (Arc::clone(&shared), Arc::clone(&budgets));
-                connections.spawn(async move {
-                    match serve(&shared, &budgets, stream).await {
-                        Ok(()) => {}
-                        Err(WireError::NotForUs { reason }) => {
-                            tracing::warn!(%peer, reason, "connection refused")
+                connections.spawn(
+                    async move {
+                        match serve(&shared, &budgets, stream).await {
+                            Ok(()) => {}
+                            Err(WireError::NotForUs { reason }) => {
+                                tracing::warn!(%peer, reason, "connection refused")
+                            }
+                            Err(error) => tracing::info!(%peer, %error, "connection ended"),
                         }
-                        Err(error) => tracing::info!(%peer, %error, "connection ended"),
                     }
-                });
+                    .boxed(),
+                );
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept a connection");

@@ -17,6 +17,7 @@ mod server;
 mod site;
 
 use crate::Shared;
+use futures_util::FutureExt;
 use mds_calls::MirrorMds;
 use site::{Site, Sites};
 use spline_rpc::mds as pb;
@@ -108,5 +109,5 @@ fn follow(services: &Arc<Services>, calls: &mut HashMap<String, Calls>, orders: 
 fn spawn<T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(tokio::spawn(task))
+    AbortOnDropHandle::new(tokio::spawn(task.boxed()))
 }

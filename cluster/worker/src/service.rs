@@ -17,6 +17,7 @@ pub(crate) use store_watch::Sightings;
 
 use crate::Shared;
 use attempt::Attempt;
+use futures_util::FutureExt;
 use spline_rpc::mds as pb;
 use spline_rpc::policy_follower;
 use std::collections::HashMap;
@@ -128,14 +129,17 @@ impl Work {
             if !self.runs(order.task, order.attempt) {
                 let task = order.task;
                 let attempt = Arc::new(Attempt::of(&order));
-                let handle = tokio::spawn(Arc::clone(&attempt).run(Arc::clone(shared), order));
+                let handle =
+                    tokio::spawn(Arc::clone(&attempt).run(Arc::clone(shared), order).boxed());
                 self.attempts.insert(task, (attempt, AbortOnDropHandle::new(handle)));
             }
         }
         for asked in reply.questions {
             let entry = self.questions.entry(asked.id);
             entry.or_insert_with(|| {
-                AbortOnDropHandle::new(tokio::spawn(store_query::run(Arc::clone(shared), asked)))
+                AbortOnDropHandle::new(tokio::spawn(
+                    store_query::run(Arc::clone(shared), asked).boxed(),
+                ))
             });
         }
     }

@@ -8,6 +8,7 @@ use crate::memfd::Mapped;
 use crate::pair::{Member, Mount, Role, Starter};
 use crate::{cluster, direct_path, sys};
 use anyhow::Context;
+use futures_util::FutureExt;
 use rustix::process::{getgid, getuid};
 use spline_client::ClientConfig;
 use spline_fileclient::{End, Event, Locator, Settings, Target};
@@ -46,7 +47,7 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
     let (invalidations, queued) = mpsc::channel(UNFINISHED_MAX);
     watch_for_end(Arc::clone(&descriptor), event_sender.clone())?;
     let starter = Starter::new(mount.clone(), Role::Holder, descriptors);
-    let link = tokio::spawn(HolderLink::new(queued, event_sender).run(socket, starter));
+    let link = tokio::spawn(HolderLink::new(queued, event_sender).run(socket, starter).boxed());
     let device =
         Device::new(descriptor, Root(Ino(mount.root)), inbox, outbox, events, invalidations);
 
@@ -84,16 +85,22 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
 
 fn watch_for_end(device: Arc<AsyncFd<OwnedFd>>, events: UnboundedSender<Event>) -> io::Result<()> {
     let (mut terminate, stops) = (signal(SignalKind::terminate())?, events.clone());
-    tokio::spawn(async move {
-        terminate.recv().await;
-        let _ = stops.send(Event::Stop);
-    });
+    tokio::spawn(
+        async move {
+            terminate.recv().await;
+            let _ = stops.send(Event::Stop);
+        }
+        .boxed(),
+    );
 
     // The unmount does not make the device readable.
-    tokio::spawn(async move {
-        if device.ready(Interest::ERROR).await.is_ok() {
-            let _ = events.send(Event::Unmounted);
+    tokio::spawn(
+        async move {
+            if device.ready(Interest::ERROR).await.is_ok() {
+                let _ = events.send(Event::Unmounted);
+            }
         }
-    });
+        .boxed(),
+    );
     Ok(())
 }

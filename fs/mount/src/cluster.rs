@@ -3,6 +3,7 @@
 //! Called by the command and the client, never by the holder. Must not know FUSE.
 
 use anyhow::bail;
+use futures_util::FutureExt;
 use spline_fileclient::{Admin, AdminError, LocateError, Locator, Target};
 use spline_files::{DirectoryPath, Errno, Ino};
 use spline_rpc::policy_follower::{self, Process};
@@ -29,7 +30,7 @@ pub(crate) fn prepare(given: &[String], trust_dir: &Path) -> anyhow::Result<Vec<
 
 /// Keeps the policy up to date, which tells the file servers that are revoked.
 pub(crate) fn follow_policy(locator: &Locator) {
-    tokio::spawn(policy_follower::follow(locator.leader(), process(locator)));
+    tokio::spawn(policy_follower::follow(locator.leader(), process(locator)).boxed());
 }
 
 /// Like a command, a mount ends without notice, so the cluster must not wait for its reports.

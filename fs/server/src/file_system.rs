@@ -26,6 +26,7 @@ use crate::storage::{self, StorageError, VolumeIo};
 use crate::tier_link::{TierLink, TierStatus};
 use crate::volume::Volume;
 use engine::Engine;
+use futures_util::FutureExt;
 use shared::Shared;
 use spline_files::limits::MOUNTS_MAX;
 use spline_files::{Origin, Usage};
@@ -157,11 +158,14 @@ impl FileSystem {
         // The thread may be blocked on a page, and then can neither report nor stop by itself.
         let (end_of_io, stopped) = (io.end_on_drop(), stop.clone());
         let watchdog = report_blocked_thread(publish.clone());
-        tokio::spawn(async move {
-            stopped.run_until_cancelled(watchdog).await;
-            sleep(STOP_LIMIT).await;
-            drop(end_of_io);
-        });
+        tokio::spawn(
+            async move {
+                stopped.run_until_cancelled(watchdog).await;
+                sleep(STOP_LIMIT).await;
+                drop(end_of_io);
+            }
+            .boxed(),
+        );
 
         let thread = Thread { io, opening, inbox, stop: stop.clone(), publish };
         let stop_at_end = stop.clone().drop_guard();
@@ -240,13 +244,13 @@ impl Thread {
         let _end_of_io = self.io.end_on_drop();
 
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(committer::run(shared.clone()));
-        tasks.spawn_local(cleaner::run(shared.clone()));
-        tasks.spawn_local(tier::run_moves(shared.clone()));
-        tasks.spawn_local(tier::run_deletion(shared.clone()));
-        tasks.spawn_local(tier::copy_back(shared.clone()));
-        tasks.spawn_local(ticker::prove(shared.clone()));
-        tasks.spawn_local(ticker::run(shared.clone(), self.publish.clone()));
+        tasks.spawn_local(committer::run(shared.clone()).boxed_local());
+        tasks.spawn_local(cleaner::run(shared.clone()).boxed_local());
+        tasks.spawn_local(tier::run_moves(shared.clone()).boxed_local());
+        tasks.spawn_local(tier::run_deletion(shared.clone()).boxed_local());
+        tasks.spawn_local(tier::copy_back(shared.clone()).boxed_local());
+        tasks.spawn_local(ticker::prove(shared.clone()).boxed_local());
+        tasks.spawn_local(ticker::run(shared.clone(), self.publish.clone()).boxed_local());
 
         let end = tokio::select! {
             end = self.obey(&shared) => end,
@@ -283,9 +287,9 @@ impl Thread {
                     None => break End::Stopped,
                     Some(Command::Admit(..)) if tasks.len() >= CONNECTIONS_MAX => {}
                     Some(Command::Admit(stream, admission)) => {
-                        tasks.spawn_local(connection::serve(shared.clone(), *stream, admission));
+                        tasks.spawn_local(connection::serve(shared.clone(), *stream, admission).boxed_local());
                     }
-                    Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant))),
+                    Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant).boxed_local())),
                 },
             }
         };

@@ -7,6 +7,7 @@ use crate::file_system::FileSystem;
 use crate::memory_shares::{MemoryShare, MemoryShares};
 use crate::rights::{Admission, Rights};
 use crate::service::{Service, SnapshotId};
+use futures_util::FutureExt;
 use spline_files::{Preamble, VERSIONS};
 use spline_trust::{Acceptor, ConnectionLimits, PeerKind, Refusal, Role, Stream};
 use spline_types::{Era, Level, TenantId, VolumeId};
@@ -39,13 +40,13 @@ pub(crate) async fn run(service: Arc<Service>, listener: TcpListener) {
         };
         if let Some(rights) = Rights::of(&peer) {
             let share = peer.host().and_then(|host| host.prefix()).map(|it| shares.join(it));
-            arrivals.spawn(pass_on(Arc::clone(&service), stream, rights, share));
+            arrivals.spawn(pass_on(Arc::clone(&service), stream, rights, share).boxed());
             continue;
         }
 
         count_rejection(&stream);
         if rejections.len() < REJECTIONS_MAX {
-            rejections.spawn(reject(stream));
+            rejections.spawn(reject(stream).boxed());
         }
     }
 }

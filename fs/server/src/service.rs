@@ -18,6 +18,7 @@ pub(crate) use snapshots::SnapshotId;
 
 use crate::metrics::Metrics;
 use assignments::Assignments;
+use futures_util::FutureExt;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use session::Session;
@@ -136,7 +137,7 @@ impl Service {
                             fence_every: self.fence_every,
                             metrics: Arc::clone(&self.metrics),
                         };
-                        sessions.spawn(session.run());
+                        sessions.spawn(session.run().boxed());
                     }
                 }
                 Err(failure) => {

@@ -20,6 +20,7 @@ use super::{
 use crate::config::Config;
 use bytes::Bytes;
 use fanout::Chunks;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use handover::Handover;
 use lease_renewal::Leases;
@@ -538,7 +539,7 @@ impl Engine for ClusterEngine {
         if self.session.is_new() {
             let session = Arc::clone(&self.session);
             // Ends with the session at the latest.
-            tokio::spawn(async move { session.settle().await });
+            tokio::spawn(async move { session.settle().await }.boxed());
         }
     }
 

@@ -5,6 +5,7 @@ use super::report::Report;
 use crate::engine::EngineAnswer;
 use crate::session::repeater::{CopyError, Repeater, request};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use prometheus_client::metrics::counter::Counter;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{BlockOp, ByteRange, Fault};
@@ -158,9 +159,10 @@ impl Pieces<'_> {
         self.until_at_most(DEPTH - 1).await?;
 
         let repeater = Arc::clone(self.repeater);
-        self.running.spawn(async move {
-            repeater.copy(piece).await.inspect_err(|error| repeater.fail(*error))
-        });
+        self.running.spawn(
+            async move { repeater.copy(piece).await.inspect_err(|error| repeater.fail(*error)) }
+                .boxed(),
+        );
         Ok(())
     }
 

@@ -5,6 +5,7 @@ use super::report::Stop;
 use crate::engine::{Content, OpenError, OpenOptions};
 use crate::session::registry::{HeldSession, Registry};
 use crate::session::{Access, Caller, MemberKind, Membership, Order, Session, aliases};
+use futures_util::FutureExt;
 use rustix::event::{EventfdFlags, eventfd};
 use spline_link::InstanceId;
 use spline_types::VolumeName;
@@ -122,7 +123,7 @@ impl Participant {
         drop(self);
         if let Some(joined) = session.idle_since().filter(|it| *it == 1 || session.is_over()) {
             let closed =
-                tokio::spawn(async move { registry.close_if_idle(&session, joined).await });
+                tokio::spawn(async move { registry.close_if_idle(&session, joined).await }.boxed());
             // A volume that hangs shows in the gateway's status.
             let _ = tokio::time::timeout(CLOSE_LIMIT, closed).await;
         }

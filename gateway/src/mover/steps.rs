@@ -23,6 +23,7 @@ use crate::session::repeater::{
 };
 use crate::session::{Order, Session};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use spline_types::{BlockOp, ByteRange, DiskTraits, MoveId, MoveRecord, Origin, Redirect};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -353,10 +354,13 @@ impl<'a> Steps<'a> {
         drop(held);
 
         let ended = Arc::clone(&self.source);
-        tokio::spawn(async move {
-            ended.deserted().await;
-            drop(requests);
-        });
+        tokio::spawn(
+            async move {
+                ended.deserted().await;
+                drop(requests);
+            }
+            .boxed(),
+        );
         switched.map_err(|error| Stop::Interrupted(format!("the switch is in doubt: {error}")))
     }
 

@@ -1,6 +1,7 @@
 //! Tries the cluster's wrapping keys, so that the metadata server knows which ones this host lacks
 //! before a guest needs them. No key is kept.
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use spline_keys::{KeyDir, KeyId};
 use spline_rpc::mds as pb;
@@ -37,7 +38,8 @@ impl KeyChecks {
     /// Checks these keys if that is due. A key that hangs does not hold up the caller.
     pub(super) async fn advance(&mut self, round: u64, keys: &[pb::NamedKey]) {
         if self.running.is_none() && self.last.as_ref().is_none_or(|it| it.is_over(round, keys)) {
-            self.running = Some(tokio::spawn(check(self.dir.clone(), round, keys.to_vec())));
+            self.running =
+                Some(tokio::spawn(check(self.dir.clone(), round, keys.to_vec()).boxed()));
         }
         if let Some(running) = &mut self.running
             && let Ok(ended) = tokio::time::timeout(PATIENCE, running).await

@@ -6,6 +6,7 @@
 
 use crate::session::Order;
 use crate::session::registry::Registry;
+use futures_util::FutureExt;
 use spline_process::watchdog::Watchdog;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -41,7 +42,7 @@ pub(crate) async fn feed(watchdog: Watchdog, registry: Arc<Registry>, gone: Canc
 /// Requests that wait for the cluster or a disk do not count, because another gateway could not
 /// answer them sooner.
 pub(crate) async fn progress(registry: &Registry) {
-    let _ = tokio::spawn(async {}).await;
+    let _ = tokio::spawn(async {}.boxed()).await;
     for session in registry.sessions() {
         for orders in session.links_orders() {
             let (probe, answered) = oneshot::channel();

@@ -15,6 +15,7 @@ use crate::metrics::Metrics;
 use crate::session::admission::Admission;
 use crate::session::{Access, Caller, Loans, Membership, Session};
 use crate::session::{MemberKind, PartedSocket};
+use futures_util::FutureExt;
 pub(crate) use handover::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
 use std::collections::HashMap;
@@ -453,7 +454,7 @@ impl Registry {
                 () = registry.leaving.cancelled() => {}
             }
             drop(parted);
-        });
+        }.boxed());
     }
 
     /// Closes a session, unless a link has joined since [`Session::idle_since`] returned `joined`.

@@ -12,6 +12,7 @@
 mod queue;
 
 use crate::metrics::VolumeMetrics;
+use futures_util::FutureExt;
 use queue::{Client, Next, Queue};
 use spline_types::{BlockOp, BlockRequest, VolumeLimits};
 use std::collections::HashMap;
@@ -74,7 +75,7 @@ impl Throttle {
         }
         state.queue.push(client, bytes, ticket);
         if !std::mem::replace(&mut state.is_running, true) {
-            tokio::spawn(Arc::clone(self).run());
+            tokio::spawn(Arc::clone(self).run().boxed());
         }
         false
     }

@@ -5,6 +5,7 @@
 //! killed when it is dropped, so that a failed upgrade leaves no process behind.
 
 use super::launch::Launch;
+use futures_util::FutureExt;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -64,7 +65,7 @@ impl Child {
         let group = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         let tail = Tail::default();
         let said = process.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        let relay = tokio::spawn(relay(said, Arc::clone(&tail)));
+        let relay = tokio::spawn(relay(said, Arc::clone(&tail)).boxed());
         Ok(Self { process, group, tail, relay })
     }
 

@@ -14,6 +14,7 @@ use crate::engine::{Engine, OpenError};
 use crate::link::{self, Links};
 use crate::session::Session;
 use crate::session::registry::HeldSession;
+use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
@@ -60,7 +61,7 @@ impl Reopening {
         for session in sessions {
             session.lifecycle.begin_doubt();
             let this = self.clone();
-            self.under_way.spawn(async move { this.reopen(&session).await });
+            self.under_way.spawn(async move { this.reopen(&session).await }.boxed());
         }
     }
 

@@ -12,6 +12,8 @@ pub use confined_hosts::ConnectionLimits;
 
 use crate::{Peer, RateLimit, Refusal, Stream, Trust, socket_owner};
 use confined_hosts::ConfinedHosts;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use new_connection::NewConnection;
 use pending_pool::{PendingPool, Source};
 use std::io;
@@ -97,14 +99,16 @@ impl Acceptor {
     }
 
     /// The next connection that has sent something and whose other end is known. Cancel safe.
-    pub async fn accept(&mut self) -> (Stream, Peer) {
-        loop {
-            match self.try_accept().await {
-                Ok(accepted) => return accepted,
-                Err(error) => tracing::warn!(%error, "could not accept a connection"),
+    pub fn accept(&mut self) -> BoxFuture<'_, (Stream, Peer)> {
+        Box::pin(async move {
+            loop {
+                match self.try_accept().await {
+                    Ok(accepted) => return accepted,
+                    Err(error) => tracing::warn!(%error, "could not accept a connection"),
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-        }
+        })
     }
 
     /// Like [`accept`](Self::accept), for a server that can free descriptors itself.
@@ -165,7 +169,8 @@ impl Acceptor {
         let handshakes = is_limited.then(|| Arc::clone(&self.handshakes));
         self.arrivals.spawn(
             NewConnection { trust: self.trust.clone(), here, there, source, handshakes }
-                .admit(tcp, permit),
+                .admit(tcp, permit)
+                .boxed(),
         );
     }
 

@@ -6,7 +6,6 @@
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::wait_until;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_types::Level;
 use std::collections::BTreeSet;

@@ -6,6 +6,7 @@
 use super::directory::{CHUNKSERVERS, DevDir, MDS};
 use crate::mds_connection;
 use anyhow::{Context, bail};
+use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -164,7 +165,7 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
         let number = at + 1;
         let data_dir = dir.data(&DevDir::chunkserver(number))?;
         if !data_dir.join("raft").exists() {
-            tokio::spawn(give_up_lost(state.mds, *listen));
+            tokio::spawn(give_up_lost(state.mds, *listen).boxed());
         }
         let settings = json!({
             "data_dir": data_dir,
@@ -175,13 +176,16 @@ async fn start_chunkservers(dir: &DevDir) -> anyhow::Result<Vec<(Chunkserver, Re
             "log_segment": "32M",
         });
         let config: spline_chunkserver::Config = config(settings)?;
-        starting.push(tokio::spawn(async move {
-            let mut registry = Registry::default();
-            let started = Chunkserver::start(config, &mut registry).await;
-            let started =
-                started.with_context(|| format!("can not start a chunkserver: number={number}"));
-            started.map(|chunkserver| (chunkserver, registry))
-        }));
+        starting.push(tokio::spawn(
+            async move {
+                let mut registry = Registry::default();
+                let started = Chunkserver::start(config, &mut registry).await;
+                let started = started
+                    .with_context(|| format!("can not start a chunkserver: number={number}"));
+                started.map(|chunkserver| (chunkserver, registry))
+            }
+            .boxed(),
+        ));
     }
 
     let mut started = Vec::new();

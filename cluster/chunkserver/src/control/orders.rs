@@ -18,6 +18,7 @@ use crate::replica::scrub::Scrub;
 use crate::replica::server_state::ServerState;
 use crate::state_machine::command::Command;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use snapshot_orders::AppliedOrders;
 use spline_raft::SoleMember;
 use spline_raft::{Group, NodeId, RaftError, Role};
@@ -284,13 +285,16 @@ impl OrderExecutor {
         let running = self.running.clone();
         let changed = Arc::clone(&self.changed);
         let applied = Arc::clone(&self.status.eras);
-        self.tasks.spawn(async move {
-            let is_done = applied.execute(&copyset, orders).await;
-            running.end(id, Work::Eras);
-            if is_done {
-                changed.notify_one();
+        self.tasks.spawn(
+            async move {
+                let is_done = applied.execute(&copyset, orders).await;
+                running.end(id, Work::Eras);
+                if is_done {
+                    changed.notify_one();
+                }
             }
-        });
+            .boxed(),
+        );
     }
 
     async fn assign(&mut self, assignment: &Assignment) {
@@ -364,7 +368,7 @@ impl OrderExecutor {
                 ),
             }
             running.end(id, Work::Salvage);
-        });
+        }.boxed());
     }
 
     /// Creates an empty replica if its id was never here, and if it is being added or is one of the
@@ -410,21 +414,24 @@ impl OrderExecutor {
 
             let copysets = Arc::clone(&self.copysets);
             let running = self.running.clone();
-            self.tasks.spawn(async move {
-                match copysets.remove(id).await {
-                    Ok(()) => tracing::info!(
-                        copyset = %id, %replica, "replica deleted, it is no longer a member"
-                    ),
-                    Err(error) => {
-                        tracing::error!(
-                            copyset = %id,
-                            error = format!("{error:#}"),
-                            "could not delete a replica"
-                        );
+            self.tasks.spawn(
+                async move {
+                    match copysets.remove(id).await {
+                        Ok(()) => tracing::info!(
+                            copyset = %id, %replica, "replica deleted, it is no longer a member"
+                        ),
+                        Err(error) => {
+                            tracing::error!(
+                                copyset = %id,
+                                error = format!("{error:#}"),
+                                "could not delete a replica"
+                            );
+                        }
                     }
+                    running.end(id, Work::Removal);
                 }
-                running.end(id, Work::Removal);
-            });
+                .boxed(),
+            );
         }
     }
 
@@ -485,7 +492,7 @@ impl OrderExecutor {
                         );
                     }
                 }
-            });
+            }.boxed());
         }
         self.stale_learners = stale_learners;
     }
@@ -535,14 +542,19 @@ impl OrderExecutor {
         }
 
         let running = self.running.clone();
-        self.tasks.spawn(async move {
-            if let Err(fault) = copyset.propose(Command::DeleteVolume(volume), Bytes::new()).await {
-                tracing::info!(
-                    copyset = %id, %volume, %fault, "could not remove a deleted volume yet"
-                );
+        self.tasks.spawn(
+            async move {
+                if let Err(fault) =
+                    copyset.propose(Command::DeleteVolume(volume), Bytes::new()).await
+                {
+                    tracing::info!(
+                        copyset = %id, %volume, %fault, "could not remove a deleted volume yet"
+                    );
+                }
+                running.end(id, Work::Space);
             }
-            running.end(id, Work::Space);
-        });
+            .boxed(),
+        );
     }
 
     /// Runs `work` on a copyset's group, unless other work of that kind is under way.
@@ -574,7 +586,7 @@ impl OrderExecutor {
             if outcome.is_ok() && kind == Work::Members {
                 changed.notify_one();
             }
-        });
+        }.boxed());
     }
 
     /// If an entry here waits for disk space, clients of this leader wait too. So a replica that

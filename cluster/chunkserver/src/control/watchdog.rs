@@ -4,6 +4,7 @@
 //! Runs on another thread. It only reports: the followers elect new leaders by their timeouts. Must
 //! not know: what the thread does.
 
+use futures_util::FutureExt;
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub(crate) async fn watch(io: Handle, stalled: Gauge<f64, AtomicU64>) {
     loop {
         sleep(PERIOD).await;
         let asked = Instant::now();
-        let mut answer = io.spawn(async {});
+        let mut answer = io.spawn(async {}.boxed());
         // The first period does not count, because the whole process may have been suspended in it.
         if timeout(PERIOD, &mut answer).await.is_ok() {
             continue;

@@ -502,8 +502,9 @@ async fn call(
     // connections that break off.
     let caller = caller.clone();
     let deadline = Instant::now() + limit;
-    let called =
-        tokio::spawn(async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await });
+    let called = tokio::spawn(
+        async move { caller.call(Kind::ChunkRequest, meta, payload, deadline).await }.boxed(),
+    );
     let frame = called
         .await
         .ok()

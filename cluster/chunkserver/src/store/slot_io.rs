@@ -36,6 +36,7 @@ use checksum_cache::{ChecksumCache, PAGE_COST};
 use checksum_log::ChecksumLog;
 use flush_holds::Holds;
 use flusher::{Barrier, Flusher, ROUND_BLOCKS, ROUND_CHECKSUMS, ROUND_PAGES};
+use futures_util::FutureExt;
 use futures_util::future::{join, try_join_all};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -203,7 +204,7 @@ impl SlotIo {
             waits: ShortageWaits::default(),
             holds: Arc::default(),
         });
-        io.queue.runtime().spawn(Flusher::new(Arc::clone(&io), log).run());
+        io.queue.runtime().spawn(Flusher::new(Arc::clone(&io), log).run().boxed());
         Ok(io)
     }
 

@@ -5,6 +5,7 @@ use crate::mds_types::RouteUpdate;
 use crate::retry::{Answer, Outcome};
 use bytes::Bytes;
 use fnv::FnvHashMap;
+use futures_util::FutureExt;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
@@ -129,7 +130,7 @@ impl Chunkservers {
             .iter()
             .find(|((address, of, _), caller)| (*address, *of) == (to, role) && caller.is_up());
         let Some((_, other)) = other else { return own };
-        tokio::spawn(async move { own.connect(deadline).await });
+        tokio::spawn(async move { own.connect(deadline).await }.boxed());
         other.clone()
     }
 

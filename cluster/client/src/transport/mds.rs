@@ -18,6 +18,7 @@ use crate::mds_types::{
 };
 use crate::metrics::Metrics;
 use cluster_pin::ClusterPin;
+use futures_util::future::BoxFuture;
 use gateway_nonce::GatewayNonce;
 use newest_revision::{NewestRevision, Revision};
 use spline_keys::{KeyDir, WrappedKey};
@@ -303,12 +304,18 @@ impl Mds {
         self.ask("testify", pb::recovery::Testify, request).await.map(drop)
     }
 
-    pub(crate) async fn close(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
-        self.given_back.store(false, Ordering::Release);
-        let request = pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get() };
-        self.ask("close", pb::sessions::Close, request).await?;
-        self.given_back.store(true, Ordering::Release);
-        Ok(())
+    pub(crate) fn close(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+    ) -> BoxFuture<'_, Result<(), MetaError>> {
+        Box::pin(async move {
+            self.given_back.store(false, Ordering::Release);
+            let request = pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get() };
+            self.ask("close", pb::sessions::Close, request).await?;
+            self.given_back.store(true, Ordering::Release);
+            Ok(())
+        })
     }
 
     pub(crate) async fn mark_formatted(
@@ -372,57 +379,66 @@ impl Mds {
         self.nonce.text()
     }
 
-    pub(crate) async fn allocate(
+    pub(crate) fn allocate(
         &self,
         volume: VolumeId,
         epoch: Epoch,
         index: SegmentIndex,
-    ) -> Result<Arc<[CopysetId]>, MetaError> {
-        let request = pb::AllocateSegmentRequest {
-            volume_id: volume.get(),
-            epoch: epoch.get(),
-            index: index.get(),
-        };
-        let (from, reply) = self.ask("allocate", pb::sessions::AllocateSegment, request).await?;
-        self.bans.add(&reply.banned);
-        match segment(reply) {
-            Ok((seen, copysets)) if seen == index => Ok(copysets),
-            Ok((seen, _)) => Err(format!("asked for segment={index}, got segment={seen}")),
-            Err(what) => Err(what),
-        }
-        .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })
+    ) -> BoxFuture<'_, Result<Arc<[CopysetId]>, MetaError>> {
+        Box::pin(async move {
+            let request = pb::AllocateSegmentRequest {
+                volume_id: volume.get(),
+                epoch: epoch.get(),
+                index: index.get(),
+            };
+            let (from, reply) =
+                self.ask("allocate", pb::sessions::AllocateSegment, request).await?;
+            self.bans.add(&reply.banned);
+            match segment(reply) {
+                Ok((seen, copysets)) if seen == index => Ok(copysets),
+                Ok((seen, _)) => Err(format!("asked for segment={index}, got segment={seen}")),
+                Err(what) => Err(what),
+            }
+            .map_err(|what| MetaError::BadReply { address: from.address.clone(), what })
+        })
     }
 
-    pub(super) async fn routes(&self, copysets: &[CopysetId]) -> Result<RouteUpdate, MetaError> {
-        let request = pb::RoutesRequest { copysets: copysets.iter().map(|id| id.get()).collect() };
-        let (_, reply) = self.ask("routes", pb::cluster::Routes, request).await?;
+    pub(super) fn routes<'a>(
+        &'a self,
+        copysets: &'a [CopysetId],
+    ) -> BoxFuture<'a, Result<RouteUpdate, MetaError>> {
+        Box::pin(async move {
+            let request =
+                pb::RoutesRequest { copysets: copysets.iter().map(|id| id.get()).collect() };
+            let (_, reply) = self.ask("routes", pb::cluster::Routes, request).await?;
 
-        let mut update = RouteUpdate::default();
-        for server in reply.chunkservers {
-            match resolve(&server.address).await {
-                Some(address) => {
-                    update
-                        .parties
-                        .insert(address, Party { id: server.id, store: server.store_uuid });
-                    update.addresses.insert(ChunkserverId::new(server.id), address);
-                }
-                None => {
-                    tracing::warn!(
-                        chunkserver = server.id,
-                        address = %server.address,
-                        "can not resolve a chunkserver's address"
-                    );
+            let mut update = RouteUpdate::default();
+            for server in reply.chunkservers {
+                match resolve(&server.address).await {
+                    Some(address) => {
+                        update
+                            .parties
+                            .insert(address, Party { id: server.id, store: server.store_uuid });
+                        update.addresses.insert(ChunkserverId::new(server.id), address);
+                    }
+                    None => {
+                        tracing::warn!(
+                            chunkserver = server.id,
+                            address = %server.address,
+                            "can not resolve a chunkserver's address"
+                        );
+                    }
                 }
             }
-        }
 
-        for route in reply.routes {
-            let leader = (route.leader != 0).then(|| ChunkserverId::new(route.leader));
-            let members = route.members.into_iter().map(ChunkserverId::new).collect();
-            update.copysets.insert(CopysetId::new(route.copyset), (members, leader));
-        }
+            for route in reply.routes {
+                let leader = (route.leader != 0).then(|| ChunkserverId::new(route.leader));
+                let members = route.members.into_iter().map(ChunkserverId::new).collect();
+                update.copysets.insert(CopysetId::new(route.copyset), (members, leader));
+            }
 
-        Ok(update)
+            Ok(update)
+        })
     }
 
     /// Refuses an answer that is based on older data than the client had seen before the call.

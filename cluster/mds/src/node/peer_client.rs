@@ -8,7 +8,6 @@ use spline_metadata::record::members::MemberId;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::members_client::MembersClient;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use spline_types::Level;
 use std::net::SocketAddr;

@@ -6,6 +6,7 @@
 use crate::ops::TICK;
 use crate::ops::leadership::{Leadership, Leaderships};
 use crate::ops::tasks::tick_and_store_cleanup::Job;
+use futures_util::FutureExt;
 use spline_metadata::MetaState;
 use spline_metadata::snapshots::Tally;
 use std::collections::BTreeMap;
@@ -65,7 +66,7 @@ async fn run_jobs(leaderships: &Leaderships, leadership: &Arc<Leadership>) {
         for job in due.unwrap_or_default() {
             if busy.len() < JOBS_MAX {
                 busy.entry(job.clone())
-                    .or_insert_with(|| running.spawn(execute(Arc::clone(leadership), job)));
+                    .or_insert_with(|| running.spawn(execute(Arc::clone(leadership), job).boxed()));
             }
         }
         tokio::time::sleep(TICK).await;

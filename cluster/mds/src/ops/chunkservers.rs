@@ -288,8 +288,9 @@ impl Cluster {
         let zone = if zone.is_empty() { &kept } else { zone };
 
         // One that was removed because its disk hangs is not back yet.
-        let hangs =
-            heartbeat.health.is_some_and(|health| demotions::hangs(&health, &self.context.config.scheduling()));
+        let hangs = heartbeat
+            .health
+            .is_some_and(|health| demotions::hangs(&health, &self.context.config.scheduling()));
         if (zone != known.zone || known.gone) && !hangs {
             check_text("zone", zone)?;
             // The same values as at its registration, except for the zone.

@@ -17,6 +17,7 @@ use crate::clock::unix_ms;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
 use crate::ops::soft_state::inventory::{Holdings, Loss};
+use futures_util::FutureExt;
 use spline_metadata::MetaState;
 use spline_metadata::command::Command;
 use spline_metadata::command::recovery::{Claim, Step};
@@ -70,7 +71,7 @@ pub(crate) async fn attend(
         let copysets = round.inventory.add(holdings);
         if grace_left(context, state).is_zero() && round.inventory.missing(state).is_empty() {
             // A task of its own, because a large cluster takes longer than a call.
-            tokio::spawn(conclude_complete(Arc::clone(context), inventory));
+            tokio::spawn(conclude_complete(Arc::clone(context), inventory).boxed());
         }
         let book =
             round.inventory.heard().values().filter(|_| state.is_recovering()).cloned().collect();
@@ -157,10 +158,13 @@ pub(crate) async fn accept_loss(
         );
         let (context, given_up) =
             (Arc::clone(context), Step::GiveUp(loss.missing.copysets.clone()));
-        let concluding = tokio::spawn(async move {
-            let _alone = context.recovery.concluding.lock().await;
-            conclude(&context, number, Some(given_up)).await
-        });
+        let concluding = tokio::spawn(
+            async move {
+                let _alone = context.recovery.concluding.lock().await;
+                conclude(&context, number, Some(given_up)).await
+            }
+            .boxed(),
+        );
         concluding.await.map_err(|error| {
             Refusal::internal(format!("the census has failed: error={error}"))
         })??;

@@ -9,7 +9,6 @@ use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
 use crate::ops::hosts;
 use crate::ops::leadership::Leadership;
 use spline_metadata::refusal::Refusal;
-use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
 use spline_types::ChunkserverId;

@@ -19,7 +19,6 @@ use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::Refusal;
-use spline_rpc::caller::Origin;
 use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Role;

@@ -4,6 +4,7 @@
 //! Started by [`crate::Mds`]. Must never know what a call or a raft message means.
 
 use crate::node::members::Members;
+use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
 use spline_raft::{Group, RaftHost};
 use spline_rpc::caller::unix;
@@ -103,11 +104,14 @@ async fn accept(mut gate: Acceptor, calls: mpsc::Sender<Connection>, peers: Arc<
         let (calls, peers) = (calls.clone(), Arc::clone(&peers));
         let is_confined = from.host().is_some_and(|host| host.prefix().is_some());
         let tasks = if is_confined { &mut confined } else { &mut connections };
-        tasks.spawn(async move {
-            if let Err(error) = sort(stream, &from, &calls, &peers).await {
-                tracing::debug!(%from, %error, "connection ended");
+        tasks.spawn(
+            async move {
+                if let Err(error) = sort(stream, &from, &calls, &peers).await {
+                    tracing::debug!(%from, %error, "connection ended");
+                }
             }
-        });
+            .boxed(),
+        );
     }
 }
 

@@ -11,7 +11,6 @@ use spline_metadata::nvme::{HOSTS_MAX, PORTAL_EXPORTS_MAX, PORTALS_MAX};
 use spline_metadata::record::Volume;
 use spline_metadata::record::nvme::{AllowedHosts, NvmeExport};
 use spline_metadata::refusal::Refusal;
-use spline_rpc::caller::Origin;
 use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Network;

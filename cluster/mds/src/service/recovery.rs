@@ -12,7 +12,7 @@ use crate::ops::session::check_gateway;
 use crate::ops::soft_state::inventory::{BitmapSummary, Holdings, ReplicaInventory};
 use crate::ops::volume::check_size;
 use crate::storage::meta_log::Revision;
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use spline_metadata::MetaState;
 use spline_metadata::command::recovery::{
     Claim, Group, Past, RecoveryReport, ReportedLayer, Rollback,
@@ -20,7 +20,6 @@ use spline_metadata::command::recovery::{
 use spline_metadata::record::Segment;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::Refusal;
-use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::method::Messages;
 use spline_rpc::router::Router;
@@ -30,7 +29,6 @@ use spline_types::{
     VolumeKind,
 };
 use std::sync::Arc;
-use tonic::Status;
 
 /// Most bytes of a request: the catalogue of 100,000 open volumes with the longest names.
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;

@@ -14,7 +14,6 @@ use spline_metadata::access::{Operation, only_for_mounts};
 use spline_metadata::record::{Gateway, Volume};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::metadata_leader::unreached_in;
 use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_types::{AssignmentId, Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};

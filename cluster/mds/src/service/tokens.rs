@@ -11,7 +11,6 @@ use spline_metadata::MetaState;
 use spline_metadata::record::tenants::TenantRow;
 use spline_metadata::record::tokens::{Purpose, Token};
 use spline_metadata::refusal::Refusal;
-use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
 use spline_rpc::token::{Grant, Scope};

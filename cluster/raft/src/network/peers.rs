@@ -5,6 +5,7 @@
 //! `host` (addresses). Must never know what a message means.
 
 use fnv::FnvHashMap;
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -256,9 +257,12 @@ impl Peer {
         if !self.is_up() && self.connecting.try_lock().is_ok() {
             let peer = self.clone();
             // `is_up` shows the outcome.
-            tokio::spawn(async move {
-                let _ = peer.link().await;
-            });
+            tokio::spawn(
+                async move {
+                    let _ = peer.link().await;
+                }
+                .boxed(),
+            );
         }
     }
 
@@ -353,7 +357,7 @@ impl Link {
             };
             metrics.links_broken.inc();
             reading.fail();
-        });
+        }.boxed());
         link
     }
 

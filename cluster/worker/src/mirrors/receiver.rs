@@ -5,6 +5,7 @@ use super::blocks::{self, Change};
 use super::plan::BATCH_BYTES;
 use super::site::Site;
 use anyhow::{Context, Error, Result, ensure};
+use futures_util::FutureExt;
 use spline_client::{SnapshotReader, VolumeWriter};
 use spline_rpc::mds as pb;
 use spline_types::{ByteRange, Era, Fault, VolumeId};
@@ -79,10 +80,13 @@ impl<'a> Receiver<'a> {
             let room =
                 Arc::clone(&self.room).acquire_many_owned(bytes.max(CHANGE_BYTES_MIN) as u32);
             let (room, writer) = (room.await?, Arc::clone(&writer));
-            self.changes.spawn(async move {
-                let _room = room;
-                apply(&writer, change).await
-            });
+            self.changes.spawn(
+                async move {
+                    let _room = room;
+                    apply(&writer, change).await
+                }
+                .boxed(),
+            );
 
             while let Some(ended) = self.changes.try_join_next() {
                 ended?.map_err(explain)?;

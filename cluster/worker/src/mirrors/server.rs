@@ -6,6 +6,7 @@ use super::connection::{Connection, out_of_turn};
 use super::receiver::{PointReader, Receiver};
 use super::site::Site;
 use anyhow::{Context, Result};
+use futures_util::FutureExt;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::site_message::Kind;
 use spline_trust::{ACCEPT_PAUSE, SiteStream};
@@ -49,7 +50,7 @@ pub(super) async fn run(services: Arc<Services>, listener: TcpListener) {
         let permits =
             handshakes.entry(from.ip()).or_insert_with(|| Semaphore::new(HANDSHAKES_MAX).into());
         match Arc::clone(permits).try_acquire_owned() {
-            Ok(permit) => _ = connections.spawn(serve(Arc::clone(&services), tcp, permit)),
+            Ok(permit) => _ = connections.spawn(serve(Arc::clone(&services), tcp, permit).boxed()),
             Err(_) => _ = services.shared.metrics.site_refusals.inc(),
         }
     }

@@ -3,6 +3,7 @@
 
 use super::conversions;
 use crate::Shared;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use spline_backup::{Error, Marker, StoreSpec};
 use spline_rpc::mds as pb;
@@ -97,7 +98,7 @@ impl Watchers {
             }
             let (first_read, receiver) = oneshot::channel();
             sightings.insert(name.clone(), pending(watched.clone()));
-            let handle = tokio::spawn(watch(Arc::clone(shared), watched, first_read));
+            let handle = tokio::spawn(watch(Arc::clone(shared), watched, first_read).boxed());
             self.0.insert(name, AbortOnDropHandle::new(handle));
             first_reads.push(receiver);
         }

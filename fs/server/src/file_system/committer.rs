@@ -3,6 +3,7 @@
 use super::engine::Engine;
 use super::shared::Shared;
 use crate::storage::StorageError;
+use futures_util::FutureExt;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
                 ended.map_err(|panic| StorageError::Database(panic.to_string()))??;
             }
             () = checkpoint_due, if may_begin => {
-                checkpoints.spawn_local(begin_checkpoint(&shared).await?);
+                checkpoints.spawn_local(begin_checkpoint(&shared).await?.boxed_local());
                 checkpoint_at = Instant::now() + CHECKPOINT_PERIOD;
             }
             () = commit_due(&shared, &mut commit_at) => commit(&shared).await?,

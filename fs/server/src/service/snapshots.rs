@@ -6,6 +6,7 @@ use crate::file_system::{End, FileSystem, Opening, State};
 use crate::metrics::Metrics;
 use crate::rights::{Admission, Rights};
 use crate::storage::ScratchVolume;
+use futures_util::FutureExt;
 use spline_backup::Stores;
 use spline_client::ClusterClient;
 use spline_files::Origin;
@@ -75,7 +76,7 @@ impl Snapshots {
         };
 
         // The opening goes on after the limit, so that a later attempt finds it done.
-        let opened = timeout(OPENING_LIMIT, tokio::spawn(timeout(TASK_LIMIT, open))).await;
+        let opened = timeout(OPENING_LIMIT, tokio::spawn(timeout(TASK_LIMIT, open).boxed())).await;
         let Ok(Ok(Ok(opened))) = opened else { return Err(not_served(id)) };
         let file_system = opened?;
         let revoked = Box::pin(self.clone().until_renamed(id, rights));
@@ -121,12 +122,15 @@ impl Snapshots {
         open.insert(id, file_system.clone());
         self.metrics.snapshots.inc();
         let (all, running) = (self.clone(), file_system.clone());
-        tokio::spawn(async move {
-            running.ended().await;
-            all.open.lock().await.remove(&id);
-            all.metrics.snapshots.dec();
-            reader.close().await;
-        });
+        tokio::spawn(
+            async move {
+                running.ended().await;
+                all.open.lock().await.remove(&id);
+                all.metrics.snapshots.dec();
+                reader.close().await;
+            }
+            .boxed(),
+        );
         Ok(file_system)
     }
 

@@ -28,6 +28,7 @@
 
 use super::ClusterSession;
 use crate::engine::OpenError;
+use futures_util::FutureExt;
 use spline_client::NotFenced;
 use std::fmt::Write;
 use std::time::Duration;
@@ -43,7 +44,7 @@ const NAMED_MAX: usize = 8;
 pub(super) fn fence_off_older_meanwhile(session: &ClusterSession) {
     let client = session.client.clone();
     // Ends with the session at the latest.
-    tokio::spawn(async move { client.fence_off_older_meanwhile().await });
+    tokio::spawn(async move { client.fence_off_older_meanwhile().await }.boxed());
 }
 
 /// Fences older sessions of the volume. With `force`, returns false if some copysets did not

@@ -6,6 +6,7 @@
 //! Called by the cluster engine.
 
 use super::ClusterSession;
+use futures_util::FutureExt;
 use spline_client::{ClusterClient, MetaError, Renewal, SessionState};
 use spline_types::{Epoch, VolumeId};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,7 +52,7 @@ impl Leases {
         let stopped = CancellationToken::new();
         let asked = AtomicU64::new(0);
         let leases = Arc::new(Self { client, gateway, table, filled, stopped, asked });
-        tokio::spawn(Arc::clone(&leases).run());
+        tokio::spawn(Arc::clone(&leases).run().boxed());
         leases
     }
 

@@ -9,6 +9,7 @@ use crate::engine::cluster::fanout::{self, Chunks, STATUS_BYTES_MAX, shortened};
 use crate::engine::cluster::split::Span;
 use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, OpenError};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use spline_client::{SpanAnswer, Waiter};
 use spline_types::{
@@ -45,7 +46,7 @@ pub(super) fn engine(waiter: Waiter, resumes: Option<Epoch>) -> Result<Arc<dyn E
     let limits = watch::Sender::new(known.limits);
     drop(known);
     let waiting = Arc::new(Waiting { waiter, status, limits, is_left: AtomicBool::new(false) });
-    tokio::spawn(Arc::clone(&waiting).run());
+    tokio::spawn(Arc::clone(&waiting).run().boxed());
     Ok(Arc::new(WaitingEngine { waiting, traits }))
 }
 

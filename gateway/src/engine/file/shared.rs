@@ -24,6 +24,7 @@ pub(super) mod takeover_waiter;
 
 use crate::config::{Config, SharedFiles};
 use crate::engine::OpenError;
+use futures_util::FutureExt;
 use ownership_record::{Name, UnixTime};
 use ownership_watch::{Holding, Holdings};
 use record_file::Store;
@@ -76,7 +77,7 @@ impl SharedDirectories {
         let me = Name::new(id, &format!("{}:{}", machine.trim(), config.link_socket.display()));
         let shared = Self { sections: config.shared_files.clone(), me, holdings: Arc::default() };
         for section in &shared.sections {
-            tokio::spawn(shared.clone().inherit(section.clone(), config.session_grace));
+            tokio::spawn(shared.clone().inherit(section.clone(), config.session_grace).boxed());
         }
         shared
     }

@@ -6,6 +6,7 @@
 //! else.
 
 use super::{File, FileEngine};
+use futures_util::FutureExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ impl SizeWatcher {
         let mut watched = lock(&self.0);
         watched.files.push(Arc::downgrade(&engine.file));
         if !std::mem::replace(&mut watched.running, true) {
-            tokio::spawn(look_again_and_again(Arc::clone(&self.0)));
+            tokio::spawn(look_again_and_again(Arc::clone(&self.0)).boxed());
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::engine::buffer::BufferPool;
 use crate::engine::doorbell::Doorbell;
 use crate::engine::{EngineAnswer, EngineStatus, EngineTraits, OpenError};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use spline_link::extents::EXTENTS_MAX;
 use spline_rbd::{Errno, ImageName, Op, RbdError};
 use spline_types::{
@@ -101,9 +102,9 @@ impl Volume {
     /// Notices new sizes, and destinations that ask for the image, until the image is dropped.
     pub(super) fn attend(self: &Arc<Self>, opened: &Shared) {
         match opened.image.changed().try_clone_to_owned().and_then(Doorbell::new) {
-            Ok(changed) => {
-                drop(tokio::spawn(look(changed, Arc::downgrade(opened), Arc::downgrade(self))))
-            }
+            Ok(changed) => drop(tokio::spawn(
+                look(changed, Arc::downgrade(opened), Arc::downgrade(self)).boxed(),
+            )),
             Err(error) => {
                 error!(
                     volume = %self.name,
@@ -362,7 +363,7 @@ impl Volume {
             return;
         }
         let volume = Arc::clone(self);
-        self.taking.spawn(async move { volume.take(adopted, None).await });
+        self.taking.spawn(async move { volume.take(adopted, None).await }.boxed());
     }
 
     /// Ceph refuses this client. If that was because of another image, the lock is still there, and
@@ -389,7 +390,7 @@ impl Volume {
         );
         let volume = Arc::clone(self);
         let refused = Arc::clone(&failed.connection);
-        self.taking.spawn(async move { volume.take(None, Some(refused)).await });
+        self.taking.spawn(async move { volume.take(None, Some(refused)).await }.boxed());
     }
 
     /// Opens the image, unless it is open, and goes on with the session. Tries again until Ceph

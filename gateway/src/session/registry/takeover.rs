@@ -10,6 +10,7 @@
 use super::{RETURN_LIMIT, Registry, SessionCell, verify_ownership};
 use crate::engine::{Content, OpenError, OpenMode, OpenOptions};
 use crate::session::Session;
+use futures_util::FutureExt;
 use spline_types::{Epoch, VolumeName};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -169,10 +170,13 @@ impl Registry {
         waiting.lifecycle.replace();
         self.metrics.sessions.dec();
         // The guest need not wait for this.
-        self.graces.spawn(async move {
-            waiting.deserted().await;
-            waiting.engine.close().await;
-        });
+        self.graces.spawn(
+            async move {
+                waiting.deserted().await;
+                waiting.engine.close().await;
+            }
+            .boxed(),
+        );
         Ok(epoch)
     }
 }

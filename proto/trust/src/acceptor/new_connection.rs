@@ -8,6 +8,7 @@ use crate::stream::{Carrier, Socket, first_byte};
 use crate::stream_canceller::End;
 use crate::tls::{Anchor, PeerCheck};
 use crate::{Peer, PeerKind, RateLimit, Refusal, Stream, TLS_HANDSHAKE, Trust, lock, socket_owner};
+use futures_util::FutureExt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -187,11 +188,14 @@ fn tolerate(mut stream: Stream, mut permit: Permit) -> Stream {
     let (presence, gone) = oneshot::channel::<()>();
     stream.presence = Some(Box::new(presence));
     let switch = Arc::clone(&stream.switch);
-    tokio::spawn(async move {
-        tokio::select! {
-            _ = gone => {}
-            refusal = expiry(&mut permit) => switch.turn_off(End::Refused(refusal)),
+    tokio::spawn(
+        async move {
+            tokio::select! {
+                _ = gone => {}
+                refusal = expiry(&mut permit) => switch.turn_off(End::Refused(refusal)),
+            }
         }
-    });
+        .boxed(),
+    );
     stream
 }

@@ -5,7 +5,6 @@ use crate::opener::{CALL, CALL_LIMIT};
 use prost::Message;
 use spline_metadata::MetaState;
 use spline_rpc::mds as pb;
-use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::metadata_leader::Leader;
 use spline_types::Level;
 use spline_types::limits::CHUNK_BYTES;

@@ -220,8 +220,12 @@ fn commands(
         DiskAction::Drain => {
             view.require_complete()?;
             for pool in pools.iter() {
-                removal_safety::may_drain(&view.of_pool(pool.id), ids, Limits::of(&config.scheduling(), pool))
-                    .map_err(|why| Refusal::precondition(pools.about(pool, why)))?;
+                removal_safety::may_drain(
+                    &view.of_pool(pool.id),
+                    ids,
+                    Limits::of(&config.scheduling(), pool),
+                )
+                .map_err(|why| Refusal::precondition(pools.about(pool, why)))?;
             }
             Decision::Drain(chunkservers)
         }

@@ -5,7 +5,6 @@
 
 use super::Cluster;
 use crate::config::REPLICAS_MAX;
-use spline_scheduler::settings::COPYSETS_MAX;
 use crate::ops::health::is_trial;
 use spline_metadata::MetaState;
 use spline_metadata::command::pools::PoolCommand;
@@ -15,6 +14,7 @@ use spline_metadata::record::pools::Pool;
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::copyset_members::{Shape, Site, has_enough, plan_copysets};
 use spline_scheduler::pool_space::Space;
+use spline_scheduler::settings::COPYSETS_MAX;
 use spline_scheduler::{Limits, ServerView, View, removal_safety};
 use spline_types::{DiskClass, PoolId, PoolName};
 use std::collections::BTreeSet;
@@ -41,7 +41,10 @@ impl Cluster {
     /// `Unavailable`.
     pub(crate) async fn pools(&self) -> Result<Vec<Space>, Refusal> {
         let context = &self.context;
-        context.meta_log.read(|it| Space::of_all(it, &context.topology(), &context.config.scheduling())).await
+        context
+            .meta_log
+            .read(|it| Space::of_all(it, &context.topology(), &context.config.scheduling()))
+            .await
     }
 
     /// Creates a pool of the disks of a class, unless it exists as asked.
@@ -75,7 +78,11 @@ impl Cluster {
             self.may_leave_default(state, view, |server| server.class.as_ref() == Some(class))?;
             let pool =
                 Pool { id: PoolId::new(u32::MAX), replicas: Some(wanted), ..Pool::default() };
-            let copysets = first_copysets(state, &sites, Limits::of(&self.context.config.scheduling(), &pool))?;
+            let copysets = first_copysets(
+                state,
+                &sites,
+                Limits::of(&self.context.config.scheduling(), &pool),
+            )?;
             let (name, class) = (name.clone(), class.clone());
             Ok(Some(PoolCommand::Create { name, class, replicas: wanted, copysets }))
         })

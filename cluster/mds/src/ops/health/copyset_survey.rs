@@ -257,7 +257,10 @@ impl Survey {
             survey.count_copies(scene, &health, copyset);
             survey.copysets.push(health);
         }
-        Self { pools: Space::of_all(scene.state, scene.topology, &scene.config.scheduling()), ..survey }
+        Self {
+            pools: Space::of_all(scene.state, scene.topology, &scene.config.scheduling()),
+            ..survey
+        }
     }
 
     /// How many copysets are so.

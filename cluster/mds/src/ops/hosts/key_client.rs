@@ -2,7 +2,6 @@
 
 use crate::ops::hosts::keyring::{self, Keys};
 use spline_rpc::mds as pb;
-use spline_rpc::mds::hosts_client::HostsClient;
 use spline_rpc::metadata_leader::{Call, Leader, Repeat};
 use spline_trust::{Authority, Fingerprint};
 use std::net::SocketAddr;

@@ -5,11 +5,10 @@
 //! Called by [`crate::ops::session`]. Has no side effects.
 
 use crate::ops::soft_state::recovery_progress::Recovery;
+use spline_metadata::MetaState;
 use spline_metadata::command::recovery::Claim;
-use spline_metadata::moves::COPY_EPOCH_GAP;
 use spline_metadata::record::{Gateway, Volume, Writer};
 use spline_metadata::refusal::Refusal;
-use spline_metadata::{MetaState, RESTORE_GAP};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{Epoch, SegmentIndex, VolumeId, VolumeName};
 

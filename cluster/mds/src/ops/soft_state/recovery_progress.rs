@@ -93,9 +93,9 @@ impl Recovery {
     pub(crate) fn amend(&self, state: &MetaState, mut condition: Condition) -> Condition {
         if state.is_recovering() {
             condition.writes = condition.writes.max(Writes::Unknown);
-            condition
-                .warnings
-                .retain(|warning| !matches!(warning.kind, Kind::NoCopysets | Kind::UnknownReplicas));
+            condition.warnings.retain(|warning| {
+                !matches!(warning.kind, Kind::NoCopysets | Kind::UnknownReplicas)
+            });
         }
         if let Some(text) = self.warning(state) {
             condition.warn(Writes::GoOn, Kind::Recovering, text);

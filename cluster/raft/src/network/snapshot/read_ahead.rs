@@ -3,6 +3,7 @@
 //! Called by `snapshot::send`. Each read is a task: one that stood still while the sender pauses
 //! could hold what clients' reads wait for. Invariants: `bounded`.
 
+use futures_util::FutureExt;
 use std::collections::VecDeque;
 use std::io;
 
@@ -50,7 +51,8 @@ impl ReadAhead {
         let at_once = if has_clients { 1 } else { 1 + ITEMS_AHEAD };
         let room = at_once.saturating_sub(self.reads.len());
         for number in self.unread.by_ref().take(room) {
-            self.reads.push_back(Read { number, task: tokio::spawn(self.source.read(number)) });
+            self.reads
+                .push_back(Read { number, task: tokio::spawn(self.source.read(number).boxed()) });
         }
 
         let Some(mut read) = self.reads.pop_front() else { return Ok(None) };

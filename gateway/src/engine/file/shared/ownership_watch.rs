@@ -13,6 +13,7 @@ use super::{KNOCK_EVERY, LOOK_OFTEN, LOOK_SELDOM, SharedFile, blocking, now};
 use crate::engine::OpenError;
 use crate::engine::file::File;
 use crate::engine::file::descriptor::{reopen, retried};
+use futures_util::FutureExt;
 use rustix::fs::{FlockOperation, Mode, OFlags, fdatasync, flock, open};
 use rustix::io::Errno;
 use spline_types::Epoch;
@@ -105,7 +106,9 @@ impl Holding {
         if let Some(earlier) = holdings.insert(self.shared_file.store.clone(), self.ended.clone()) {
             earlier.cancel();
         }
-        tokio::spawn(self.ended.clone().run_until_cancelled_owned(Arc::clone(self).watch()));
+        tokio::spawn(
+            self.ended.clone().run_until_cancelled_owned(Arc::clone(self).watch()).boxed(),
+        );
     }
 
     async fn watch(self: Arc<Self>) {

@@ -5,6 +5,7 @@
 use super::{KNOCK_EVERY, SharedFile, blocking};
 use crate::engine::file::File;
 use crate::engine::{EngineAnswer, OpenError};
+use futures_util::FutureExt;
 use rustix::fs::{Advice, fadvise};
 use spline_file::PAGE_BYTES;
 use spline_types::{BlockOp, BlockRequest, Epoch, Fault};
@@ -47,7 +48,7 @@ impl Waiting {
         since: Epoch,
     ) -> Arc<Self> {
         let waiting = Arc::new(Self { shared_file, file: Arc::downgrade(file), since });
-        tokio::spawn(Arc::clone(&waiting).keep_knocking());
+        tokio::spawn(Arc::clone(&waiting).keep_knocking().boxed());
         waiting
     }
 
