@@ -9,7 +9,7 @@ pub(crate) mod volumes;
 
 use crate::config::Config;
 use anyhow::Context;
-use latency::Latency;
+use latency::{Latency, Requests};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -17,7 +17,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use spline_link::LoanCounters;
 use spline_link::loan_counters::LATENCY_BOUNDS;
-use spline_process::metrics::latency_histogram;
+use spline_process::metrics::{declare_metrics, latency_histogram};
 use spline_types::{BlockOp, Fault, VolumeName};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -57,31 +57,61 @@ fn bind_page_unless(is_optional: bool, listen: SocketAddr) -> anyhow::Result<Opt
 /// A request that takes longer than this counts as a stall, which a guest's file system notices.
 const STALL: Duration = Duration::from_millis(100);
 
-/// Handles of all metrics of one gateway.
-pub(crate) struct Metrics {
-    ops: [OpMetrics; BlockOp::ALL.len()],
-    faults: Family<FaultLabel, Counter>,
-    volumes: Volumes,
-    pub(crate) sessions: Gauge,
-    pub(crate) links: Gauge,
-    pub(crate) inflight_bytes: Gauge,
-    pub(crate) opens_refused: Counter,
-    pub(crate) sessions_lost: Counter,
-    /// Time to fence the source of a migration.
-    pub(crate) takeover: Histogram,
-    pub(crate) takeovers_failed: Counter,
-    /// Time from the last request that the previous process took, until this one served the link,
-    /// or the volume if it had no link.
-    pub(crate) upgrade_pause: Histogram,
-    /// Sessions handed over by the previous process.
-    pub(crate) sessions_handed_over: Counter,
-    /// Links handed over by the previous process.
-    pub(crate) links_handed_over: Counter,
-    /// How often a sleeping nebd was woken for answers.
-    pub(crate) link_wakeups: Counter,
-    pub(crate) moves: moves::MoveMetrics,
-    upgrades: Family<OutcomeLabel, Counter>,
-    stalls: Counter,
+declare_metrics! {
+    /// Handles of all metrics of one gateway.
+    pub(crate) struct Metrics {
+        bytes: Family<OpLabel, Counter> => "data", "Data of requests that succeeded", Unit::Bytes;
+        inflight: Family<OpLabel, Gauge> => "inflight_requests", "Requests in flight";
+        latency: Family<OpLabel, Latency>
+            => "request_latency", "From a request's last byte to its answer", Unit::Seconds;
+        /// The series of those three for each operation.
+        ops: [OpMetrics; BlockOp::ALL.len()] = BlockOp::ALL.map(|op| {
+            let label = [("op", op.name())];
+            OpMetrics {
+                bytes: bytes.get_or_create(&label).clone(),
+                inflight: inflight.get_or_create(&label).clone(),
+                latency: latency.get_or_create(&label).clone(),
+            }
+        });
+        requests: Requests = Requests(ops.each_ref().map(|op| op.latency.clone()))
+            => "requests", "Requests that ended, by operation";
+        faults: Family<FaultLabel, Counter>
+            => "faults", "Requests that failed, by operation and fault";
+        volumes: Volumes => register;
+
+        pub(crate) sessions: Gauge => "sessions", "Open sessions";
+        pub(crate) links: Gauge => "links", "Links that are served";
+        links_staying: Gauge
+            => "links_staying", "Always 0: no link's thread stays on one processor";
+        pub(crate) inflight_bytes: Gauge => "inflight", "Data of requests in flight", Unit::Bytes;
+        pub(crate) opens_refused: Counter => "opens_refused", "Hellos that were refused";
+        pub(crate) sessions_lost: Counter
+            => "sessions_lost", "Sessions that were lost to another gateway";
+        /// Time to fence the source of a migration.
+        pub(crate) takeover: Histogram = latency_histogram()
+            => "takeover",
+            "Time to take a volume over from the source of a migration", Unit::Seconds;
+        pub(crate) takeovers_failed: Counter
+            => "takeovers_failed", "Attempts to take a volume over that failed";
+
+        /// Time from the last request that the previous process took, until this one served the
+        /// link, or the volume if it had no link.
+        pub(crate) upgrade_pause: Histogram = latency_histogram()
+            => "upgrade_pause",
+            "Time during an upgrade for which a link was not served", Unit::Seconds;
+        pub(crate) sessions_handed_over: Counter
+            => "sessions_taken_over", "Sessions taken over from the previous process in an upgrade";
+        pub(crate) links_handed_over: Counter
+            => "links_taken_over",
+            "Links taken over from the previous process in an upgrade, without a reconnect";
+        pub(crate) link_wakeups: Counter
+            => "link_wakeups", "Times that a sleeping nebd was woken for answers in its ring";
+        pub(crate) moves: moves::MoveMetrics => add_to;
+        upgrades: Family<OutcomeLabel, Counter> => "upgrades", "Planned upgrades, by outcome";
+        stalls: Counter => "stalls", "Requests that took more than 100 ms";
+    }
+
+    pub(crate) fn new(registry) with prefix "spline_gateway";
 }
 
 struct OpMetrics {
@@ -91,121 +121,6 @@ struct OpMetrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let registry = registry.sub_registry_with_prefix("spline_gateway");
-
-        let bytes = Family::<OpLabel, Counter>::default();
-        let inflight = Family::<OpLabel, Gauge>::default();
-        let latency = Family::<OpLabel, Latency>::default();
-        let metrics = Self {
-            ops: BlockOp::ALL.map(|op| {
-                let label = [("op", op.name())];
-                OpMetrics {
-                    bytes: bytes.get_or_create(&label).clone(),
-                    inflight: inflight.get_or_create(&label).clone(),
-                    latency: latency.get_or_create(&label).clone(),
-                }
-            }),
-            faults: Family::default(),
-            volumes: Volumes::default(),
-            sessions: Gauge::default(),
-            links: Gauge::default(),
-            inflight_bytes: Gauge::default(),
-            opens_refused: Counter::default(),
-            sessions_lost: Counter::default(),
-            takeover: latency_histogram(),
-            takeovers_failed: Counter::default(),
-            upgrade_pause: latency_histogram(),
-            sessions_handed_over: Counter::default(),
-            links_handed_over: Counter::default(),
-            link_wakeups: Counter::default(),
-            moves: moves::MoveMetrics::new(registry),
-            upgrades: Family::default(),
-            stalls: Counter::default(),
-        };
-
-        let requests = latency::Requests(metrics.ops.each_ref().map(|op| op.latency.clone()));
-        registry.register("requests", "Requests that ended, by operation", requests);
-        registry.register_with_unit("data", "Data of requests that succeeded", Unit::Bytes, bytes);
-        registry.register("inflight_requests", "Requests in flight", inflight);
-        registry.register_with_unit(
-            "request_latency",
-            "From a request's last byte to its answer",
-            Unit::Seconds,
-            latency,
-        );
-        registry.register(
-            "faults",
-            "Requests that failed, by operation and fault",
-            metrics.faults.clone(),
-        );
-
-        registry.register("sessions", "Open sessions", metrics.sessions.clone());
-        registry.register("links", "Links that are served", metrics.links.clone());
-        registry.register(
-            "links_staying",
-            "Always 0: no link's thread stays on one processor",
-            Gauge::<i64>::default(),
-        );
-        registry.register(
-            "link_wakeups",
-            "Times that a sleeping nebd was woken for answers in its ring",
-            metrics.link_wakeups.clone(),
-        );
-        registry.register_with_unit(
-            "inflight",
-            "Data of requests in flight",
-            Unit::Bytes,
-            metrics.inflight_bytes.clone(),
-        );
-        registry.register(
-            "opens_refused",
-            "Hellos that were refused",
-            metrics.opens_refused.clone(),
-        );
-        registry.register(
-            "sessions_lost",
-            "Sessions that were lost to another gateway",
-            metrics.sessions_lost.clone(),
-        );
-        registry.register_with_unit(
-            "takeover",
-            "Time to take a volume over from the source of a migration",
-            Unit::Seconds,
-            metrics.takeover.clone(),
-        );
-        registry.register(
-            "takeovers_failed",
-            "Attempts to take a volume over that failed",
-            metrics.takeovers_failed.clone(),
-        );
-
-        metrics.volumes.register(registry);
-        metrics.register_upgrades(registry);
-        metrics
-    }
-
-    fn register_upgrades(&self, registry: &mut Registry) {
-        registry.register_with_unit(
-            "upgrade_pause",
-            "Time during an upgrade for which a link was not served",
-            Unit::Seconds,
-            self.upgrade_pause.clone(),
-        );
-        registry.register(
-            "sessions_taken_over",
-            "Sessions taken over from the previous process in an upgrade",
-            self.sessions_handed_over.clone(),
-        );
-        registry.register(
-            "links_taken_over",
-            "Links taken over from the previous process in an upgrade, without a reconnect",
-            self.links_handed_over.clone(),
-        );
-        registry.register("upgrades", "Planned upgrades, by outcome", self.upgrades.clone());
-        registry.register("stalls", "Requests that took more than 100 ms", self.stalls.clone());
-    }
-
     /// Counts a planned upgrade that ended as `refused`, `failed`, `done` or `broken`.
     pub(crate) fn upgrade_ended(&self, outcome: &'static str) {
         self.upgrades.get_or_create(&[("outcome", outcome)]).inc();

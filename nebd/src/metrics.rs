@@ -6,10 +6,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::{Metric, Registry};
+use prometheus_client::registry::Registry;
 use spline_export::status::Turn;
 use spline_link::LoanCounters;
-use spline_process::metrics::latency_histogram;
+use spline_process::metrics::{declare_metrics, latency_histogram};
 use spline_types::{BlockOp, Fault};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -47,141 +47,55 @@ struct TurnLabel {
 type Counters = Family<Owner, Counter>;
 type Gauges = Family<Owner, Gauge>;
 
-/// All metrics of a process.
-#[derive(Clone, Debug)]
-pub struct Families {
-    requests: Family<OpLabel, Counter>,
-    bytes: Family<OpLabel, Counter>,
-    latency: Family<OpLabel, Histogram>,
-    faults: Family<FaultLabel, Counter>,
-    turns: Family<TurnLabel, Gauge>,
-    inflight: Gauges,
-    replays: Counters,
-    link_up: Gauges,
-    link_connects: Counters,
-    link_wakeups: Counters,
-    polls: Counters,
-    poll_hits: Counters,
-    stalls: Counters,
-    connections: Gauges,
-    connects: Counters,
-    protocol_errors: Counters,
-    stuck: Counters,
-    resubmitted: Counters,
-    broken_queues: Counters,
-    refused_messages: Counters,
-    kept_waiting: Counters,
+declare_metrics! {
+    /// All metrics of a process. They must be registered only once.
+    #[derive(Clone, Debug)]
+    pub struct Families {
+        requests: Family<OpLabel, Counter> => "requests", "Requests of guests answered";
+        bytes: Family<OpLabel, Counter> => "bytes", "Bytes of answered requests' ranges";
+        latency: Family<OpLabel, Histogram> = Family::new_with_constructor(latency_histogram)
+            => "request_seconds", "Time from a request to its answer";
+        faults: Family<FaultLabel, Counter> => "faults", "Requests answered with an error";
+        turns: Family<TurnLabel, Gauge>
+            => "turn", "1 for the turn of the export: waiting, serving or lost";
+        inflight: Gauges => "inflight_requests", "Requests that guests wait for";
+        replays: Counters
+            => "replays", "Requests sent again: their link was lost, or their gateway left";
+
+        link_up: Gauges => "link_up", "1 while a gateway serves the volume";
+        link_connects: Counters => "link_connects", "Hellos accepted by a gateway";
+        link_wakeups: Counters
+            => "link_wakeups",
+            "Times that the gateway slept and had to be woken for requests in a ring";
+        polls: Counters
+            => "polls", "Times that a guest's queues were looked at for a moment before a sleep";
+        poll_hits: Counters => "poll_hits", "Such looks that made the sleep needless";
+        stalls: Counters => "stalls", "Requests answered later than after 100 ms";
+
+        connections: Gauges => "connections", "Connected clients";
+        connects: Counters => "client_connects", "Clients ever connected";
+        protocol_errors: Counters => "protocol_errors", "Connections cut for a protocol error";
+        stuck: Counters
+            => "stuck_clients",
+            "Clients that took nothing of what they held while others waited for it";
+        resubmitted: Counters
+            => "resubmitted_requests",
+            "Requests of a guest that an earlier process left unanswered";
+        broken_queues: Counters
+            => "broken_queues",
+            "Virtqueues that made no sense and were not served until their reset";
+        refused_messages: Counters
+            => "refused_messages",
+            "Messages of vhost-user front-ends that were answered with an error";
+        kept_waiting: Counters
+            => "front_ends_kept_waiting",
+            "Times that a vhost-user front-end came while another one had the device";
+    }
+
+    pub fn new(registry) with prefix "spline_nebd";
 }
 
 impl Families {
-    /// Registers the metrics. Must be called once in a process.
-    pub fn new(registry: &mut Registry) -> Self {
-        let registry = registry.sub_registry_with_prefix("spline_nebd");
-        Self {
-            requests: add(registry, "requests", "Requests of guests answered", Family::default()),
-            bytes: add(registry, "bytes", "Bytes of answered requests' ranges", Family::default()),
-            latency: add(
-                registry,
-                "request_seconds",
-                "Time from a request to its answer",
-                Family::new_with_constructor(latency_histogram as fn() -> Histogram),
-            ),
-            faults: add(registry, "faults", "Requests answered with an error", Family::default()),
-            turns: add(
-                registry,
-                "turn",
-                "1 for the turn of the export: waiting, serving or lost",
-                Family::default(),
-            ),
-            inflight: add(
-                registry,
-                "inflight_requests",
-                "Requests that guests wait for",
-                Family::default(),
-            ),
-            replays: add(
-                registry,
-                "replays",
-                "Requests sent again: their link was lost, or their gateway left",
-                Family::default(),
-            ),
-            link_up: add(
-                registry,
-                "link_up",
-                "1 while a gateway serves the volume",
-                Family::default(),
-            ),
-            link_connects: add(
-                registry,
-                "link_connects",
-                "Hellos accepted by a gateway",
-                Family::default(),
-            ),
-            link_wakeups: add(
-                registry,
-                "link_wakeups",
-                "Times that the gateway slept and had to be woken for requests in a ring",
-                Family::default(),
-            ),
-            polls: add(
-                registry,
-                "polls",
-                "Times that a guest's queues were looked at for a moment before a sleep",
-                Family::default(),
-            ),
-            poll_hits: add(
-                registry,
-                "poll_hits",
-                "Such looks that made the sleep needless",
-                Family::default(),
-            ),
-            stalls: add(
-                registry,
-                "stalls",
-                "Requests answered later than after 100 ms",
-                Family::default(),
-            ),
-            connections: add(registry, "connections", "Connected clients", Family::default()),
-            connects: add(registry, "client_connects", "Clients ever connected", Family::default()),
-            protocol_errors: add(
-                registry,
-                "protocol_errors",
-                "Connections cut for a protocol error",
-                Family::default(),
-            ),
-            stuck: add(
-                registry,
-                "stuck_clients",
-                "Clients that took nothing of what they held while others waited for it",
-                Family::default(),
-            ),
-            resubmitted: add(
-                registry,
-                "resubmitted_requests",
-                "Requests of a guest that an earlier process left unanswered",
-                Family::default(),
-            ),
-            broken_queues: add(
-                registry,
-                "broken_queues",
-                "Virtqueues that made no sense and were not served until their reset",
-                Family::default(),
-            ),
-            refused_messages: add(
-                registry,
-                "refused_messages",
-                "Messages of vhost-user front-ends that were answered with an error",
-                Family::default(),
-            ),
-            kept_waiting: add(
-                registry,
-                "front_ends_kept_waiting",
-                "Times that a vhost-user front-end came while another one had the device",
-                Family::default(),
-            ),
-        }
-    }
-
     /// The handles of one thread.
     pub fn of(&self, volume: &str, thread: &str) -> Metrics {
         let owner = Owner { volume: volume.to_owned(), thread: thread.to_owned() };
@@ -218,11 +132,6 @@ impl Families {
             owner,
         }
     }
-}
-
-fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
-    registry.register(name, help, metric.clone());
-    metric
 }
 
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use spline_metadata::command::Outcome;
-use spline_process::metrics::latency_histogram;
+use spline_process::metrics::{declare_metrics, latency_histogram};
 use spline_types::Level;
 use std::time::Duration;
 
@@ -52,11 +52,14 @@ struct Kind {
     kind: &'static str,
 }
 
-/// Metrics of applied commands.
-#[derive(Clone, Debug)]
-pub(crate) struct ApplyMetrics {
-    commands: Family<Applied, Counter>,
-    seconds: Histogram,
+declare_metrics! {
+    /// Metrics of applied commands.
+    #[derive(Clone, Debug)]
+    pub(crate) struct ApplyMetrics {
+        commands: Family<Applied, Counter> => "commands", "Commands applied, by kind and outcome";
+        seconds: Histogram = latency_histogram()
+            => "apply_seconds", "Time to apply a batch and write its rows";
+    }
 }
 
 impl ApplyMetrics {
@@ -72,47 +75,55 @@ impl ApplyMetrics {
     }
 }
 
-/// All metrics of a metadata server.
-#[derive(Clone, Debug)]
-pub(crate) struct Metrics {
-    /// Metrics of applied commands.
-    pub apply: ApplyMetrics,
-    /// Number of refused calls that were meant for another cluster.
-    pub foreign_callers: Counter,
-    /// Number of audited calls whose outcome is not in the audit log.
-    pub unaudited: Counter,
-    /// What heartbeats cost.
-    pub heartbeats: HeartbeatMetrics,
-    /// Snapshots and clones.
-    pub snapshots: snapshots::SnapshotMetrics,
-    /// Pools and the trash.
-    pub pools: pools::PoolMetrics,
-    /// Hosts and their certificates.
-    pub hosts: hosts::HostMetrics,
-    /// Tasks, workers and schedules.
-    pub tasks: tasks::TaskMetrics,
-    file_systems: file_systems::FileSystemMetrics,
-    tenants: tenants::TenantMetrics,
-    mirrors: mirrors::MirrorMetrics,
-    requests: Family<Request, Counter>,
-    request_seconds: Family<Method, Histogram>,
-    operators_started: Family<Method, Counter>,
-    volumes: Gauge,
-    deletions: Gauge,
-    sessions: Gauge,
-    waiters: Gauge,
-    nvme_exports: Gauge,
-    nvme_unserved: Gauge,
-    nvme_portals: Gauge,
-    operators: Gauge,
-    chunkservers: Family<State, Gauge>,
-    copysets: Family<State, Gauge>,
-    volume_health: Family<State, Gauge>,
-    writes: Family<State, Gauge>,
-    warnings: Family<Kind, Gauge>,
-    level: Gauge,
-    leader: Gauge,
-    members: Family<State, Gauge>,
+declare_metrics! {
+    /// All metrics of a metadata server.
+    #[derive(Clone, Debug)]
+    pub(crate) struct Metrics {
+        /// Metrics of applied commands.
+        pub apply: ApplyMetrics => add_to;
+        /// What heartbeats cost.
+        pub heartbeats: HeartbeatMetrics => add_to;
+        /// Snapshots and clones.
+        pub snapshots: snapshots::SnapshotMetrics => add_to;
+        /// Pools and the trash.
+        pub pools: pools::PoolMetrics => add_to;
+        /// Hosts and their certificates.
+        pub hosts: hosts::HostMetrics => add_to;
+        /// Tasks, workers and schedules.
+        pub tasks: tasks::TaskMetrics => add_to;
+        file_systems: file_systems::FileSystemMetrics => add_to;
+        tenants: tenants::TenantMetrics => add_to;
+        mirrors: mirrors::MirrorMetrics => add_to;
+
+        pub foreign_callers: Counter
+            => "strangers", "Calls refused because they are meant for another cluster";
+        pub unaudited: Counter => "unaudited_calls", "Calls whose outcome the audit log lacks";
+        requests: Family<Request, Counter> => "requests", "Requests served, by method and status";
+        request_seconds: Family<Method, Histogram> = Family::new_with_constructor(latency_histogram)
+            => "request_seconds", "Time to serve a request";
+        operators_started: Family<Method, Counter>
+            => "operators_started", "Operators started, by kind";
+
+        volumes: Gauge => "volumes", "Volumes";
+        deletions: Gauge => "deletions", "Deleted volumes whose chunks are not all removed";
+        sessions: Gauge => "sessions", "Sessions with a live lease";
+        waiters: Gauge => "waiters", "Gateways that wait for a volume, once for each volume";
+        nvme_exports: Gauge => "nvme_exports", "NVMe exports";
+        nvme_unserved: Gauge => "nvme_exports_unserved", "NVMe exports that no portal serves";
+        nvme_portals: Gauge => "nvme_portals_up", "NVMe portals that are up";
+        operators: Gauge => "operators", "Operators in flight";
+        chunkservers: Family<State, Gauge> => "chunkservers", "Chunkservers, by state";
+        copysets: Family<State, Gauge> => "copysets", "Copysets, by state";
+        volume_health: Family<State, Gauge>
+            => "volume_health", "Volumes, by the state of their worst copyset";
+        writes: Family<State, Gauge> => "writes", "1 for what guests' writes do now";
+        warnings: Family<Kind, Gauge>
+            => "warnings", "1 for each kind of warning that cluster status shows now";
+        level: Gauge => "cluster_level", "The cluster's level";
+        leader: Gauge => "leader", "1 while this server leads";
+        members: Family<State, Gauge>
+            => "members", "Metadata servers, by state; 0 unless this one leads";
+    }
 }
 
 /// The metadata servers, as their leader sees them.
@@ -170,88 +181,17 @@ pub(crate) struct Levels {
 impl Metrics {
     /// Registers all metrics.
     pub(crate) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            apply: ApplyMetrics { commands: Family::default(), seconds: latency_histogram() },
-            foreign_callers: Counter::default(),
-            unaudited: Counter::default(),
-            heartbeats: HeartbeatMetrics::new(registry),
-            snapshots: snapshots::SnapshotMetrics::new(registry),
-            pools: pools::PoolMetrics::new(registry),
-            tasks: tasks::TaskMetrics::new(registry),
-            hosts: hosts::HostMetrics::new(registry),
-            file_systems: file_systems::FileSystemMetrics::new(registry),
-            tenants: tenants::TenantMetrics::new(registry),
-            mirrors: mirrors::MirrorMetrics::new(registry),
-            requests: Family::default(),
-            request_seconds: Family::new_with_constructor(latency_histogram),
-            operators_started: Family::default(),
-            volumes: Gauge::default(),
-            deletions: Gauge::default(),
-            sessions: Gauge::default(),
-            waiters: Gauge::default(),
-            nvme_exports: Gauge::default(),
-            nvme_unserved: Gauge::default(),
-            nvme_portals: Gauge::default(),
-            operators: Gauge::default(),
-            chunkservers: Family::default(),
-            copysets: Family::default(),
-            volume_health: Family::default(),
-            writes: Family::default(),
-            warnings: Family::default(),
-            level: Gauge::default(),
-            leader: Gauge::default(),
-            members: Family::default(),
-        };
+        let metrics = Self::default();
+        metrics.snapshots.start_at_zero();
+        metrics.pools.start_at_zero();
+        metrics.hosts.start_at_zero();
 
         registry.register(
             "spline_warning",
             "1 for each kind of warning of the cluster",
             metrics.warnings.clone(),
         );
-        let mds = registry.sub_registry_with_prefix("spline_mds");
-        let m = metrics.clone();
-        mds.register("unaudited_calls", "Calls whose outcome the audit log lacks", m.unaudited);
-        mds.register("commands", "Commands applied, by kind and outcome", m.apply.commands);
-        mds.register("apply_seconds", "Time to apply a batch and write its rows", m.apply.seconds);
-        mds.register("requests", "Requests served, by method and status", m.requests);
-        mds.register("request_seconds", "Time to serve a request", m.request_seconds);
-        mds.register("operators_started", "Operators started, by kind", m.operators_started);
-
-        mds.register("volumes", "Volumes", m.volumes);
-        mds.register("deletions", "Deleted volumes whose chunks are not all removed", m.deletions);
-        mds.register("sessions", "Sessions with a live lease", m.sessions);
-        mds.register("waiters", "Gateways that wait for a volume, once for each volume", m.waiters);
-        mds.register("nvme_exports", "NVMe exports", m.nvme_exports);
-        mds.register(
-            "nvme_exports_unserved",
-            "NVMe exports that no portal serves",
-            m.nvme_unserved,
-        );
-        mds.register("nvme_portals_up", "NVMe portals that are up", m.nvme_portals);
-        mds.register("operators", "Operators in flight", m.operators);
-        mds.register("chunkservers", "Chunkservers, by state", m.chunkservers);
-        mds.register("copysets", "Copysets, by state", m.copysets);
-        mds.register(
-            "volume_health",
-            "Volumes, by the state of their worst copyset",
-            m.volume_health,
-        );
-
-        mds.register("writes", "1 for what guests' writes do now", m.writes);
-        mds.register(
-            "warnings",
-            "1 for each kind of warning that cluster status shows now",
-            m.warnings,
-        );
-        mds.register(
-            "strangers",
-            "Calls refused because they are meant for another cluster",
-            m.foreign_callers,
-        );
-        mds.register("cluster_level", "The cluster's level", m.level);
-        mds.register("leader", "1 while this server leads", m.leader);
-        mds.register("members", "Metadata servers, by state; 0 unless this one leads", m.members);
-
+        metrics.add_to(registry.sub_registry_with_prefix("spline_mds"));
         metrics
     }
 

@@ -3,51 +3,28 @@
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use prometheus_client::registry::Registry;
 use spline_export::nvme::Report;
+use spline_process::metrics::declare_metrics;
 
-#[derive(Default)]
-pub(crate) struct Metrics {
-    pub(crate) connected: Gauge,
-    pub(crate) exports: Gauge,
-    pub(crate) restarts: Counter,
-    pub(crate) dropped_connections: Counter,
-    serving: Gauge,
-    hosts: Gauge,
-    commands: Counter,
-    failed_commands: Counter,
-    protocol_errors: Counter,
-    failed_authentications: Counter,
+declare_metrics! {
+    pub(crate) struct Metrics {
+        pub(crate) connected: Gauge => "connected", "Whether the metadata server answers";
+        pub(crate) exports: Gauge => "exports", "Exports that name this portal";
+        pub(crate) restarts: Counter => "nebd_restarts", "Nebds that have died or hung";
+        pub(crate) dropped_connections: Counter
+            => "dropped_connections", "Connections that no nebd took";
+        serving: Gauge => "serving_exports", "Exports that this portal serves";
+        hosts: Gauge => "hosts", "Connected hosts, summed over all exports";
+        commands: Counter => "commands", "Commands that have gone to the gateway";
+        failed_commands: Counter => "failed_commands", "Commands that have failed there";
+        protocol_errors: Counter => "protocol_errors", "Connections that broke the protocol";
+        failed_authentications: Counter
+            => "failed_authentications", "Connections with a wrong secret";
+    }
+
+    pub(crate) fn register(registry) with prefix "spline_nvme";
 }
 
 impl Metrics {
-    pub(crate) fn register(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        let registry = registry.sub_registry_with_prefix("spline_nvme");
-
-        for (name, help, gauge) in [
-            ("connected", "Whether the metadata server answers", &all.connected),
-            ("exports", "Exports that name this portal", &all.exports),
-            ("serving_exports", "Exports that this portal serves", &all.serving),
-            ("hosts", "Connected hosts, summed over all exports", &all.hosts),
-        ] {
-            registry.register(name, help, gauge.clone());
-        }
-        for (name, help, counter) in [
-            ("commands", "Commands that have gone to the gateway", &all.commands),
-            ("failed_commands", "Commands that have failed there", &all.failed_commands),
-            ("protocol_errors", "Connections that broke the protocol", &all.protocol_errors),
-            (
-                "failed_authentications",
-                "Connections with a wrong secret",
-                &all.failed_authentications,
-            ),
-            ("dropped_connections", "Connections that no nebd took", &all.dropped_connections),
-            ("nebd_restarts", "Nebds that have died or hung", &all.restarts),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
-        all
-    }
-
     /// Adds the difference between two reports about one export.
     pub(crate) fn count(&self, old: &Report, new: &Report) {
         self.serving.inc_by(i64::from(new.serves) - i64::from(old.serves));

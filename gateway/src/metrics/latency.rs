@@ -90,7 +90,7 @@ impl EncodeMetric for Latency {
 }
 
 /// Shows how many latencies each operation has, so that requests need no counter of their own.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Requests(pub(super) [Latency; BlockOp::ALL.len()]);
 
 impl EncodeMetric for Requests {

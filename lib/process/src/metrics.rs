@@ -5,8 +5,10 @@
 //! Invariants: `bounded` (the size of a request, and the time for a request and its answer, are
 //! limited). A scraper that hangs delays only other scrapers.
 
+mod declaration;
 pub mod http;
 
+pub use crate::declare_metrics;
 use anyhow::Context;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets_range};
 use prometheus_client::registry::Registry;

@@ -47,7 +47,7 @@ impl Activity {
         registry.register("identity", "always 1; the label is the chunkserver's id", identity);
         registry.register("used_bytes", "space that chunks use", used.clone());
         registry.register("capacity_bytes", "space that chunks may use", capacity.clone());
-        disk.io.metrics.register(registry);
+        disk.io.metrics.add_to(registry);
         registry.register("maps_kept", "maps of chunks kept for snapshots", disk.kept_maps.clone());
         registry.register(
             "maps_dropped",

@@ -2,6 +2,7 @@
 
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
+use spline_process::metrics::declare_metrics;
 
 type ByState = Family<[(&'static str, &'static str); 1], Gauge>;
 
@@ -13,25 +14,17 @@ pub(crate) struct FileSystemLevels {
     pub mounts: Vec<(&'static str, usize)>,
 }
 
-/// The gauges. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(super) struct FileSystemMetrics {
-    file_systems: ByState,
-    servers: ByState,
-    mounts: ByState,
+declare_metrics! {
+    /// The gauges. Clones share them.
+    #[derive(Clone, Debug)]
+    pub(super) struct FileSystemMetrics {
+        file_systems: ByState => "file_systems", "File systems, by state";
+        servers: ByState => "file_servers", "File servers, by state";
+        mounts: ByState => "mounts", "Mounts of file systems, by state";
+    }
 }
 
 impl FileSystemMetrics {
-    pub(super) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let Self { file_systems, servers, mounts } = metrics.clone();
-        let mds = registry.sub_registry_with_prefix("spline_mds");
-        mds.register("file_systems", "File systems, by state", file_systems);
-        mds.register("file_servers", "File servers, by state", servers);
-        mds.register("mounts", "Mounts of file systems, by state", mounts);
-        metrics
-    }
-
     pub(super) fn set(&self, levels: &FileSystemLevels) {
         for (gauges, counts) in [
             (&self.file_systems, &levels.file_systems),

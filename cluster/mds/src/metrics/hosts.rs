@@ -3,50 +3,34 @@
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 use spline_metadata::hosts::Register;
+use spline_process::metrics::declare_metrics;
 
 type Label = [(&'static str, &'static str); 1];
 
-/// The metrics.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct HostMetrics {
-    hosts: Family<Label, Gauge>,
-    certificates: Family<Label, Counter>,
-    refusals: Family<Label, Counter>,
-    oldest_key: Gauge,
-    has_key: Gauge,
+declare_metrics! {
+    /// The metrics.
+    #[derive(Clone, Debug)]
+    pub(crate) struct HostMetrics {
+        hosts: Family<Label, Gauge> => "hosts", "Hosts, by state; 0 unless this server leads";
+        certificates: Family<Label, Counter> => "certificates", "Certificates issued, by cause";
+        refusals: Family<Label, Counter>
+            => "host_refusals", "Refused tokens and chunkserver ids, by reason";
+        oldest_key: Gauge
+            => "oldest_key_seconds", "Age of the oldest key of a host; 0 unless this server leads";
+        has_key: Gauge => "authority_key", "1 if this server has the key of the newest authority";
+    }
 }
 
 impl HostMetrics {
-    /// Registers them.
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
+    /// Shows the series before their first event.
+    pub(super) fn start_at_zero(&self) {
         for cause in ["join", "renewal", "own"] {
-            metrics.certificates.get_or_create(&[("cause", cause)]).inc_by(0);
+            self.certificates.get_or_create(&[("cause", cause)]).inc_by(0);
         }
         for reason in ["token", "rate", "owner"] {
-            metrics.refusals.get_or_create(&[("reason", reason)]).inc_by(0);
+            self.refusals.get_or_create(&[("reason", reason)]).inc_by(0);
         }
-        metrics.set(None, false, 0);
-
-        let (mds, all) = (registry.sub_registry_with_prefix("spline_mds"), metrics.clone());
-        mds.register("hosts", "Hosts, by state; 0 unless this server leads", all.hosts);
-        mds.register("certificates", "Certificates issued, by cause", all.certificates);
-        mds.register(
-            "host_refusals",
-            "Refused tokens and chunkserver ids, by reason",
-            all.refusals,
-        );
-        mds.register(
-            "oldest_key_seconds",
-            "Age of the oldest key of a host; 0 unless this server leads",
-            all.oldest_key,
-        );
-        mds.register(
-            "authority_key",
-            "1 if this server has the key of the newest authority",
-            all.has_key,
-        );
-        metrics
+        self.set(None, false, 0);
     }
 
     pub(crate) fn issued(&self, cause: &'static str) {

@@ -3,6 +3,7 @@
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use spline_process::metrics::declare_metrics;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -31,31 +32,18 @@ struct Series {
     has_point: bool,
 }
 
-/// The metrics. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct MirrorMetrics {
-    point_age: ByMirror,
-    interval: ByMirror,
-    unsent: ByMirror,
-    shown: Arc<Mutex<Vec<Series>>>,
+declare_metrics! {
+    /// The metrics. Clones share them.
+    #[derive(Clone, Debug)]
+    pub(crate) struct MirrorMetrics {
+        point_age: ByMirror => "mirror_point_age_seconds", "Age of a mirror's recovery point";
+        interval: ByMirror => "mirror_interval_seconds", "Time between a mirror's rounds";
+        unsent: ByMirror => "mirror_unsent_bytes", "What the running round has yet to send";
+        shown: Arc<Mutex<Vec<Series>>>;
+    }
 }
 
 impl MirrorMetrics {
-    /// Registers them.
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let registry = registry.sub_registry_with_prefix("spline_mds");
-        let Self { point_age, interval, unsent, .. } = metrics.clone();
-        registry.register(
-            "mirror_point_age_seconds",
-            "Age of a mirror's recovery point",
-            point_age,
-        );
-        registry.register("mirror_interval_seconds", "Time between a mirror's rounds", interval);
-        registry.register("mirror_unsent_bytes", "What the running round has yet to send", unsent);
-        metrics
-    }
-
     /// A mirror that is missing loses its series.
     pub(crate) fn set(&self, mirrors: &[MirrorLevels]) {
         let series = mirrors.iter().map(|it| Series {

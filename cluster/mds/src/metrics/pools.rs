@@ -4,6 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use spline_process::metrics::declare_metrics;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The figures of one pool.
@@ -15,28 +16,26 @@ pub(crate) struct PoolLevels {
     pub bytes: [(&'static str, u64); 7],
 }
 
-/// The metrics. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct PoolMetrics {
-    bytes: Family<[(&'static str, String); 2], Gauge>,
-    /// The pools that `bytes` has.
-    shown: Arc<Mutex<Vec<String>>>,
-    trash: Gauge,
-    purged: Family<[(&'static str, &'static str); 1], Counter>,
+declare_metrics! {
+    /// The metrics. Clones share them.
+    #[derive(Clone, Debug)]
+    pub(crate) struct PoolMetrics {
+        bytes: Family<[(&'static str, String); 2], Gauge>
+            => "pool_bytes", "Space of each pool, by kind";
+        /// The pools that `bytes` has.
+        shown: Arc<Mutex<Vec<String>>>;
+        trash: Gauge => "trash_volumes", "Volumes in the trash";
+        purged: Family<[(&'static str, &'static str); 1], Counter>
+            => "trash_purged", "Volumes purged, by cause";
+    }
 }
 
 impl PoolMetrics {
-    /// Registers them.
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let Self { bytes, trash, purged, .. } = metrics.clone();
-        registry.register("spline_mds_pool_bytes", "Space of each pool, by kind", bytes);
-        registry.register("spline_mds_trash_volumes", "Volumes in the trash", trash);
-        registry.register("spline_mds_trash_purged", "Volumes purged, by cause", purged);
-        ["operator", "time", "space", "snapshots"]
-            .into_iter()
-            .for_each(|cause| metrics.purged(cause, 0));
-        metrics
+    /// Shows the series before their first event.
+    pub(super) fn start_at_zero(&self) {
+        for cause in ["operator", "time", "space", "snapshots"] {
+            self.purged(cause, 0);
+        }
     }
 
     pub(crate) fn purged(&self, cause: &'static str, count: usize) {

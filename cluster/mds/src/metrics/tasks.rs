@@ -4,45 +4,27 @@ use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge}
 use prometheus_client::registry::Registry;
 use spline_metadata::MetaState;
 use spline_metadata::record::tasks::Stage;
+use spline_process::metrics::declare_metrics;
 
 type Labels = [(&'static str, &'static str); 2];
 
-/// The metrics. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TaskMetrics {
-    workers: Gauge,
-    tasks: Family<Labels, Gauge>,
-    attempts: Family<Labels, Counter>,
-    runs: Family<Labels, Counter>,
-    delay: Gauge,
-    pins: Gauge,
-    cleanups: Gauge,
+declare_metrics! {
+    /// The metrics. Clones share them.
+    #[derive(Clone, Debug)]
+    pub(crate) struct TaskMetrics {
+        workers: Gauge => "workers", "Workers that report";
+        tasks: Family<Labels, Gauge> => "tasks", "Unfinished tasks, by kind and state";
+        attempts: Family<Labels, Counter>
+            => "task_attempts", "Attempts that have ended, by kind and outcome";
+        runs: Family<Labels, Counter> => "schedule_runs", "Cuts by schedules, by kind and outcome";
+        delay: Gauge => "schedule_delay_seconds", "How long the most overdue schedule has been due";
+        pins: Gauge => "backup_pins", "Restored volumes that still need their backups";
+        cleanups: Gauge
+            => "backup_chores", "Pins and unfinished backups that are still to be removed";
+    }
 }
 
 impl TaskMetrics {
-    /// Registers them.
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let Self { workers, tasks, attempts, runs, delay, pins, cleanups } = metrics.clone();
-        let mds = registry.sub_registry_with_prefix("spline_mds");
-        mds.register("workers", "Workers that report", workers);
-        mds.register("tasks", "Unfinished tasks, by kind and state", tasks);
-        mds.register("task_attempts", "Attempts that have ended, by kind and outcome", attempts);
-        mds.register("schedule_runs", "Cuts by schedules, by kind and outcome", runs);
-        mds.register(
-            "schedule_delay_seconds",
-            "How long the most overdue schedule has been due",
-            delay,
-        );
-        mds.register("backup_pins", "Restored volumes that still need their backups", pins);
-        mds.register(
-            "backup_chores",
-            "Pins and unfinished backups that are still to be removed",
-            cleanups,
-        );
-        metrics
-    }
-
     pub(crate) fn attempt_ended(&self, kind: &'static str, outcome: &'static str) {
         self.attempts.get_or_create(&[("kind", kind), ("outcome", outcome)]).inc();
     }

@@ -3,6 +3,7 @@
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use spline_process::metrics::declare_metrics;
 use spline_types::TenantName;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,23 +18,18 @@ pub(crate) struct TenantLevels {
     pub stored_limit: Option<u64>,
 }
 
-/// The metrics. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TenantMetrics {
-    bytes: Family<[(&'static str, String); 2], Gauge>,
-    /// The tenants that `bytes` has.
-    shown: Arc<Mutex<Vec<TenantName>>>,
+declare_metrics! {
+    /// The metrics. Clones share them.
+    #[derive(Clone, Debug)]
+    pub(crate) struct TenantMetrics {
+        bytes: Family<[(&'static str, String); 2], Gauge>
+            => "tenant_bytes", "What each tenant stores in one replica, and its limit";
+        /// The tenants that `bytes` has.
+        shown: Arc<Mutex<Vec<TenantName>>>;
+    }
 }
 
 impl TenantMetrics {
-    /// Registers them.
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let help = "What each tenant stores in one replica, and its limit";
-        registry.register("spline_mds_tenant_bytes", help, metrics.bytes.clone());
-        metrics
-    }
-
     /// A tenant that is missing loses its series.
     pub(crate) fn set(&self, tenants: &[TenantLevels]) {
         let names = Vec::from_iter(tenants.iter().map(|tenant| tenant.name));

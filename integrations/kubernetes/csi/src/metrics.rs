@@ -5,6 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use spline_process::metrics::declare_metrics;
 use std::time::Instant;
 use tonic::{Code, Response, Status};
 
@@ -13,26 +14,20 @@ struct Operation {
     operation: &'static str,
 }
 
-/// The metrics of one process.
-#[derive(Clone, Debug)]
-pub struct Metrics {
-    seconds: Family<Operation, Histogram>,
-    failures: Family<Operation, Counter>,
+declare_metrics! {
+    /// The metrics of one process.
+    #[derive(Clone, Debug)]
+    pub struct Metrics {
+        seconds: Family<Operation, Histogram>
+            = Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.01, 4.0, 8)))
+            => "operation_seconds", "Time of operations";
+        failures: Family<Operation, Counter> => "failures", "Operations that have failed";
+    }
+
+    pub fn new(registry) with prefix "spline_csi";
 }
 
 impl Metrics {
-    /// Registers them.
-    pub fn new(registry: &mut Registry) -> Self {
-        let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.01, 4.0, 8));
-        let metrics =
-            Self { seconds: Family::new_with_constructor(histogram), failures: Family::default() };
-
-        let registry = registry.sub_registry_with_prefix("spline_csi");
-        registry.register("operation_seconds", "Time of operations", metrics.seconds.clone());
-        registry.register("failures", "Operations that have failed", metrics.failures.clone());
-        metrics
-    }
-
     /// Does the work of a call.
     pub(crate) async fn call<T>(
         &self,
