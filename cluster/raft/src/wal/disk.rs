@@ -13,6 +13,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::sys::statvfs::statvfs;
 use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_process::resource_shortage::Shortage;
@@ -187,9 +188,14 @@ impl Disk for Directory {
 /// sync need not wait for the filesystem's journal.
 fn fill(file: &File, bytes: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::empty(), 0, bytes.cast_signed()) {
+        // In memory there is no journal, and the zeros would be most of the work of a start.
+        Ok(()) if fstatfs(file).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) => {
+            return Ok(());
+        }
         Ok(()) | Err(Errno::EOPNOTSUPP) => {}
         Err(error) => return Err(error.into()),
     }
+
     let zeros = AlignedBuffer::zeroed(ZERO_CHUNK);
     let mut offset = 0;
     while offset < bytes {
