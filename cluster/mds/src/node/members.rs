@@ -37,7 +37,7 @@ const PEER_INFO_LIFE: Duration = Duration::from_secs(3);
 
 /// This server among the others.
 pub(crate) struct Members {
-    leaderships: Arc<Leaderships>,
+    pub(crate) leaderships: Arc<Leaderships>,
     host: RaftHost,
     group: Group,
     identity: Identity,

@@ -193,3 +193,59 @@ fn barred_store<'a>(state: &'a MetaState, report: &Report) -> Option<&'a str> {
     let first = stores.next()??;
     stores.all(|store| store == Some(first)).then_some(first)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Config, Mds};
+    use spline_metadata::command::Command;
+    use spline_metadata::record::tasks::Work;
+    use spline_types::Level;
+
+    fn report(id: u64) -> Report {
+        let address = ([127, 0, 0, 1], 1).into();
+        Report {
+            worker: Worker { id, address, version: String::new(), newest_level: Level::newest() },
+            running: Vec::new(),
+            answering: Vec::new(),
+            stalls: Stalls::default(),
+            sightings: None,
+            room: 1,
+            leaving: false,
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_that_leaves_while_its_poll_waits_for_its_turn_takes_no_task() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = Config {
+            data_dir: dir.path().to_path_buf(),
+            listen: ([127, 0, 0, 1], 0).into(),
+            admin_socket: "".into(),
+            ..Config::default()
+        };
+        let mds = Mds::start_without_services(config).await.expect("starts");
+        let leadership = mds.members.leaderships.current().await.expect("leads");
+        let tasks = &leadership.tasks;
+        for level in (Level::FIRST.get()..=Level::newest().get()).map(Level::new) {
+            let raise = Command::RaiseLevel { level, force: true };
+            tasks.context.meta_log.propose(raise).await.expect("raises");
+        }
+        let store = Location { name: "s".into(), url: "/s".into(), ..Location::default() };
+        tasks.log(TaskCommand::AddStore(store)).await.expect("adds");
+        let sweep = Work::Sweep { store: "s".into(), all_clusters: false };
+        tasks.log(TaskCommand::Start(sweep)).await.expect("starts");
+
+        let leaver = report(1);
+        let turn = tasks.choosing.lock().await;
+        let mut poll = Box::pin(tasks.poll(&leaver));
+        assert!(futures_util::poll!(&mut poll).is_pending(), "it waits for its turn");
+        tasks.poll(&Report { leaving: true, ..report(1) }).await.expect("leaves");
+        drop(turn);
+
+        assert_eq!(poll.await.expect("ends").begin, None);
+        let orders = tasks.poll(&report(2)).await.expect("polls");
+        assert!(orders.begin.is_some(), "the task still waits");
+        mds.shutdown().await;
+    }
+}
