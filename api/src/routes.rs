@@ -21,6 +21,7 @@ use axum::Extension;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use spline_admin::MdsClient;
+use spline_admin::volumes::Attributes;
 use spline_types::{LabelChange, LabelSelector};
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -148,4 +149,12 @@ fn label_changes(labels: BTreeMap<String, Option<String>>) -> Result<Vec<LabelCh
 
 fn new_labels(labels: BTreeMap<String, String>) -> Result<Vec<LabelChange>, Problem> {
     label_changes(labels.into_iter().map(|(key, value)| (key, Some(value))).collect())
+}
+
+fn new_attributes(
+    pool: Option<&str>,
+    labels: BTreeMap<String, String>,
+    encrypt: bool,
+) -> Result<Attributes, Problem> {
+    Ok(Attributes { pool: optional(pool)?, labels: new_labels(labels)?, encrypt })
 }

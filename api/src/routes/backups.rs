@@ -1,6 +1,6 @@
 //! Backups of volumes, and their stores.
 
-use super::{Mds, Outcome, Page, Paging, Reply, descending, new_labels, optional, parsed};
+use super::{Mds, Outcome, Page, Paging, Reply, descending, new_attributes, optional, parsed};
 use crate::extractors::{Json, Query, Target};
 use crate::problem::Problem;
 use axum::Extension;
@@ -8,9 +8,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use spline_admin::backups::{AddStoreReply, BackupStore, CreateBackupReply};
 use spline_admin::backups::{RestoredVolume, VolumeBackup};
-use spline_admin::volumes::Attributes;
-use spline_types::ByteSize;
-use std::collections::BTreeMap;
+llections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -176,11 +174,7 @@ async fn restore_backup(
     Target(id): Target<String>,
     Json(new): Json<BackupRestore>,
 ) -> Outcome<RestoredVolume> {
-    let attributes = Attributes {
-        pool: optional(new.pool.as_deref())?,
-        labels: new_labels(new.labels)?,
-        encrypt: new.encrypt,
-    };
+    let attributes = new_attributes(new.pool.as_deref(), new.labels, new.encrypt)?;
     let (name, size) = (parsed(&new.volume)?, new.size_bytes.map(ByteSize));
     let made = mds.restore_backup(&id, new.store, &name, new.lazy, size, &attributes).await?;
     Ok((accepted(made.task.is_some()), Json(made)))

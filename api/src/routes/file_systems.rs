@@ -1,13 +1,11 @@
 //! Shared file systems. They are grown, snapshotted, cloned and deleted as volumes.
 
 use super::volumes::create_unless_there;
-use super::{Mds, Outcome, Page, Paging, Reply, created, new_labels, optional};
-use crate::extractors::{Json, Query, Target};
+use super::{Mds, Outcome, Page, Paging, Reply, created, new_attributeste::extractors::{Json, Query, Target};
 use axum::Extension;
 use serde::{Deserialize, Serialize};
 use spline_admin::file_systems::{DirectoryQuota, FileSystem, FileSystemDetails};
-use spline_admin::volumes::{Attributes, Volume, VolumeSpec};
-use spline_types::{ByteSize, VolumeKind, VolumeName};
+use spline_admin::volumes::{Volume, Vose spline_types::{ByteSize, VolumeKind, VolumeName};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -67,11 +65,7 @@ async fn create_file_system(
     Target(name): Target<VolumeName>,
     Json(new): Json<NewFileSystem>,
 ) -> Outcome<Volume> {
-    let attributes = Attributes {
-        pool: optional(new.pool.as_deref())?,
-        labels: new_labels(new.labels)?,
-        encrypt: new.encrypt,
-    };
+    let attributes = new_attributes(new.pool.as_deref(), new.labels, new.encrypt)?;
     let spec = VolumeSpec {
         kind: Some(VolumeKind::FileSystem),
         attributes,

@@ -1,6 +1,6 @@
 //! Volumes and clones.
 
-use super::{Mds, Outcome, Page, Paging, Reply, created, label_changes, new_labels};
+use super::{Mds, Outcome, Page, Paging, Reply, created, label_changes, new_attributes};
 use super::{optional, parsed, selectors};
 use crate::extractors::{Json, Query, Target};
 use crate::problem::{Code, Problem, invalid};
@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use spline_admin::moves::NewMove;
 use spline_admin::tasks::Task;
-use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, Volume, VolumeSpec};
+use spline_admin::volumes::{Volume, VolumeSpec, shotDisposal};
 use spline_admin::{Error, MdsClient};
 use spline_types::BlockSize;
 use spline_types::{ByteSize, LimitChanges, PoolName, VolumeKind, VolumeLimits, VolumeName};
@@ -102,11 +102,7 @@ async fn create_volume(
     Target(name): Target<VolumeName>,
     Json(new): Json<NewVolume>,
 ) -> Outcome<Volume> {
-    let attributes = Attributes {
-        pool: optional(new.pool.as_deref())?,
-        labels: new_labels(new.labels)?,
-        encrypt: new.encrypt,
-    };
+    let attributes = new_attributes(new.pool.as_deref(), new.labels, new.encrypt)?;
     let (size, policy) = (new.size_bytes.map(ByteSize), optional(new.on_unavailable.as_deref())?);
 
     let (volume, is_new) = match (new.source, size) {

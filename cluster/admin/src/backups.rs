@@ -5,7 +5,7 @@ use crate::MdsClient;
 use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
 use crate::tasks::Task;
-use crate::volumes::{Attributes, Volume, volume};
+use crate::volumes::{Attributes, Volume, pool_field, texts, volume};
 use serde::Serialize;
 use spline_rpc::Method;
 use spline_rpc::mds as pb;
@@ -119,7 +119,7 @@ impl MdsClient {
         size: Option<ByteSize>,
         attributes: &Attributes,
     ) -> Result<RestoredVolume> {
-        let (pool, labels, encrypt) = self.attributes(attributes).await?;
+        self.ensure_knows_attributes(attributes).await?;
         let store = store.unwrap_or_default();
         let size_bytes = size.unwrap_or_default().0;
         let request = pb::RestoreBackupRequest {
@@ -129,9 +129,9 @@ impl MdsClient {
             lazy,
             size_bytes,
             unused: true,
-            pool,
-            labels,
-            encrypt,
+            pool: pool_field(attributes.pool.as_ref()),
+            labels: texts(&attributes.labels),
+            encrypt: attributes.encrypt,
         };
         let asked = self.ask_stores(Repeat::Harmless, pb::backups::Restore, request);
         let reply = asked.await?;

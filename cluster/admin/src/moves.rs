@@ -2,7 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::volumes::{Volume, volume};
+use crate::volumes::{Volume, pool_field, volume};
 use spline_rpc::mds as pb;
 use spline_types::{PoolName, VolumeName};
 
@@ -23,7 +23,7 @@ impl MdsClient {
     pub async fn start_move(&self, name: &VolumeName, new: &NewMove) -> Result<Volume> {
         let request = pb::StartMoveRequest {
             name: name.to_string(),
-            pool: new.pool.as_ref().map(ToString::to_string).unwrap_or_default(),
+            pool: pool_field(new.pool.as_ref()),
             encrypt: new.encrypt,
             bytes_per_second: new.rate,
         };

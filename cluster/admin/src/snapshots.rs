@@ -2,7 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::volumes::{Attributes, Volume, texts, volume};
+use crate::volumes::{Attributes, Volume, pool_field, texts, volume};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::{ByteSize, LabelChange, LabelSelector, Labels, SnapshotName, VolumeName};
@@ -103,8 +103,9 @@ impl MdsClient {
         force: bool,
         labels: &[LabelChange],
     ) -> Result<Cut> {
-        let (_, labels) = self.understood(None, labels).await?;
-        let request = pb::CreateSnapshotsRequest { names: texts(names), force, labels };
+        self.ensure_knows_labels(!labels.is_empty()).await?;
+        let request =
+            pb::CreateSnapshotsRequest { names: texts(names), force, labels: texts(labels) };
         let reply = self.ensure(pb::snapshots::Create, request).await?;
         Ok(Cut {
             snapshots: reply.snapshots.into_iter().map(snapshot).collect(),
@@ -143,11 +144,12 @@ impl MdsClient {
         selectors: &[LabelSelector],
         after: Option<(u64, u64)>,
     ) -> Result<(Vec<Snapshot>, Option<(u64, u64)>)> {
+        self.ensure_knows_labels(!selectors.is_empty()).await?;
         let request = pb::ListSnapshotsRequest {
             volume: of.map(ToString::to_string).unwrap_or_default(),
             hidden,
             after: after.map(|(volume_id, era)| pb::SnapshotRef { volume_id, era }),
-            selectors: self.understood(None, selectors).await?.1,
+            selectors: texts(selectors),
         };
         let reply = self.look(pb::snapshots::List, request).await?;
         let next = reply.next.map(|next| (next.volume_id, next.era));
@@ -226,15 +228,15 @@ impl MdsClient {
         size: Option<ByteSize>,
         attributes: &Attributes,
     ) -> Result<NewClone> {
-        let (pool, labels, encrypt) = self.attributes(attributes).await?;
+        self.ensure_knows_attributes(attributes).await?;
         let size_bytes = size.map_or(0, |size| size.0);
         let request = pb::CreateCloneRequest {
             source: source.to_string(),
             name: name.to_string(),
             size_bytes,
-            pool,
-            labels,
-            encrypt,
+            pool: pool_field(attributes.pool.as_ref()),
+            labels: texts(&attributes.labels),
+            encrypt: attributes.encrypt,
         };
         let reply = self.ensure(pb::snapshots::CreateClone, request).await?;
         Ok(NewClone { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })

@@ -1,6 +1,7 @@
 //! The calls on tenants.
 
 use crate::message_macro::{plain_list, plain_message};
+use crate::volumes::pool_field;
 use crate::{Error, MdsClient, Result};
 use serde::{Serialize, Serializer};
 use spline_keys::KeyName;
@@ -42,15 +43,13 @@ pub struct TenantChanges {
 
 impl TenantChanges {
     fn request(&self, name: TenantName) -> pb::TenantRequest {
-        let pool =
-            |pool: &Option<PoolName>| pool.as_ref().map(ToString::to_string).unwrap_or_default();
         pb::TenantRequest {
             name: name.to_string(),
             max_bytes: self.size.map(|size| size.0),
             max_volumes: self.volumes,
             // 0 would stand for the default.
             max_stored_bytes: self.stored.map(|stored| stored.map_or(0, |size| size.0.max(1))),
-            pool: self.pool.as_ref().map(pool),
+            pool: self.pool.as_ref().map(|pool| pool_field(pool.as_ref())),
             key: self.key.as_ref().map(ToString::to_string),
         }
     }

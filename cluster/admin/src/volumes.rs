@@ -194,7 +194,8 @@ impl MdsClient {
             self.file_systems().await?;
         }
 
-        let (pool, labels, encrypt) = self.attributes(&spec.attributes).await?;
+        let attributes = &spec.attributes;
+        self.ensure_knows_attributes(attributes).await?;
         let limits = spec.limits.unwrap_or(VolumeLimits::NONE);
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
@@ -204,9 +205,9 @@ impl MdsClient {
             move_source: source.map(ToString::to_string).unwrap_or_default(),
             limits: limits.to_string(),
             kind: kind.map(|kind| kind.to_string()).unwrap_or_default(),
-            pool,
-            labels,
-            encrypt,
+            pool: pool_field(attributes.pool.as_ref()),
+            labels: texts(&attributes.labels),
+            encrypt: attributes.encrypt,
             ..Default::default()
         };
         let volume = volume(self.change(pb::volumes::Create, request).await?);
@@ -230,42 +231,36 @@ impl MdsClient {
         block_size: BlockSize,
         attributes: &Attributes,
     ) -> Result<()> {
-        let (pool, labels, encrypt) = self.attributes(attributes).await?;
+        self.ensure_knows_attributes(attributes).await?;
         let request = pb::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes: size.0,
             block_size: block_size.bytes(),
             provisional: true,
             final_name: final_name.to_string(),
-            pool,
-            labels,
-            encrypt,
+            pool: pool_field(attributes.pool.as_ref()),
+            labels: texts(&attributes.labels),
+            encrypt: attributes.encrypt,
             ..Default::default()
         };
         self.change(pb::volumes::Create, request).await.map(drop)
     }
 
-    /// As [`Self::understood`], for a new volume.
-    pub(crate) async fn attributes(&self, new: &Attributes) -> Result<(String, Vec<String>, bool)> {
+    /// Fails for a server of an older build, which would ignore some of these attributes.
+    pub(crate) async fn ensure_knows_attributes(&self, new: &Attributes) -> Result<()> {
         if new.encrypt {
-            // Fails for an older server, which would ignore the wish and store plain data.
+            // It would store plain data.
             self.keys().await?;
         }
-        let (pool, labels) = self.understood(new.pool.as_ref(), &new.labels).await?;
-        Ok((pool, labels, new.encrypt))
+        self.ensure_knows_labels(new.pool.is_some() || !new.labels.is_empty()).await
     }
 
-    /// A pool and labels or selectors, as a request has them. Fails for a server of an older build,
-    /// which would ignore them.
-    pub(crate) async fn understood(
-        &self,
-        pool: Option<&PoolName>,
-        labels: &[impl ToString],
-    ) -> Result<(String, Vec<String>)> {
-        if !self.has_token() && (pool.is_some() || !labels.is_empty()) {
+    /// Likewise for pools, labels and selectors, if a request `has_any`.
+    pub(crate) async fn ensure_knows_labels(&self, has_any: bool) -> Result<()> {
+        if has_any && !self.has_token() {
             self.quotas().await?;
         }
-        Ok((pool.map(ToString::to_string).unwrap_or_default(), texts(labels)))
+        Ok(())
     }
 
     /// All volumes that pass the filter.
@@ -285,7 +280,9 @@ impl MdsClient {
         filter: &Filter,
         after: String,
     ) -> Result<(Vec<Volume>, Option<String>)> {
-        let (pool, selectors) = self.understood(filter.pool.as_ref(), &filter.selectors).await?;
+        self.ensure_knows_labels(filter.pool.is_some() || !filter.selectors.is_empty()).await?;
+        let pool = pool_field(filter.pool.as_ref());
+        let selectors = texts(&filter.selectors);
         let limit = filter.limit.unwrap_or(PAGE_VOLUMES).clamp(1, PAGE_VOLUMES);
         let (search, order) = (filter.search.clone(), filter.order.clone());
         let request = pb::ListVolumesRequest { after, limit, selectors, pool, search, order };
@@ -370,6 +367,11 @@ impl MdsClient {
 
 pub(crate) fn texts(items: &[impl ToString]) -> Vec<String> {
     items.iter().map(ToString::to_string).collect()
+}
+
+/// A pool as the field of a request, where none is empty.
+pub(crate) fn pool_field(pool: Option<&PoolName>) -> String {
+    pool.map(ToString::to_string).unwrap_or_default()
 }
 
 /// An older build names no pool.

@@ -42,7 +42,6 @@ use crate::grpc_status::status_of;
 use crate::node::members::Members;
 use crate::ops::hosts::Hosts;
 use crate::ops::leadership::{Leadership, Leaderships};
-use crate::ops::volume::AskedAttributes;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, Refused};
 use spline_rpc::guard::Guard;
@@ -51,6 +50,7 @@ use spline_rpc::router::Router;
 use spline_rpc::{metadata_leader, server, token};
 use spline_trust::RateLimit;
 use spline_types::VolumeName;
+use spline_types::volume_spec::Attributes;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -253,8 +253,8 @@ fn label_list<T: FromStr<Err = String>>(texts: &[String]) -> Result<Vec<T>, Refu
     texts.iter().map(|text| parsed(text)).collect()
 }
 
-fn attributes(pool: &str, labels: &[String], encrypt: bool) -> Result<AskedAttributes, Refusal> {
-    Ok(AskedAttributes { pool: optional(pool)?, labels: label_list(labels)?, encrypt })
+fn attributes(pool: &str, labels: &[String], encrypt: bool) -> Result<Attributes, Refusal> {
+    Ok(Attributes { pool: optional(pool)?, labels: label_list(labels)?, encrypt })
 }
 
 /// A text from another process, without control characters that could disturb a terminal.

@@ -6,13 +6,16 @@
 use crate::clock::unix_ms;
 use crate::ops::gateways;
 use crate::ops::leadership::Leadership;
-use crate::ops::volume::{AskedAttributes, VolumeInfo, check_count, no_such_volume};
+use crate::ops::volume::{
+    VolumeInfo, attributes_of_empty, check_count, difference, no_such_volume,
+};
 use spline_metadata::MetaState;
 use spline_metadata::access::Operation;
 use spline_metadata::command::Command;
 use spline_metadata::command::moves::{MoveCommand, Switch};
 use spline_metadata::record::Volume;
 use spline_metadata::refusal::Refusal;
+use spline_types::volume_spec::Attributes;
 use spline_types::{Epoch, VolumeId, VolumeName};
 use std::time::{Duration, Instant};
 
@@ -31,7 +34,7 @@ pub(crate) struct SessionId {
 pub(crate) async fn start(
     leadership: &Leadership,
     name: &VolumeName,
-    asked: &AskedAttributes,
+    asked: &Attributes,
     rate: Option<u64>,
 ) -> Result<VolumeInfo, Refusal> {
     let context = &leadership.context;
@@ -55,12 +58,12 @@ pub(crate) async fn start(
 fn first_step(
     state: &MetaState,
     source: &Volume,
-    asked: &AskedAttributes,
+    asked: &Attributes,
     rate: Option<u64>,
 ) -> Result<Option<MoveCommand>, Refusal> {
     if let Some(running) = state.move_of(source.id) {
         state.permit(running.copy, Operation::FillByMove)?;
-        if asked.difference(state, running.copy, None).is_none() {
+        if difference(asked, state, running.copy, None).is_none() {
             return Ok(Some(MoveCommand::Repeat { copy: running.copy.id, rate }));
         }
     }
@@ -69,13 +72,14 @@ fn first_step(
     let pool = asked.pool.clone().unwrap_or(state.pools().get(source.attributes.pool).name.clone());
     let is_encrypted = source.key()?.is_some();
     let encrypt = asked.encrypt || is_encrypted || state.pools().named(&pool)?.encrypts;
-    let wanted = AskedAttributes { pool: Some(pool), labels: Vec::new(), encrypt };
-    if wanted.difference(state, source, None).is_none() {
+    let wanted = Attributes { pool: Some(pool), labels: Vec::new(), encrypt };
+    if difference(&wanted, state, source, None).is_none() {
         return Ok(None);
     }
 
     check_count(state)?;
-    let (attributes, rate) = (wanted.of_empty(state, &source.name)?, rate.unwrap_or(0));
+    let attributes = attributes_of_empty(&wanted, state, &source.name)?;
+    let rate = rate.unwrap_or(0);
     Ok(Some(MoveCommand::Begin { source: source.id, attributes, rate, now_ms: unix_ms() }))
 }
 

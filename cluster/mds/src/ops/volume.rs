@@ -67,95 +67,86 @@ impl Author {
     }
 }
 
-/// The pool, the labels and the encryption that a caller asks for a new volume.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AskedAttributes {
-    /// Without one, the volume gets the usual pool.
-    pub pool: Option<PoolName>,
-    /// Its labels.
-    pub labels: Vec<LabelChange>,
-    /// It must be encrypted, whatever its pool says.
-    pub encrypt: bool,
+/// What the row of a new volume gets.
+///
+/// # Errors
+/// `NotFound` for the pool, `Invalid` for too many labels, `Precondition` for the level.
+pub(crate) fn resolve_attributes(
+    asked: &volume_spec::Attributes,
+    state: &MetaState,
+    usual: PoolId,
+) -> Result<Attributes, Refusal> {
+    if asked.pool.is_some() {
+        state.require_recovered()?;
+    }
+    let pool = asked.pool.as_ref().map(|name| state.pools().named(name)).transpose()?;
+    let labels = LabelChange::apply(&asked.labels, Labels::new()).map_err(Refusal::invalid)?;
+    if !labels.is_empty() {
+        state.require_pools("a label")?;
+    }
+    Ok(Attributes { pool: pool.map_or(usual, |it| it.id), labels, ..Attributes::default() })
 }
 
-impl AskedAttributes {
-    /// What the row gets.
-    ///
-    /// # Errors
-    /// `NotFound` for the pool, `Invalid` for too many labels, `Precondition` for the level.
-    pub(crate) fn resolve(&self, state: &MetaState, usual: PoolId) -> Result<Attributes, Refusal> {
-        if self.pool.is_some() {
-            state.require_recovered()?;
-        }
-        let pool = self.pool.as_ref().map(|name| state.pools().named(name)).transpose()?;
-        let labels = LabelChange::apply(&self.labels, Labels::new()).map_err(Refusal::invalid)?;
-        if !labels.is_empty() {
-            state.require_pools("a label")?;
-        }
-        Ok(Attributes { pool: pool.map_or(usual, |it| it.id), labels, ..Attributes::default() })
+/// As [`resolve_attributes`], for an empty volume. It gets a new key if it is to be encrypted.
+pub(crate) fn attributes_of_empty(
+    asked: &volume_spec::Attributes,
+    state: &MetaState,
+    volume: &VolumeName,
+) -> Result<Attributes, Refusal> {
+    let mut attributes =
+        resolve_attributes(asked, state, usual_pool(state, volume, PoolId::DEFAULT))?;
+    let tenant = state.tenants().owning(volume.as_str());
+    let own_key = tenant.and_then(|row| state.key_of(row.tenant.id));
+    if asked.encrypt || own_key.is_some() || state.pools().get(attributes.pool).encrypts {
+        let KnownKey { name, public, .. } = own_key.map_or_else(|| state.current_key(), Ok)?;
+        let key = VolumeKey::generate().and_then(|key| WrappedKey::wrap(&key, name, *public));
+        let key = key.map_err(|error| Refusal::internal(format!("{error}: key={name}")))?;
+        attributes.encryption = Encryption::Key(key);
     }
+    Ok(attributes)
+}
 
-    /// As [`Self::resolve`], for an empty volume. It gets a new key if it is to be encrypted.
-    pub(crate) fn of_empty(
-        &self,
-        state: &MetaState,
-        volume: &VolumeName,
-    ) -> Result<Attributes, Refusal> {
-        let mut attributes = self.resolve(state, usual_pool(state, volume, PoolId::DEFAULT))?;
-        let tenant = state.tenants().owning(volume.as_str());
-        let own_key = tenant.and_then(|row| state.key_of(row.tenant.id));
-        if self.encrypt || own_key.is_some() || state.pools().get(attributes.pool).encrypts {
-            let KnownKey { name, public, .. } = own_key.map_or_else(|| state.current_key(), Ok)?;
-            let key = VolumeKey::generate().and_then(|key| WrappedKey::wrap(&key, name, *public));
-            let key = key.map_err(|error| Refusal::internal(format!("{error}: key={name}")))?;
-            attributes.encryption = Encryption::Key(key);
-        }
-        Ok(attributes)
+/// As [`resolve_attributes`], for a clone or a restore of a source with this kind and key.
+pub(crate) fn attributes_of_copy(
+    asked: &volume_spec::Attributes,
+    state: &MetaState,
+    usual: PoolId,
+    kind: VolumeKind,
+    key: Option<&WrappedKey>,
+) -> Result<Attributes, Refusal> {
+    if asked.encrypt && key.is_none() {
+        return Err(Refusal::precondition(
+            "the source is plain, and its clones and restores are too; make a plain one, and \
+             encrypt that with spline volume move --encrypt",
+        ));
     }
+    let encryption = key.map(|key| state.adopt_key(key)).transpose()?.into();
+    let file_system = FileSystem::default().for_kind(kind);
+    if file_system.is_some() {
+        state.require_file_systems()?;
+    }
+    Ok(Attributes { encryption, file_system, ..resolve_attributes(asked, state, usual)? })
+}
 
-    /// As [`Self::resolve`], for a clone or a restore of a source with this kind and key.
-    pub(crate) fn of_copy(
-        &self,
-        state: &MetaState,
-        usual: PoolId,
-        kind: VolumeKind,
-        key: Option<&WrappedKey>,
-    ) -> Result<Attributes, Refusal> {
-        if self.encrypt && key.is_none() {
-            return Err(Refusal::precondition(
-                "the source is plain, and its clones and restores are too; make a plain one, and \
-                 encrypt that with spline volume move --encrypt",
-            ));
-        }
-        let encryption = key.map(|key| state.adopt_key(key)).transpose()?.into();
-        let file_system = FileSystem::default().for_kind(kind);
-        if file_system.is_some() {
-            state.require_file_systems()?;
-        }
-        Ok(Attributes { encryption, file_system, ..self.resolve(state, usual)? })
-    }
-
-    /// In what a volume that an earlier call may have made differs from this request.
-    pub(crate) fn difference(
-        &self,
-        state: &MetaState,
-        volume: &Volume,
-        size: Option<u64>,
-    ) -> Option<&'static str> {
-        let Self { pool, labels, encrypt } = self.clone();
-        let attributes = volume_spec::Attributes { pool, labels, encrypt };
-        let spec = VolumeSpec { size: size.map(ByteSize), attributes, ..VolumeSpec::default() };
-        spec.first_difference(&ExistingVolume {
-            kind: Some(volume.kind()),
-            size: ByteSize(volume.size),
-            block_bytes: volume.block_size.bytes(),
-            on_unavailable: Some(volume.on_unavailable),
-            limits: volume.limits,
-            pool: state.pools().get(volume.attributes.pool).name.as_str(),
-            labels: &volume.attributes.labels,
-            is_encrypted: volume.attributes.encryption.key().is_some(),
-        })
-    }
+/// In what a volume that an earlier call may have made differs from this request.
+pub(crate) fn difference(
+    asked: &volume_spec::Attributes,
+    state: &MetaState,
+    volume: &Volume,
+    size: Option<u64>,
+) -> Option<&'static str> {
+    let attributes = asked.clone();
+    let spec = VolumeSpec { size: size.map(ByteSize), attributes, ..VolumeSpec::default() };
+    spec.first_difference(&ExistingVolume {
+        kind: Some(volume.kind()),
+        size: ByteSize(volume.size),
+        block_bytes: volume.block_size.bytes(),
+        on_unavailable: Some(volume.on_unavailable),
+        limits: volume.limits,
+        pool: state.pools().get(volume.attributes.pool).name.as_str(),
+        labels: &volume.attributes.labels,
+        is_encrypted: volume.attributes.encryption.key().is_some(),
+    })
 }
 
 /// A volume with the information that is shown to users.

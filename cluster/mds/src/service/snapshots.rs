@@ -7,6 +7,7 @@ use super::volumes::volume;
 use super::{Service, attributes, label_list, name, optional, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::snapshot::{DiffPage, DiffQuery, Origin, SnapshotInfo};
+use crate::ops::volume::resolve_attributes;
 use spline_metadata::record::snapshots::{SnapshotId, Stage};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::router::Router;
@@ -35,7 +36,10 @@ async fn create(
     let names = asked.names.iter().map(|text| name(text)).collect::<Result<Vec<_>, _>>()?;
     // Checked before anything is cut.
     let wanted = attributes("", &asked.labels, false)?;
-    leadership.context.meta_log.peek(|state| wanted.resolve(state, PoolId::DEFAULT))?;
+    leadership
+        .context
+        .meta_log
+        .peek(|state| resolve_attributes(&wanted, state, PoolId::DEFAULT))?;
 
     let cut = leadership.snapshots.cut(&names, Origin::Manual, asked.force).await?;
     let mut snapshots = Vec::new();

@@ -8,7 +8,7 @@ use crate::clock::unix_ms;
 use crate::ops::leadership::Leadership;
 use crate::ops::move_info::RunningMove;
 use crate::ops::soft_state::gateway_registry::MoveStage;
-use crate::ops::volume::{Author, VolumeInfo};
+use crate::ops::volume::{Author, VolumeInfo, attributes_of_empty};
 use crate::ops::volume_query::{Order, VolumeQuery};
 use spline_metadata::command::pools::AttributeCommand;
 use spline_metadata::command::snapshots::{NewVolume, SnapshotDisposal};
@@ -54,7 +54,7 @@ async fn create(
         (attributes(&asked.pool, &asked.labels, asked.encrypt)?, optional_name(&asked.final_name)?);
     let mut attributes = leadership.context.meta_log.peek(|state| {
         final_name.iter().try_for_each(|name| state.may_promise(name, size, None))?;
-        let mut attributes = wanted.of_empty(state, &name)?;
+        let mut attributes = attributes_of_empty(&wanted, state, &name)?;
         if author() == Author::Operator && state.tenants().owning(name.as_str()).is_some() {
             attributes.imposed_limits = limits;
         }

@@ -8,7 +8,7 @@ use crate::ops::context::Context;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::mirror_registry::{Outline, SideReport};
-use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size, usual_pool};
+use crate::ops::volume::{attributes_of_copy, check_count, check_name, check_size, usual_pool};
 use spline_keys::WrappedKey;
 use spline_metadata::MetaState;
 use spline_metadata::command::mirrors::{MirrorChange, MirrorCommand, Round};
@@ -18,6 +18,7 @@ use spline_metadata::record::mirrors::{
 };
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::trash_purge::nearly_full_pools;
+use spline_types::volume_spec::Attributes;
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
 use std::time::{Duration, Instant};
 
@@ -314,9 +315,9 @@ impl Offered {
         check_count(state)?;
         state.ensure_name_is_free(name)?;
 
-        let asked = AskedAttributes { pool: site.pool.clone(), ..Default::default() };
+        let asked = Attributes { pool: site.pool.clone(), ..Default::default() };
         let pool = usual_pool(state, name, PoolId::DEFAULT);
-        let attributes = asked.of_copy(state, pool, kind, key.as_ref())?;
+        let attributes = attributes_of_copy(&asked, state, pool, kind, key.as_ref())?;
         let (name, now_ms) = (name.clone(), unix_ms());
         Ok(NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms })
     }

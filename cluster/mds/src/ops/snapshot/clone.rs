@@ -4,7 +4,8 @@ use super::Snapshots;
 use crate::clock::unix_ms;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{
-    AskedAttributes, VolumeInfo, check_count, check_name, check_size, no_such_volume, usual_pool,
+    VolumeInfo, attributes_of_copy, check_count, check_name, check_size, difference,
+    no_such_volume, usual_pool,
 };
 use futures_util::future::try_join_all;
 use spline_metadata::MetaState;
@@ -13,7 +14,7 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::snapshots::{SegmentSet, SnapshotId, Source};
 use spline_metadata::refusal::{Refusal, RefusalKind};
-use spline_types::{PoolId, VolumeId, VolumeName};
+use spline_types::{PoolId, VolumeId, VolumeName, volume_spec};
 use std::time::Instant;
 
 /// Most places that are chosen for a clone. Further segments repeat them, so the largest clone is
@@ -27,7 +28,7 @@ struct CloneRequest<'a> {
     parent: Volume,
     name: &'a VolumeName,
     size: Option<u64>,
-    attributes: &'a AskedAttributes,
+    attributes: &'a volume_spec::Attributes,
 }
 
 impl Snapshots {
@@ -42,7 +43,7 @@ impl Snapshots {
         of: &VolumeName,
         name: &VolumeName,
         size: Option<u64>,
-        attributes: &AskedAttributes,
+        attributes: &volume_spec::Attributes,
     ) -> Result<(VolumeInfo, bool), Refusal> {
         check_name(name)?;
         self.may_change("a clone").await?;
@@ -78,7 +79,8 @@ impl Snapshots {
             require_unreserved(&self.context, name, None).await?;
             let parent = self.volumes.get_by_id(cut.id.volume).await?.volume;
 
-            let (source, attributes) = (Source::Volume(parent.id), &AskedAttributes::default());
+            let (source, attributes) =
+                (Source::Volume(parent.id), &volume_spec::Attributes::default());
             let asked = CloneRequest { source, parent, name, size: None, attributes };
             self.add_over(cut.id, &asked, self.attributes_of(&asked)?).await?;
         }
@@ -91,7 +93,7 @@ impl Snapshots {
             let parent = &asked.parent;
             state.ensure_tenant_may_clone(parent.id, asked.name)?;
             let pool = usual_pool(state, asked.name, parent.attributes.pool);
-            asked.attributes.of_copy(state, pool, parent.kind(), parent.key()?)
+            attributes_of_copy(asked.attributes, state, pool, parent.kind(), parent.key()?)
         })
     }
 
@@ -180,7 +182,7 @@ fn existing(
                  name: name={name}"
             )))
         }
-        Some(volume) => match attributes.difference(state, volume, *size) {
+        Some(volume) => match difference(attributes, state, volume, *size) {
             None => Ok(Some(volume.id)),
             Some(what) => Err(Refusal::exists(format!(
                 "this clone exists, but differs in {what}; choose another name: name={name} size={}",

@@ -7,7 +7,9 @@ use crate::clock::unix_ms;
 use crate::ops::file_systems::tiers;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
-use crate::ops::volume::{AskedAttributes, check_count, check_name, check_size, usual_pool};
+use crate::ops::volume::{
+    attributes_of_copy, check_count, check_name, check_size, difference, usual_pool,
+};
 use spline_metadata::MetaState;
 use spline_metadata::command::snapshots::NewClone;
 use spline_metadata::command::tasks::TaskCommand;
@@ -16,7 +18,7 @@ use spline_metadata::record::snapshots::{Layer, SegmentSet, SnapshotId, Source};
 use spline_metadata::record::tasks::RowId;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::limits::SEGMENT_BYTES;
-use spline_types::{BlockSize, Level, OnUnavailable, PoolId, VolumeName};
+use spline_types::{BlockSize, Level, OnUnavailable, PoolId, VolumeName, volume_spec};
 
 /// A volume that was made from a backup.
 pub(crate) struct Restored {
@@ -43,7 +45,7 @@ impl Tasks {
         name: &VolumeName,
         size: Option<u64>,
         lazy: bool,
-        asked: &AskedAttributes,
+        asked: &volume_spec::Attributes,
     ) -> Result<Restored, Refusal> {
         check_name(name)?;
         self.may_change("a restore").await?;
@@ -57,7 +59,8 @@ impl Tasks {
                 check_count(state)?;
                 let tier = tiers::of_restore(state, &backup, lazy)?;
                 let pool = usual_pool(state, name, PoolId::DEFAULT);
-                let attributes = asked.of_copy(state, pool, backup.kind, backup.key.as_ref());
+                let attributes =
+                    attributes_of_copy(asked, state, pool, backup.kind, backup.key.as_ref());
                 attributes.map(|attributes| Attributes { tier, ..attributes })
             })?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
@@ -121,11 +124,11 @@ impl Tasks {
         id: &str,
         name: &VolumeName,
         size: Option<u64>,
-        asked: &AskedAttributes,
+        asked: &volume_spec::Attributes,
     ) -> Result<bool, Refusal> {
         let look = |state: &MetaState| {
             let volume = state.volume_named(name)?;
-            Some((volume.clone(), asked.difference(state, volume, size).is_none()))
+            Some((volume.clone(), difference(asked, state, volume, size).is_none()))
         };
         let Some((volume, is_as_asked)) = self.context.meta_log.read(look).await? else {
             return Ok(false);
