@@ -17,11 +17,12 @@ pub(crate) mod vhost_disk;
 use crate::flags;
 use crate::flags::value::VOLUME_BYTES_MAX;
 use crate::ui::output::table;
+use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use nbd_client::{NbdAddress, NbdClient};
 use nebd::files;
 use nebd::status::{self, ExportStatus, Kind};
-use nebd::{Exposure, LOOK_EVERY, Listen, NebdSpec};
+use nebd::{Exposure, Listen, NebdSpec};
 use process_settings::ProcessSettings;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, flock};
 use serde::Serialize;
@@ -219,17 +220,16 @@ fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> 
 /// Waits until no other command is starting this export. The lock is on the export's log, and ends
 /// with the returned file.
 fn lock_start(spec: &NebdSpec) -> anyhow::Result<File> {
-    let deadline = Instant::now() + SERVE_LIMIT;
+    let wait = Wait::at_most(SERVE_LIMIT);
     let log = spec.open_log()?;
     while flock(&log, FlockOperation::NonBlockingLockExclusive).is_err() {
         ensure!(
-            Instant::now() < deadline,
+            wait.goes_on_blocking(),
             "another command is still starting this export, try again when it has ended: \
              volume={} log={}",
             spec.volume,
             spec.log.display()
         );
-        std::thread::sleep(LOOK_EVERY);
     }
     Ok(log)
 }

@@ -6,19 +6,16 @@
 use crate::flags::{ADMIN_VARIABLE, GATEWAY_ADMIN, Global};
 use crate::gateway_admin::{GatewayAdmin, GatewayStatus};
 use crate::ui::output::Output;
+use crate::ui::wait::Wait;
 use spline_admin::MdsClient;
 use spline_admin::Result;
 use spline_admin::volumes::Volume;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::{ApiToken, TrustError};
 use std::sync::Once;
-use std::time::{Duration, Instant};
-
-/// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews
+use std::time::uration;est wait for a gateway to learn a volume's new size or limits, which it does when it renews
 /// its lease: usually every 1.5 s.
 const FOLLOWED_LIMIT: Duration = Duration::from_secs(10);
-/// Time between two calls while waiting for that.
-const FOLLOWED_LOOK: Duration = Duration::from_millis(100);
 /// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but
 /// short enough that a hanging gateway does not block commands.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,14 +91,12 @@ async fn cluster_of_gateway() -> Option<ClusterId> {
 /// Waits until this host's gateway serves a changed volume with its new size and limits, if it
 /// serves the volume at all. It learns them when it renews its lease.
 pub(crate) async fn until_followed(volume: &Volume) {
-    let deadline = Instant::now() + FOLLOWED_LIMIT;
-    while Instant::now() < deadline
-        && let Some(gateway) = local_gateway().await
+    let wait = Wait::at_most(FOLLOWED_LIMIT);
+    while let Some(gateway) = local_gateway().await
         && let Some(session) = gateway.sessions.iter().find(|session| session.volume == volume.name)
         && (session.size_bytes < volume.size_bytes || session.limits != volume.limits)
-    {
-        tokio::time::sleep(FOLLOWED_LOOK).await;
-    }
+        && wait.goes_on().await
+    {}
 }
 
 /// The status of this host's gateway, if it answers.

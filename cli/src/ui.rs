@@ -5,3 +5,4 @@ pub(crate) mod exit_status;
 pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod shell_quoting;
+pub(crate) mod wait;

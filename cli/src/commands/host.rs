@@ -10,7 +10,8 @@ use crate::flags::value;
 use crate::mds_connection;
 use crate::setup::steps::DryRun;
 use crate::ui::output::{Output, WrongUsage, ago, list, table, unix_ms};
-use anyhow::{anyhow, ensure};
+use crate::ui::wait::Wait;
+use anyhow::ensure;
 use clap::Subcommand;
 use invitation::Invitation;
 use serde_json::json;
@@ -19,15 +20,13 @@ use spline_admin::hosts::{Host, Hosts, RemovedHost};
 use spline_trust::{Role, VolumePrefix};
 use spline_types::TenantName;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The roles that a host has unless `--only` is given.
 const USUAL_ROLES: [&str; 2] = ["gateway", "chunkserver"];
 const WORKER: &str = "worker";
 const MOUNT: &str = "mount";
 const ROLES: [&str; 6] = ["gateway", "chunkserver", "mds", "admin", WORKER, MOUNT];
-/// Time between two calls while waiting for hosts, which report each second.
-const ASK_EVERY: Duration = Duration::from_millis(200);
 
 /// Commands on hosts.
 #[derive(Debug, Subcommand)]
@@ -280,17 +279,14 @@ pub(crate) async fn until_done<T>(
     seconds: u32,
     look: impl AsyncFn() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let begun = Instant::now();
+    let wait = Wait::at_most(Duration::from_secs(seconds.into()));
     loop {
         match look().await {
-            Err(_) if begun.elapsed().as_secs() < seconds.into() => {
-                tokio::time::sleep(ASK_EVERY).await
-            }
-            last => {
-                return last.map_err(|why| {
-                    anyhow!("not done within {seconds} s, but it goes on; {why:#}")
-                });
-            }
+            Ok(found) => return Ok(found),
+            Err(why) => ensure!(
+                wait.goes_on().await,
+                "not done within {seconds} s, but it goes on; {why:#}"
+            ),
         }
     }
 }

@@ -8,17 +8,16 @@ use crate::setup::services::{self, MdsConfig};
 use crate::setup::steps::{DryRun, Steps};
 use crate::setup::{address, disks};
 use crate::ui::output::{Output, WrongUsage, list};
+use crate::ui::wait::Wait;
 use anyhow::{Context, anyhow, bail, ensure};
 use spline_admin::join::Membership;
 use spline_trust::{Credentials, HostDir, HostLock, Role, Token, TrustError};
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Longest wait for a server of this host that renews the key, which takes one call.
 const LOCK_LIMIT: Duration = Duration::from_secs(15);
-/// Time between two attempts to get the lock.
-const LOCK_EVERY: Duration = Duration::from_millis(50);
 
 /// Which cluster to join.
 #[derive(Debug, clap::Args)]
@@ -177,17 +176,17 @@ fn read_token(mut text: String) -> anyhow::Result<Token> {
 }
 
 async fn lock(dir: &HostDir) -> anyhow::Result<HostLock> {
-    let begun = Instant::now();
-    while begun.elapsed() < LOCK_LIMIT {
+    let wait = Wait::at_most(LOCK_LIMIT);
+    loop {
         if let Some(lock) = dir.try_lock().map_err(with_remedy)? {
             return Ok(lock);
         }
-        tokio::time::sleep(LOCK_EVERY).await;
+        ensure!(
+            wait.goes_on().await,
+            "another process joins or renews this host's key, try again: trust_dir={}",
+            dir.path().display()
+        );
     }
-    bail!(
-        "another process joins or renews this host's key, try again: trust_dir={}",
-        dir.path().display()
-    )
 }
 
 fn with_remedy(error: TrustError) -> anyhow::Error {

@@ -14,20 +14,19 @@ mod domain_xml;
 mod migration_watch;
 
 use crate::commands::export::{Host, RuntimeDir};
-use crate::exports::nebd::{LOOK_EVERY, files, last_error, status};
+use crate::exports::nebd::{files, last_error, status};
 use crate::exports::{self, guest_export};
 use crate::flags::GatewayAddress;
 use crate::flags::value::{is_of_cluster, snapshot};
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::Output;
+use crate::ui::wait::Wait;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use disks::Disk;
 use domain_xml::DomainXml;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-/// Longest time from `migrate` to `prepare`, which libvirt calls within one request. It may give up
+use std::time::uration;est time from `migrate` to `prepare`, which libvirt calls within one request. It may give up
 /// in between without telling. A later start of the domain must not count as a migration, because
 /// it would take the volumes from the guest that still runs on the source.
 const PREPARE_LIMIT: Duration = Duration::from_secs(10);
@@ -196,7 +195,7 @@ impl Hook {
     /// between. It also keeps `virsh migrate` from returning: the destination of a further
     /// migration would wait for this host's session, and be refused when its guest runs.
     fn wait_for_takeover(&self, disks: &[Disk]) {
-        let deadline = Instant::now() + TAKEOVER_LIMIT;
+        let wait = Wait::at_most(TAKEOVER_LIMIT);
         let is_here = |disk: &Disk| {
             let found =
                 exports::status_of(disk.kind, &disk.volume, self.runtime_dir()).ok().flatten();
@@ -204,9 +203,7 @@ impl Hook {
                 export.alive && export.read_only != Some(true) && !export.is_lost()
             })
         };
-        while disks.iter().any(is_here) && Instant::now() < deadline {
-            std::thread::sleep(LOOK_EVERY);
-        }
+        while disks.iter().any(is_here) && wait.goes_on_blocking() {}
     }
 
     /// Leaves an export alone that somebody else has started, or that another domain uses.

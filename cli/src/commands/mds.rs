@@ -7,16 +7,13 @@ mod backup_and_loss;
 use crate::commands::cluster::NotServing;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, table};
+use crate::ui::wait::Wait;
 use anyhow::ensure;
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::metadata_servers::{MdsGroup, Member};
-use std::time::{Duration, Instant};
-
-/// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.
+use std::time::uration;est wait for a removal. It takes a second, unless the majority is lost meanwhile.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
-/// Time between two calls while waiting for that.
-const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// Executes one command on the metadata servers.
 ///
@@ -56,7 +53,7 @@ async fn status(client: &MdsClient, output: Output) -> anyhow::Result<()> {
 /// Removes a metadata server, and returns the others.
 pub(crate) async fn remove(client: &MdsClient, id: u32) -> anyhow::Result<MdsGroup> {
     client.remove_member(id).await?;
-    let begun = Instant::now();
+    let wait = Wait::at_most(REMOVAL_LIMIT);
     loop {
         if let Ok(group) = client.members().await
             && group.leader.is_some()
@@ -65,10 +62,9 @@ pub(crate) async fn remove(client: &MdsClient, id: u32) -> anyhow::Result<MdsGro
             return Ok(group);
         }
         ensure!(
-            begun.elapsed() < REMOVAL_LIMIT,
+            wait.goes_on().await,
             "the removal goes on once a majority answers, see spline mds status: id={id}"
         );
-        tokio::time::sleep(ASK_EVERY).await;
     }
 }
 

@@ -3,17 +3,14 @@
 use crate::flags::replicas::warn_of_two;
 use crate::mds_connection;
 use crate::ui::output::{Output, WrongUsage, table};
+use crate::ui::wait::Wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
 use spline_types::{DiskClass, PoolName};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-
-/// Longest wait for the copysets of a new pool: enough for a few elections.
+use std::time::uration;est wait for the copysets of a new pool: enough for a few elections.
 const ELECTIONS_LIMIT: Duration = Duration::from_secs(10);
-/// Time between two calls while waiting for that.
-const ELECTIONS_LOOK: Duration = Duration::from_millis(200);
 
 /// Commands on pools.
 #[derive(clap::Subcommand, Debug)]
@@ -124,13 +121,11 @@ pub(crate) async fn run(
 
 /// Waits until a new pool's copysets have leaders. Until then the status calls them unavailable.
 async fn until_available(client: &MdsClient, pool: &Pool) {
-    let deadline = Instant::now() + ELECTIONS_LIMIT;
-    while Instant::now() < deadline
-        && let Ok(status) = client.status().await
+    let wait = Wait::at_most(ELECTIONS_LIMIT);
+    while let Ok(status) = client.status().await
         && status.copysets.iter().any(|it| it.pool == pool.name && it.state == "unavailable")
-    {
-        tokio::time::sleep(ELECTIONS_LOOK).await;
-    }
+        && wait.goes_on().await
+    {}
 }
 
 async fn set_replicas(

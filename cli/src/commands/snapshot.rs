@@ -9,6 +9,7 @@ use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, labels, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
+use crate::ui::wait;
 use crate::ui::{confirmation, exit_status};
 use crate::volume_names::{sibling, volume_of};
 use anyhow::{Context, ensure};
@@ -17,9 +18,6 @@ use spline_admin::snapshots::{Cut, DeletedSnapshot, Snapshot};
 use spline_admin::volumes::Volume;
 use spline_types::{ByteSize, LabelChange, VolumeName};
 use std::time::{Duration, Instant};
-
-/// Time between two looks at a rollback, which takes a heartbeat or two.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// A rollback that takes longer is held up by more than an election.
 const SLOW: Duration = Duration::from_secs(15);
@@ -252,7 +250,7 @@ async fn until_rolled_back(
             rollback.copysets.saturating_sub(rollback.copysets_left).into(),
             Some(rollback.copysets.into()),
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        wait::pause().await;
     }
 }
 

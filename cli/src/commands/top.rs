@@ -8,6 +8,7 @@ mod view;
 
 use crate::mds_connection;
 use crate::ui::output::Output;
+use crate::ui::wait::Wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::activity::{self, Activity, Disk};
@@ -87,14 +88,13 @@ pub(crate) async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Re
     if !args.once && !output.json && Terminal::is_there() {
         return watch(&mds, args, activity).await;
     }
-    let deadline = Instant::now() + SETTLE_LIMIT;
+    let wait = Wait::at_most(SETTLE_LIMIT);
     while !activity.settled {
         ensure!(
-            Instant::now() < deadline,
+            wait.goes_on_after(ASK_EVERY).await,
             "no metadata server leads for long enough to collect figures, see `spline mds \
              status`: waited={SETTLE_LIMIT:?}"
         );
-        tokio::time::sleep(ASK_EVERY).await;
         activity = ask(&mds, args, LIMIT).await?;
     }
     let file_systems = super::fs::summary(&mds).await;

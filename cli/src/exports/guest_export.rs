@@ -8,16 +8,15 @@ use super::process_settings::ProcessSettings;
 use super::systemd_unit::{self, Unit};
 use super::{SERVE_LIMIT, client_count, status_of};
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
-use crate::exports::nebd::{Exposure, LOOK_EVERY, NebdSpec, files};
+use crate::exports::nebd::{Exposure, NebdSpec, files};
 use crate::ui::exit_status::Refusal;
-use anyhow::{Context, bail};
+use crate::ui::wait::Wait;
+use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-/// Longest wait for the connections of a guest that has just ended to be closed.
+use std::time::uration;est wait for the connections of a guest that has just ended to be closed.
 const LEAVE_LIMIT: Duration = Duration::from_secs(2);
 
 /// What the caller knows of the guest for which it starts an export.
@@ -119,15 +118,15 @@ pub(crate) fn stop(
 ) -> anyhow::Result<bool> {
     let _lock = lock(volume, runtime_dir)?;
     if let Some(found) = status_of(kind, volume, runtime_dir)?.filter(|_| !force) {
-        let deadline = Instant::now() + LEAVE_LIMIT;
+        let wait = Wait::at_most(LEAVE_LIMIT);
         while let clients @ 1.. = client_count::count(&found) {
-            if Instant::now() >= deadline {
-                bail!(Refusal::InUse(format!(
+            ensure!(
+                wait.goes_on_blocking(),
+                Refusal::InUse(format!(
                     "export has clients, end them first or use --force: volume={volume} \
                      clients={clients}"
-                )));
-            }
-            std::thread::sleep(LOOK_EVERY);
+                ))
+            );
         }
     }
     end(kind, volume, runtime_dir)

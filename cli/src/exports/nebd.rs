@@ -9,6 +9,7 @@ pub(crate) mod last_error;
 pub(crate) mod status;
 
 use crate::exports::nbd_client::NbdAddress;
+use crate::ui::wait::{LOOK_EVERY, Wait};
 use anyhow::{Context, bail};
 use rustix::fs::{Mode, OFlags};
 use spline_nbd_device::Device;
@@ -22,8 +23,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Time between two checks of a starting nebd.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Everybody may read a nebd's log, like its status file.
 const LOG_MODE: u32 = 0o644;
 
@@ -303,14 +302,13 @@ pub(crate) fn stop(pid: u32, limit: Duration, mut ended: impl FnMut() -> bool) -
     let Some(target) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    let deadline = Instant::now() + limit;
+    let wait = Wait::at_most(limit);
     rustix::process::kill_process(target, rustix::process::Signal::TERM)?;
     while !ended() {
-        if Instant::now() >= deadline {
+        if !wait.goes_on_blocking() {
             rustix::process::kill_process(target, rustix::process::Signal::KILL)?;
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
     }
     Ok(())
 }

@@ -3,15 +3,13 @@
 //! Called by `vhost`, and by `libvirt` to ask virsh. Sources: QEMU's lists of deprecated and of
 //! removed features.
 
+use crate::ui::wait::Wait;
 use std::io::Read;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
-
-/// Other names of the program in distributions, besides `qemu-system-…`.
+use std::time::uration;r names of the program in distributions, besides `qemu-system-…`.
 const PROGRAMS: [&str; 3] = ["kvm", "qemu-kvm", "/usr/libexec/qemu-kvm"];
 /// Longest wait for QEMU's version. QEMU needs about 50 ms, and the user waits.
 pub(crate) const LIMIT: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 /// A version of QEMU: major and minor.
 pub(crate) type Version = (u32, u32);
@@ -40,15 +38,14 @@ fn version_of(command: &mut Command, limit: Duration) -> Option<Version> {
 pub(crate) fn output_of(command: &mut Command, limit: Duration) -> Option<String> {
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
-    let deadline = Instant::now() + limit;
+    let wait = Wait::at_most(limit);
     // The output is short enough for the pipe's buffer.
     while matches!(child.try_wait(), Ok(None)) {
-        if Instant::now() >= deadline {
+        if !wait.goes_on_blocking() {
             let _ = child.kill();
             let _ = child.wait();
             return None;
         }
-        std::thread::sleep(LOOK_EVERY);
     }
     let mut said = String::new();
     child.stdout.take()?.read_to_string(&mut said).ok()?;

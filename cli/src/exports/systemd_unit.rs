@@ -8,15 +8,14 @@ use super::SERVE_LIMIT;
 use crate::config_file::{self, setting};
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
-use crate::exports::nebd::{LOOK_EVERY, Listen, NebdSpec, files};
+use crate::exports::nebd::{Listen, NebdSpec, files};
 use crate::exports::systemctl;
 use crate::flags;
+use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
-
-/// The directory of the configs.
+e configs.
 pub(super) const DIR: &str = "/run/spline-export";
 /// The directory of the configs of exports that start at boot. Their services copy them to [`DIR`].
 const BOOT_DIR: &str = "/etc/spline/export";
@@ -74,7 +73,7 @@ impl Unit {
     /// Starts the service, and waits until it serves. After an error the caller must stop it.
     pub(super) fn start(&self, spec: &NebdSpec) -> anyhow::Result<ExportStatus> {
         let unit = self.name();
-        let deadline = Instant::now() + SERVE_LIMIT;
+        let wait = Wait::at_most(SERVE_LIMIT);
         self.configure(&toml(spec)?)?;
         systemctl::order(&["start", "--no-block", &unit])?;
         loop {
@@ -91,12 +90,11 @@ impl Unit {
                 bail!("volume can not be exported: {words} log: journalctl --unit {unit}");
             }
             ensure!(
-                Instant::now() < deadline,
+                wait.goes_on_blocking(),
                 "nebd does not serve yet, check its gateway: waited={}s log: journalctl --unit \
                  {unit}",
                 SERVE_LIMIT.as_secs()
             );
-            std::thread::sleep(LOOK_EVERY);
         }
     }
 

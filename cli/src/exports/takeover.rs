@@ -8,13 +8,11 @@ use crate::exports::nebd::status::Kind;
 use crate::flags::GatewayAddress;
 use crate::gateway_admin::{GatewayAdmin, TakeoverReport, TryAgain};
 use crate::ui::output::Output;
+use crate::ui::wait::Wait;
 use std::path::Path;
-use std::time::{Duration, Instant};
-
-/// How long a takeover is tried again: enough for a restart of the gateway, an election and a
+use std::time::uration;long a takeover is tried again: enough for a restart of the gateway, an election and a
 /// lease.
 const LIMIT: Duration = Duration::from_secs(60);
-const TRY_EVERY: Duration = Duration::from_millis(200);
 
 /// Takes the volume over, unless this host has it already, and prints the result.
 ///
@@ -28,12 +26,10 @@ pub(crate) async fn run(
     output: Output,
 ) -> anyhow::Result<()> {
     let admin = GatewayAdmin::connect(&at.admin).await?;
-    let deadline = Instant::now() + LIMIT;
+    let wait = Wait::at_most(LIMIT);
     let taken = loop {
         match admin.take_over(volume, force).await {
-            Err(error) if error.is::<TryAgain>() && Instant::now() < deadline => {
-                tokio::time::sleep(TRY_EVERY).await
-            }
+            Err(error) if error.is::<TryAgain>() && wait.goes_on().await => {}
             outcome => break outcome?,
         }
     };

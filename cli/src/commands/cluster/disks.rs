@@ -7,6 +7,7 @@ use crate::flags::value;
 use crate::mds_connection;
 use crate::ui::output::{Output, table};
 use crate::ui::shell_quoting::quoted;
+use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use spline_admin::MdsClient;
@@ -166,14 +167,13 @@ async fn until<T>(
     seconds: u32,
     mut look: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let start = Instant::now();
+    let wait = Wait::at_most(Duration::from_secs(seconds.into()));
     loop {
         match look().await {
             Ok(found) => return Ok(found),
-            Err(error) if start.elapsed().as_secs() >= seconds.into() => {
-                bail!("{error:#}: waited={seconds}s")
+            Err(error) => {
+                ensure!(wait.goes_on_after(ASK_EVERY).await, "{error:#}: waited={seconds}s")
             }
-            Err(_) => tokio::time::sleep(ASK_EVERY).await,
         }
     }
 }

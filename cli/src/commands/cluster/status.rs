@@ -5,12 +5,13 @@
 use super::NotServing;
 use crate::mds_connection;
 use crate::ui::output::{Output, ago, counted, or_dash, table};
+use crate::ui::wait::Wait;
 use anyhow::ensure;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
 use spline_types::ByteSize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time between two calls while waiting for the cluster.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -61,7 +62,7 @@ fn serves(status: &ClusterStatus) -> bool {
 
 /// Waits until every copyset is healthy, and no guest waits.
 async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Result<ClusterStatus> {
-    let deadline = Instant::now() + limit;
+    let wait = Wait::at_most(limit);
     loop {
         let asked = async { mds_connection::connect(mds, output).await?.status().await };
         let missing = match asked.await {
@@ -72,11 +73,10 @@ async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Res
             Err(error) => format!("{error:#}"),
         };
         ensure!(
-            Instant::now() < deadline,
+            wait.goes_on_after(ASK_EVERY).await,
             "cluster is not healthy: waited={}s {missing}",
             limit.as_secs()
         );
-        tokio::time::sleep(ASK_EVERY).await;
     }
 }
 

@@ -5,7 +5,8 @@
 
 use super::directory::{CHUNKSERVERS, DevDir, MDS};
 use crate::mds_connection;
-use anyhow::{Context, bail};
+use crate::ui::wait::Wait;
+use anyhow::{Context, ensure};
 use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
@@ -22,7 +23,7 @@ use std::future::poll_fn;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time between two calls while waiting for the cluster.
 const ASK_EVERY: Duration = Duration::from_millis(25);
@@ -30,7 +31,7 @@ const ASK_EVERY: Duration = Duration::from_millis(25);
 const GIVE_UP_AGAIN: Duration = Duration::from_millis(500);
 
 /// Waits for a part to fail, and returns the reason.
-type Wait<'a> = Pin<Box<dyn Future<Output = String> + 'a>>;
+type FailureWait<'a> = Pin<Box<dyn Future<Output = String> + 'a>>;
 
 /// The running parts.
 pub(crate) struct Servers {
@@ -129,9 +130,9 @@ impl Servers {
 
     /// Waits until a part fails, and returns which one and why.
     pub(crate) async fn failed(&self) -> String {
-        let mds: Wait<'_> =
+        let mds: FailureWait<'_> =
             Box::pin(async { format!("metadata server: {}", self.mds.failed().await) });
-        let chunkservers = self.chunkservers.iter().map(|chunkserver| -> Wait<'_> {
+        let chunkservers = self.chunkservers.iter().map(|chunkserver| -> FailureWait<'_> {
             Box::pin(async move {
                 format!("chunkserver={}: {}", chunkserver.id(), chunkserver.failed().await)
             })
@@ -242,13 +243,12 @@ fn config<T: DeserializeOwned>(settings: serde_json::Value) -> anyhow::Result<T>
 /// # Errors
 /// Why that is still refused once `limit` has passed.
 pub(crate) async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
-    let deadline = Instant::now() + limit;
+    let wait = Wait::at_most(limit);
     // It is refused until every chunkserver has reported.
     while let Err(error) = mds.upgrade_cluster(false).await {
-        if Instant::now() > deadline {
+        if !wait.goes_on_after(ASK_EVERY).await {
             return Err(error).context("can not raise the level of the new cluster");
         }
-        tokio::time::sleep(ASK_EVERY).await;
     }
     Ok(())
 }
@@ -258,7 +258,7 @@ pub(crate) async fn raise_level(mds: &MdsClient, limit: Duration) -> anyhow::Res
 /// # Errors
 /// What is missing once `limit` has passed.
 pub(crate) async fn wait_until_led(mds: &MdsClient, limit: Duration) -> anyhow::Result<()> {
-    let deadline = Instant::now() + limit;
+    let wait = Wait::at_most(limit);
     loop {
         let status = mds.status().await?;
         let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
@@ -266,12 +266,10 @@ pub(crate) async fn wait_until_led(mds: &MdsClient, limit: Duration) -> anyhow::
         if up >= CHUNKSERVERS && !status.copysets.is_empty() && led == status.copysets.len() {
             return Ok(());
         }
-        if Instant::now() > deadline {
-            bail!(
-                "cluster is not ready: chunkservers={up} copysets={} led={led}",
-                status.copysets.len()
-            );
-        }
-        tokio::time::sleep(ASK_EVERY).await;
+        ensure!(
+            wait.goes_on_after(ASK_EVERY).await,
+            "cluster is not ready: chunkservers={up} copysets={} led={led}",
+            status.copysets.len()
+        );
     }
 }

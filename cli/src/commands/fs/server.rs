@@ -1,18 +1,16 @@
 //! Whether a file server runs. Requests to one go by way of the metadata leader.
 
+use crate::ui::wait::Wait;
 use anyhow::ensure;
 use spline_admin::MdsClient;
 use spline_admin::file_systems::FileSystemDetails;
 use spline_types::VolumeName;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 pub(super) const NO_SERVER: &str =
     "no file server runs; start one with: systemctl enable --now spline-fileserver";
 /// Time in which a new metadata leader hears of the file servers that run.
 const REPORT_LIMIT: Duration = Duration::from_secs(3);
-/// Time between two calls while waiting for that.
-const ASK_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) async fn inspect(
     client: &MdsClient,
@@ -27,10 +25,9 @@ pub(super) async fn ensure_running(client: &MdsClient) -> anyhow::Result<()> {
     if is_confined() {
         return Ok(());
     }
-    let deadline = Instant::now() + REPORT_LIMIT;
+    let wait = Wait::at_most(REPORT_LIMIT);
     while !client.file_systems().await?.servers.iter().any(|server| server.state == "up") {
-        ensure!(Instant::now() < deadline, NO_SERVER);
-        sleep(ASK_EVERY).await;
+        ensure!(wait.goes_on().await, NO_SERVER);
     }
     Ok(())
 }

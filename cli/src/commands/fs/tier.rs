@@ -5,16 +5,13 @@ use crate::flags::value;
 use crate::ui::confirmation;
 use crate::ui::output::{Output, counted, pairs};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
+use crate::ui::wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::file_systems::FileSystem;
 use spline_admin::tiers::{Tier, TierChange};
 use spline_types::{ByteSize, VolumeName, duration};
 use std::time::Duration;
-use tokio::time::sleep;
-
-/// Time between two looks at a file system whose data comes back.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Which tier to show or change.
 #[derive(clap::Args, Debug)]
@@ -142,7 +139,7 @@ async fn await_fetch(
                 output.warn(&format!("the fetch waits: {now}"));
             }
             obstacle.clone_from(now);
-            sleep(LOOK_EVERY).await;
+            wait::pause().await;
         }
     };
     let ended = Interrupt::catch()?.or(wait).await;

@@ -2,12 +2,12 @@
 
 use crate::ui::output::Output;
 use crate::ui::progress::{Progress, ProgressFlags, Unit};
+use crate::ui::wait;
 use anyhow::{Context, Result, bail};
 use spline_admin::MdsClient;
 use spline_admin::mirrors::Mirror;
 use std::time::{Duration, Instant};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long the other site gets to answer. A request to step down is void after 10 s.
 const ANSWER_LIMIT: Duration = Duration::from_secs(13);
 /// How long a problem may last during long work.
@@ -31,7 +31,7 @@ impl<'a> Watch<'a> {
     }
 
     async fn look(&mut self) -> Result<Mirror> {
-        tokio::time::sleep(LOOK_EVERY).await;
+        wait::pause().await;
         let found = self.client.mirrors().await?.into_iter().find(|it| it.name == self.name);
         let mirror = found.context("the mirror was removed meanwhile")?;
 

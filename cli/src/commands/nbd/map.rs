@@ -13,6 +13,7 @@ use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::flags;
 use crate::flags::{GATEWAY_SOCKET, RUNTIME_DIR};
 use crate::ui::output::Output;
+use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use rustix::fs::{FlockOperation, flock};
@@ -257,10 +258,8 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
         let mut exports = status::read_all(runtime_dir, Kind::Device)?.into_iter();
         anyhow::Ok(exports.any(|export| export.volume == volume && export.alive))
     };
-    let deadline = Instant::now() + END_LIMIT;
-    while is_mapped()? && Instant::now() < deadline {
-        std::thread::sleep(crate::exports::nebd::LOOK_EVERY);
-    }
+    let wait = Wait::at_most(END_LIMIT);
+    while is_mapped()? && wait.goes_on_blocking() {}
     systemd_unit::stop(device)?;
 
     // The device's processes end by themselves. None is killed here: nebd, which has no rights,

@@ -4,6 +4,7 @@
 use crate::gateway_admin::VolumeMove;
 use crate::ui::output::Output;
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
+use crate::ui::wait;
 use anyhow::{Context, bail};
 use spline_admin::MdsClient;
 use spline_admin::moves::NewMove;
@@ -11,8 +12,6 @@ use spline_admin::volumes::{RunningMove, Volume};
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
 
-/// Time between two looks at the move.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// A shorter wait of the move is not told.
 const QUIET_FOR: Duration = Duration::from_secs(3);
 /// For how long the command outlasts metadata servers that do not answer.
@@ -71,7 +70,7 @@ impl NamedMove<'_> {
         let name = self.name;
         let (mut heard, mut copied, mut told) = (Instant::now(), Instant::now(), String::new());
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            wait::pause().await;
             let volume = match self.client.find(name).await {
                 Ok(found) => found.with_context(|| format!("{name} was deleted or renamed"))?,
                 Err(_) if heard.elapsed() < SILENCE_LIMIT => continue,

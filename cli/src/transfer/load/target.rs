@@ -7,6 +7,7 @@ use super::volume_size;
 use crate::transfer::piece::{Piece, length, overlap};
 use crate::transfer::{Cluster, refusal, snapshot_of, unique};
 use crate::ui::exit_status::Refusal;
+use crate::ui::wait;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;
@@ -22,8 +23,6 @@ use tokio::task::JoinHandle;
 pub(super) const PIECES_AT_ONCE: usize = 32;
 /// Longest wait for writes under way after a failure or Ctrl-C. An election takes less.
 const SETTLE_LIMIT: Duration = Duration::from_secs(5);
-/// Time between two looks at the lease of another load.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How the holder of a session begins if it is this command.
 const HOLDER: &str = "load:";
 
@@ -40,7 +39,7 @@ pub(super) async fn until_free(cluster: &Cluster, name: &VolumeName) -> anyhow::
                 session.gateway
             ))),
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        wait::pause().await;
     }
     Ok(())
 }

@@ -3,17 +3,15 @@
 //!
 //! Called by `map`. Must not know: the kernel's devices.
 
-use crate::exports::nebd::LOOK_EVERY;
 use crate::exports::nebd::status::{ExportStatus, Kind};
 use crate::exports::systemctl::{self, systemctl};
 use crate::exports::{self, SERVE_LIMIT};
 use crate::flags;
+use crate::ui::wait::Wait;
 use anyhow::{Context, bail};
 use spline_nbd_device::{Device, RUN_DIR};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
-
-/// The user that serves the volume, where the package has made it.
+s the volume, where the package has made it.
 const USER: &str = "spline-nebd";
 
 fn name(device: Device) -> String {
@@ -90,20 +88,19 @@ pub(super) fn start(
 }
 
 fn wait(args: &flags::Export, unit: &str) -> anyhow::Result<ExportStatus> {
-    let deadline = Instant::now() + SERVE_LIMIT;
+    let wait = Wait::at_most(SERVE_LIMIT);
     loop {
         if let Some(found) =
             exports::serving(Kind::Device, &args.volume, &args.runtime_dir, SERVE_LIMIT)?
         {
             return Ok(found);
         }
-        if systemctl::has_failed(unit)? || Instant::now() >= deadline {
+        if systemctl::has_failed(unit)? || !wait.goes_on_blocking() {
             bail!(
                 "volume can not be mapped: {} log: journalctl --unit {unit}",
                 systemctl::last_words(unit).as_deref().unwrap_or("its nebd does not serve yet")
             );
         }
-        std::thread::sleep(LOOK_EVERY);
     }
 }
 
