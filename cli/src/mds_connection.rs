@@ -13,7 +13,9 @@ use spline_admin::volumes::Volume;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::{ApiToken, TrustError};
 use std::sync::Once;
-use std::time::uration;est wait for a gateway to learn a volume's new size or limits, which it does when it renews
+use std::time::Duration;
+
+/// Longest wait for a gateway to learn a volume's new size or limits, which it does when it renews
 /// its lease: usually every 1.5 s.
 const FOLLOWED_LIMIT: Duration = Duration::from_secs(10);
 /// Longest wait for this host's gateway to report its cluster: more than a busy host needs, but

@@ -1,11 +1,13 @@
 //! Shared file systems. They are grown, snapshotted, cloned and deleted as volumes.
 
 use super::volumes::create_unless_there;
-use super::{Mds, Outcome, Page, Paging, Reply, created, new_attributeste::extractors::{Json, Query, Target};
+use super::{Mds, Outcome, Page, Paging, Reply, created, new_attributes};
+use crate::extractors::{Json, Query, Target};
 use axum::Extension;
 use serde::{Deserialize, Serialize};
 use spline_admin::file_systems::{DirectoryQuota, FileSystem, FileSystemDetails};
-use spline_admin::volumes::{Volume, Vose spline_types::{ByteSize, VolumeKind, VolumeName};
+use spline_admin::volumes::{Volume, VolumeSpec};
+use spline_types::{ByteSize, VolumeKind, VolumeName};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use spline_admin::moves::NewMove;
 use spline_admin::tasks::Task;
-use spline_admin::volumes::{Volume, VolumeSpec, shotDisposal};
+use spline_admin::volumes::{Filter, SnapshotDisposal, Volume, VolumeSpec};
 use spline_admin::{Error, MdsClient};
 use spline_types::BlockSize;
 use spline_types::{ByteSize, LimitChanges, PoolName, VolumeKind, VolumeLimits, VolumeName};

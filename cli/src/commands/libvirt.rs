@@ -26,7 +26,9 @@ use clap::{Args, Subcommand};
 use disks::Disk;
 use domain_xml::DomainXml;
 use std::path::{Path, PathBuf};
-use std::time::uration;est time from `migrate` to `prepare`, which libvirt calls within one request. It may give up
+use std::time::Duration;
+
+/// Longest time from `migrate` to `prepare`, which libvirt calls within one request. It may give up
 /// in between without telling. A later start of the domain must not count as a migration, because
 /// it would take the volumes from the guest that still runs on the source.
 const PREPARE_LIMIT: Duration = Duration::from_secs(10);

@@ -12,7 +12,9 @@ use anyhow::ensure;
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::metadata_servers::{MdsGroup, Member};
-use std::time::uration;est wait for a removal. It takes a second, unless the majority is lost meanwhile.
+use std::time::Duration;
+
+/// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
 
 /// Executes one command on the metadata servers.

@@ -9,7 +9,9 @@ use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
 use spline_types::{DiskClass, PoolName};
 use std::collections::BTreeMap;
-use std::time::uration;est wait for the copysets of a new pool: enough for a few elections.
+use std::time::Duration;
+
+/// Longest wait for the copysets of a new pool: enough for a few elections.
 const ELECTIONS_LIMIT: Duration = Duration::from_secs(10);
 
 /// Commands on pools.

@@ -16,7 +16,9 @@ use serde::Serialize;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::uration;est wait for the connections of a guest that has just ended to be closed.
+use std::time::Duration;
+
+/// Longest wait for the connections of a guest that has just ended to be closed.
 const LEAVE_LIMIT: Duration = Duration::from_secs(2);
 
 /// What the caller knows of the guest for which it starts an export.

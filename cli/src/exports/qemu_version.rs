@@ -6,7 +6,9 @@
 use crate::ui::wait::Wait;
 use std::io::Read;
 use std::process::{Command, Stdio};
-use std::time::uration;r names of the program in distributions, besides `qemu-system-…`.
+use std::time::Duration;
+
+/// Other names of the program in distributions, besides `qemu-system-…`.
 const PROGRAMS: [&str; 3] = ["kvm", "qemu-kvm", "/usr/libexec/qemu-kvm"];
 /// Longest wait for QEMU's version. QEMU needs about 50 ms, and the user waits.
 pub(crate) const LIMIT: Duration = Duration::from_secs(2);

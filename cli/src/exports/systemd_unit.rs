@@ -15,7 +15,8 @@ use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
-e configs.
+
+/// The directory of the configs.
 pub(super) const DIR: &str = "/run/spline-export";
 /// The directory of the configs of exports that start at boot. Their services copy them to [`DIR`].
 const BOOT_DIR: &str = "/etc/spline/export";

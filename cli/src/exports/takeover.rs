@@ -10,7 +10,9 @@ use crate::gateway_admin::{GatewayAdmin, TakeoverReport, TryAgain};
 use crate::ui::output::Output;
 use crate::ui::wait::Wait;
 use std::path::Path;
-use std::time::uration;long a takeover is tried again: enough for a restart of the gateway, an election and a
+use std::time::Duration;
+
+/// How long a takeover is tried again: enough for a restart of the gateway, an election and a
 /// lease.
 const LIMIT: Duration = Duration::from_secs(60);
 

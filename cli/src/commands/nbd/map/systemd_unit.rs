@@ -11,7 +11,8 @@ use crate::ui::wait::Wait;
 use anyhow::{Context, bail};
 use spline_nbd_device::{Device, RUN_DIR};
 use std::path::{Path, PathBuf};
-s the volume, where the package has made it.
+
+/// The user that serves the volume, where the package has made it.
 const USER: &str = "spline-nebd";
 
 fn name(device: Device) -> String {
