@@ -7,6 +7,7 @@ use crate::ui::exit_status::Refusal;
 use anyhow::bail;
 use serde::Serialize;
 use spline_admin::connection::Service;
+use spline_admin::plain_message;
 use spline_admin::volume_limits::Limits;
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_client::GatewayClient;
@@ -23,9 +24,11 @@ const OPEN_LIMIT: Duration = Duration::from_secs(30);
 /// The service in error messages.
 const SERVICE: Service = Service { name: "gateway", flag: "--admin or SPLINE_GATEWAY_ADMIN" };
 
-/// A gateway, as `gateway status` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct GatewayStatus {
+plain_message! {
+    /// A gateway, as `gateway status` shows it.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+    pub(crate) struct GatewayStatus from message: pb::GatewayStatusReply;
+
     /// The gateway's id, under which it opens sessions.
     pub(crate) id: String,
     /// Its version.
@@ -37,18 +40,21 @@ pub(crate) struct GatewayStatus {
     /// When it was started, milliseconds since 1970.
     pub(crate) since_unix_ms: u64,
     /// The volumes that it serves, by name.
-    pub(crate) sessions: Vec<VolumeSession>,
+    pub(crate) sessions: Vec<VolumeSession> =
+        message.sessions.into_iter().map(Into::into).collect(),
     /// Names of the volumes that are being opened or closed.
     pub(crate) busy: Vec<String>,
     /// The cluster of these volumes; empty before the first one is opened.
     pub(crate) cluster_id: String,
     /// The moves that are under way, and the last ones that have ended.
-    pub(crate) moves: Vec<VolumeMove>,
+    pub(crate) moves: Vec<VolumeMove> = message.moves.into_iter().map(Into::into).collect(),
 }
 
-/// The move of a volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub(crate) struct VolumeMove {
+plain_message! {
+    /// The move of a volume.
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+    pub(crate) struct VolumeMove from message: pb::VolumeMove;
+
     pub(crate) source: String,
     pub(crate) destination: String,
     /// `preparing`, `copying` or `switching`; then `done`, `cancelled`, `failed` or `interrupted`.
@@ -76,9 +82,11 @@ pub(crate) struct LocatedVolume {
     pub(crate) limits: VolumeLimits,
 }
 
-/// One volume that a gateway serves.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct VolumeSession {
+plain_message! {
+    /// One volume that a gateway serves.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+    pub(crate) struct VolumeSession from message: pb::VolumeSession;
+
     /// Its name.
     pub(crate) volume: String,
     /// Names from before a move, by which exports use it.
@@ -107,14 +115,16 @@ pub(crate) struct VolumeSession {
     /// Writes are refused.
     pub(crate) read_only: bool,
     /// The limits that the gateway keeps.
-    pub(crate) limits: Limits,
+    pub(crate) limits: Limits = Limits::read(&message.limits),
     /// When the session was opened, milliseconds since 1970.
     pub(crate) since_unix_ms: u64,
 }
 
-/// The result of an upgrade.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct UpgradeReport {
+plain_message! {
+    /// The result of an upgrade.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+    pub(crate) struct UpgradeReport from message: pb::UpgradeReply;
+
     /// Version of the new process.
     pub(crate) version: String,
     /// Its process id.
@@ -176,18 +186,7 @@ impl GatewayAdmin {
                 self.address
             );
         };
-        let reply = self.explain(reply)?;
-        Ok(GatewayStatus {
-            id: reply.id,
-            version: reply.version,
-            pid: reply.pid,
-            binary: reply.binary,
-            since_unix_ms: reply.since_unix_ms,
-            sessions: reply.sessions.into_iter().map(session).collect(),
-            busy: reply.busy,
-            cluster_id: reply.cluster_id,
-            moves: reply.moves.into_iter().map(volume_move).collect(),
-        })
+        self.explain(reply).map(GatewayStatus::from)
     }
 
     /// Replaces the gateway, and waits until the new process serves.
@@ -200,10 +199,8 @@ impl GatewayAdmin {
             Some(Some(path)) => path.to_owned(),
             Some(None) => bail!("path of the new binary is not valid UTF-8"),
         };
-        let reply =
-            self.explain(self.client.clone().upgrade(pb::UpgradeRequest { binary }).await)?;
-        let pb::UpgradeReply { version, pid, sessions, took_ms, links, pause_us } = reply;
-        Ok(UpgradeReport { version, pid, sessions, took_ms, links, pause_us })
+        let reply = self.client.clone().upgrade(pb::UpgradeRequest { binary }).await;
+        self.explain(reply).map(UpgradeReport::from)
     }
 
     /// Gives a volume to the export that waits for it.
@@ -245,13 +242,13 @@ impl GatewayAdmin {
     ) -> anyhow::Result<VolumeMove> {
         let (source, destination) = (source.to_string(), destination.to_string());
         let request = pb::StartMoveRequest { source, destination, bytes_per_second };
-        self.attempt(self.client.clone().start_move(request)).await.map(volume_move)
+        self.attempt(self.client.clone().start_move(request)).await.map(VolumeMove::from)
     }
 
     /// Ends a move, and returns how it has ended.
     pub(crate) async fn cancel_move(&self, volume: &str) -> anyhow::Result<VolumeMove> {
         let request = pb::CancelMoveRequest { volume: volume.to_owned() };
-        self.attempt(self.client.clone().cancel_move(request)).await.map(volume_move)
+        self.attempt(self.client.clone().cancel_move(request)).await.map(VolumeMove::from)
     }
 
     /// Removes the redirect of a volume. Returns where it led; nothing if it had none.
@@ -293,40 +290,6 @@ impl GatewayAdmin {
             }
             Err(status) => bail!("{}", status.message()),
         }
-    }
-}
-
-fn session(pb: pb::VolumeSession) -> VolumeSession {
-    VolumeSession {
-        volume: pb.volume,
-        aliases: pb.aliases,
-        engine: pb.engine,
-        epoch: pb.epoch,
-        size_bytes: pb.size_bytes,
-        links: pb.links,
-        ring_links: pb.ring_links,
-        lent_links: pb.lent_links,
-        inflight_requests: pb.inflight_requests,
-        inflight_bytes: pb.inflight_bytes,
-        state: pb.state,
-        waiting: pb.waiting,
-        read_only: pb.read_only,
-        limits: Limits::read(&pb.limits),
-        since_unix_ms: pb.since_unix_ms,
-    }
-}
-
-fn volume_move(pb: pb::VolumeMove) -> VolumeMove {
-    VolumeMove {
-        source: pb.source,
-        destination: pb.destination,
-        state: pb.state,
-        error: pb.error,
-        size_bytes: pb.size_bytes,
-        done_bytes: pb.done_bytes,
-        copied_bytes: pb.copied_bytes,
-        bytes_per_second: pb.bytes_per_second,
-        pause_us: pb.pause_us,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
+use crate::message_macro::plain_message;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use utoipa::ToSchema;
@@ -17,16 +18,18 @@ pub enum VolumeOrder {
     Latency,
 }
 
-/// What the cluster does, as `spline top` shows it.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
-pub struct Activity {
+plain_message! {
+    /// What the cluster does, as `spline top` shows it.
+    #[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
+    pub struct Activity from message: pb::TopReply;
+
     /// All processes have had the time to report since somebody began to watch.
     #[serde(skip)]
     pub settled: bool,
     /// Volumes that were reported, listed or not.
     pub open_volumes: u32,
     /// Their requests per second.
-    pub iops: f64,
+    pub iops: f64 = tenths(message.iops),
     /// The data that they read.
     pub read_bytes_per_second: u64,
     /// The data that they write.
@@ -34,9 +37,9 @@ pub struct Activity {
     /// The mean time of their requests; `None` if none has ended.
     pub latency_us: Option<u64>,
     /// The first of them.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<Volume> = message.volumes.into_iter().map(volume).collect(),
     /// All chunkservers.
-    pub disks: Vec<Disk>,
+    pub disks: Vec<Disk> = message.disks.into_iter().map(disk).collect(),
     /// Gateways that have volumes open, but do not report.
     pub silent_gateways: Vec<String>,
 }
@@ -125,23 +128,8 @@ impl MdsClient {
             VolumeOrder::Bandwidth => pb::top_request::Order::Bandwidth,
             VolumeOrder::Latency => pb::top_request::Order::Latency,
         };
-        let reply = self
-            .look(
-                pb::activity::Top,
-                pb::TopRequest { order: order.into(), limit: limit.into(), volume: only },
-            )
-            .await?;
-        Ok(Activity {
-            settled: reply.settled,
-            open_volumes: reply.open_volumes,
-            iops: tenths(reply.iops),
-            read_bytes_per_second: reply.read_bytes_per_second,
-            write_bytes_per_second: reply.write_bytes_per_second,
-            latency_us: reply.latency_us,
-            volumes: reply.volumes.into_iter().map(volume).collect(),
-            disks: reply.disks.into_iter().map(disk).collect(),
-            silent_gateways: reply.silent_gateways,
-        })
+        let request = pb::TopRequest { order: order.into(), limit: limit.into(), volume: only };
+        self.look(pb::activity::Top, request).await.map(Activity::from)
     }
 }
 

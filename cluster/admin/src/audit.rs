@@ -2,6 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
+use crate::message_macro::{non_empty, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use utoipa::ToSchema;
@@ -29,19 +30,21 @@ pub struct AuditFilter {
     pub after: Option<u64>,
 }
 
-/// One call.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct AuditEntry {
+plain_message! {
+    /// One call.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct AuditEntry from message: pb::AuditEntry;
+
     /// Higher for each later call.
     pub number: u64,
     /// When it was made, milliseconds since 1970.
-    pub time_unix_ms: u64,
+    pub time_unix_ms: u64 = message.unix_ms,
     /// The calling user, if known.
-    pub user: Option<String>,
+    pub user: Option<String> = non_empty(message.user),
     /// The calling host, if known.
-    pub host: Option<String>,
+    pub host: Option<String> = non_empty(message.host),
     /// Where the call came from; `None` for a local one.
-    pub address: Option<String>,
+    pub address: Option<String> = non_empty(message.address),
     /// Such as `volume.delete`.
     pub action: String,
     /// What the call was about.
@@ -49,7 +52,7 @@ pub struct AuditEntry {
     /// `ok`, `failed` or `unknown`.
     pub outcome: String,
     /// Why it has failed.
-    pub error: Option<String>,
+    pub error: Option<String> = non_empty(message.error),
 }
 
 impl MdsClient {
@@ -71,26 +74,11 @@ impl MdsClient {
         loop {
             // Only admins may, so each call begins where the user is known.
             let page = self.ensure(pb::audit::List, request.clone()).await?;
-            all.extend(page.entries.into_iter().map(entry));
+            all.extend(page.entries.into_iter().map(AuditEntry::from));
             (request.before, request.limit) = (page.next, count.saturating_sub(all.len() as u32));
             if request.before.is_none() || request.limit == 0 {
                 return Ok(all);
             }
         }
-    }
-}
-
-fn entry(pb: pb::AuditEntry) -> AuditEntry {
-    let known = |text: String| Some(text).filter(|text| !text.is_empty());
-    AuditEntry {
-        number: pb.number,
-        time_unix_ms: pb.unix_ms,
-        user: known(pb.user),
-        host: known(pb.host),
-        address: known(pb.address),
-        action: pb.action,
-        details: pb.details,
-        outcome: pb.outcome,
-        error: known(pb.error),
     }
 }

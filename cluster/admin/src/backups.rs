@@ -5,7 +5,7 @@ use crate::MdsClient;
 use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
 use crate::tasks::Task;
-use crate::volumes::{Attributes, Volume, pool_field, texts, volume};
+use crate::volumes::{Attributes, Volume, pool_field, texts};
 use serde::Serialize;
 use spline_rpc::Method;
 use spline_rpc::mds as pb;
@@ -29,13 +29,15 @@ plain_message! { VolumeBackup {
     unreadable: bool, archived: bool, expired: bool, key: String, kind: String
 } }
 
-/// A volume that was made from a backup.
-#[derive(Serialize, ToSchema)]
-pub struct RestoredVolume {
+plain_message! {
+    /// A volume that was made from a backup.
+    #[derive(Serialize, ToSchema)]
+    pub struct RestoredVolume from message: pb::RestoreBackupReply;
+
     /// The new volume.
-    pub volume: Volume,
+    pub volume: Volume = message.volume.unwrap_or_default().into(),
     /// The flatten, if one is under way.
-    pub task: Option<u64>,
+    pub task: Option<u64> = message.task.map(|task| task.id),
     /// It was there before the call.
     pub existed: bool,
     /// The store took no pin.
@@ -133,15 +135,7 @@ impl MdsClient {
             labels: texts(&attributes.labels),
             encrypt: attributes.encrypt,
         };
-        let asked = self.ask_stores(Repeat::Harmless, pb::backups::Restore, request);
-        let reply = asked.await?;
-        Ok(RestoredVolume {
-            volume: volume(reply.volume.unwrap_or_default()),
-            task: reply.task.map(|task| task.id),
-            existed: reply.existed,
-            unpinned: reply.unpinned,
-            archived: reply.archived,
-        })
+        Ok(self.ask_stores(Repeat::Harmless, pb::backups::Restore, request).await?.into())
     }
 
     /// Begins to verify `percent` of one backup, or of all in a store.

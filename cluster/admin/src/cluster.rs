@@ -2,16 +2,17 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::message_macro::plain_list;
-use crate::volumes::pool_name;
+use crate::message_macro::{non_empty, plain_list, plain_message, text_or};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::PoolName;
 use utoipa::ToSchema;
 
-/// The cluster, as `cluster status` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct ClusterStatus {
+plain_message! {
+    /// The cluster, as `cluster status` shows it.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct ClusterStatus from message: pb::StatusReply;
+
     /// The cluster's id, created when the metadata server was first started.
     pub cluster_id: String,
     /// NVMe exports that allow a host without a secret.
@@ -21,52 +22,52 @@ pub struct ClusterStatus {
     /// Number of volumes.
     pub volumes: u32,
     /// All chunkservers that ever registered.
-    pub chunkservers: Vec<Chunkserver>,
+    pub chunkservers: Vec<Chunkserver> = plain_list(message.chunkservers),
     /// All raft groups.
-    pub copysets: Vec<Copyset>,
+    pub copysets: Vec<Copyset> = plain_list(message.copysets),
     /// What happens to guests' writes in the worst case: `go_on`, `refused` (if they need new
     /// space), `wait`, or `unknown`. Empty if an older metadata server does not report this.
     pub writes: String,
     /// Problems that need action. Those that affect guests' writes come first.
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<Warning> = plain_list(message.warnings),
     /// The cluster's level, which decides which versions of its formats are written.
     pub level: u32,
     /// The newest level that the metadata server's build knows; 0 if it does not report one.
     pub newest_level: u32,
     /// Set while replicas are due to be rebuilt.
-    pub rebuild: Option<PendingCopies>,
+    pub rebuild: Option<PendingCopies> = message.rebuild.map(Into::into),
 }
 
-/// What is still to be copied.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct PendingCopies {
+plain_message! {
+    /// What is still to be copied.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct PendingCopies from message: pb::CopiesLeft;
+
     /// Bytes.
-    pub bytes_left: u64,
+    pub bytes_left: u64 = message.bytes,
     /// The time that they take at the speed of the last minute; `null` if nothing was copied in it.
-    pub seconds_left: Option<u64>,
+    pub seconds_left: Option<u64> = message.seconds,
 }
 
-/// A problem that needs action.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct Warning {
+plain_message! {
+    /// A problem that needs action.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Warning from message: pb::Warning;
+
     /// A word for programs.
     pub kind: String,
     /// What is wrong, and what to do.
     pub text: String,
     /// `critical` if guests wait, or data is lost or one failure from it; else `warning`.
-    pub severity: String,
+    // An older metadata server tells none.
+    pub severity: String = text_or(message.severity, "warning"),
 }
 
-impl From<pb::Warning> for Warning {
-    fn from(pb::Warning { kind, text, severity }: pb::Warning) -> Self {
-        // An older metadata server tells none.
-        Self { kind, text, severity: if severity.is_empty() { "warning".into() } else { severity } }
-    }
-}
+plain_message! {
+    /// A chunkserver as the metadata server sees it.
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
+    pub struct Chunkserver from message: pb::ChunkserverStatus;
 
-/// A chunkserver as the metadata server sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
-pub struct Chunkserver {
     /// Its id.
     pub id: u32,
     /// Where it serves data.
@@ -76,7 +77,7 @@ pub struct Chunkserver {
     /// The class of its disk; empty if it is not known.
     pub class: String,
     /// Its pool; empty if no pool has its class.
-    pub pool: String,
+    pub pool: String = message.pool.unwrap_or_else(|| PoolName::DEFAULT.to_owned()),
     /// The name of its host, or the IP address if the host has not joined; empty if it is not
     /// known.
     pub host: String,
@@ -109,28 +110,30 @@ pub struct Chunkserver {
     /// A salvage has banned it, so its data is never used again.
     pub banned: bool,
     /// Set while it is drained, and when it is empty.
-    pub drain: Option<PendingCopies>,
+    pub drain: Option<PendingCopies> = message.drain.map(Into::into),
     /// The rest of its maintenance, milliseconds; 0 if it has none.
     pub maintenance_left_ms: u64,
 }
 
-/// A copyset as the metadata server sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct Copyset {
+plain_message! {
+    /// A copyset as the metadata server sees it.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Copyset from message: pb::CopysetStatus;
+
     /// Its id.
     pub id: u32,
     /// Its pool.
-    pub pool: String,
+    pub pool: String = text_or(message.pool, PoolName::DEFAULT),
     /// Chunkservers that hold a replica.
     pub members: Vec<u32>,
     /// The leader; `None` if it is unknown.
-    pub leader: Option<u32>,
+    pub leader: Option<u32> = (message.leader != 0).then_some(message.leader),
     /// Its raft term.
     pub term: u64,
     /// `healthy`, `degraded` or `unavailable`.
     pub state: String,
     /// Why it is not healthy.
-    pub reason: Option<String>,
+    pub reason: Option<String> = non_empty(message.reason),
     /// A member has not yet shown the metadata leader that it keeps up.
     pub unproven: bool,
 }
@@ -153,64 +156,6 @@ impl MdsClient {
 
     /// Chunkservers and copysets.
     pub async fn status(&self) -> Result<ClusterStatus> {
-        let reply = self.look(pb::cluster::Status, pb::StatusRequest {}).await?;
-        Ok(ClusterStatus {
-            cluster_id: reply.cluster_id,
-            nvme_without_secret: reply.nvme_without_secret,
-            version: reply.version,
-            volumes: reply.volumes,
-            chunkservers: reply.chunkservers.into_iter().map(chunkserver).collect(),
-            copysets: reply.copysets.into_iter().map(copyset).collect(),
-            writes: reply.writes,
-            warnings: plain_list(reply.warnings),
-            level: reply.level,
-            newest_level: reply.newest_level,
-            rebuild: reply.rebuild.map(left),
-        })
-    }
-}
-
-fn left(pb: pb::CopiesLeft) -> PendingCopies {
-    PendingCopies { bytes_left: pb.bytes, seconds_left: pb.seconds }
-}
-
-fn chunkserver(pb: pb::ChunkserverStatus) -> Chunkserver {
-    Chunkserver {
-        id: pb.id,
-        address: pb.address,
-        zone: pb.zone,
-        class: pb.class,
-        pool: pb.pool.unwrap_or_else(|| PoolName::DEFAULT.to_owned()),
-        host: pb.host,
-        state: pb.state,
-        health: pb.health,
-        last_heartbeat_ms: pb.last_heartbeat_ms,
-        capacity_bytes: pb.capacity_bytes,
-        used_bytes: pb.used_bytes,
-        full: pb.full,
-        copysets: pb.copysets,
-        leaders: pb.leaders,
-        newest_level: pb.newest_level,
-        lagging: pb.lagging,
-        has_closed_volumes: pb.has_closed_volumes,
-        banned: pb.banned,
-        drain: pb.drain.map(left),
-        maintenance_left_ms: pb.maintenance_left_ms,
-        version: pb.version,
-    }
-}
-
-fn copyset(pb: pb::CopysetStatus) -> Copyset {
-    let leader = (pb.leader != 0).then_some(pb.leader);
-    let reason = Some(pb.reason).filter(|reason| !reason.is_empty());
-    Copyset {
-        id: pb.id,
-        pool: pool_name(pb.pool),
-        members: pb.members,
-        leader,
-        term: pb.term,
-        state: pb.state,
-        reason,
-        unproven: pb.unproven,
+        self.look(pb::cluster::Status, pb::StatusRequest {}).await.map(ClusterStatus::from)
     }
 }

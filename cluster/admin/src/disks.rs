@@ -2,6 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
+use crate::message_macro::{plain_list, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use std::time::Duration;
@@ -25,29 +26,33 @@ pub enum DiskAction {
     Maintain(u32),
 }
 
-/// Some chunkservers.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct Disks {
+plain_message! {
+    /// Some chunkservers.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct Disks from message: pb::DisksReply;
+
     /// Each of them.
-    pub chunkservers: Vec<Disk>,
+    pub chunkservers: Vec<Disk> = plain_list(message.disks),
     /// Changes for which no chunkserver is suitable, and why.
     pub obstacles: Vec<String>,
     /// NVMe exports that have yet to leave those of their hosts that are in maintenance.
-    pub nvme_exports: u32,
+    pub nvme_exports: u32 = message.dependent_exports,
     /// The metadata server knows which chunkservers are up.
     #[serde(skip)]
-    pub is_complete: bool,
+    pub is_complete: bool = message.complete,
     /// A cancelled change may still give them a replica.
     #[serde(skip)]
     pub in_doubt: bool,
     /// Copysets that they lead, or that have no majority without them.
     #[serde(skip)]
-    pub dependent: u32,
+    pub dependent: u32 = message.dependent_copysets,
 }
 
-/// A chunkserver, and what is left on it.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct Disk {
+plain_message! {
+    /// A chunkserver, and what is left on it.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct Disk from message: pb::DiskState;
+
     /// Its id.
     pub id: u32,
     /// `host:port`.
@@ -77,7 +82,7 @@ impl MdsClient {
     pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> Result<Disks> {
         let heard_within_ms = within.map(|within| within.as_millis() as u64);
         let asked = pb::LookAtDisksRequest { what: what.map(Into::into), heard_within_ms };
-        self.look(pb::disks::Look, asked).await.map(disks)
+        self.look(pb::disks::Look, asked).await.map(Disks::from)
     }
 
     /// Applies an action to the chunkservers that `what` names.
@@ -94,49 +99,12 @@ impl MdsClient {
                 self.change(pb::disks::Maintain, request).await
             }
         };
-        reply.map(disks)
+        reply.map(Disks::from)
     }
 
     /// Has leadership spread rapidly for some seconds. Returns whether it is even.
     pub async fn balance_leaders(&self) -> Result<bool> {
         let reply = self.change(pb::disks::BalanceLeaders, pb::BalanceLeadersRequest {});
         Ok(reply.await?.even)
-    }
-}
-
-fn disks(reply: pb::DisksReply) -> Disks {
-    let disk = |disk| {
-        let pb::DiskState {
-            id,
-            address,
-            zone,
-            host,
-            state,
-            draining,
-            maintenance_left_ms,
-            replicas,
-            bytes,
-            leads,
-        } = disk;
-        Disk {
-            id,
-            address,
-            zone,
-            host,
-            state,
-            draining,
-            maintenance_left_ms,
-            replicas,
-            bytes,
-            leads,
-        }
-    };
-    Disks {
-        chunkservers: reply.disks.into_iter().map(disk).collect(),
-        obstacles: reply.obstacles,
-        nvme_exports: reply.dependent_exports,
-        is_complete: reply.complete,
-        in_doubt: reply.in_doubt,
-        dependent: reply.dependent_copysets,
     }
 }

@@ -4,7 +4,7 @@ use crate::MdsClient;
 use crate::error::{Error, Result};
 use crate::message_macro::{plain_list, plain_message};
 use crate::tiers::{Tier, TierUsage};
-use crate::volumes::{Volume, volume};
+use crate::volumes::Volume;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
@@ -19,9 +19,11 @@ pub struct FileSystems {
     pub servers: Vec<FileServer>,
 }
 
-/// A file system, as the metadata leader sees it.
-#[derive(Clone, Debug, Default, Serialize, ToSchema)]
-pub struct FileSystem {
+plain_message! {
+    /// A file system, as the metadata leader sees it.
+    #[derive(Clone, Debug, Default, Serialize, ToSchema)]
+    pub struct FileSystem from message: pb::FileSystem;
+
     /// The name of its volume.
     pub name: String,
     /// The id of its volume.
@@ -40,15 +42,15 @@ pub struct FileSystem {
     /// False until a new file system is first opened.
     pub formatted: bool,
     /// Missing if it has not been open under this leader.
-    pub usage: Option<FileSystemUsage>,
+    pub usage: Option<FileSystemUsage> = message.usage.map(Into::into),
     /// The mounts that its server has on record.
     pub mounts: u32,
     /// Those of them from which the server hears nothing.
     pub silent_mounts: u32,
     /// Mounts that reach no server.
-    pub waiting_mounts: Vec<WaitingMount>,
+    pub waiting_mounts: Vec<WaitingMount> = plain_list(message.waiting_mounts),
     /// Missing if all its data stays in its volume.
-    pub tier: Option<Tier>,
+    pub tier: Option<Tier> = message.tier.map(|tier| Tier::of(tier, message.tier_report)),
 }
 
 plain_message!(FileSystemUsage { used_bytes: u64, total_bytes: u64, files: u64 });
@@ -82,21 +84,23 @@ plain_message!(DirectoryQuota {
     files: u64
 });
 
-/// What only the server of a file system knows.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct FileSystemDetails {
+plain_message! {
+    /// What only the server of a file system knows.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct FileSystemDetails from message: pb::FileSystemDetails;
+
     /// Newer than the server's last report.
-    pub usage: FileSystemUsage,
+    pub usage: FileSystemUsage = message.usage.unwrap_or_default().into(),
     /// Of the journal and the database, with their reserve.
     pub metadata_bytes: u64,
     /// All that it has on record.
-    pub mounts: Vec<FileSystemMount>,
+    pub mounts: Vec<FileSystemMount> = plain_list(message.mounts),
     /// The first thousand.
-    pub locks: Vec<FileLock>,
+    pub locks: Vec<FileLock> = plain_list(message.locks),
     /// The number of all locks.
     pub lock_count: u64,
     /// Missing if it has no tier.
-    pub tier_usage: Option<TierUsage>,
+    pub tier_usage: Option<TierUsage> = message.tier_usage.map(Into::into),
 }
 
 /// New limits for a directory. `None` keeps a limit, and 0 lifts it.
@@ -106,26 +110,6 @@ pub struct DirectoryLimits {
     pub bytes_max: Option<u64>,
     /// Of all types.
     pub files_max: Option<u64>,
-}
-
-impl From<pb::FileSystem> for FileSystem {
-    fn from(told: pb::FileSystem) -> Self {
-        Self {
-            name: told.name,
-            volume_id: told.volume_id,
-            size_bytes: told.size_bytes,
-            pool: told.pool,
-            state: told.state,
-            server: told.server,
-            obstacle: told.obstacle,
-            formatted: told.formatted,
-            usage: told.usage.map(Into::into),
-            mounts: told.mounts,
-            silent_mounts: told.silent_mounts,
-            waiting_mounts: plain_list(told.waiting_mounts),
-            tier: told.tier.map(|tier| Tier::of(tier, told.tier_report)),
-        }
-    }
 }
 
 impl MdsClient {
@@ -159,15 +143,7 @@ impl MdsClient {
     /// Asks the server of a file system. That opens a closed one, and formats a new one.
     pub async fn inspect_file_system(&self, name: &VolumeName) -> Result<FileSystemDetails> {
         let request = pb::InspectFileSystemRequest { name: name.to_string() };
-        let told = self.look(pb::file_systems::Inspect, request).await?;
-        Ok(FileSystemDetails {
-            usage: told.usage.unwrap_or_default().into(),
-            metadata_bytes: told.metadata_bytes,
-            mounts: plain_list(told.mounts),
-            locks: plain_list(told.locks),
-            lock_count: told.lock_count,
-            tier_usage: told.tier_usage.map(Into::into),
-        })
+        self.look(pb::file_systems::Inspect, request).await.map(Into::into)
     }
 
     /// Evicts the mounts of a host, and returns their number. Connected ones need `force`.
@@ -206,6 +182,6 @@ impl MdsClient {
     /// Makes a closed volume a file system. The caller has checked its superblock.
     pub async fn adopt_file_system(&self, name: &VolumeName) -> Result<Volume> {
         let request = pb::AdoptFileSystemRequest { name: name.to_string() };
-        self.ensure(pb::file_systems::Adopt, request).await.map(volume)
+        self.ensure(pb::file_systems::Adopt, request).await.map(Volume::from)
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::{Error, Result};
+use crate::message_macro::{non_empty, plain_list, plain_message};
 use futures_util::FutureExt;
 use serde::Serialize;
 use spline_rpc::{mds as pb, policy_follower};
@@ -26,20 +27,24 @@ pub struct JoinToken {
     pub addresses: Vec<String>,
 }
 
-/// What `host ls` shows.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Hosts {
+plain_message! {
+    /// What `host ls` shows.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Hosts from message: pb::ListHostsReply;
+
     /// All that were added.
-    pub hosts: Vec<Host>,
+    pub hosts: Vec<Host> = plain_list(message.hosts),
     /// Who may speak plain text.
-    pub plain: PlainTextPolicy,
+    pub plain: PlainTextPolicy = message.plain.unwrap_or_default().into(),
     /// Who keeps the cluster from being closed.
     pub speak_plain: Vec<String>,
 }
 
-/// A host of the cluster.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Host {
+plain_message! {
+    /// A host of the cluster.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Host from message: pb::HostInfo;
+
     /// Its name.
     pub name: String,
     /// What it may do.
@@ -51,11 +56,11 @@ pub struct Host {
     /// The lowest one that is accepted.
     pub lowest_generation: u64,
     /// When its key was last renewed, milliseconds since 1970.
-    pub renewed_unix_ms: Option<u64>,
+    pub renewed_unix_ms: Option<u64> = moment(message.renewed),
     /// It is to renew its key.
     pub renewing: bool,
     /// When its unused token ends, if it has one.
-    pub token_expires_unix_ms: Option<u64>,
+    pub token_expires_unix_ms: Option<u64> = moment(message.token_expires),
     /// Its IP addresses.
     pub addresses: Vec<String>,
     /// Those that run on it.
@@ -63,18 +68,20 @@ pub struct Host {
     /// Those that report, such as `chunkserver 10.0.0.2:6800`.
     pub processes: Vec<String>,
     /// Milliseconds since its last report; `None` if this leader has had none.
-    pub heard_ms: Option<u64>,
+    pub heard_ms: Option<u64> = message.silent_seconds.map(|seconds| seconds.saturating_mul(1000)),
 }
 
-/// Who may speak plain text.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct PlainTextPolicy {
+plain_message! {
+    /// Who may speak plain text.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct PlainTextPolicy from message: pb::PlainNetworks;
+
     /// Nobody may.
-    pub closed: bool,
+    pub closed: bool = message.networks.is_empty(),
     /// The networks that may.
     pub networks: Vec<String>,
     /// When the cluster closes by itself, milliseconds since 1970.
-    pub until_unix_ms: Option<u64>,
+    pub until_unix_ms: Option<u64> = moment(message.until),
 }
 
 /// A change of the policy.
@@ -96,17 +103,19 @@ pub struct RemovedHost {
     pub chunkservers: Vec<u32>,
 }
 
-/// What `authority show` shows.
-#[derive(Debug, Serialize)]
-pub struct Authority {
+plain_message! {
+    /// What `authority show` shows.
+    #[derive(Debug, Serialize)]
+    pub struct Authority from message: pb::AuthorityInfo;
+
     /// Of its certificate.
     pub fingerprint: String,
     /// When it was made, milliseconds since 1970.
-    pub created_unix_ms: Option<u64>,
+    pub created_unix_ms: Option<u64> = moment(message.created),
     /// The authorities that hosts trust.
     pub trusted: Vec<String>,
     /// Of a replacement: `trusting`, `renewing` or `dropping`.
-    pub phase: Option<String>,
+    pub phase: Option<String> = non_empty(message.phase),
     /// Hosts that hold that phase up.
     pub waits_for: Vec<String>,
     /// The leader can sign.
@@ -173,12 +182,7 @@ impl MdsClient {
 
     /// All hosts, and who may speak plain text.
     pub async fn hosts(&self) -> Result<Hosts> {
-        let reply = self.look(pb::hosts::List, pb::ListHostsRequest {}).await?;
-        Ok(Hosts {
-            hosts: reply.hosts.into_iter().map(host).collect(),
-            plain: plain(reply.plain.unwrap_or_default()),
-            speak_plain: reply.speak_plain,
-        })
+        self.look(pb::hosts::List, pb::ListHostsRequest {}).await.map(Hosts::from)
     }
 
     /// Revokes a host's certificate and token; with `force` even if it runs a metadata server.
@@ -224,13 +228,13 @@ impl MdsClient {
     /// The cluster's certificate authority.
     pub async fn authority(&self) -> Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
-        self.look(pb::hosts::ShowAuthority, request).await.map(authority)
+        self.look(pb::hosts::ShowAuthority, request).await.map(Authority::from)
     }
 
     /// Begins to replace the authority.
     pub async fn replace_authority(&self) -> Result<Authority> {
         let request = pb::ReplaceAuthorityRequest {};
-        self.ensure(pb::hosts::ReplaceAuthority, request).await.map(authority)
+        self.ensure(pb::hosts::ReplaceAuthority, request).await.map(Authority::from)
     }
 }
 
@@ -239,43 +243,6 @@ fn moment(seconds: u64) -> Option<u64> {
     (seconds > 0).then(|| seconds.saturating_mul(1000))
 }
 
-fn host(pb: pb::HostInfo) -> Host {
-    Host {
-        name: pb.name,
-        roles: pb.roles,
-        state: pb.state,
-        generation: pb.generation,
-        lowest_generation: pb.lowest_generation,
-        renewed_unix_ms: moment(pb.renewed),
-        renewing: pb.renewing,
-        token_expires_unix_ms: moment(pb.token_expires),
-        addresses: pb.addresses,
-        chunkservers: pb.chunkservers,
-        processes: pb.processes,
-        heard_ms: pb.silent_seconds.map(|seconds| seconds.saturating_mul(1000)),
-    }
-}
-
-fn plain(pb: pb::PlainNetworks) -> PlainTextPolicy {
-    PlainTextPolicy {
-        closed: pb.networks.is_empty(),
-        networks: pb.networks,
-        until_unix_ms: moment(pb.until),
-    }
-}
-
 fn changed(mut pb: pb::PlainNetworks) -> PolicyChange<PlainTextPolicy> {
-    PolicyChange { unconfirmed: std::mem::take(&mut pb.unconfirmed), now: plain(pb) }
-}
-
-fn authority(pb: pb::AuthorityInfo) -> Authority {
-    Authority {
-        fingerprint: pb.fingerprint,
-        created_unix_ms: moment(pb.created),
-        trusted: pb.trusted,
-        phase: Some(pb.phase).filter(|phase| !phase.is_empty()),
-        waits_for: pb.waits_for,
-        has_key: pb.has_key,
-        key_missing: pb.key_missing,
-    }
+    PolicyChange { unconfirmed: std::mem::take(&mut pb.unconfirmed), now: pb.into() }
 }

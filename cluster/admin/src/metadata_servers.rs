@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::client::LOOK;
 use crate::error::Result;
+use crate::message_macro::{plain_list, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use std::collections::BTreeMap;
@@ -26,9 +27,11 @@ pub struct MdsGroup {
     pub warnings: Vec<String>,
 }
 
-/// A metadata server.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct Member {
+plain_message! {
+    /// A metadata server.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Member from message: pb::MemberStatus;
+
     /// Its id.
     pub id: u32,
     /// `leader`, `follower` or `learner`.
@@ -52,15 +55,7 @@ impl MdsClient {
             Ok(reply) => reply?,
             Err(_) => ask(false).await?,
         };
-        let member = |pb::MemberStatus { id, role, address, behind, heard_ms, version }| Member {
-            id,
-            role,
-            address,
-            behind,
-            heard_ms,
-            version,
-        };
-        let members: Vec<Member> = reply.members.into_iter().map(member).collect();
+        let members: Vec<Member> = plain_list(reply.members);
         let leader = members.iter().find(|member| member.role == "leader").map(|member| member.id);
         Ok(MdsGroup { leader, term: reply.term, members, warnings: reply.warnings })
     }

@@ -117,44 +117,36 @@ impl MdsClient {
 
     /// Removes this site's side of a mirror.
     pub async fn remove_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self
-            .ensure(pb::mirrors::Remove, pb::MirrorRequest { name: name.to_owned(), force: false });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Remove, mirror_request(name, false)).await.map(Into::into)
     }
 
     /// Stops the rounds of a mirror.
     pub async fn pause_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self
-            .ensure(pb::mirrors::Pause, pb::MirrorRequest { name: name.to_owned(), force: false });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Pause, mirror_request(name, false)).await.map(Into::into)
     }
 
     /// Lets them go on.
     pub async fn resume_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self
-            .ensure(pb::mirrors::Resume, pb::MirrorRequest { name: name.to_owned(), force: false });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Resume, mirror_request(name, false)).await.map(Into::into)
     }
 
     /// Begins to compare all of the point at both sides.
     pub async fn verify_mirror(&self, name: &str) -> Result<MirrorReply> {
-        let asked = self
-            .ensure(pb::mirrors::Verify, pb::MirrorRequest { name: name.to_owned(), force: false });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Verify, mirror_request(name, false)).await.map(Into::into)
     }
 
     /// Asks the primary to step down. With `force`, does without it.
     pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
-        let asked =
-            self.ensure(pb::mirrors::Promote, pb::MirrorRequest { name: name.to_owned(), force });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Promote, mirror_request(name, force)).await.map(Into::into)
     }
 
     /// Makes this side of a split brain the standby. `force` is for sessions of hosts that are
     /// gone.
     pub async fn demote_mirror(&self, name: &str, force: bool) -> Result<MirrorReply> {
-        let asked =
-            self.ensure(pb::mirrors::Demote, pb::MirrorRequest { name: name.to_owned(), force });
-        asked.await.map(Into::into)
+        self.ensure(pb::mirrors::Demote, mirror_request(name, force)).await.map(Into::into)
     }
+}
+
+fn mirror_request(name: &str, force: bool) -> pb::MirrorRequest {
+    pb::MirrorRequest { name: name.to_owned(), force }
 }

@@ -2,7 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::volumes::{Volume, pool_field, volume};
+use crate::volumes::{Volume, pool_field};
 use spline_rpc::mds as pb;
 use spline_types::{PoolName, VolumeName};
 
@@ -27,7 +27,7 @@ impl MdsClient {
             encrypt: new.encrypt,
             bytes_per_second: new.rate,
         };
-        self.ensure(pb::moves::Start, request).await.map(volume)
+        self.ensure(pb::moves::Start, request).await.map(Volume::from)
     }
 
     /// Ends a move, and deletes its unfinished copy. Returns whether there was one.
@@ -39,6 +39,6 @@ impl MdsClient {
     /// Declares that the move to a volume had switched before the metadata was restored.
     pub async fn complete_move(&self, destination: &VolumeName) -> Result<Volume> {
         let request = pb::GetVolumeRequest { name: destination.to_string() };
-        self.change(pb::moves::Complete, request).await.map(volume)
+        self.change(pb::moves::Complete, request).await.map(Volume::from)
     }
 }

@@ -8,9 +8,11 @@ use spline_rpc::mds as pb;
 use spline_types::VolumeName;
 use utoipa::ToSchema;
 
-/// A volume as an NVMe subsystem with one namespace.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct NvmeExport {
+plain_message! {
+    /// A volume as an NVMe subsystem with one namespace.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct NvmeExport from message: pb::NvmeExport;
+
     /// The volume's name.
     pub volume: String,
     /// The NQN of the subsystem.
@@ -18,9 +20,9 @@ pub struct NvmeExport {
     /// The UUID of the namespace.
     pub uuid: String,
     /// Hosts connect to all of them. Each is `serving`, `standby`, `waiting` or `down`.
-    pub portals: Vec<NvmePortal>,
+    pub portals: Vec<NvmePortal> = plain_list(message.portals),
     /// Who may connect.
-    pub hosts: Vec<NvmeHost>,
+    pub hosts: Vec<NvmeHost> = plain_list(message.hosts),
     /// Several portals are up, but all depend on the same gateway, and fail with it.
     pub one_gateway: bool,
     /// Only in the answer to denying a host: its NQN, if no such host was listed.
@@ -59,21 +61,6 @@ pub struct NewNvmeExport {
     /// Make a new export although the volume is open. A portal then takes the volume from its
     /// guest as soon as that gives it back, also for a restart of its gateway.
     pub force: bool,
-}
-
-impl From<pb::NvmeExport> for NvmeExport {
-    fn from(export: pb::NvmeExport) -> Self {
-        Self {
-            volume: export.volume,
-            nqn: export.nqn,
-            uuid: export.uuid,
-            portals: plain_list(export.portals),
-            hosts: plain_list(export.hosts),
-            one_gateway: export.one_gateway,
-            unlisted_host: export.unlisted_host,
-            secret: export.secret,
-        }
-    }
 }
 
 impl MdsClient {

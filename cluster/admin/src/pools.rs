@@ -9,10 +9,12 @@ use spline_rpc::mds as pb;
 use spline_types::{DiskClass, PoolName};
 use utoipa::ToSchema;
 
-/// A pool and its space, as `spline df` shows it. All bytes but the raw ones are those of one
-/// replica.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct Pool {
+plain_message! {
+    /// A pool and its space, as `spline df` shows it. All bytes but the raw ones are those of one
+    /// replica.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct Pool from message: pb::Pool;
+
     /// Its name.
     pub name: String,
     /// The class of its disks, or `any` for all that no other pool has.
@@ -46,7 +48,7 @@ pub struct Pool {
     /// All its disks and copysets have reported. Otherwise the figures are too low.
     pub complete: bool,
     /// Problems with its space.
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<Warning> = plain_list(message.warnings),
     /// Its new volumes are encrypted, and plain ones are refused.
     pub encrypt: bool,
 }
@@ -66,7 +68,7 @@ impl MdsClient {
     /// All pools, `default` first.
     pub async fn pools(&self) -> Result<Vec<Pool>> {
         let asked = self.look(pb::pools::List, pb::ListPoolsRequest {});
-        Ok(asked.await?.pools.into_iter().map(pool).collect())
+        Ok(plain_list(asked.await?.pools))
     }
 
     /// Creates a pool, by default with as many replicas as `default` has.
@@ -77,7 +79,7 @@ impl MdsClient {
         replicas: Option<u32>,
     ) -> Result<Pool> {
         let request = pool_request(name, Some(class), replicas);
-        self.ensure(pb::pools::Create, request).await.map(pool)
+        self.ensure(pb::pools::Create, request).await.map(Pool::from)
     }
 
     /// Changes what is given.
@@ -88,14 +90,14 @@ impl MdsClient {
         replicas: Option<u32>,
     ) -> Result<Pool> {
         let request = pool_request(name, class, replicas);
-        self.ensure(pb::pools::Set, request).await.map(pool)
+        self.ensure(pb::pools::Set, request).await.map(Pool::from)
     }
 
     /// Renames a pool.
     pub async fn rename_pool(&self, name: &PoolName, new_name: &PoolName) -> Result<Pool> {
         let request =
             pb::PoolRequest { new_name: new_name.to_string(), ..pool_request(name, None, None) };
-        self.change(pb::pools::Set, request).await.map(pool)
+        self.change(pb::pools::Set, request).await.map(Pool::from)
     }
 
     /// Removes an empty pool. Returns whether it existed.
@@ -137,28 +139,5 @@ fn pool_request(
         class: class.map(ToString::to_string).unwrap_or_default(),
         replicas: replicas.unwrap_or(0),
         new_name: String::new(),
-    }
-}
-
-fn pool(pb: pb::Pool) -> Pool {
-    Pool {
-        name: pb.name,
-        class: pb.class,
-        replicas: pb.replicas,
-        chunkservers: pb.chunkservers,
-        hosts: pb.hosts,
-        copysets: pb.copysets,
-        volumes: pb.volumes,
-        raw_bytes: pb.raw_bytes,
-        usable_bytes: pb.usable_bytes,
-        used_bytes: pb.used_bytes,
-        available_bytes: pb.available_bytes,
-        promised_bytes: pb.promised_bytes,
-        snapshot_bytes: pb.snapshot_bytes,
-        trash_bytes: pb.trash_bytes,
-        trash_volumes: pb.trash_volumes,
-        complete: pb.complete,
-        encrypt: pb.encrypt,
-        warnings: plain_list(pb.warnings),
     }
 }

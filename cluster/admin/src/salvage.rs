@@ -1,7 +1,7 @@
 //! The calls of a salvage, which ends the loss of a quorum.
 
 use crate::message_macro::{plain_list, plain_message};
-use crate::volumes::{Volume, volume};
+use crate::volumes::Volume;
 use crate::{MdsClient, Result};
 use serde::Serialize;
 use spline_rpc::mds as pb;
@@ -72,6 +72,6 @@ impl MdsClient {
     /// Lets a volume be written again after a salvage.
     pub async fn accept_volume_loss(&self, name: &VolumeName) -> Result<Volume> {
         let asked = pb::GetVolumeRequest { name: name.to_string() };
-        self.ensure(pb::salvage::AcceptLoss, asked).await.map(volume)
+        self.ensure(pb::salvage::AcceptLoss, asked).await.map(Volume::from)
     }
 }

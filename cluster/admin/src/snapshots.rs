@@ -2,15 +2,18 @@
 
 use crate::MdsClient;
 use crate::error::Result;
-use crate::volumes::{Attributes, Volume, pool_field, texts, volume};
+use crate::message_macro::{non_empty, plain_list, plain_message};
+use crate::volumes::{Attributes, Volume, pool_field, texts};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::{ByteSize, LabelChange, LabelSelector, Labels, SnapshotName, VolumeName};
 use utoipa::ToSchema;
 
-/// A snapshot, as `snapshot ls` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct Snapshot {
+plain_message! {
+    /// A snapshot, as `snapshot ls` shows it.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Snapshot from message: pb::Snapshot;
+
     /// The id of its volume.
     #[serde(serialize_with = "crate::tenants::write_id")]
     pub volume_id: u64,
@@ -32,7 +35,7 @@ pub struct Snapshot {
     pub children: u32,
     /// Its labels.
     #[schema(value_type = std::collections::BTreeMap<String, String>)]
-    pub labels: Labels,
+    pub labels: Labels = message.labels.into_iter().collect(),
 }
 
 impl Snapshot {
@@ -42,11 +45,13 @@ impl Snapshot {
     }
 }
 
-/// Snapshots of one point.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct Cut {
+plain_message! {
+    /// Snapshots of one point.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct Cut from message: pb::CreateSnapshotsReply;
+
     /// One for each volume.
-    pub snapshots: Vec<Snapshot>,
+    pub snapshots: Vec<Snapshot> = plain_list(message.snapshots),
     /// They were there before the call.
     pub existed: bool,
 }
@@ -106,11 +111,7 @@ impl MdsClient {
         self.ensure_knows_labels(!labels.is_empty()).await?;
         let request =
             pb::CreateSnapshotsRequest { names: texts(names), force, labels: texts(labels) };
-        let reply = self.ensure(pb::snapshots::Create, request).await?;
-        Ok(Cut {
-            snapshots: reply.snapshots.into_iter().map(snapshot).collect(),
-            existed: reply.existed,
-        })
+        self.ensure(pb::snapshots::Create, request).await.map(Cut::from)
     }
 
     /// The snapshots of one volume or of all, the oldest of each volume first.
@@ -153,7 +154,7 @@ impl MdsClient {
         };
         let reply = self.look(pb::snapshots::List, request).await?;
         let next = reply.next.map(|next| (next.volume_id, next.era));
-        Ok((reply.snapshots.into_iter().map(snapshot).collect(), next))
+        Ok((plain_list(reply.snapshots), next))
     }
 
     /// Some of the ranges in which a snapshot may differ from an older one of its volume.
@@ -178,7 +179,7 @@ impl MdsClient {
             items: reply.ranges.into_iter().map(range).collect(),
             coarse: reply.coarse,
             size_bytes: reply.size_bytes,
-            next: Some(reply.next).filter(|next| !next.is_empty()),
+            next: non_empty(reply.next),
         })
     }
 
@@ -190,7 +191,7 @@ impl MdsClient {
     ) -> Result<Snapshot> {
         let request =
             pb::RenameSnapshotRequest { name: name.to_string(), new_name: new_name.to_string() };
-        self.ensure(pb::snapshots::Rename, request).await.map(snapshot)
+        self.ensure(pb::snapshots::Rename, request).await.map(Snapshot::from)
     }
 
     /// Changes the labels of a snapshot.
@@ -200,7 +201,7 @@ impl MdsClient {
         changes: &[LabelChange],
     ) -> Result<Snapshot> {
         let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
-        self.ensure(pb::snapshots::Label, request).await.map(snapshot)
+        self.ensure(pb::snapshots::Label, request).await.map(Snapshot::from)
     }
 
     /// Deletes a snapshot, if it exists.
@@ -217,7 +218,7 @@ impl MdsClient {
     /// Begins a rollback. The call is not repeated: a guest might have written between the two.
     pub async fn roll_back(&self, name: &VolumeName, force: bool) -> Result<Volume> {
         let request = pb::RollbackRequest { name: name.to_string(), force };
-        self.change(pb::snapshots::Rollback, request).await.map(volume)
+        self.change(pb::snapshots::Rollback, request).await.map(Volume::from)
     }
 
     /// Clones a snapshot or a volume.
@@ -239,7 +240,7 @@ impl MdsClient {
             encrypt: attributes.encrypt,
         };
         let reply = self.ensure(pb::snapshots::CreateClone, request).await?;
-        Ok(NewClone { volume: volume(reply.volume.unwrap_or_default()), existed: reply.existed })
+        Ok(NewClone { volume: reply.volume.unwrap_or_default().into(), existed: reply.existed })
     }
 
     /// The clones that need a snapshot, or any snapshot of a volume.
@@ -247,32 +248,5 @@ impl MdsClient {
         let asked =
             self.look(pb::snapshots::Children, pb::SnapshotRequest { name: name.to_string() });
         Ok(asked.await?.volumes)
-    }
-}
-
-fn snapshot(pb: pb::Snapshot) -> Snapshot {
-    let pb::Snapshot {
-        volume_id,
-        era,
-        volume,
-        name,
-        size_bytes,
-        created_unix_ms,
-        hidden,
-        scheduled,
-        children,
-        labels,
-    } = pb;
-    Snapshot {
-        volume_id,
-        era,
-        volume,
-        name,
-        size_bytes,
-        created_unix_ms,
-        hidden,
-        scheduled,
-        children,
-        labels: labels.into_iter().collect(),
     }
 }

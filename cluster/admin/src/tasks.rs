@@ -26,13 +26,15 @@ plain_message! { Schedule {
     error: String, time_zone: String, next_time: String, stale: bool
 } }
 
-/// What `task ls` shows.
-#[derive(Serialize, ToSchema)]
-pub struct Tasks {
+plain_message! {
+    /// What `task ls` shows.
+    #[derive(Serialize, ToSchema)]
+    pub struct Tasks from message: pb::ListTasksReply;
+
     /// The tasks.
-    pub tasks: Vec<Task>,
+    pub tasks: Vec<Task> = plain_list(message.tasks),
     /// The workers that run.
-    pub workers: Vec<Worker>,
+    pub workers: Vec<Worker> = plain_list(message.workers),
 }
 
 impl MdsClient {
@@ -44,11 +46,7 @@ impl MdsClient {
 
     /// The tasks that wait or run; with `ended` also the last ones that have ended.
     pub async fn tasks(&self, ended: bool) -> Result<Tasks> {
-        let asked = self.look(pb::tasks::List, pb::ListTasksRequest { ended });
-        asked.await.map(|reply| Tasks {
-            tasks: plain_list(reply.tasks),
-            workers: plain_list(reply.workers),
-        })
+        self.look(pb::tasks::List, pb::ListTasksRequest { ended }).await.map(Tasks::from)
     }
 
     /// One task.

@@ -2,7 +2,8 @@
 
 use crate::MdsClient;
 use crate::error::{Error, Result};
-use crate::volumes::{Volume, volume};
+use crate::message_macro::{plain_list, plain_message};
+use crate::volumes::Volume;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
@@ -12,12 +13,14 @@ use utoipa::ToSchema;
 /// Most volumes that one call purges.
 const PURGED_MAX: usize = 1000;
 
-/// A volume in the trash.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct TrashEntry {
+plain_message! {
+    /// A volume in the trash.
+    #[derive(Clone, Debug, Serialize, ToSchema)]
+    pub struct TrashEntry from message: pb::TrashEntry;
+
     /// The volume, with the name that it had.
     #[serde(flatten)]
-    pub volume: Volume,
+    pub volume: Volume = message.volume.unwrap_or_default().into(),
     /// When it was deleted, milliseconds since 1970.
     pub deleted_unix_ms: u64,
     /// When it is purged, unless its pool needs the space before.
@@ -44,12 +47,7 @@ impl MdsClient {
     ) -> Result<(Vec<TrashEntry>, Option<u64>)> {
         let page =
             self.trash_page(name.map(ToString::to_string).unwrap_or_default(), after).await?;
-        let entries = page.entries.into_iter().map(|entry| TrashEntry {
-            volume: volume(entry.volume.unwrap_or_default()),
-            deleted_unix_ms: entry.deleted_unix_ms,
-            expires_unix_ms: entry.expires_unix_ms,
-        });
-        Ok((entries.collect(), page.next))
+        Ok((plain_list(page.entries), page.next))
     }
 
     /// For how long a volume is kept that is deleted now.
@@ -75,7 +73,7 @@ impl MdsClient {
     pub async fn restore_from_trash(&self, id: u64, name: Option<&VolumeName>) -> Result<Volume> {
         let name = name.map(ToString::to_string).unwrap_or_default();
         let request = pb::RestoreTrashRequest { id, name };
-        self.ensure(pb::trash::Restore, request).await.map(volume)
+        self.ensure(pb::trash::Restore, request).await.map(Volume::from)
     }
 
     /// Deletes those of these volumes for good that are in the trash.

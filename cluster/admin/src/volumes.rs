@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::client::LOOK;
 use crate::error::{Error, Result};
+use crate::message_macro::{plain_list, plain_message, text_or};
 use crate::volume_limits::Limits;
 use serde::Serialize;
 use spline_rpc::mds as pb;
@@ -19,9 +20,11 @@ use utoipa::ToSchema;
 /// Volumes in one answer. With the longest names, that is far below gRPC's limit of 4 MiB.
 const PAGE_VOLUMES: u32 = 1000;
 
-/// A volume, as `volume ls` and `volume info` show it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
-pub struct Volume {
+plain_message! {
+    /// A volume, as `volume ls` and `volume info` show it.
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
+    pub struct Volume from message: pb::Volume;
+
     /// Never reused.
     #[serde(serialize_with = "crate::tenants::write_id")]
     pub id: u64,
@@ -42,9 +45,9 @@ pub struct Volume {
     /// Bytes of one replica, as last reported.
     pub bytes_stored: u64,
     /// What its clients may do together.
-    pub limits: Limits,
+    pub limits: Limits = Limits::read(&message.limits),
     /// Who has it open.
-    pub session: Option<Session>,
+    pub session: Option<Session> = message.session.map(Into::into),
     /// Number of its snapshots, without hidden ones.
     pub snapshots: u32,
     /// What a clone reads through to: `vm1@a`, `vm1` or `backup ID`. Empty for other volumes.
@@ -52,12 +55,12 @@ pub struct Volume {
     /// Length of the chain below a clone.
     pub layers: u32,
     /// Set while it is rolled back.
-    pub rollback: Option<Rollback>,
+    pub rollback: Option<Rollback> = message.rollback.map(Into::into),
     /// Its pool.
-    pub pool: String,
+    pub pool: String = text_or(message.pool, PoolName::DEFAULT),
     /// Its labels.
     #[schema(value_type = std::collections::BTreeMap<String, String>)]
-    pub labels: Labels,
+    pub labels: Labels = message.labels.into_iter().collect(),
     /// It can be neither deleted nor rolled back.
     pub protected: bool,
     /// The wrapping key of an encrypted volume; empty if it is plain.
@@ -75,19 +78,21 @@ pub struct Volume {
     /// Restored metadata can not tell whether its move had switched.
     pub move_in_doubt: bool,
     /// Set during a move that keeps its name.
-    pub moving: Option<RunningMove>,
+    pub moving: Option<RunningMove> = message.moving.map(Into::into),
     /// That of its worst copyset: `healthy`, `degraded`, `last_replica`, `unavailable`, or
     /// `unknown`.
-    pub health: String,
+    pub health: String = text_or(message.health, "unknown"),
     /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.
     pub loss: String,
     /// `block` or `filesystem`.
-    pub kind: String,
+    pub kind: String = text_or(message.kind, VolumeKind::Block.as_str()),
 }
 
-/// A move within the cluster that keeps the volume's name.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct RunningMove {
+plain_message! {
+    /// A move within the cluster that keeps the volume's name.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct RunningMove from message: pb::RunningMove;
+
     /// The volume's id after the switch.
     #[serde(serialize_with = "crate::tenants::write_id")]
     pub copy_id: u64,
@@ -151,9 +156,11 @@ pub enum SnapshotDisposal {
     Keep,
 }
 
-/// Who has a volume open.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct Session {
+plain_message! {
+    /// Who has a volume open.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Session from message: pb::Session;
+
     /// Number of the session. The highest one is valid.
     pub epoch: u64,
     /// The gateway's id.
@@ -164,9 +171,11 @@ pub struct Session {
     pub lease_left_ms: u64,
 }
 
-/// A rollback that is under way.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
-pub struct Rollback {
+plain_message! {
+    /// A rollback that is under way.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Rollback from message: pb::Rollback;
+
     /// The snapshot to which the volume goes back.
     pub snapshot: String,
     /// Copysets that have a part in it.
@@ -210,7 +219,7 @@ impl MdsClient {
             encrypt: attributes.encrypt,
             ..Default::default()
         };
-        let volume = volume(self.change(pb::volumes::Create, request).await?);
+        let volume = Volume::from(self.change(pb::volumes::Create, request).await?);
         if volume.limits != limits.into() {
             return Err(Error::LimitsIgnored {
                 volume: name.to_string(),
@@ -287,13 +296,13 @@ impl MdsClient {
         let (search, order) = (filter.search.clone(), filter.order.clone());
         let request = pb::ListVolumesRequest { after, limit, selectors, pool, search, order };
         let reply = self.look(pb::volumes::List, request).await?;
-        Ok((reply.volumes.into_iter().map(volume).collect(), reply.next))
+        Ok((plain_list(reply.volumes), reply.next))
     }
 
     /// One volume.
     pub async fn get(&self, name: &VolumeName) -> Result<Volume> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
-        self.look(pb::volumes::Get, request).await.map(volume)
+        self.look(pb::volumes::Get, request).await.map(Volume::from)
     }
 
     /// One volume, or `None` if there is none of that name.
@@ -301,32 +310,32 @@ impl MdsClient {
         let request = pb::GetVolumeRequest { name: name.to_string() };
         match self.leader.ask(LOOK, pb::volumes::Get, request).await {
             Err(Failure::Refused { status, .. }) if status.code() == Code::NotFound => Ok(None),
-            result => Ok(Some(volume(self.explain(result)?.message))),
+            result => Ok(Some(self.explain(result)?.message.into())),
         }
     }
 
     /// Grows a volume.
     pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> Result<Volume> {
         let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
-        self.ensure(pb::volumes::Resize, request).await.map(volume)
+        self.ensure(pb::volumes::Resize, request).await.map(Volume::from)
     }
 
     /// Changes the limits of a volume.
     pub async fn set_limits(&self, name: &VolumeName, changes: &LimitChanges) -> Result<Volume> {
         let request = pb::SetLimitsRequest { name: name.to_string(), changes: changes.to_string() };
-        self.change(pb::volumes::SetLimits, request).await.map(volume)
+        self.change(pb::volumes::SetLimits, request).await.map(Volume::from)
     }
 
     /// Changes the labels of a volume.
     pub async fn label(&self, name: &VolumeName, changes: &[LabelChange]) -> Result<Volume> {
         let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
-        self.ensure(pb::volumes::Label, request).await.map(volume)
+        self.ensure(pb::volumes::Label, request).await.map(Volume::from)
     }
 
     /// Protects a volume against deletion and rollback, or ends that.
     pub async fn protect(&self, name: &VolumeName, protected: bool) -> Result<Volume> {
         let request = pb::ProtectVolumeRequest { name: name.to_string(), protected };
-        self.ensure(pb::volumes::Protect, request).await.map(volume)
+        self.ensure(pb::volumes::Protect, request).await.map(Volume::from)
     }
 
     /// Renames a volume; with `force` even if the gateway that has it open does not respond.
@@ -338,7 +347,7 @@ impl MdsClient {
     ) -> Result<Volume> {
         let (name, new_name) = (name.to_string(), new_name.to_string());
         let request = pb::RenameVolumeRequest { name, new_name, force };
-        self.change(pb::volumes::Rename, request).await.map(volume)
+        self.change(pb::volumes::Rename, request).await.map(Volume::from)
     }
 
     /// Deletes a volume; `force` as in [`rename`](Self::rename). With `purge` it does not go to
@@ -372,58 +381,4 @@ pub(crate) fn texts(items: &[impl ToString]) -> Vec<String> {
 /// A pool as the field of a request, where none is empty.
 pub(crate) fn pool_field(pool: Option<&PoolName>) -> String {
     pool.map(ToString::to_string).unwrap_or_default()
-}
-
-/// An older build names no pool.
-pub(crate) fn pool_name(told: String) -> String {
-    if told.is_empty() { PoolName::DEFAULT.to_owned() } else { told }
-}
-
-pub(crate) fn volume(pb: pb::Volume) -> Volume {
-    Volume {
-        id: pb.id,
-        tenant: pb.tenant,
-        name: pb.name,
-        size_bytes: pb.size_bytes,
-        block_size: pb.block_size,
-        created_unix_ms: pb.created_unix_ms,
-        on_unavailable: pb.on_unavailable,
-        segments_allocated: pb.segments_allocated,
-        bytes_stored: pb.bytes_stored,
-        limits: Limits::read(&pb.limits),
-        snapshots: pb.snapshots,
-        parent: pb.parent,
-        layers: pb.layers,
-        pool: pool_name(pb.pool),
-        labels: pb.labels.into_iter().collect(),
-        protected: pb.protected,
-        key: pb.key,
-        moved_to: pb.moved_to,
-        moving_from: pb.moving_from,
-        moving_to: pb.moving_to,
-        moved_from: pb.moved_from,
-        old_copy_of: pb.old_copy_of,
-        move_in_doubt: pb.move_in_doubt,
-        moving: pb.moving.map(running_move),
-        health: if pb.health.is_empty() { "unknown".to_owned() } else { pb.health },
-        loss: pb.loss,
-        kind: if pb.kind.is_empty() { VolumeKind::Block.to_string() } else { pb.kind },
-        rollback: pb.rollback.map(rollback),
-        session: pb.session.map(|s| Session {
-            epoch: s.epoch,
-            gateway: s.gateway,
-            since_unix_ms: s.since_unix_ms,
-            lease_left_ms: s.lease_left_ms,
-        }),
-    }
-}
-
-fn rollback(pb::Rollback { snapshot, copysets, copysets_left }: pb::Rollback) -> Rollback {
-    Rollback { snapshot, copysets, copysets_left }
-}
-
-fn running_move(told: pb::RunningMove) -> RunningMove {
-    let pb::RunningMove { copy_id, pool, encrypted, state, reason, done_bytes, bytes_per_second } =
-        told;
-    RunningMove { copy_id, pool, encrypted, state, reason, done_bytes, bytes_per_second }
 }
