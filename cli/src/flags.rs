@@ -113,6 +113,53 @@ pub(crate) struct Export {
     pub(crate) runtime_dir: PathBuf,
 }
 
+/// Where the exports of a host are.
+#[derive(Args, Debug)]
+pub(crate) struct RuntimeDir {
+    /// Directory of the status files
+    #[arg(
+        long,
+        env = "SPLINE_RUNTIME_DIR",
+        default_value = RUNTIME_DIR,
+        value_name = "DIR",
+        value_parser = path::parser()
+    )]
+    pub(crate) runtime_dir: PathBuf,
+}
+
+/// Where the exports of a host are, and their gateway.
+#[derive(Args, Debug)]
+pub(crate) struct Host {
+    /// Link socket of this host's gateway
+    #[arg(
+        long,
+        env = "SPLINE_GATEWAY",
+        default_value = GATEWAY_SOCKET,
+        value_name = "PATH",
+        value_parser = path::parser()
+    )]
+    pub(crate) gateway: PathBuf,
+    /// Where the exports are.
+    #[command(flatten)]
+    pub(crate) dir: RuntimeDir,
+}
+
+impl Host {
+    /// An ordinary export of this host.
+    pub(crate) fn export(&self, volume: &str, read_only: bool) -> Export {
+        Export {
+            volume: volume.to_owned(),
+            read_only,
+            shared: false,
+            force: false,
+            user: None,
+            metrics_listen: None,
+            gateway: self.gateway.clone(),
+            runtime_dir: self.dir.runtime_dir.clone(),
+        }
+    }
+}
+
 /// Where this host has its wrapping keys.
 #[derive(Args, Debug)]
 pub(crate) struct KeyDirFlag {

@@ -7,8 +7,8 @@ use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
 use crate::exports::{client_count, guest_export, takeover};
 use crate::flags;
-use crate::flags::GatewayAddress;
 use crate::flags::value;
+use crate::flags::{GatewayAddress, Host, RuntimeDir};
 use crate::ui::exit_status::HELP;
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
@@ -61,53 +61,6 @@ pub(crate) enum ExportCommand {
     /// List the NBD and vhost-user-blk exports of this host
     #[command(after_help = "Example:\n  spline export ls --json")]
     Ls(RuntimeDir),
-}
-
-/// Where the exports of a host are.
-#[derive(Args, Debug)]
-pub(crate) struct RuntimeDir {
-    /// Directory of the status files
-    #[arg(
-        long,
-        env = "SPLINE_RUNTIME_DIR",
-        default_value = flags::RUNTIME_DIR,
-        value_name = "DIR",
-        value_parser = path::parser()
-    )]
-    pub(crate) runtime_dir: PathBuf,
-}
-
-/// Where the exports of a host are, and their gateway.
-#[derive(Args, Debug)]
-pub(crate) struct Host {
-    /// Link socket of this host's gateway
-    #[arg(
-        long,
-        env = "SPLINE_GATEWAY",
-        default_value = flags::GATEWAY_SOCKET,
-        value_name = "PATH",
-        value_parser = path::parser()
-    )]
-    pub(crate) gateway: PathBuf,
-    /// Where the exports are.
-    #[command(flatten)]
-    pub(crate) dir: RuntimeDir,
-}
-
-impl Host {
-    /// An ordinary export of this host.
-    pub(crate) fn export(&self, volume: &str, read_only: bool) -> flags::Export {
-        flags::Export {
-            volume: volume.to_owned(),
-            read_only,
-            shared: false,
-            force: false,
-            user: None,
-            metrics_listen: None,
-            gateway: self.gateway.clone(),
-            runtime_dir: self.dir.runtime_dir.clone(),
-        }
-    }
 }
 
 /// What to export, and how.

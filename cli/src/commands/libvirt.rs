@@ -13,11 +13,10 @@ mod disks;
 mod domain_xml;
 mod migration_watch;
 
-use crate::commands::export::{Host, RuntimeDir};
 use crate::exports::nebd::{files, last_error, status};
 use crate::exports::{self, guest_export};
-use crate::flags::GatewayAddress;
 use crate::flags::value::{is_of_cluster, snapshot};
+use crate::flags::{GatewayAddress, Host, RuntimeDir};
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::Output;
 use crate::ui::wait::Wait;

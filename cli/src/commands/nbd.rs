@@ -9,7 +9,7 @@ use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Exposure, Listen};
-use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
+use crate::flags::{Export, MIGRATE, RuntimeDir};
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -61,26 +61,26 @@ pub(crate) fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
             }
             output.print(&exported, |exported| format!("{}\n", exported.uri))
         }
-        NbdCommand::Rm { volume, runtime_dir } => output.print(
-            &exports::remove(Kind::Nbd, &volume, &runtime_dir)?,
+        NbdCommand::Rm { volume, dir } => output.print(
+            &exports::remove(Kind::Nbd, &volume, &dir.runtime_dir)?,
             exports::RemovedExport::line,
         ),
         NbdCommand::Map(MapFlags { export, migrate, device }) => {
             output.print(&map::map(export, device, migrate)?, |mapped| mapped.device.clone())
         }
-        NbdCommand::Unmap { target, force, runtime_dir } => {
-            output.print(&map::unmap(&target, force, &runtime_dir)?, map::UnmappedDevice::line)
+        NbdCommand::Unmap { target, force, dir } => {
+            output.print(&map::unmap(&target, force, &dir.runtime_dir)?, map::UnmappedDevice::line)
         }
-        NbdCommand::UnmapAll { until_stuck, runtime_dir } => {
+        NbdCommand::UnmapAll { until_stuck, dir } => {
             let patience = until_stuck.map(|seconds| Duration::from_secs(seconds.into()));
-            let unmapped = map::unmap_all(patience, &runtime_dir)?;
+            let unmapped = map::unmap_all(patience, &dir.runtime_dir)?;
             output.print(&unmapped, |all| all.iter().map(map::UnmappedDevice::line).collect())
         }
         NbdCommand::MapAll(args) => map::map_all(args, output),
         NbdCommand::Client(command) => crate::commands::nbd::tls::client(command, output),
         NbdCommand::Certify(args) => crate::commands::nbd::tls::certify(args, output),
         NbdCommand::Xml(args) => crate::commands::libvirt::disk_xml::nbd(&args, output),
-        NbdCommand::Ls { runtime_dir } => {
+        NbdCommand::Ls(RuntimeDir { runtime_dir }) => {
             let found = Listing {
                 exports: status::read_all(&runtime_dir, Kind::Nbd)?,
                 devices: map::list(&runtime_dir)?,
@@ -145,15 +145,8 @@ pub(crate) enum NbdCommand {
     Rm {
         /// The volume, as `nbd ls` shows it
         volume: String,
-        /// Directory of the status files
-        #[arg(
-            long,
-            env = "SPLINE_RUNTIME_DIR",
-            default_value = RUNTIME_DIR,
-            value_name = "DIR",
-            value_parser = path::parser()
-        )]
-        runtime_dir: PathBuf,
+        #[command(flatten)]
+        dir: RuntimeDir,
     },
     /// Make a volume a block device of this host, wait until it is there, and print the device. A
     /// volume that is mapped already keeps its device. Needs root
@@ -171,15 +164,8 @@ pub(crate) enum NbdCommand {
         /// written yet
         #[arg(long)]
         force: bool,
-        /// Directory of the status files
-        #[arg(
-            long,
-            env = "SPLINE_RUNTIME_DIR",
-            default_value = RUNTIME_DIR,
-            value_name = "DIR",
-            value_parser = path::parser()
-        )]
-        runtime_dir: PathBuf,
+        #[command(flatten)]
+        dir: RuntimeDir,
     },
     /// Map all volumes that a file names, as at boot. Each line has a volume, its device or -, and
     /// the options read-only and shared
@@ -194,29 +180,12 @@ pub(crate) enum NbdCommand {
         /// disconnected by force: its users get errors, and lose what they have not written yet
         #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
         until_stuck: Option<u32>,
-        /// Directory of the status files
-        #[arg(
-            long,
-            env = "SPLINE_RUNTIME_DIR",
-            default_value = RUNTIME_DIR,
-            value_name = "DIR",
-            value_parser = path::parser()
-        )]
-        runtime_dir: PathBuf,
+        #[command(flatten)]
+        dir: RuntimeDir,
     },
     /// List the exports and mapped volumes of this host
     #[command(after_help = "Example:\n  spline nbd ls")]
-    Ls {
-        /// Directory of the status files
-        #[arg(
-            long,
-            env = "SPLINE_RUNTIME_DIR",
-            default_value = RUNTIME_DIR,
-            value_name = "DIR",
-            value_parser = path::parser()
-        )]
-        runtime_dir: PathBuf,
-    },
+    Ls(RuntimeDir),
     /// Print the element that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
     Xml(crate::commands::libvirt::disk_xml::DiskXmlFlags),

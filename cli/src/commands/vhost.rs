@@ -7,7 +7,7 @@ use crate::exports::nebd::status::{self, Kind};
 use crate::exports::nebd::{Listen, VhostDevice};
 use crate::exports::vhost_disk::Disk;
 use crate::exports::{self, qemu_version, vhost_disk};
-use crate::flags::{Export, MIGRATE, RUNTIME_DIR};
+use crate::flags::{Export, MIGRATE, RuntimeDir};
 use crate::ui::output::Output;
 use crate::ui::shell_quoting::quoted;
 use clap::{Args, Subcommand};
@@ -52,11 +52,11 @@ pub(crate) fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
             }
             output.print(&exported, |exported| format!("{}\n", exported.socket.display()))
         }
-        VhostCommand::Rm { volume, runtime_dir } => output.print(
-            &exports::remove(Kind::Vhost, &volume, &runtime_dir)?,
+        VhostCommand::Rm { volume, dir } => output.print(
+            &exports::remove(Kind::Vhost, &volume, &dir.runtime_dir)?,
             exports::RemovedExport::line,
         ),
-        VhostCommand::Ls { runtime_dir } => output
+        VhostCommand::Ls(RuntimeDir { runtime_dir }) => output
             .print(&status::read_all(&runtime_dir, Kind::Vhost)?, |found| {
                 exports::list(found, &runtime_dir)
             }),
@@ -131,29 +131,12 @@ pub(crate) enum VhostCommand {
     Rm {
         /// The volume, as `vhost ls` shows it
         volume: String,
-        /// Directory of the status files
-        #[arg(
-            long,
-            env = "SPLINE_RUNTIME_DIR",
-            default_value = RUNTIME_DIR,
-            value_name = "DIR",
-            value_parser = path::parser()
-        )]
-        runtime_dir: PathBuf,
+        #[command(flatten)]
+        dir: RuntimeDir,
     },
     /// List the exports of this host
     #[command(after_help = "Example:\n  spline vhost ls")]
-    Ls {
-        /// Directory of the status files
-        #[arg(
-            long,
-            env = "SPLINE_RUNTIME_DIR",
-            default_value = RUNTIME_DIR,
-            value_name = "DIR",
-            value_parser = path::parser()
-        )]
-        runtime_dir: PathBuf,
-    },
+    Ls(RuntimeDir),
     /// Print the elements that libvirt's domain XML needs for an export
     #[command(after_help = "Example:\n  spline vhost xml disk0 --target vdb")]
     Xml(crate::commands::libvirt::disk_xml::DiskXmlFlags),

@@ -4,13 +4,12 @@
 //! is started.
 
 use super::disks;
-use crate::commands::export::RuntimeDir;
 use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::Kind;
 use crate::exports::qemu_version::{self, Version};
 use crate::exports::vhost_disk::{self, escape};
-use crate::flags::value;
+use crate::flags::{RuntimeDir, value};
 use crate::ui::output::Output;
 use anyhow::{Context, Error};
 use clap::Args;

@@ -11,7 +11,6 @@ use crate::exports;
 use crate::exports::nebd::Listen;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::flags;
-use crate::flags::{GATEWAY_SOCKET, RUNTIME_DIR};
 use crate::ui::output::Output;
 use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
@@ -109,16 +108,8 @@ pub(crate) fn map_all(args: MapAllFlags, output: Output) -> anyhow::Result<()> {
     // Those without a device get what the others leave.
     rows.sort_by_key(|row| row.as_ref().is_ok_and(|row| row.device.is_none()));
     let map = |row: nbdtab::Row| {
-        let export = flags::Export {
-            volume: row.volume.clone(),
-            read_only: row.read_only,
-            shared: row.shared,
-            force: false,
-            user: None,
-            metrics_listen: None,
-            gateway: args.gateway.clone(),
-            runtime_dir: args.runtime_dir.clone(),
-        };
+        let export =
+            flags::Export { shared: row.shared, ..args.host.export(&row.volume, row.read_only) };
         crate::transfer::warn_unless_raw(&row.volume, output);
         let (device, export) =
             start(export, row.device, &named, false, false).with_context(|| {
@@ -383,22 +374,6 @@ pub(crate) struct MapAllFlags {
         value_parser = path::parser()
     )]
     pub(crate) tab: PathBuf,
-    /// Link socket of this host's gateway
-    #[arg(
-        long,
-        env = "SPLINE_GATEWAY",
-        default_value = GATEWAY_SOCKET,
-        value_name = "PATH",
-        value_parser = path::parser()
-    )]
-    pub(crate) gateway: PathBuf,
-    /// Directory of the status files
-    #[arg(
-        long,
-        env = "SPLINE_RUNTIME_DIR",
-        default_value = RUNTIME_DIR,
-        value_name = "DIR",
-        value_parser = path::parser()
-    )]
-    pub(crate) runtime_dir: PathBuf,
+    #[command(flatten)]
+    host: flags::Host,
 }
