@@ -2,7 +2,7 @@
 //! and the `nbd` crate. For vhost-user-blk: the `blkio` crate, and the front-end of the `vhost`
 //! crate.
 //!
-//! One file for each behaviour. Those that NBD and vhost-user-blk share are in `tests/behaviours/`:
+//! One file for each behaviour. Those that NBD and vhost-user-blk share are in [`behaviours`]:
 //! each is written once for a [`disk`], and tested on every [`disk_server`]. Those of NBD alone are
 //! in `tests/nbd/`, and other projects' programs in `tests/tools/`.
 //!
@@ -10,6 +10,7 @@
 //! bytes, and [`fixture`] checks nebd meanwhile. `tests/vhost/` is for vhost-user-blk: [`guest`] is
 //! driver and front-end, and [`guest::fixture`] checks nebd. Must never know: how Spline works.
 
+pub mod behaviours;
 pub mod disk;
 pub mod disk_server;
 pub mod extended;

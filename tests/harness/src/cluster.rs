@@ -423,6 +423,14 @@ impl Cluster {
         serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
     }
 
+    /// The same for a line whose arguments are separated by single spaces.
+    ///
+    /// # Errors
+    /// The output, if it failed.
+    pub fn run(&self, line: &str) -> anyhow::Result<Value> {
+        self.spline(&Vec::from_iter(line.split(' ')))
+    }
+
     /// The command `spline --json` with `arguments`, for this cluster and its gateway.
     ///
     /// # Errors

@@ -8,6 +8,9 @@ use anyhow::{Context, ensure};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// A handshake may have to wait until killed servers have recovered, on a slow machine.
+const HANDSHAKE_LIMIT: Duration = Duration::from_secs(90);
+
 /// A nebd process with an NBD export.
 #[derive(Debug)]
 pub struct Export {
@@ -140,6 +143,14 @@ impl Export {
             Ok(Some(()))
         })
         .with_context(|| self.nebd.log_tail())
+    }
+
+    /// Connects a client.
+    ///
+    /// # Errors
+    /// If it is refused.
+    pub fn connect(&self) -> anyhow::Result<Connection> {
+        Connection::open(&self.socket, &self.volume, HANDSHAKE_LIMIT)
     }
 
     /// Its NBD URI.

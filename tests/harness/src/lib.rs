@@ -2,9 +2,9 @@
 //! directory, kills, suspends and restarts its processes, waits for conditions, and prints logs
 //! when a test fails.
 //!
-//! Called by tests/{conformance,fault,e2e,bench}. Knows: flags and config files of the processes,
-//! `spline --json`, and the NBD protocol, for which it has a small client. Must never know: the
-//! libraries of the processes.
+//! Called by tests/{smoke,conformance,fault,e2e,bench}. Knows: flags and config files of the
+//! processes, `spline --json`, and the NBD protocol, for which it has a small client. Must never
+//! know: the libraries of the processes.
 //!
 //! To start something: `rig` (a gateway with local files, or a cluster), [`cluster`], [`ceph`] (a
 //! Ceph cluster), `dev` (`spline dev`), [`export`] (a nebd for NBD clients), [`vhost`] (a nebd for

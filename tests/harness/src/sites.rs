@@ -1,7 +1,7 @@
 //! A cluster as one of two sites, with the worker that speaks for it.
 
 use crate::line::Line;
-use crate::{Cluster, Process, ports, wait_calmly};
+use crate::{Cluster, Process, Shape, ports, wait_calmly};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use std::fs;
@@ -21,6 +21,23 @@ pub struct SiteWorker {
 }
 
 impl Cluster {
+    /// Starts a site with one chunkserver, which has more lines in its config, and its worker.
+    ///
+    /// # Errors
+    /// Names what did not start.
+    pub fn start_site(chunkserver_config: &'static str) -> anyhow::Result<(Self, SiteWorker)> {
+        let shape = Shape {
+            copysets: Some(2),
+            chunkservers: Some(1),
+            lease: "3s",
+            mds_config: "replicas = 1\n",
+            chunkserver_config,
+            ..Shape::default()
+        };
+        let cluster = Self::start_as(&shape)?.with_key_dir()?.upgraded()?.with_certificate()?;
+        cluster.start_site_worker().map(|worker| (cluster, worker))
+    }
+
     /// Gives the host its certificate, which a cluster on loopback otherwise lacks. Servers that
     /// are configured afterwards show it.
     ///

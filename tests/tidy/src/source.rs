@@ -85,11 +85,12 @@ const NOT_SIMULATED: &[&str] = &[
 ];
 
 /// What only works as root, or starts a guest or Ceph. Continuous integration runs as root, and
-/// would not notice it in `make test`.
+/// would not notice it in `make test-all`.
 const NEEDS_SYSTEM: &[&str] =
     &["SmallDisk::", "Namespace::", "Ceph::start", "Machine::new", "losetup"];
 /// The tests with real processes.
-const SUITES: &[&str] = &["tests/conformance/tests/", "tests/e2e/tests/", "tests/fault/tests/"];
+const SUITES: &[&str] =
+    &["tests/conformance/tests/", "tests/e2e/tests/", "tests/fault/tests/", "tests/smoke/tests/"];
 
 /// Returns complaints about one file. `path` is relative to the repository.
 pub fn check(path: &str, text: &str) -> Vec<String> {
@@ -132,7 +133,7 @@ pub fn check(path: &str, text: &str) -> Vec<String> {
         let ordinary = text.split("\nmod system {").next().unwrap_or(text);
         for word in NEEDS_SYSTEM.iter().filter(|word| ordinary.contains(**word)) {
             complain(format!(
-                "`make test` runs without root, move this to a module named system: {word}"
+                "`make test-all` runs without root, move this to a module named system: {word}"
             ));
         }
     }

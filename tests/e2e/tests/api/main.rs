@@ -1,7 +1,6 @@
 //! The HTTP API against a real cluster: who may do what, what its routes do, and its limits.
 
 mod browsers;
-mod moves;
 mod nginx;
 mod nvme;
 mod rights;

@@ -46,7 +46,7 @@ fn start(dir: &Path, listen: SocketAddr, api: SocketAddr) -> anyhow::Result<Proc
 
     let arguments = vec!["-p".into(), dir.into(), "-c".into(), "nginx.conf".into()];
     let mut nginx = Process::new("nginx", "nginx".into(), arguments, dir);
-    nginx.start().context("this test needs nginx, which make test fetches")?;
+    nginx.start().context("this test needs nginx, which make test-all fetches")?;
     wait_until("nginx to listen", START_LIMIT, || Ok(Some(TcpStream::connect(listen)?)))
         .with_context(|| nginx.log_tail())?;
     Ok(nginx)

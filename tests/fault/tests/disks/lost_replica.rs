@@ -69,7 +69,7 @@ fn check_alone(cluster: &mut Cluster, export: &Export, history: History) -> anyh
     cluster.wait_until_led()
 }
 
-/// In `make test`, the simulation loses disks.
+/// For each change, the simulation loses disks.
 mod soak {
     use super::*;
 

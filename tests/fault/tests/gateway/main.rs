@@ -3,8 +3,6 @@
 
 mod cut_off_host;
 mod frozen_gateway;
-mod kill9;
-mod late_messages;
 mod lent_files;
 mod nvme;
 mod one_writer_per_host;
@@ -13,5 +11,3 @@ mod resized_volume;
 mod several_exports;
 mod suspended_processes;
 mod system;
-mod two_gateways;
-mod volume_limits;

@@ -3,4 +3,3 @@
 mod metadata_mishaps;
 mod metadata_servers;
 mod old_metadata;
-mod unmounted_metadata;

@@ -1,7 +1,6 @@
 //! An export waits for a volume that another gateway has, and takes it over.
 
 mod cancelled;
-mod cluster;
 mod hook;
 mod moves;
 mod named_moves;

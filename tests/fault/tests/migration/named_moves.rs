@@ -1,52 +1,16 @@
 //! Moves that keep the name, and the heartbeat by which gateways get them.
 
 use anyhow::{Context, ensure};
-use serde_json::{Value, json};
+use serde_json::json;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
+use spline_fault::move_fixture::{ANSWERS, refused, spline, start};
 use spline_fault::nvme_load::{self, NvmeLoad};
-use spline_fault::operator::{ensure_refused, insist, list, wait_for_warning};
-use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_fault::operator::{list, wait_for_warning};
+use spline_fault::workload::{self, BLOCKS, RECOVERY_LIMIT};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Export, Host, Rig, moves, wait_until};
 use std::fs;
-
-pub(crate) const ANSWERS: u64 = 200;
-
-pub(crate) fn spline(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
-    insist(cluster, &Vec::from_iter(line.split(' '))).with_context(|| line.to_owned())
-}
-
-pub(crate) fn refused(cluster: &Cluster, line: &str, why: &str) -> anyhow::Result<()> {
-    ensure_refused(cluster, &Vec::from_iter(line.split(' ')), why).with_context(|| line.to_owned())
-}
-
-/// A cluster with the volume `db`.
-pub(crate) fn start() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::for_moves()?;
-    cluster.create_volume("db", &EXPORT_BYTES.to_string())?;
-    Ok(cluster)
-}
-
-pub(crate) fn loaded(export: &Export, history: History) -> anyhow::Result<Workload> {
-    let load = Workload::start(&export.socket, &export.volume, history, 1);
-    load.wait_for_progress(ANSWERS).map(|()| load)
-}
-
-/// Writes to `db`, and closes it.
-pub(crate) fn filled(cluster: &Cluster) -> anyhow::Result<History> {
-    let mut export = cluster.export("db", false)?;
-    let history = loaded(&export, History::new(BLOCKS))?.finish()?;
-    export.nebd.terminate(RECOVERY_LIMIT).map(|_| history)
-}
-
-pub(crate) fn until_copying(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_until("the copy", RECOVERY_LIMIT, || {
-        let moving = cluster.spline(&["volume", "info", "db"])?["moving"].take();
-        ensure!(moving["state"] == "copying", "{moving}");
-        Ok(Some(()))
-    })
-}
 
 fn cluster(rig: &Rig) -> &Cluster {
     let Rig::Cluster(cluster) = rig else { unreachable!("the test has started one") };
@@ -109,36 +73,6 @@ fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Resul
     let migrated = host.nbd("db", &["--migrate"])?;
     workload::verify(&migrated.socket, "db", &mut history)?;
     export.nebd.terminate(RECOVERY_LIMIT).map(drop)
-}
-
-#[test]
-fn a_closed_volume_moves_and_gives_way_to_a_guest() -> anyhow::Result<()> {
-    let cluster = start()?;
-    let history = filled(&cluster)?;
-    spline(&cluster, "snapshot create db@monday")?;
-
-    spline(&cluster, "volume move db --pool cold --rate 1K --no-wait")?;
-    until_copying(&cluster)?;
-    assert_eq!(spline(&cluster, "volume move --cancel db")?["state"], "cancelled");
-    assert_eq!(list(&spline(&cluster, "volume ls")?).len(), 1);
-
-    spline(&cluster, "volume move db --pool cold --rate 1K --no-wait")?;
-    until_copying(&cluster)?;
-    let host = Host::of(&cluster, "other", "")?;
-    let export = host.nbd("db", &[])?;
-    let load = loaded(&export, history)?;
-    spline(&cluster, "volume move db --pool cold --rate none")?;
-    load.wait_for_progress(ANSWERS)?;
-    load.finish()?;
-
-    // The snapshot keeps its name, and the old copy goes with it.
-    spline(&cluster, "clone db@monday restored")?;
-    refused(&cluster, "snapshot rollback db@monday --yes", "old copy")?;
-    spline(&cluster, "snapshot rm db@monday")?;
-    wait_until("the old copy to go", RECOVERY_LIMIT, || {
-        Ok(spline(&cluster, "trash ls")?.to_string().find("db.old-"))
-    })
-    .map(drop)
 }
 
 #[test]

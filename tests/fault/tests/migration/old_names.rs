@@ -1,9 +1,9 @@
 //! What a move with two names leaves behind: a name that exports still use, and a restored backup
 //! of the metadata from during the copy.
 
-use crate::named_moves::{ANSWERS, filled, loaded, refused, spline, start, until_copying};
 use anyhow::ensure;
 use spline_fault::history::History;
+use spline_fault::move_fixture::{ANSWERS, filled, loaded, refused, spline, start, until_copying};
 use spline_fault::operator::{restore_metadata, wait_for_warning};
 use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT};
 use spline_harness::{Cluster, Export, Tool, binaries, tool, wait_until};

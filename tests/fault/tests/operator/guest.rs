@@ -1,9 +1,9 @@
 //! Guests that write and read all the time, and compare with the model.
 
 use crate::model::{BLOCKS, Content, Disk};
-use crate::shared_file::SharedFile;
 use anyhow::{Context, anyhow, ensure};
 use spline_fault::nvme_load::optimized;
+use spline_fault::shared_file::SharedFile;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::nvme::{Command, Controller, Path};

@@ -10,7 +10,6 @@
 
 mod guest;
 mod model;
-mod shared_file;
 mod site;
 mod standby;
 mod steps;

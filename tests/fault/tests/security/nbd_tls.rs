@@ -2,72 +2,21 @@
 
 use anyhow::{Context, Result};
 use rand::RngExt;
+use spline_fault::nbds_fixture::{BYTES, PATIENT, TlsServer, reads};
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::nbds::Nbds;
 use spline_harness::nbds::client::number::*;
-use spline_harness::nbds::client::{Client, Secure, naming, option, request};
-use spline_harness::{Export, Rig, Tool, wait_until};
+use spline_harness::nbds::client::{Client, naming, option, request};
+use spline_harness::{Rig, Tool, wait_until};
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-const BYTES: u32 = 4 << 20;
-/// No deadline ends a handshake, however busy the machine is.
-const PATIENT: &str = "--handshake-seconds=600";
 /// What follows the export's name in an option on contexts.
 const ALLOCATION: &[u8] = b"\0\0\0\x01\0\0\0\x0fbase:allocation";
-
-/// A server with two writable exports. The client `web1` may write `own` and read `golden`.
-struct TlsServer {
-    server: Nbds,
-    own: Export,
-    golden: Export,
-    web1: PathBuf,
-    rig: Rig,
-}
-
-impl TlsServer {
-    fn start(flags: &[&str]) -> Result<Self> {
-        let rig = Rig::file()?;
-        let mut server = Nbds::new(rig.dir().join("a"))?;
-        let own = server.serve(&rig, "web1-a", BYTES.into(), "")?;
-        let golden = server.serve(&rig, "golden", BYTES.into(), "")?;
-        let web1 = server.add(
-            "web1",
-            &["--write", &own.volume.replace("-a.img", "-*"), "--read", &golden.volume],
-        )?;
-        server.start(flags)?;
-        Ok(Self { server, own, golden, web1, rig })
-    }
-
-    fn connect(&self, keys: &Path) -> Result<Client<Secure>> {
-        Client::connect(self.server.address)?.start_tls(keys)
-    }
-
-    fn open(&self, keys: &Path) -> Result<Client<Secure>> {
-        self.connect(keys)?.go(&self.own.volume)
-    }
-
-    fn refuses(&self, keys: &Path, why: &str) -> Result<()> {
-        assert!(self.open(keys).is_err(), "{why}");
-        self.server.logs(why)
-    }
-
-    fn edit_access(&self, from: &str, to: &str) -> Result<()> {
-        let [path, new] = ["nbd-access.toml", "edited"].map(|name| self.server.dir.join(name));
-        fs::write(&new, fs::read_to_string(&path)?.replace(from, to))?;
-        Ok(fs::rename(new, path)?)
-    }
-}
-
-fn reads(client: &mut Client<Secure>) -> Result<()> {
-    client.send(&request(Kind::Read, 7, 0, 512))?;
-    assert_eq!(client.reply(&mut [0; 512])?, 7);
-    Ok(())
-}
 
 fn extended_request(kind: Kind, length: u64) -> Vec<u8> {
     [&[0x21, 0xe4, 0x1c, 0x71], &request(kind, 7, 0, 0)[4..24], &length.to_be_bytes()].concat()
@@ -170,49 +119,6 @@ fn no_certificate_a_foreign_one_and_an_expired_one_are_refused() -> Result<()> {
         Ok(served.open(web1).err())
     })?;
     server.logs("certificate expired")
-}
-
-#[test]
-fn nothing_counts_before_tls() -> Result<()> {
-    let TlsServer { server, own, web1, .. } = &TlsServer::start(&[PATIENT])?;
-    let go = naming(&own.volume, &[0, 0]);
-    let mut client = Client::connect(server.address)?;
-    for number in [
-        LIST,
-        INFO,
-        GO,
-        STRUCTURED_REPLY,
-        LIST_META_CONTEXT,
-        SET_META_CONTEXT,
-        EXTENDED_HEADERS,
-        99,
-    ] {
-        assert_eq!(
-            client.verdict(number, if matches!(number, INFO | GO) { &go } else { &[] })?,
-            ERR_TLS_REQD
-        );
-    }
-    assert_eq!(client.verdict(STARTTLS, b"x")?, ERR_INVALID);
-    let mut client = client.start_tls(web1)?;
-    assert_eq!(client.verdict(STARTTLS, &[])?, ERR_INVALID);
-    assert_eq!(client.verdict(99, &go)?, ERR_UNSUP);
-    reads(&mut client.go(&own.volume)?)?;
-
-    for (bytes, why) in [
-        (option(EXPORT_NAME, own.volume.as_bytes()), "asks for an export in plain text"),
-        ([option(STARTTLS, &[]), option(GO, &go)].concat(), "TLS has failed"),
-        (b"IHAVEOPT\0\0\0\x07\xff\xff\xff\xff".to_vec(), "option is too long"),
-        (option(LIST, &[]).repeat(17), "too many options"),
-    ] {
-        let mut client = Client::connect(server.address)?;
-        client.send(&bytes)?;
-        assert!(
-            !client.rest()?.windows(8).any(|bytes| bytes == u64::from(BYTES).to_be_bytes()),
-            "{why}"
-        );
-        server.logs(why)?;
-    }
-    Ok(())
 }
 
 #[test]

@@ -2,12 +2,12 @@
 //! NBD, and compared with copies in memory. `SPLINE_SEED` repeats the steps of a run,
 //! `SPLINE_ROUNDS` makes it longer.
 
-use crate::volume_io;
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use spline_fault::operator::list;
+use spline_fault::volume_io;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Cluster, Export, Tool, rounds, seed, tool};
 use std::ops::Range;
@@ -292,7 +292,7 @@ fn run(cluster: &Cluster, seed: u64) -> anyhow::Result<()> {
         .try_for_each(|open| open?.close(cluster).map(drop))
 }
 
-/// In `make test`, the simulation checks clones under faults.
+/// For each change, the simulation checks clones under faults.
 mod soak {
     use super::*;
 

@@ -1,92 +1,12 @@
 //! The commands on snapshots and clones as scripts and people use them: repeats, exit statuses,
 //! JSON and text.
 
-use crate::volume_io;
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use serde_json::{Value, json};
-use spline_fault::operator::list;
+use spline_fault::shell::Shell;
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Cluster, Shape, binaries, tool, wait_until};
-use std::process::{Command, Output};
-
-/// Longest time for a command. Many would wait for the cluster without end.
-const LIMIT: &str = "120s";
-
-/// Runs lines of `spline` in the directory of a cluster.
-pub(crate) struct Shell(pub(crate) Cluster);
-
-impl Shell {
-    /// A program in whose environment `spline` finds only this cluster.
-    fn program(&self, program: impl AsRef<std::ffi::OsStr>) -> anyhow::Result<Command> {
-        let mut command = Command::new(program);
-        command.current_dir(self.0.dir()).env("SPLINE", binaries::find("spline")?);
-        command
-            .env("SPLINE_MDS", self.0.mds_address().to_string())
-            .env("SPLINE_GATEWAY_ADMIN", self.0.gateway_admin().to_string());
-        command
-            .env("SPLINE_GATEWAY", self.0.gateway_socket())
-            .env("SPLINE_RUNTIME_DIR", self.0.dir().join("cli"));
-        Ok(command)
-    }
-
-    pub(crate) fn command(&self, line: &str) -> anyhow::Result<Command> {
-        let mut command = self.program(binaries::find("spline")?)?;
-        command.args(line.split(' ')).arg("--json");
-        Ok(command)
-    }
-
-    /// As [`Shell::command`], but a command that hangs is ended.
-    fn limited(&self, line: &str) -> anyhow::Result<Command> {
-        let mut command = self.program("timeout")?;
-        command
-            .args(["--foreground", LIMIT])
-            .arg(binaries::find("spline")?)
-            .args(self.command(line)?.get_args());
-        Ok(command)
-    }
-
-    pub(crate) fn json(&self, line: &str) -> anyhow::Result<Value> {
-        Ok(serde_json::from_str(&tool::run(&mut self.limited(line)?)?)?)
-    }
-
-    /// Runs a script, in which every command must succeed.
-    pub(crate) fn script(&self, text: &str) -> anyhow::Result<String> {
-        let text =
-            format!("spline() {{ timeout --foreground {LIMIT} \"$SPLINE\" \"$@\"; }}; {text}");
-        tool::run(self.program("bash")?.args(["-e", "-o", "pipefail", "-c", &text]))
-    }
-
-    pub(crate) fn refuses(&self, line: &str, status: i32, words: &str) -> anyhow::Result<()> {
-        ensure_refusal(&self.limited(line)?.output()?, status, words)
-            .with_context(|| line.to_owned())
-    }
-
-    /// Repeats a line until it succeeds with such an answer.
-    pub(crate) fn until(&self, line: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
-        wait_until(line, RECOVERY_LIMIT, || {
-            let said = self.json(line)?;
-            ensure!(holds(&said), "{said}");
-            Ok(Some(()))
-        })
-    }
-
-    /// The names in a list.
-    pub(crate) fn names(&self, line: &str) -> anyhow::Result<String> {
-        Ok(list(&self.json(line)?)
-            .iter()
-            .filter_map(|it| it["name"].as_str())
-            .collect::<Vec<_>>()
-            .join(" "))
-    }
-}
-
-pub(crate) fn ensure_refusal(output: &Output, status: i32, words: &str) -> anyhow::Result<()> {
-    let said: Value =
-        serde_json::from_slice(&output.stderr).with_context(|| format!("{output:?}"))?;
-    let fits = said["error"].as_str().is_some_and(|error| error.contains(words));
-    ensure!(fits && output.status.code() == Some(status) && output.stdout.is_empty(), "{output:?}");
-    Ok(())
-}
+use spline_harness::{Cluster, Shape, wait_until};
 
 #[test]
 fn commands_may_be_repeated_and_say_why_not() -> anyhow::Result<()> {

@@ -1,11 +1,12 @@
 //! Encrypted volumes: what the servers store, the keys, and everything that reads a volume.
 
-use crate::backup_fixture::{BackupFixture, MIB, Model, objects};
-use crate::{old_metadata, volume_io};
+use crate::old_metadata;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use spline_fault::backup_fixture::{BackupFixture, MIB, Model, objects};
 use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_for_warning};
+use spline_fault::volume_io;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Host, Rig, wait_until};
@@ -14,15 +15,6 @@ use std::process::Command;
 
 /// Answers to wait for before and after a fault.
 const PROGRESS: u64 = 200;
-
-/// A cluster with the key `main`, whose pool takes plain volumes too.
-fn start() -> Result<BackupFixture> {
-    let mut fixture = BackupFixture::start("")?;
-    fixture.cluster = fixture.cluster.with_key_dir()?;
-    fixture.says("volume create a 1M --encrypt", 1, "no wrapping key")?;
-    fixture.run("key add main")?;
-    Ok(fixture)
-}
 
 /// Whether any file of the cluster has this text: data, logs of both kinds, metadata or backups.
 fn is_stored(cluster: &Cluster, text: &str) -> Result<bool> {
@@ -33,7 +25,7 @@ fn is_stored(cluster: &Cluster, text: &str) -> Result<bool> {
 
 #[test]
 fn only_ciphertext_is_stored_and_other_software_decrypts_it() -> Result<()> {
-    let fixture = start()?;
+    let fixture = BackupFixture::with_key()?;
     let cluster = &fixture.cluster;
     let data = "a secret of ours".repeat(MIB / 16).into_bytes();
     fixture.run("volume create secret 1M --encrypt")?;
@@ -59,37 +51,8 @@ fn only_ciphertext_is_stored_and_other_software_decrypts_it() -> Result<()> {
 }
 
 #[test]
-fn copies_inherit_the_key_and_a_pool_can_demand_one() -> Result<()> {
-    let fixture = start()?;
-    let cluster = &fixture.cluster;
-    fixture.run("volume create plain 1M")?;
-    let plain_backup = fixture.back_up("plain")?;
-    fixture.says("clone plain x --encrypt", 1, "plain")?;
-
-    fixture.run("pool set default --encrypt")?;
-    fixture.says("clone plain x", 1, "only encrypted volumes")?;
-    fixture.says(&format!("backup restore {plain_backup} x"), 1, "only encrypted volumes")?;
-
-    let base = Model::create(cluster, "base", 18 * MIB, &[(7, 5000), (16 * MIB - 100, MIB)])?;
-    fixture.run("snapshot create base@a")?;
-    fixture.run("clone base@a copy")?;
-    let copy = base.changed(cluster, "copy", &[(300, 3), (16 * MIB + 1, 70_000)])?;
-    copy.ensure_in(cluster, "copy")?;
-    base.ensure_in(cluster, "base@a")?;
-    fixture.run("flatten copy")?;
-    fixture.restores_to(&fixture.back_up("copy")?, &copy)?;
-
-    let image = cluster.dir().join("image");
-    fixture.run(&format!("volume save copy {}", image.display()))?;
-    ensure!(fs::read(&image)? == copy.0, "the image differs");
-    fixture.run(&format!("volume load {} loaded", image.display()))?;
-    ensure!(fixture.run("volume info loaded")?["key"] == "main");
-    copy.ensure_in(cluster, "loaded")
-}
-
-#[test]
 fn keys_are_rotated_and_restore_a_lost_cluster() -> Result<()> {
-    let old = start()?;
+    let old = BackupFixture::with_key()?;
     old.run("pool set default --encrypt")?;
     let model = Model::create(&old.cluster, "disk", MIB, &[(0, MIB)])?;
     let backup = old.back_up("disk")?;

@@ -1,10 +1,10 @@
 //! Exports of snapshots, and cuts and clones while gateways come and go.
 
-use crate::volume_io::{self, connect};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use spline_fault::broken::{build, go_on, reached};
 use spline_fault::operator::list;
+use spline_fault::volume_io::{self, connect};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::vhost::DeviceOptions;

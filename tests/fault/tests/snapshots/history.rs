@@ -18,6 +18,7 @@ use spline_fault::disk::check_sound_except;
 use spline_fault::operator::{insist, list};
 use spline_fault::stamp_load::{self, CELLS, StampLoad, VOLUME_BYTES};
 use spline_fault::timeline::{Timeline, Window};
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::tool::Tool;
 use spline_harness::{Cluster, Export, Process, Shape, seed, soak_time, wait_calmly};
@@ -27,7 +28,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use steps::Step;
 
-/// Duration in `make test`.
+/// Duration in `make test-all`.
 const USUAL_TIME: Duration = Duration::from_secs(10);
 /// Fewest steps, even on a slow machine.
 const STEPS_MIN: usize = 4;
@@ -190,7 +191,7 @@ impl Fixture {
             true,
         )?;
         let stamps = stamp_load::read_all(&export).with_context(|| format!("name={name}"))?;
-        crate::volume_io::close(&self.cluster, export).map(|()| stamps)
+        volume_io::close(&self.cluster, export).map(|()| stamps)
     }
 
     fn check_unchanged(&mut self, kept: &SavedContent) -> anyhow::Result<()> {
@@ -335,7 +336,7 @@ impl Fixture {
         self.cluster.restart_all()?;
         for mut disk in std::mem::take(&mut self.disks) {
             StampLoad::start(&disk.export, disk.load.finish()?, 0)?.finish()?;
-            crate::volume_io::close(&self.cluster, disk.export)?;
+            volume_io::close(&self.cluster, disk.export)?;
         }
         self.snapshots.clone().iter().try_for_each(|kept| self.check_unchanged(kept))?;
         while let Some(backup) = self.backups.pop() {
@@ -363,16 +364,16 @@ fn space_comes_back(cluster: &Cluster, most_used: f64) -> anyhow::Result<f64> {
 #[test]
 fn space_of_large_writes_comes_back_after_a_restart() -> anyhow::Result<()> {
     const BYTES: usize = 1 << 20;
-    let mut cluster = crate::volume_io::start()?;
+    let mut cluster = volume_io::start()?;
     cluster.create_volume("disk", "1M")?;
-    crate::volume_io::write(&cluster, "disk", 0, &vec![1; BYTES])?;
+    volume_io::write(&cluster, "disk", 0, &vec![1; BYTES])?;
     cluster.restart_all()?;
     cluster.wait_until_led()?;
     insist(&cluster, &["volume", "rm", "disk", "--yes"])?;
     space_comes_back(&cluster, BYTES as f64).map(drop)
 }
 
-/// In `make test`, the simulation checks snapshots under faults.
+/// For each change, the simulation checks snapshots under faults.
 mod soak {
     use super::*;
 

@@ -1,8 +1,8 @@
 //! Follows docs/operations/lost-cluster.md: a new cluster gets all volumes from the store alone.
 
-use crate::backup_fixture::{MIB, Model, id_of, objects};
-use crate::volume_io;
 use anyhow::{Context, ensure};
+use spline_fault::backup_fixture::{MIB, Model, id_of, objects};
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, binaries, tempdir, tool, wait_until};
 use std::path::Path;

@@ -1,7 +1,6 @@
 //! Snapshots, clones, backups, mirrors, pools and the trash, with real processes. One file for each
 //! aspect.
 
-mod backup_fixture;
 mod backups;
 mod clone_model;
 mod commands;
@@ -12,10 +11,8 @@ mod lost_cluster;
 mod mirrors;
 mod old_metadata;
 mod pools;
-mod replicas;
 mod schedules;
 mod system;
 mod tasks;
 mod transfer;
 mod trash;
-mod volume_io;

@@ -9,7 +9,7 @@ use spline_fault::operator::{ensure_refused, list};
 use spline_harness::line::Line;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::sites::SiteWorker;
-use spline_harness::{Cluster, Export, Shape, tool};
+use spline_harness::{Cluster, Export, tool};
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,16 +31,8 @@ fn words(line: &str) -> Vec<&str> {
 
 impl Site {
     fn start(chunkserver_config: &'static str) -> Result<Self> {
-        let shape = Shape {
-            copysets: Some(2),
-            chunkservers: Some(1),
-            lease: "3s",
-            mds_config: "replicas = 1\n",
-            chunkserver_config,
-            ..Shape::default()
-        };
-        let cluster = Cluster::start_as(&shape)?.with_key_dir()?.upgraded()?.with_certificate()?;
-        Ok(Self { worker: cluster.start_site_worker()?, cluster })
+        let (cluster, worker) = Cluster::start_site(chunkserver_config)?;
+        Ok(Self { worker, cluster })
     }
 
     fn run(&self, line: &str) -> Result<Value> {

@@ -1,8 +1,8 @@
 //! The metadata comes back from a backup that is older than snapshots and clones, and then from the
 //! catalogue.
 
-use crate::volume_io::{close, connect, content, start, write};
 use anyhow::{Context, ensure};
+use spline_fault::volume_io::{close, connect, content, start, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, tool, wait_until};

@@ -1,12 +1,12 @@
 //! A pool is made of disks that hold replicas already, gets volumes, clones and restores, outlives
 //! the metadata, and is removed.
 
-use crate::commands::Shell;
 use crate::old_metadata::restore;
-use crate::volume_io::{content, write};
 use anyhow::ensure;
 use serde_json::{Value, json};
 use spline_fault::operator::list;
+use spline_fault::shell::Shell;
+use spline_fault::volume_io::{content, write};
 use spline_harness::{Cluster, Shape};
 
 const MIB: usize = 1 << 20;

@@ -1,8 +1,8 @@
 //! Schedules make snapshots and backups, and delete their old ones, also after the metadata server
 //! was killed.
 
-use crate::volume_io::{content, start, write};
 use anyhow::{Context, ensure};
+use spline_fault::volume_io::{content, start, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
 use std::collections::BTreeSet;

@@ -1,9 +1,9 @@
 //! Tasks outlive their workers and the commands that began them, and end when they are cancelled.
 
-use crate::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use spline_fault::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
 use std::io::{BufRead, BufReader};

@@ -3,11 +3,11 @@
 mod containers;
 mod diffs;
 
-use crate::commands::{Shell, ensure_refusal};
-use crate::volume_io;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use spline_fault::shell::{Shell, ensure_refusal};
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::wait_until;

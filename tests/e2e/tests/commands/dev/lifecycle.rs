@@ -1,8 +1,8 @@
-//! `spline dev` over time: stops, crashes, checks, and volumes that are created and deleted.
+//! `spline dev` over time: stops, crashes, and volumes that are created and deleted.
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use spline_harness::{DEV_LIMIT, Dev, Tool, binaries, tool, wait_until};
+use spline_harness::{DEV_LIMIT, Dev, Tool, binaries, wait_until};
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
@@ -46,23 +46,6 @@ fn begins_anew(dir: &Path) -> anyhow::Result<()> {
     );
     let dev = Dev::start_until(dir, &["--json", "--fresh"], "}")?;
     dev.qemu_io("read -P 0 5G 3M")
-}
-
-#[test]
-fn the_check_finds_what_the_check_before_wrote() -> anyhow::Result<()> {
-    binaries::find("spline-nebd")?;
-    let dir = TempDir::new()?;
-    let check = || {
-        tool::run(
-            Command::new(binaries::find("spline")?)
-                .args(["dev", "--check", "--dir"])
-                .arg(dir.path()),
-        )
-    };
-    ensure!(check()?.contains("all data is as written"));
-    let second = check()?;
-    ensure!(second.contains("found what the check before wrote"), "{second}");
-    Ok(())
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Messages that come late: a write that arrives after its snapshot was read (`seal_before_read`),
 //! and the list of living snapshots that arrives after a newer cut (`snapshot_never_changes`).
 
-use crate::volume_io::{close, connect, content};
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::operator::insist;
+use spline_fault::volume_io::{close, connect, content};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Shape, wait_until};

@@ -17,6 +17,7 @@ use rand::RngExt;
 use serde_json::Value;
 use spline_fault::operator::list;
 use spline_fault::stamp_load;
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Export, tool, wait_calmly};
 use std::collections::BTreeMap;
@@ -234,7 +235,7 @@ impl Fixture {
             );
             self.lost_cells += usize::from(found.is_none());
         }
-        crate::volume_io::close(&self.cluster, export)
+        volume_io::close(&self.cluster, export)
     }
 
     /// Deletes what has come back and what may be damaged. Closed volumes are opened again, or

@@ -1,7 +1,6 @@
 //! What happens to the cluster and its volumes while snapshots are cut.
 
 use super::{Disk, Fixture, Origin, ROTTING, STORE, SavedContent, late_messages};
-use crate::volume_io::close;
 use anyhow::Context;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -10,6 +9,7 @@ use spline_fault::disk::{check_sound_except, rot};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::operator::pull_disk;
 use spline_fault::stamp_load::{self, StampLoad};
+use spline_fault::volume_io::close;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::Export;
 use std::time::Instant;

@@ -1,10 +1,10 @@
 //! `backup_restores` with real workers, and a real S3 server behind a faulty proxy.
 
-use crate::volume_io;
 use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::s3::{BUCKET, Fault, Proxy, SECRET_KEY, Server, keys};

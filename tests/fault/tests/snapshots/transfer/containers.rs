@@ -1,8 +1,8 @@
 //! Archives and images of other formats are refused, and the command in the refusal is run with the
 //! real tools.
 
-use crate::commands::Shell;
 use anyhow::{Context, ensure};
+use spline_fault::shell::Shell;
 
 /// Runs a line that must be refused. Returns the command that it recommends.
 fn recommended(sh: &Shell, line: &str, status: u8) -> anyhow::Result<String> {

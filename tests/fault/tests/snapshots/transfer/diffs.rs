@@ -1,13 +1,13 @@
 //! Diffs: those made here record by record, and those that Ceph's own `rbd` writes and reads.
 
 use super::{begin, compare, end};
-use crate::commands::{Shell, ensure_refusal};
-use crate::volume_io;
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
+use spline_fault::shell::{Shell, ensure_refusal};
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Ceph, rounds, seed, wait_until};

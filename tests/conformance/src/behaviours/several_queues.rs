@@ -1,14 +1,14 @@
 //! Four queues at once: after a write on one queue was answered, the others read its data. No queue
 //! waits for another.
 
+use crate::disk::{Request, same};
+use crate::disk_server::{DiskServer, QUEUES, on};
+use crate::{MIB, pattern};
 use anyhow::ensure;
-use spline_conformance::disk::{Request, same};
-use spline_conformance::disk_server::{DiskServer, QUEUES, on};
-use spline_conformance::{MIB, pattern};
 
 const EACH: u64 = 64;
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve(64 * MIB)?;
     on(&served, || {
         let queues = usize::from(QUEUES);

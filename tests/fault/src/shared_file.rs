@@ -1,21 +1,23 @@
-//! The file that takes the place of a guest's disk in a file system.
+//! The file that takes the place of a guest's disk in a file system, on a mount without FUSE.
 
+use crate::file_client::{FileClient, new_inode};
+use crate::workload::RECOVERY_LIMIT;
 use anyhow::bail;
-use spline_fault::file_client::{FileClient, new_inode};
-use spline_fault::workload::RECOVERY_LIMIT;
 use spline_fileclient::{Call, HandleId, Reply, WaitFor};
 use spline_files::{Create, FileType, IfExists, Ino, Query, Write};
 use spline_harness::wait_until;
 use std::net::SocketAddr;
 
-pub(crate) struct SharedFile {
+/// The open file `disk`, and its mount.
+pub struct SharedFile {
     client: FileClient,
     handle: HandleId,
     ino: Ino,
 }
 
 impl SharedFile {
-    pub(crate) fn mount(mds: SocketAddr, name: &str) -> anyhow::Result<Self> {
+    /// Mounts a file system, and opens or creates the file.
+    pub fn mount(mds: SocketAddr, name: &str) -> anyhow::Result<Self> {
         let mut client =
             wait_until("a mount", RECOVERY_LIMIT, || FileClient::mount(mds, name).map(Some))?;
         let file =
@@ -25,7 +27,7 @@ impl SharedFile {
     }
 
     /// Does not wait for the commit, as `close` does not.
-    pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> anyhow::Result<()> {
         let Self { handle, ino, .. } = *self;
         let write =
             Write { ino, offset: Some(offset), clears_setuid: false, data: data.to_vec().into() };
@@ -35,7 +37,7 @@ impl SharedFile {
     }
 
     /// Leaves the part of `data` alone that lies behind the end of the file.
-    pub(crate) fn read(&mut self, offset: u64, data: &mut [u8]) -> anyhow::Result<()> {
+    pub fn read(&mut self, offset: u64, data: &mut [u8]) -> anyhow::Result<()> {
         let query = Query::Read { ino: self.ino, offset, length: data.len().try_into()? };
         match self.client.call(Call::Query { handle: Some(self.handle), query })? {
             Reply::Bytes(bytes) => data[..bytes.len()].copy_from_slice(&bytes),
@@ -44,7 +46,8 @@ impl SharedFile {
         Ok(())
     }
 
-    pub(crate) fn unmount(self) -> anyhow::Result<()> {
+    /// Unmounts, and waits until the client has ended.
+    pub fn unmount(self) -> anyhow::Result<()> {
         self.client.unmount()
     }
 }

@@ -1,11 +1,11 @@
 //! A request's data in many pieces of memory: single bytes, odd lengths, pieces across pages, and
 //! as many as the device accepts.
 
-use spline_conformance::disk::{Request, same};
-use spline_conformance::disk_server::{DiskServer, on};
-use spline_conformance::{MIB, pattern};
+use crate::disk::{Request, same};
+use crate::disk_server::{DiskServer, on};
+use crate::{MIB, pattern};
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve(64 * MIB)?;
     let mut shapes: Vec<Vec<usize>> = vec![
         vec![512],

@@ -1,15 +1,15 @@
 //! Writes of every length from a sector to a MiB, at every alignment to a sector, change exactly
 //! their own bytes.
 
-use spline_conformance::disk::Disk;
-use spline_conformance::disk_server::{DiskServer, on};
-use spline_conformance::{MIB, pattern};
+use crate::disk::Disk;
+use crate::disk_server::{DiskServer, on};
+use crate::{MIB, pattern};
 
 const DISK: u64 = 64 * MIB;
 /// Bytes around a write that must not change.
 const AROUND: u64 = 8192;
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve(DISK)?;
     on(&served, || {
         let mut disk = served.open()?;

@@ -1,13 +1,13 @@
 //! Requests that exceed the end of the disk are refused and change nothing. The client can
 //! continue.
 
-use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{DiskServer, on};
-use spline_conformance::{MIB, pattern};
+use crate::disk::Request;
+use crate::disk_server::{DiskServer, on};
+use crate::{MIB, pattern};
 
 const DISK: u64 = 8 * MIB;
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve(DISK)?;
     on(&served, || {
         let mut disk = served.open()?;

@@ -1,10 +1,10 @@
 //! Flushes succeed without writes, after writes, and between them.
 
-use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{DiskServer, on};
-use spline_conformance::{MIB, pattern};
+use crate::disk::Request;
+use crate::disk_server::{DiskServer, on};
+use crate::{MIB, pattern};
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve(64 * MIB)?;
     on(&served, || {
         let mut disk = served.open()?;

@@ -1,36 +1,52 @@
 //! A cluster with a worker and a directory store, and volumes whose content is known.
 
 use crate::volume_io;
+use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Cluster, Process, wait_until};
 use std::path::{Path, PathBuf};
 
-pub(crate) const MIB: usize = 1 << 20;
+/// Bytes in a MiB.
+pub const MIB: usize = 1 << 20;
 
-pub(crate) struct BackupFixture {
-    pub(crate) worker: Process,
-    pub(crate) cluster: Cluster,
-    pub(crate) store: PathBuf,
+/// The running processes.
+pub struct BackupFixture {
+    /// The only worker.
+    pub worker: Process,
+    /// A cluster of the newest level.
+    pub cluster: Cluster,
+    /// The directory of the store `local`.
+    pub store: PathBuf,
 }
 
 impl BackupFixture {
-    pub(crate) fn start(worker_config: &str) -> anyhow::Result<Self> {
+    /// Starts them, with more lines in the config of the worker.
+    pub fn start(worker_config: &str) -> anyhow::Result<Self> {
         let cluster = volume_io::start()?;
         let worker = cluster.start_worker(worker_config)?;
         Ok(Self { store: cluster.add_store("local")?, worker, cluster })
     }
 
-    pub(crate) fn run(&self, line: &str) -> anyhow::Result<Value> {
+    /// Starts them with the key `main`. The pool takes plain volumes too.
+    pub fn with_key() -> anyhow::Result<Self> {
+        let mut fixture = Self::start("")?;
+        fixture.cluster = fixture.cluster.with_key_dir()?;
+        fixture.says("volume create a 1M --encrypt", 1, "no wrapping key")?;
+        fixture.run("key add main")?;
+        Ok(fixture)
+    }
+
+    /// Runs a line of `spline`.
+    pub fn run(&self, line: &str) -> anyhow::Result<Value> {
         self.cluster
             .spline(&line.split(' ').collect::<Vec<_>>())
             .with_context(|| self.worker.log_tail())
     }
 
     /// Runs a command that must exit with `status`, and say `words` on standard error.
-    pub(crate) fn says(&self, line: &str, status: i32, words: &str) -> anyhow::Result<()> {
+    pub fn says(&self, line: &str, status: i32, words: &str) -> anyhow::Result<()> {
         let output = self.cluster.command(&line.split(' ').collect::<Vec<_>>())?.output()?;
         let is_said = String::from_utf8_lossy(&output.stderr).contains(words);
         ensure!(output.status.code() == Some(status) && is_said, "{line}: {output:?}");
@@ -38,18 +54,19 @@ impl BackupFixture {
     }
 
     /// Returns the backup's id.
-    pub(crate) fn back_up(&self, source: &str) -> anyhow::Result<String> {
+    pub fn back_up(&self, source: &str) -> anyhow::Result<String> {
         id_of(&self.run(&format!("backup create {source}"))?)
     }
 
-    pub(crate) fn restores_to(&self, id: &str, model: &Model) -> anyhow::Result<()> {
+    /// Restores a backup, and checks its content.
+    pub fn restores_to(&self, id: &str, model: &Model) -> anyhow::Result<()> {
         let restored = self.run(&format!("backup restore {id} of-{id} --wait"))?;
         ensure!(restored["volume"]["layers"] == 0, "{restored}");
         model.ensure_in(&self.cluster, &format!("of-{id}"))
     }
 
     /// Pins and cancelled backups are cleaned up in the background, so one sweep may be too early.
-    pub(crate) fn sweep_until_empty(&self) -> anyhow::Result<()> {
+    pub fn sweep_until_empty(&self) -> anyhow::Result<()> {
         wait_until("only marks of deletion to be left", RECOVERY_LIMIT, || {
             self.run("backup sweep")?;
             let left =
@@ -61,12 +78,13 @@ impl BackupFixture {
     }
 }
 
-pub(crate) fn id_of(backup: &Value) -> anyhow::Result<String> {
+/// The id of a backup in the output of `spline`.
+pub fn id_of(backup: &Value) -> anyhow::Result<String> {
     Ok(backup["id"].as_str().with_context(|| format!("no id: {backup}"))?.to_owned())
 }
 
 /// The files of a store whose keys contain `part`, sorted.
-pub(crate) fn objects(store: &Path, part: &str) -> anyhow::Result<Vec<PathBuf>> {
+pub fn objects(store: &Path, part: &str) -> anyhow::Result<Vec<PathBuf>> {
     let (mut found, mut left) = (Vec::new(), vec![store.to_owned()]);
     while let Some(path) = left.pop() {
         if path.is_dir() {
@@ -83,11 +101,11 @@ pub(crate) fn objects(store: &Path, part: &str) -> anyhow::Result<Vec<PathBuf>> 
 
 /// What a volume must contain.
 #[derive(Clone)]
-pub(crate) struct Model(pub(crate) Vec<u8>);
+pub struct Model(pub Vec<u8>);
 
 impl Model {
     /// Creates a volume with noise in these ranges, each an offset and a length.
-    pub(crate) fn create(
+    pub fn create(
         cluster: &Cluster,
         volume: &str,
         size: usize,
@@ -98,7 +116,7 @@ impl Model {
     }
 
     /// Writes noise to a closed volume that has this content. Returns the new content.
-    pub(crate) fn changed(
+    pub fn changed(
         &self,
         cluster: &Cluster,
         volume: &str,
@@ -112,7 +130,7 @@ impl Model {
     }
 
     /// Writes noise, which can not be compressed.
-    pub(crate) fn write(
+    pub fn write(
         &mut self,
         client: &mut Connection,
         at: usize,
@@ -123,18 +141,15 @@ impl Model {
         client.succeed(Kind::Write, at as u64, length as u32, part).map(drop)
     }
 
-    pub(crate) fn check(
-        &self,
-        client: &mut Connection,
-        at: usize,
-        length: usize,
-    ) -> anyhow::Result<()> {
+    /// Reads a range, which must have this content.
+    pub fn check(&self, client: &mut Connection, at: usize, length: usize) -> anyhow::Result<()> {
         let read = client.succeed(Kind::Read, at as u64, length as u32, &[])?;
         ensure!(read == self.0[at..at + length], "other data: offset={at} length={length}");
         Ok(())
     }
 
-    pub(crate) fn ensure_in(&self, cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    /// Checks the whole of a snapshot, or of a closed volume.
+    pub fn ensure_in(&self, cluster: &Cluster, name: &str) -> anyhow::Result<()> {
         let found = volume_io::content(cluster, name)?;
         ensure!(
             found == self.0,

@@ -1,12 +1,12 @@
 //! More requests in flight than a queue holds: each is answered once, with its own data.
 
-use spline_conformance::disk::{Request, same};
-use spline_conformance::disk_server::{DiskServer, on};
-use spline_conformance::{MIB, pattern};
+use crate::disk::{Request, same};
+use crate::disk_server::{DiskServer, on};
+use crate::{MIB, pattern};
 
 const REQUESTS: u64 = 400;
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve(64 * MIB)?;
     on(&served, || {
         let mut disk = served.open()?;

@@ -1,11 +1,11 @@
 //! Random requests of all kinds on four queues, with many in flight, compared with a copy of the
 //! disk in memory.
 
+use crate::disk::{Disk, Request, same};
+use crate::disk_server::{DiskServer, QUEUES, on};
+use crate::{MIB, pattern};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_conformance::disk::{Disk, Request, same};
-use spline_conformance::disk_server::{DiskServer, QUEUES, on};
-use spline_conformance::{MIB, pattern};
 
 const DISK: u64 = 20 * MIB;
 const SECTOR: u64 = 512;
@@ -15,7 +15,7 @@ const BATCH: usize = 48;
 /// order.
 const STRIP: u64 = DISK / BATCH as u64 / SECTOR * SECTOR;
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let rounds = if std::env::var_os("SPLINE_ROUNDS").is_some() { 400 } else { 25 };
     let served = server.serve(DISK)?;
     on(&served, || {

@@ -1,11 +1,11 @@
 //! A replica that is rebuilt or repaired has all snapshots and clones again, in the same space as
 //! before.
 
-use crate::volume_io::{close, connect, content, write};
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
+use spline_fault::volume_io::{close, connect, content, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Shape, wait_until};

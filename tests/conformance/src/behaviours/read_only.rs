@@ -1,11 +1,11 @@
 //! A read-only disk reports that it is one. It can be read, and refuses all changes.
 
+use crate::MIB;
+use crate::disk::Request;
+use crate::disk_server::{DiskServer, on};
 use anyhow::ensure;
-use spline_conformance::MIB;
-use spline_conformance::disk::Request;
-use spline_conformance::disk_server::{DiskServer, on};
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let served = server.serve_read_only(8 * MIB)?;
     on(&served, || {
         // A driver that wants to write refuses the disk. NBD clients see it in the flags.

@@ -137,12 +137,9 @@ fn gateway_and_nebd_are_killed_alone_and_with_all_servers() {
     survive_in_turn(CLIENT_FAULTS);
 }
 
-/// In `make test`, the simulation kills single servers.
-mod soak {
-    #[test]
-    fn each_server_is_killed_in_turn() {
-        super::survive_in_turn(super::SERVER_FAULTS);
-    }
+#[test]
+fn each_server_is_killed_in_turn() {
+    survive_in_turn(SERVER_FAULTS);
 }
 
 #[test]

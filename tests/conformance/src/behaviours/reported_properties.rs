@@ -1,11 +1,11 @@
 //! The disk reports its exact size and its block size, and that it supports writes, discards and
 //! zeroes.
 
+use crate::MIB;
+use crate::disk_server::{DiskServer, on};
 use anyhow::ensure;
-use spline_conformance::MIB;
-use spline_conformance::disk_server::{DiskServer, on};
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     for size in [MIB, 64 * MIB, 3 * 1024 * MIB] {
         let served = server.serve(size)?;
         on(&served, || {

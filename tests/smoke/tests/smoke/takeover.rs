@@ -1,5 +1,5 @@
-//! What only volumes of the cluster have: segments, layers, snapshots, leases and copysets. The
-//! cases share a cluster, each with its own volume.
+//! The takeover of a live migration, with what only volumes of the cluster have: segments, layers,
+//! snapshots, leases and copysets. The cases share a cluster, each with its own volume.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;

@@ -1,9 +1,9 @@
 //! The next client reads what was written, also after the server was killed.
 
-use spline_conformance::disk_server::{DiskServer, on};
-use spline_conformance::{MIB, pattern};
+use crate::disk_server::{DiskServer, on};
+use crate::{MIB, pattern};
 
-pub(crate) fn check(server: &DiskServer) -> anyhow::Result<()> {
+pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     let mut served = server.serve(64 * MIB)?;
     on(&served, || {
         for round in 0..5u64 {

@@ -1,6 +1,6 @@
 //! Starts a cluster, and writes and reads its volumes over NBD.
 
-use spline_fault::workload::RECOVERY_LIMIT;
+use crate::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Cluster, Export, Shape, wait_until};
 
@@ -8,17 +8,17 @@ use spline_harness::{Cluster, Export, Shape, wait_until};
 const STEP: usize = 4 << 20;
 
 /// Starts a cluster of the newest level.
-pub(crate) fn start() -> anyhow::Result<Cluster> {
+pub fn start() -> anyhow::Result<Cluster> {
     Cluster::start_as(&Shape { copysets: Some(3), lease: "3s", ..Shape::default() })?.upgraded()
 }
 
 /// Connects to an export.
-pub(crate) fn connect(export: &Export) -> anyhow::Result<Connection> {
+pub fn connect(export: &Export) -> anyhow::Result<Connection> {
     Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)
 }
 
 /// Ends an export. Unless it is of a snapshot, waits until the volume is closed.
-pub(crate) fn close(cluster: &Cluster, mut export: Export) -> anyhow::Result<()> {
+pub fn close(cluster: &Cluster, mut export: Export) -> anyhow::Result<()> {
     export.nebd.terminate(RECOVERY_LIMIT)?;
     wait_until("the volume to be closed", RECOVERY_LIMIT, || {
         let is_closed = export.volume.contains('@')
@@ -28,12 +28,7 @@ pub(crate) fn close(cluster: &Cluster, mut export: Export) -> anyhow::Result<()>
 }
 
 /// Writes to a closed volume.
-pub(crate) fn write(
-    cluster: &Cluster,
-    volume: &str,
-    offset: u64,
-    data: &[u8],
-) -> anyhow::Result<()> {
+pub fn write(cluster: &Cluster, volume: &str, offset: u64, data: &[u8]) -> anyhow::Result<()> {
     let export = cluster.export(volume, false)?;
     let mut client = connect(&export)?;
     for (at, part) in (offset..).step_by(STEP).zip(data.chunks(STEP)) {
@@ -44,7 +39,7 @@ pub(crate) fn write(
 }
 
 /// The whole content of a snapshot, or of a closed volume.
-pub(crate) fn content(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<u8>> {
+pub fn content(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<u8>> {
     let export = cluster.export(name, true)?;
     let (mut client, mut all) = (connect(&export)?, Vec::new());
     for at in (0..client.size()).step_by(STEP) {

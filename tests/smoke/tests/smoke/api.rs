@@ -1,4 +1,4 @@
-//! Moves that keep the name, and what a token with a prefix learns of a move.
+//! The HTTP API: a move that keeps the name, and what a token with a prefix learns of it.
 
 use anyhow::ensure;
 use serde_json::json;
