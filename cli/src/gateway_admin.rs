@@ -8,6 +8,7 @@ use anyhow::bail;
 use serde::Serialize;
 use spline_admin::connection::Service;
 use spline_admin::plain_message;
+use spline_admin::states::{MoveState, SessionState};
 use spline_admin::volume_limits::Limits;
 use spline_rpc::gateway as pb;
 use spline_rpc::gateway::gateway_client::GatewayClient;
@@ -58,7 +59,7 @@ plain_message! {
     pub(crate) source: String,
     pub(crate) destination: String,
     /// `preparing`, `copying` or `switching`; then `done`, `cancelled`, `failed` or `interrupted`.
-    pub(crate) state: String,
+    pub(crate) state: MoveState,
     /// Why it has stopped.
     pub(crate) error: String,
     pub(crate) size_bytes: u64,
@@ -109,7 +110,7 @@ plain_message! {
     pub(crate) inflight_bytes: u64,
     /// `serving`; `fenced` if another gateway has the volume; `reopening` after a failed upgrade,
     /// until a metadata server has renewed the session.
-    pub(crate) state: String,
+    pub(crate) state: SessionState,
     /// The destination of a migration, which only reads so far.
     pub(crate) waiting: bool,
     /// Writes are refused.
@@ -297,9 +298,9 @@ impl std::fmt::Display for VolumeMove {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "move of {} to {}: {}", self.source, self.destination, self.state)?;
         let [done, size] = [self.done_bytes, self.size_bytes].map(ByteSize);
-        match self.state.as_str() {
-            "copying" => write!(f, ", {done} of {size}"),
-            "failed" | "interrupted" => write!(f, ", {}", self.error),
+        match &self.state {
+            MoveState::Copying => write!(f, ", {done} of {size}"),
+            MoveState::Failed | MoveState::Interrupted => write!(f, ", {}", self.error),
             _ => Ok(()),
         }
     }

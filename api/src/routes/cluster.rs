@@ -11,6 +11,7 @@ use spline_admin::cluster::ClusterStatus;
 use spline_admin::disks::{DiskAction, Disks};
 use spline_admin::hosts::Hosts;
 use spline_admin::metadata_servers::MdsGroup;
+use spline_admin::states::CopysetState;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -56,11 +57,12 @@ struct StatusDetail {
 async fn get_status(Extension(mds): Mds, Query(detail): Query<StatusDetail>) -> Reply<Status> {
     let mut cluster = mds.status().await?;
     let copyset_count = cluster.copysets.len();
-    let healthy_copysets = cluster.copysets.iter().filter(|it| it.state == "healthy").count();
+    let healthy_copysets =
+        cluster.copysets.iter().filter(|it| it.state == CopysetState::Healthy).count();
 
     if !detail.copysets {
-        cluster.copysets.retain(|copyset| copyset.state != "healthy");
-        cluster.copysets.sort_by_key(|copyset| copyset.state != "unavailable");
+        cluster.copysets.retain(|copyset| copyset.state != CopysetState::Healthy);
+        cluster.copysets.sort_by_key(|copyset| copyset.state != CopysetState::Unavailable);
         cluster.copysets.truncate(COPYSETS_SHOWN);
     }
     Ok(Json(Status { cluster, copyset_count, healthy_copysets }))

@@ -8,6 +8,7 @@ use crate::mds_connection;
 use crate::ui::output::{Output, list, pairs, utc};
 use anyhow::ensure;
 use spline_admin::hosts::Authority;
+use spline_admin::states::ReplacementPhase;
 
 /// Commands on the authority.
 #[derive(Debug, clap::Subcommand)]
@@ -69,11 +70,11 @@ fn describe(authority: &Authority) -> String {
         ("key", key),
     ];
     if let Some(phase) = &authority.phase {
-        let step = match phase.as_str() {
-            "trusting" => "step 1 of 3, hosts learn the new authority",
-            "renewing" => "step 2 of 3, hosts get new certificates",
-            "dropping" => "step 3 of 3, hosts forget the old authority",
-            other => other,
+        let step = match phase {
+            ReplacementPhase::Trusting => "step 1 of 3, hosts learn the new authority",
+            ReplacementPhase::Renewing => "step 2 of 3, hosts get new certificates",
+            ReplacementPhase::Dropping => "step 3 of 3, hosts forget the old authority",
+            ReplacementPhase::Other(word) => word,
         };
         rows.extend([
             ("replacement", step.into()),

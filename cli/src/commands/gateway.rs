@@ -7,6 +7,7 @@ use crate::gateway_admin::{GatewayAdmin, GatewayStatus, UpgradeReport, VolumeSes
 use crate::ui::output::{Output, ago, counted, table, unix_ms};
 use anyhow::Context;
 use clap::Subcommand;
+use spline_admin::states::SessionState;
 use spline_process::config::path;
 use spline_types::ByteSize;
 use std::path::PathBuf;
@@ -77,10 +78,10 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
         &[3, 4, 5, 6, 7, 8],
         sessions.iter().map(|session| {
             let only = if session.read_only { ", read-only" } else { "" };
-            let state = if session.waiting && session.state == "serving" {
+            let state = if session.waiting && session.state == SessionState::Serving {
                 "waiting"
             } else {
-                &session.state
+                session.state.as_str()
             };
             vec![
                 session.volume.clone(),
@@ -158,7 +159,7 @@ mod tests {
             lent_links: 1,
             inflight_requests: 4,
             inflight_bytes: 16384,
-            state: "serving".into(),
+            state: SessionState::Serving,
             read_only: false,
             waiting: false,
             limits: Limits::read("iops=500"),
@@ -190,7 +191,7 @@ mod tests {
         assert!(human(&status, 122_000).contains("cluster  waiting"));
 
         status.sessions[0].read_only = true;
-        status.sessions[0].state = "fenced".into();
+        status.sessions[0].state = SessionState::Fenced;
         status.sessions[0].links = 0;
         (status.sessions[0].ring_links, status.sessions[0].lent_links) = (0, 0);
         status.busy = vec!["a".into(), "b".into()];

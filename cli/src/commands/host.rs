@@ -17,6 +17,7 @@ use invitation::Invitation;
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::hosts::{Host, Hosts, RemovedHost};
+use spline_admin::states::HostState;
 use spline_trust::{Role, VolumePrefix};
 use spline_types::TenantName;
 use std::collections::BTreeMap;
@@ -312,10 +313,10 @@ fn row(host: &Host) -> Vec<String> {
     };
     vec![
         host.name.clone(),
-        if host.renewing && host.state == "joined" {
+        if host.renewing && host.state == HostState::Joined {
             "renewing".into()
         } else {
-            host.state.clone()
+            host.state.to_string()
         },
         list(&host.roles),
         list(&host.addresses),

@@ -12,6 +12,7 @@ use anyhow::ensure;
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::metadata_servers::{MdsGroup, Member};
+use spline_admin::states::MemberRole;
 use std::time::Duration;
 
 /// Longest wait for a removal. It takes a second, unless the majority is lost meanwhile.
@@ -72,11 +73,15 @@ pub(crate) async fn remove(client: &MdsClient, id: u32) -> anyhow::Result<MdsGro
 
 fn row(member: &Member) -> Vec<String> {
     let cell = |text: Option<String>| {
-        if member.role == "leader" { "-".into() } else { text.unwrap_or_else(|| "?".into()) }
+        if member.role == MemberRole::Leader {
+            "-".into()
+        } else {
+            text.unwrap_or_else(|| "?".into())
+        }
     };
     vec![
         member.id.to_string(),
-        member.role.clone(),
+        member.role.to_string(),
         member.address.clone(),
         cell(member.behind.map(|behind| behind.to_string())),
         cell(member.heard_ms.map(ago)),

@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::mirrors::{Mirror, MirrorReply};
+use spline_admin::states::MirrorState;
 use spline_types::{ByteSize, VolumeName};
 use std::time::Duration;
 
@@ -185,14 +186,14 @@ fn list(mirrors: &[Mirror]) -> String {
             ..=VOLUMES_SHOWN => mirror.volumes.join(" "),
             count => format!("{} and {} more", mirror.volumes[0], count - 1),
         };
-        let state = match mirror.state.as_str() {
-            "mirroring" if !mirror.problem.is_empty() => "behind".to_owned(),
-            "mirroring" if mirror.verifying => "verifying".to_owned(),
-            state => state.replace('_', " "),
+        let state = match &mirror.state {
+            MirrorState::Mirroring if !mirror.problem.is_empty() => "behind".to_owned(),
+            MirrorState::Mirroring if mirror.verifying => "verifying".to_owned(),
+            state => state.as_str().replace('_', " "),
         };
         vec![
             mirror.name.clone(),
-            mirror.role.clone(),
+            mirror.role.to_string(),
             mirror.site.clone(),
             mirror.point_age_ms.map_or("none".to_owned(), ago),
             ByteSize(mirror.unsent_bytes).to_string(),

@@ -7,6 +7,7 @@ use crate::ui::output::{Output, pairs, table};
 use crate::ui::shell_quoting::quoted;
 use serde_json::json;
 use spline_admin::nvme::{NewNvmeExport, NvmeExport, NvmeHost, NvmePortal, SecretChange};
+use spline_admin::states::PortalState;
 use spline_trust::Network;
 use spline_types::VolumeName;
 use std::net::SocketAddr;
@@ -150,7 +151,7 @@ fn texts(values: &[impl ToString]) -> Vec<String> {
 }
 
 fn is_down(portal: &NvmePortal) -> bool {
-    portal.state == "down"
+    portal.state == PortalState::Down
 }
 
 fn warn_of_unlisted_host(export: &NvmeExport, output: Output) {
@@ -175,7 +176,8 @@ fn warn_of_secret(export: &NvmeExport, nqn: &str, output: Output) {
 }
 
 fn warn_of_gaps(export: &NvmeExport, output: Output) {
-    for portal in export.portals.iter().filter(|it| is_down(it) || it.state == "waiting") {
+    for portal in export.portals.iter().filter(|it| is_down(it) || it.state == PortalState::Waiting)
+    {
         output.warn(&format!("portal {} is {}", portal.address, state(portal)));
     }
     if export.portals.len() < 2 {
@@ -218,7 +220,7 @@ fn connect_commands(export: &NvmeExport) -> String {
 }
 
 fn state(NvmePortal { state, obstacle, .. }: &NvmePortal) -> String {
-    if obstacle.is_empty() { state.clone() } else { format!("{state}: {obstacle}") }
+    if obstacle.is_empty() { state.to_string() } else { format!("{state}: {obstacle}") }
 }
 
 fn details(export: &NvmeExport) -> String {
@@ -242,7 +244,7 @@ fn details(export: &NvmeExport) -> String {
 fn list(exports: &[NvmeExport]) -> String {
     let row = |NvmeExport { volume, portals, hosts, .. }: &NvmeExport| {
         let in_state = |state| portals.iter().find(|it| it.state == state);
-        let chosen = in_state("serving").or_else(|| in_state("waiting"));
+        let chosen = in_state(PortalState::Serving).or_else(|| in_state(PortalState::Waiting));
         vec![
             volume.clone(),
             format!("{} of {}", portals.iter().filter(|it| !is_down(it)).count(), portals.len()),

@@ -7,6 +7,7 @@ use crate::ui::wait::Wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
+use spline_admin::states::CopysetState;
 use spline_types::{DiskClass, PoolName};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -125,7 +126,10 @@ pub(crate) async fn run(
 async fn until_available(client: &MdsClient, pool: &Pool) {
     let wait = Wait::at_most(ELECTIONS_LIMIT);
     while let Ok(status) = client.status().await
-        && status.copysets.iter().any(|it| it.pool == pool.name && it.state == "unavailable")
+        && status
+            .copysets
+            .iter()
+            .any(|it| it.pool == pool.name && it.state == CopysetState::Unavailable)
         && wait.goes_on().await
     {}
 }

@@ -12,6 +12,7 @@ use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use serde_json::json;
 use spline_admin::MdsClient;
+use spline_admin::states::{TaskKind, TaskState};
 use spline_admin::tasks::{Task, TaskOutcome, TaskProgress, Tasks};
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
@@ -78,7 +79,7 @@ struct Report<'a> {
     #[serde(flatten)]
     own: serde_json::Value,
     task: Option<u64>,
-    state: &'a str,
+    state: &'a TaskState,
     #[serde(flatten)]
     progress: TaskProgress,
     #[serde(flatten)]
@@ -107,8 +108,8 @@ pub(crate) async fn run(
             ensure_succeeded(&task)
         }
         TaskCommand::Cancel { id } => {
-            output.print(&client.cancel_task(id).await?, |task| match &*task.state {
-                "cancelled" => format!("cancelled task {id}: {}", title(task)),
+            output.print(&client.cancel_task(id).await?, |task| match &task.state {
+                TaskState::Cancelled => format!("cancelled task {id}: {}", title(task)),
                 state => format!("task {id} had ended before: {state}"),
             })
         }
@@ -135,7 +136,7 @@ pub(crate) async fn flatten(
 /// Prints that no task was needed.
 pub(crate) fn was_done(own: serde_json::Value, text: String, output: Output) -> anyhow::Result<()> {
     let (progress, outcome) = Default::default();
-    output.print(&Report { own, task: None, state: "done", progress, outcome }, |_| text)
+    output.print(&Report { own, task: None, state: &TaskState::Done, progress, outcome }, |_| text)
 }
 
 impl WaitFlags {
@@ -227,7 +228,11 @@ impl WaitFlags {
 
 fn tell_trouble(task: &Task, output: Output) {
     if task.ended_unix_ms == 0 && !task.error.is_empty() {
-        let how = if task.state == "waiting" || task.stalled { "waits" } else { "was begun again" };
+        let how = if task.state == TaskState::Waiting || task.stalled {
+            "waits"
+        } else {
+            "was begun again"
+        };
         output.warn(&format!("task {} {how}: {}", task.id, task.error));
     }
 }
@@ -235,9 +240,9 @@ fn tell_trouble(task: &Task, output: Output) {
 /// Fails if the task has failed, was cancelled, or has found damaged or archived objects.
 pub(crate) fn ensure_succeeded(task: &Task) -> anyhow::Result<()> {
     let why = if task.error.is_empty() { String::new() } else { format!(": {}", task.error) };
-    match &*task.state {
-        "failed" => bail!("task {} ({}) has failed{why}", task.id, title(task)),
-        "cancelled" => bail!("task {} ({}) was cancelled{why}", task.id, title(task)),
+    match &task.state {
+        TaskState::Failed => bail!("task {} ({}) has failed{why}", task.id, title(task)),
+        TaskState::Cancelled => bail!("task {} ({}) was cancelled{why}", task.id, title(task)),
         _ => {}
     }
 
@@ -272,27 +277,27 @@ fn describe(task: &Task) -> String {
     let TaskOutcome { base, objects, removed_bytes, damaged_objects, archived_objects, .. } =
         task.outcome.clone().unwrap_or_default();
 
-    match &*task.kind {
+    match &task.kind {
         _ if task.ended_unix_ms == 0 => {
             let makes = if backup.is_empty() { String::new() } else { format!(", as {backup}") };
             format!("task {id}: {}{makes}; `spline task wait {id}` waits for it", title(task))
         }
-        _ if task.state != "done" => String::new(),
-        "flatten" => format!("flattened {target}: copied {sent}"),
-        "backup" => {
+        _ if task.state != TaskState::Done => String::new(),
+        TaskKind::Flatten => format!("flattened {target}: copied {sent}"),
+        TaskKind::Backup => {
             let how = if base.is_empty() { "full".into() } else { format!("changes since {base}") };
             format!("backup {backup} of {target} ({how}): read {read}, sent {sent}")
         }
-        "sweep" => {
+        TaskKind::Sweep => {
             format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes))
         }
-        "delete_tier" => {
+        TaskKind::DeleteTier => {
             format!("deleted the tier {target}: {objects} objects, {}", ByteSize(removed_bytes))
         }
-        "verify" if objects + damaged_objects + archived_objects == 0 => {
+        TaskKind::Verify if objects + damaged_objects + archived_objects == 0 => {
             format!("verified nothing in {target}: no backup with data was found")
         }
-        "verify" => {
+        TaskKind::Verify => {
             format!("verified {target}: read {objects} objects, {read}; {damaged_objects} damaged")
         }
         _ => format!("done: {}", title(task)),
@@ -307,7 +312,16 @@ fn list(Tasks { tasks, workers }: &Tasks, now_ms: u64) -> String {
         });
         let created = ago(now_ms.saturating_sub(task.created_unix_ms));
         let Task { id, kind, target, state, worker, error, .. } = task.clone();
-        vec![id.to_string(), kind, target, state, done.unwrap_or_default(), created, worker, error]
+        vec![
+            id.to_string(),
+            kind.to_string(),
+            target,
+            state.to_string(),
+            done.unwrap_or_default(),
+            created,
+            worker,
+            error,
+        ]
     };
     let header = ["id", "kind", "target", "state", "done", "created", "worker", "note"];
     let tasks = if tasks.is_empty() {

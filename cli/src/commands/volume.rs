@@ -423,6 +423,7 @@ impl Setting {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use spline_admin::states::VolumeHealth;
     use spline_admin::volume_limits::Limits;
     use spline_admin::volumes::Session;
 
@@ -438,7 +439,7 @@ mod tests {
             bytes_stored: 3 << 19,
             limits: Limits::read("iops=500"),
             pool: "fast".into(),
-            health: "healthy".into(),
+            health: VolumeHealth::Healthy,
             kind: "block".into(),
             ..Volume::default()
         }

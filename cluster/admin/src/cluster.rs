@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::error::Result;
 use crate::message_macro::{non_empty, plain_list, plain_message, text_or};
+use crate::states::{CopysetState, GuestWrites, ServerHealth, ServerState, WarningKind};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::PoolName;
@@ -27,7 +28,7 @@ plain_message! {
     pub copysets: Vec<Copyset> = plain_list(message.copysets),
     /// What happens to guests' writes in the worst case: `go_on`, `refused` (if they need new
     /// space), `wait`, or `unknown`. Empty if an older metadata server does not report this.
-    pub writes: String,
+    pub writes: GuestWrites as String,
     /// Problems that need action. Those that affect guests' writes come first.
     pub warnings: Vec<Warning> = plain_list(message.warnings),
     /// The cluster's level, which decides which versions of its formats are written.
@@ -55,7 +56,7 @@ plain_message! {
     pub struct Warning from message: pb::Warning;
 
     /// A word for programs.
-    pub kind: String,
+    pub kind: WarningKind as String,
     /// What is wrong, and what to do.
     pub text: String,
     /// `critical` if guests wait, or data is lost or one failure from it; else `warning`.
@@ -82,10 +83,10 @@ plain_message! {
     /// known.
     pub host: String,
     /// `up`, `down` or `gone`.
-    pub state: String,
+    pub state: ServerState as String,
     /// `ok`, or why it should lead nothing: `slow_disk`, `hanging_disk` or `bad_network`. Empty if
     /// that is not reported.
-    pub health: String,
+    pub health: ServerHealth as String,
     /// Milliseconds since it last reported.
     pub last_heartbeat_ms: u64,
     /// Bytes it may use.
@@ -131,7 +132,7 @@ plain_message! {
     /// Its raft term.
     pub term: u64,
     /// `healthy`, `degraded` or `unavailable`.
-    pub state: String,
+    pub state: CopysetState as String,
     /// Why it is not healthy.
     pub reason: Option<String> = non_empty(message.reason),
     /// A member has not yet shown the metadata leader that it keeps up.

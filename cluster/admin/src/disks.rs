@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::ServerState;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use std::time::Duration;
@@ -63,7 +64,7 @@ plain_message! {
     /// known.
     pub host: String,
     /// `up`, `down` or `gone`.
-    pub state: String,
+    pub state: ServerState as String,
     /// Its replicas are moved away.
     pub draining: bool,
     /// The rest of its maintenance.

@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::error::{Error, Result};
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::{FileSystemState, ServerState};
 use crate::tiers::{Tier, TierUsage};
 use crate::volumes::Volume;
 use serde::Serialize;
@@ -34,7 +35,7 @@ plain_message! {
     /// The pool of its volume.
     pub pool: String,
     /// `closed`, `waiting` (for a server), `opening`, `grace` or `serving`.
-    pub state: String,
+    pub state: FileSystemState as String,
     /// The address of its server; empty if it has none.
     pub server: String,
     /// Why it is not served. Otherwise empty.
@@ -54,7 +55,12 @@ plain_message! {
 }
 
 plain_message!(FileSystemUsage { used_bytes: u64, total_bytes: u64, files: u64 });
-plain_message!(FileServer { address: String, state: String, file_systems: u32, version: String });
+plain_message!(FileServer {
+    address: String,
+    state: ServerState as String,
+    file_systems: u32,
+    version: String
+});
 plain_message!(WaitingMount { host: String, path: String, seconds: u64 });
 plain_message!(FileSystemMount {
     id: String,

@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::error::{Error, Result};
 use crate::message_macro::{non_empty, plain_list, plain_message};
+use crate::states::{HostState, ReplacementPhase};
 use futures_util::FutureExt;
 use serde::Serialize;
 use spline_rpc::{mds as pb, policy_follower};
@@ -50,7 +51,7 @@ plain_message! {
     /// What it may do.
     pub roles: Vec<String>,
     /// `invited`, `joined` or `removed`.
-    pub state: String,
+    pub state: HostState as String,
     /// The newest generation of its key that is in use; 0 if it has none.
     pub generation: u64,
     /// The lowest one that is accepted.
@@ -115,7 +116,7 @@ plain_message! {
     /// The authorities that hosts trust.
     pub trusted: Vec<String>,
     /// Of a replacement: `trusting`, `renewing` or `dropping`.
-    pub phase: Option<String> = non_empty(message.phase),
+    pub phase: Option<ReplacementPhase> = non_empty(message.phase).map(Into::into),
     /// Hosts that hold that phase up.
     pub waits_for: Vec<String>,
     /// The leader can sign.

@@ -28,6 +28,7 @@ pub mod pools;
 pub mod salvage;
 pub mod scrub;
 pub mod snapshots;
+pub mod states;
 pub mod tasks;
 pub mod tenants;
 pub mod tiers;

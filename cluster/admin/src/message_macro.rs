@@ -5,7 +5,8 @@
 ///
 /// The long form is `pub struct Name from message: pb::Type;` and then the fields. Each gets the
 /// message's field of its name, unless `= expression` follows it. They are filled in their order.
-/// `api/openapi.json` has their comments, with the same line breaks.
+/// `api/openapi.json` has their comments, with the same line breaks. `Type as String` is a string
+/// there.
 ///
 /// The short form, `Name { field: Type }`, is for a message that has this name, and explains the
 /// fields itself. Those after a `;` are optional messages.
@@ -14,7 +15,9 @@ macro_rules! plain_message {
     (@value $message:ident.$field:ident) => { $message.$field.into() };
     (@value $message:ident.$field:ident = $value:expr) => { $value };
 
-    ($name:ident { $($field:ident: $type:ty),* $(; $($part:ident: $plain:ty),*)? }) => {
+    ($name:ident {
+        $($field:ident: $type:ty $(as $shown:ident)?),* $(; $($part:ident: $plain:ty),*)?
+    }) => {
         $crate::plain_message! {
             /// A copy of the message of this name, whose `.proto` file explains the fields.
             #[derive(Clone, Debug, Default, serde::Serialize, utoipa::ToSchema)]
@@ -22,7 +25,7 @@ macro_rules! plain_message {
             #[allow(missing_docs)]
             pub struct $name from message: pb::$name;
 
-            $(pub $field: $type,)*
+            $(pub $field: $type $(as $shown)?,)*
             $($(pub $part: Option<$plain> = message.$part.map(Into::into),)*)?
         }
     };
@@ -32,12 +35,16 @@ macro_rules! plain_message {
         $visibility:vis struct $name:ident from $message:ident: $source:ty;
         $(
             $(#[$($field_attribute:tt)*])*
-            $field_visibility:vis $field:ident: $type:ty $(= $value:expr)?,
+            $field_visibility:vis $field:ident: $type:ty $(as $shown:ident)? $(= $value:expr)?,
         )*
     ) => {
         $(#[$($attribute)*])*
         $visibility struct $name {
-            $($(#[$($field_attribute)*])* $field_visibility $field: $type,)*
+            $(
+                $(#[$($field_attribute)*])*
+                $(#[schema(value_type = $shown)])?
+                $field_visibility $field: $type,
+            )*
         }
 
         impl From<$source> for $name {

@@ -4,6 +4,7 @@ use crate::MdsClient;
 use crate::client::LOOK;
 use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::MemberRole;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ plain_message! {
     /// Its id.
     pub id: u32,
     /// `leader`, `follower` or `learner`.
-    pub role: String,
+    pub role: MemberRole as String,
     /// Where it is reached.
     pub address: String,
     /// Entries of the leader's log that it lacks.
@@ -56,7 +57,8 @@ impl MdsClient {
             Err(_) => ask(false).await?,
         };
         let members: Vec<Member> = plain_list(reply.members);
-        let leader = members.iter().find(|member| member.role == "leader").map(|member| member.id);
+        let leader =
+            members.iter().find(|member| member.role == MemberRole::Leader).map(|member| member.id);
         Ok(MdsGroup { leader, term: reply.term, members, warnings: reply.warnings })
     }
 

@@ -1,6 +1,7 @@
 //! The calls on sites and mirrors.
 
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::{MirrorRole, MirrorState};
 use crate::{MdsClient, Result};
 use serde::Serialize;
 use spline_rpc::mds::{self as pb};
@@ -12,9 +13,10 @@ plain_message! { Site {
     rate_bytes: u64, mirrors: u32, connected: bool, problem: String
 } }
 plain_message! { Mirror {
-    name: String, site: String, role: String, generation: u64, volumes: Vec<String>, every_ms: u64,
-    state: String, point_age_ms: Option<u64>, unsent_bytes: u64, problem: String, peer_role: String,
-    peer_in_use: String, verifying: bool, verified_unix_ms: Option<u64>, differing_bytes: u64
+    name: String, site: String, role: MirrorRole as String, generation: u64, volumes: Vec<String>,
+    every_ms: u64, state: MirrorState as String, point_age_ms: Option<u64>, unsent_bytes: u64,
+    problem: String, peer_role: MirrorRole as String, peer_in_use: String, verifying: bool,
+    verified_unix_ms: Option<u64>, differing_bytes: u64
 } }
 plain_message! { MirrorReply { changed: bool, warnings: Vec<String>; mirror: Mirror } }
 

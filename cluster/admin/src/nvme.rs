@@ -3,6 +3,7 @@
 use crate::MdsClient;
 use crate::error::{Error, Result};
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::PortalState;
 use serde::{Deserialize, Serialize};
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
@@ -33,7 +34,7 @@ plain_message! {
     pub secret: Option<String>,
 }
 
-plain_message!(NvmePortal { address: String, state: String, obstacle: String });
+plain_message!(NvmePortal { address: String, state: PortalState as String, obstacle: String });
 plain_message!(NvmeHost { nqn: String, networks: Vec<String>, connected: bool, has_secret: bool });
 
 /// What becomes of the secret with which a host authenticates.

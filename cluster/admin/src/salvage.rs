@@ -1,6 +1,7 @@
 //! The calls of a salvage, which ends the loss of a quorum.
 
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::{Verdict, VolumeState};
 use crate::volumes::Volume;
 use crate::{MdsClient, Result};
 use serde::Serialize;
@@ -14,8 +15,8 @@ const SALVAGE_LIMIT: Duration = Duration::from_secs(90);
 
 plain_message!(VolumeVerdict {
     name: String,
-    state: String,
-    verdict: String,
+    state: VolumeState as String,
+    verdict: Verdict as String,
     ranges: u64,
     bytes: u64
 });
@@ -38,7 +39,7 @@ pub struct Salvage {
 #[derive(Clone, Debug, Serialize)]
 pub struct Losses {
     /// `intact`, `lost` or `unknown`.
-    pub verdict: String,
+    pub verdict: Verdict,
     /// An operator has let the volume be written again.
     pub accepted: bool,
     /// The bytes that may lack writes, in order.
@@ -66,7 +67,7 @@ impl MdsClient {
         let asked = pb::GetVolumeRequest { name: name.to_string() };
         let reply = self.look(pb::salvage::Losses, asked);
         let pb::VolumeLosses { verdict, accepted, ranges } = reply.await?;
-        Ok(Losses { verdict, accepted, ranges: plain_list(ranges) })
+        Ok(Losses { verdict: verdict.into(), accepted, ranges: plain_list(ranges) })
     }
 
     /// Lets a volume be written again after a salvage.

@@ -2,6 +2,7 @@
 
 use crate::MdsClient;
 use crate::error::Result;
+use crate::states::ScrubState;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
@@ -25,7 +26,7 @@ pub struct ChunkserverScrub {
     /// Its id.
     pub id: u32,
     /// `waiting`, `checking`, `done`, `down`, or `old` if its build can not check.
-    pub state: String,
+    pub state: ScrubState,
     /// Bytes that were checked.
     pub checked_bytes: u64,
     /// Bytes that there are to check.
@@ -63,7 +64,7 @@ fn scrub(pb: pb::ScrubReply) -> Scrub {
         let report = pb.report.unwrap_or_default();
         ChunkserverScrub {
             id: pb.chunkserver_id,
-            state: pb.state,
+            state: pb.state.into(),
             checked_bytes: report.checked_bytes,
             total_bytes: report.total_bytes,
             damaged_blocks: report.damaged_blocks,

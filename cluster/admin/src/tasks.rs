@@ -3,15 +3,16 @@
 use crate::MdsClient;
 use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::{TaskKind, TaskState};
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
 use utoipa::ToSchema;
 
 plain_message! { Task {
-    id: u64, kind: String, target: String, state: String, attempt: u32, worker: String,
-    error: String, created_unix_ms: u64, ended_unix_ms: u64, store: String, backup: String,
-    stalled: bool; progress: TaskProgress, outcome: TaskOutcome
+    id: u64, kind: TaskKind as String, target: String, state: TaskState as String, attempt: u32,
+    worker: String, error: String, created_unix_ms: u64, ended_unix_ms: u64, store: String,
+    backup: String, stalled: bool; progress: TaskProgress, outcome: TaskOutcome
 } }
 plain_message! { TaskProgress {
     done_bytes: u64, total_bytes: u64, read_bytes: u64, sent_bytes: u64

@@ -4,6 +4,7 @@ use crate::MdsClient;
 use crate::error::Result;
 use crate::file_systems::FileSystem;
 use crate::message_macro::{plain_list, plain_message};
+use crate::states::TierMode;
 use serde::Serialize;
 use spline_rpc::mds as pb;
 use spline_types::VolumeName;
@@ -18,7 +19,8 @@ pub struct Tier {
     /// Its place there.
     pub folder: String,
     /// `on`, `leaving` (its data comes back) or `off` (only dead objects are left).
-    pub mode: String,
+    #[schema(value_type = String)]
+    pub mode: TierMode,
     /// Data is cold after so long.
     pub after_seconds: u64,
     /// A dead object stays, and a backup is valid, for so long.
@@ -46,7 +48,7 @@ impl Tier {
         let pb::TierSettings { store, folder, after_seconds, keep_seconds } =
             tier.settings.unwrap_or_default();
         let pb::TierReport { usage, obstacle, .. } = report.unwrap_or_default();
-        let (mode, foreign, usage) = (tier.mode, tier.foreign, usage.map(Into::into));
+        let (mode, foreign, usage) = (tier.mode.into(), tier.foreign, usage.map(Into::into));
         Self { store, folder, mode, after_seconds, keep_seconds, foreign, usage, obstacle }
     }
 }

@@ -4,6 +4,7 @@ use crate::MdsClient;
 use crate::client::LOOK;
 use crate::error::{Error, Result};
 use crate::message_macro::{plain_list, plain_message, text_or};
+use crate::states::{MoveState, VolumeHealth};
 use crate::volume_limits::Limits;
 use serde::Serialize;
 use spline_rpc::mds as pb;
@@ -81,7 +82,7 @@ plain_message! {
     pub moving: Option<RunningMove> = message.moving.map(Into::into),
     /// That of its worst copyset: `healthy`, `degraded`, `last_replica`, `unavailable`, or
     /// `unknown`.
-    pub health: String = text_or(message.health, "unknown"),
+    pub health: VolumeHealth as String = text_or(message.health, "unknown").into(),
     /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.
     pub loss: String,
     /// `block` or `filesystem`.
@@ -101,7 +102,7 @@ plain_message! {
     /// It is encrypted after the switch.
     pub encrypted: bool,
     /// `waiting`, `copying` or `failed`.
-    pub state: String,
+    pub state: MoveState as String,
     /// Why it waits or has failed.
     pub reason: String,
     /// How far the copy is, with holes.

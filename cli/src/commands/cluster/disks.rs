@@ -12,6 +12,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use spline_admin::MdsClient;
 use spline_admin::disks::{Disk, DiskAction, Disks};
+use spline_admin::states::ServerState;
 use spline_types::ByteSize;
 use std::time::{Duration, Instant};
 
@@ -138,7 +139,8 @@ pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> any
         Command::Rm { which, lost: false, .. } => {
             let mut disks = mark_when_known(&client, DiskAction::Forget, &which.what).await?;
             disks.chunkservers.iter_mut().for_each(|disk| {
-                (disk.state, disk.draining, disk.maintenance_left_ms) = ("removed".into(), false, 0)
+                (disk.state, disk.draining, disk.maintenance_left_ms) =
+                    (ServerState::Removed, false, 0)
             });
             let verdict = "removed for good; if a chunkserver still runs with such an id, stop and \
                            disable it. A new disk in its place has another id, and must stay";
@@ -294,7 +296,7 @@ fn left(disks: &Disks) -> Option<String> {
 
 fn human(disks: &Disks, verdict: &str) -> String {
     let row = |disk: &Disk| {
-        let mut state = disk.state.clone();
+        let mut state = disk.state.to_string();
         if disk.draining {
             state += if disk.replicas == 0 { ", drained" } else { ", draining" };
         }

@@ -3,6 +3,7 @@
 use crate::mds_connection;
 use crate::ui::output::{Output, table};
 use spline_admin::salvage::{Salvage, VolumeVerdict};
+use spline_admin::states::{Verdict, VolumeState};
 use spline_types::ByteSize;
 
 /// What is to be salvaged.
@@ -56,7 +57,7 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
              loses nothing.\nTo ban them for good, and salvage: spline cluster salvage{ids} --yes"
         );
     }
-    if volumes.iter().any(|volume| volume.verdict != "intact") {
+    if volumes.iter().any(|volume| volume.verdict != Verdict::Intact) {
         text += "Volumes that are not intact are read-only now, and their guests get errors. For \
                  each: spline volume losses NAME\n";
     }
@@ -65,17 +66,17 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
 }
 
 fn row(volume: &VolumeVerdict) -> Vec<String> {
-    let name = match volume.state.as_str() {
-        "trash" => format!("{} (in the trash)", volume.name),
-        "deleted" => format!("{} (deleted, its snapshots)", volume.name),
+    let name = match &volume.state {
+        VolumeState::Trash => format!("{} (in the trash)", volume.name),
+        VolumeState::Deleted => format!("{} (deleted, its snapshots)", volume.name),
         _ => volume.name.clone(),
     };
     let plural = if volume.ranges == 1 { "" } else { "s" };
     let ranges = format!("{} range{plural}, {}", volume.ranges, ByteSize(volume.bytes));
-    let missing = match volume.verdict.as_str() {
-        "intact" => String::new(),
-        "lost" => ranges,
+    let missing = match &volume.verdict {
+        Verdict::Intact => String::new(),
+        Verdict::Lost => ranges,
         _ => format!("perhaps writes within {ranges}"),
     };
-    vec![name, volume.verdict.clone(), missing]
+    vec![name, volume.verdict.to_string(), missing]
 }

@@ -8,6 +8,7 @@ use crate::ui::output::{Output, table};
 use anyhow::{bail, ensure};
 use clap::Args;
 use spline_admin::scrub::{ChunkserverScrub, Scrub};
+use spline_admin::states::ScrubState;
 use spline_process::config::rate;
 use spline_types::ByteSize;
 use spline_types::VolumeName;
@@ -78,7 +79,10 @@ async fn until_ended(number: u64, mds: &[String], output: Output) -> anyhow::Res
 }
 
 fn is_going_on(scrub: &Scrub) -> bool {
-    scrub.chunkservers.iter().any(|server| matches!(server.state.as_str(), "waiting" | "checking"))
+    scrub
+        .chunkservers
+        .iter()
+        .any(|server| matches!(server.state, ScrubState::Waiting | ScrubState::Checking))
 }
 
 /// One line: how much is checked, and how long the slowest chunkserver still needs.
@@ -104,9 +108,11 @@ fn left(scrub: &Scrub) -> Vec<String> {
     let mut left = Vec::new();
     for server in &scrub.chunkservers {
         let id = server.id;
-        match server.state.as_str() {
-            "down" => left.push(format!("chunkserver {id} is down")),
-            "old" => left.push(format!("chunkserver {id} has a build that can not check")),
+        match &server.state {
+            ScrubState::Down => left.push(format!("chunkserver {id} is down")),
+            ScrubState::Old => {
+                left.push(format!("chunkserver {id} has a build that can not check"))
+            }
             _ => {}
         }
         if server.unread_bytes > 0 {
@@ -153,7 +159,7 @@ fn human(scrub: &Scrub) -> String {
         servers.map(|server| {
             vec![
                 server.id.to_string(),
-                server.state.clone(),
+                server.state.to_string(),
                 ByteSize(server.checked_bytes).to_string(),
                 ByteSize(server.total_bytes).to_string(),
                 server.damaged_blocks.to_string(),
@@ -185,10 +191,10 @@ pub(crate) struct ScrubFlags {
 mod tests {
     use super::*;
 
-    fn server(id: u32, state: &str, checked: u64) -> ChunkserverScrub {
+    fn server(id: u32, state: ScrubState, checked: u64) -> ChunkserverScrub {
         ChunkserverScrub {
             id,
-            state: state.into(),
+            state,
             checked_bytes: checked,
             total_bytes: 8 << 30,
             ..ChunkserverScrub::default()
@@ -198,9 +204,9 @@ mod tests {
     #[test]
     fn the_slowest_chunkserver_decides_when_it_ends() {
         let chunkservers = vec![
-            server(1, "checking", 4 << 30),
-            server(2, "checking", 1 << 30),
-            server(3, "waiting", 0),
+            server(1, ScrubState::Checking, 4 << 30),
+            server(2, ScrubState::Checking, 1 << 30),
+            server(3, ScrubState::Waiting, 0),
         ];
         let mut scrub = Scrub { number: 1, chunkservers, ..Scrub::default() };
         assert_eq!(
@@ -208,23 +214,27 @@ mod tests {
             "checked 5 GiB of 24 GiB, 11 min left"
         );
         assert!(is_going_on(&scrub));
-        scrub.chunkservers = vec![server(1, "done", 8 << 30), server(2, "down", 0)];
+        scrub.chunkservers =
+            vec![server(1, ScrubState::Done, 8 << 30), server(2, ScrubState::Down, 0)];
         assert!(!is_going_on(&scrub));
     }
 
     #[test]
     fn only_what_remains_is_reported() {
-        let repaired =
-            ChunkserverScrub { damaged_blocks: 2, repaired_blocks: 2, ..server(1, "done", 0) };
+        let repaired = ChunkserverScrub {
+            damaged_blocks: 2,
+            repaired_blocks: 2,
+            ..server(1, ScrubState::Done, 0)
+        };
         let damaged = ChunkserverScrub {
             damaged_blocks: 2,
             repaired_blocks: 1,
             differing_chunks: 3,
-            ..server(2, "done", 0)
+            ..server(2, ScrubState::Done, 0)
         };
         let scrub = Scrub {
             number: 1,
-            chunkservers: vec![repaired, damaged, server(3, "down", 0)],
+            chunkservers: vec![repaired, damaged, server(3, ScrubState::Down, 0)],
             ..Scrub::default()
         };
         let left = left(&scrub);

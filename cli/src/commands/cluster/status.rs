@@ -8,6 +8,7 @@ use crate::ui::output::{Output, ago, counted, or_dash, table};
 use crate::ui::wait::Wait;
 use anyhow::ensure;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
+use spline_admin::states::{CopysetState, GuestWrites, ServerHealth, ServerState, WarningKind};
 use spline_types::ByteSize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -57,7 +58,7 @@ pub(super) async fn run(
 /// Whether guests can write. An older metadata server does not report this, and is assumed to serve
 /// them.
 fn serves(status: &ClusterStatus) -> bool {
-    matches!(status.writes.as_str(), "" | "go_on")
+    matches!(status.writes, GuestWrites::Unreported | GuestWrites::GoOn)
 }
 
 /// Waits until every copyset is healthy, and no guest waits.
@@ -82,18 +83,18 @@ async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Res
 
 /// What the cluster lacks to be healthy, if anything.
 fn missing(status: &ClusterStatus) -> Option<String> {
-    let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
+    let up = status.chunkservers.iter().filter(|server| server.state == ServerState::Up).count();
     let total = status.copysets.len();
     let healthy = status
         .copysets
         .iter()
-        .filter(|copyset| copyset.state == "healthy" && !copyset.unproven)
+        .filter(|copyset| copyset.state == CopysetState::Healthy && !copyset.unproven)
         .count();
     // Guests find the new leaders a moment after their election.
     let is_settling = status
         .warnings
         .iter()
-        .any(|warning| matches!(&*warning.kind, "recovering" | "guest_waits"));
+        .any(|warning| matches!(warning.kind, WarningKind::Recovering | WarningKind::GuestWaits));
     // Copysets are created once enough chunkservers have registered.
     let lacks = total == 0 || healthy < total || is_settling;
     lacks.then(|| {
@@ -108,7 +109,7 @@ fn missing(status: &ClusterStatus) -> Option<String> {
 }
 
 fn count_healthy(status: &ClusterStatus) -> usize {
-    status.copysets.iter().filter(|copyset| copyset.state == "healthy").count()
+    status.copysets.iter().filter(|copyset| copyset.state == CopysetState::Healthy).count()
 }
 
 /// The cluster's level, and the newest one if the cluster is behind. Empty for a metadata server
@@ -123,11 +124,11 @@ fn level(status: &ClusterStatus) -> String {
 
 /// The end of the first line: how guests are affected.
 fn effect_on_guests(status: &ClusterStatus) -> &'static str {
-    match status.writes.as_str() {
-        "" => "",
-        "go_on" => "; guests' writes go on",
-        "refused" => "; guests' writes are refused where they need new space",
-        "wait" => "; guests' writes wait",
+    match &status.writes {
+        GuestWrites::Unreported => "",
+        GuestWrites::GoOn => "; guests' writes go on",
+        GuestWrites::Refused => "; guests' writes are refused where they need new space",
+        GuestWrites::Wait => "; guests' writes wait",
         _ => "; whether guests' writes go on is not known yet",
     }
 }
@@ -178,11 +179,11 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
     let mut shown: Vec<&Copyset> = status
         .copysets
         .iter()
-        .filter(|copyset| all_copysets || copyset.state != "healthy")
+        .filter(|copyset| all_copysets || copyset.state != CopysetState::Healthy)
         .collect();
     let count = shown.len();
     if !all_copysets {
-        shown.sort_by_key(|copyset| Reverse(copyset.state == "unavailable"));
+        shown.sort_by_key(|copyset| Reverse(copyset.state == CopysetState::Unavailable));
         shown.truncate(LISTED_MAX);
     }
 
@@ -208,8 +209,9 @@ fn pools(status: &ClusterStatus) -> String {
 
     let line = |(name, copysets): (&&str, &Vec<&Copyset>)| {
         let count = |state| grouped(copysets.iter().filter(|it| it.state == state).count());
-        let (healthy, all, unavailable) =
-            (count("healthy"), grouped(copysets.len()), count("unavailable"));
+        let healthy = count(CopysetState::Healthy);
+        let unavailable = count(CopysetState::Unavailable);
+        let all = grouped(copysets.len());
         format!("pool {name}: {healthy} of {all} copysets healthy, {unavailable} unavailable\n")
     };
     pools.iter().filter(|_| pools.len() > 1).map(line).collect()
@@ -224,11 +226,11 @@ fn state(server: &Chunkserver) -> String {
     });
     let maintenance = (server.maintenance_left_ms > 0)
         .then(|| format!("maintenance, {} left", span(server.maintenance_left_ms.div_ceil(1000))));
-    let plain = (server.state != "up" || (drain.is_none() && maintenance.is_none()))
-        .then(|| server.state.clone());
+    let plain = (server.state != ServerState::Up || (drain.is_none() && maintenance.is_none()))
+        .then(|| server.state.to_string());
     let lagging = (server.lagging > 0).then(|| "catching up".to_owned());
-    let health =
-        (!matches!(server.health.as_str(), "" | "ok")).then(|| server.health.replace('_', " "));
+    let health = (!matches!(server.health, ServerHealth::Unreported | ServerHealth::Ok))
+        .then(|| server.health.as_str().replace('_', " "));
     let parts =
         [plain, health, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
@@ -273,7 +275,7 @@ fn copysets(shown: &[&Copyset]) -> String {
             let members: Vec<String> = copyset.members.iter().map(ToString::to_string).collect();
             vec![
                 copyset.id.to_string(),
-                copyset.state.clone(),
+                copyset.state.to_string(),
                 copyset.leader.map_or_else(|| "-".into(), |leader| leader.to_string()),
                 members.join(","),
                 copyset.term.to_string(),
@@ -291,21 +293,21 @@ mod tests {
     #[test]
     fn the_wait_ends_only_when_all_members_have_shown_that_they_keep_up() {
         let mut status = status();
-        status.copysets.retain(|copyset| copyset.state == "healthy");
+        status.copysets.retain(|copyset| copyset.state == CopysetState::Healthy);
         assert_eq!(missing(&status), None);
         status.copysets[0].unproven = true;
         assert!(missing(&status).is_some());
     }
 
     fn status() -> ClusterStatus {
-        let copyset = |id, state: &str| Copyset {
+        let copyset = |id, state: CopysetState| Copyset {
             id,
             members: vec![1, 2, 3],
             leader: None,
             term: 1,
             unproven: false,
-            state: state.into(),
-            reason: (state != "healthy").then(|| "chunkserver 3 is down".into()),
+            reason: (state != CopysetState::Healthy).then(|| "chunkserver 3 is down".into()),
+            state,
             pool: Default::default(),
         };
         ClusterStatus {
@@ -314,8 +316,8 @@ mod tests {
             version: "0.1.0".into(),
             volumes: 1,
             chunkservers: Vec::new(),
-            copysets: vec![copyset(1, "healthy"), copyset(2, "degraded")],
-            writes: "go_on".into(),
+            copysets: vec![copyset(1, CopysetState::Healthy), copyset(2, CopysetState::Degraded)],
+            writes: GuestWrites::GoOn,
             warnings: Vec::new(),
             level: 0,
             newest_level: 0,
@@ -344,7 +346,7 @@ mod tests {
             ("unknown", "; whether guests' writes go on is not known yet", false),
             ("", "", true),
         ] {
-            status.writes = writes.into();
+            status.writes = writes.to_owned().into();
             assert_eq!(
                 human(&status, false).lines().next(),
                 Some(format!("{first}{end}").as_str())
@@ -358,7 +360,7 @@ mod tests {
         assert!(human(&status, false).contains("version 0.1.0, level 2\n"));
 
         status.warnings = vec![Warning {
-            kind: "down".into(),
+            kind: WarningKind::Other("down".into()),
             text: "chunkserver 3 is down".into(),
             severity: "warning".into(),
         }];
@@ -371,18 +373,21 @@ mod tests {
     #[test]
     fn healthy_copysets_are_not_enough_while_a_guest_waits() {
         let mut status = status();
-        status.copysets.retain(|copyset| copyset.state == "healthy");
+        status.copysets.retain(|copyset| copyset.state == CopysetState::Healthy);
         assert_eq!(missing(&status), None);
 
         status.warnings = vec![Warning {
-            kind: "guest_waits".into(),
+            kind: WarningKind::GuestWaits,
             text: "volume a has waited".into(),
             severity: "critical".into(),
         }];
         assert!(missing(&status).is_some_and(|missing| missing.ends_with("volume a has waited")));
 
-        let warning =
-            |_| Warning { kind: "guest_waits".into(), text: "w".into(), severity: String::new() };
+        let warning = |_| Warning {
+            kind: WarningKind::GuestWaits,
+            text: "w".into(),
+            severity: String::new(),
+        };
         status.warnings = (0..5).map(warning).collect();
         let said = missing(&status).expect("guests wait");
         assert!(said.ends_with("healthy=1; w; w; w; spline status shows 2 more"), "{said}");
@@ -393,7 +398,7 @@ mod tests {
         let mut status = status();
         status.copysets =
             (1..=10_000).map(|id| Copyset { id, ..status.copysets[1].clone() }).collect();
-        status.copysets[9000].state = "unavailable".into();
+        status.copysets[9000].state = CopysetState::Unavailable;
         let text = human(&status, false);
         assert!(text.lines().count() < 24 && text.contains("0 of 10,000 copysets"), "{text}");
         assert!(
@@ -406,7 +411,7 @@ mod tests {
     #[test]
     fn a_chunkserver_shows_what_is_done_with_it_and_its_build() {
         let mut server =
-            Chunkserver { state: "up".into(), copysets: 212, ..Chunkserver::default() };
+            Chunkserver { state: ServerState::Up, copysets: 212, ..Chunkserver::default() };
         assert_eq!([state(&server), used(&server), build(&server, &status())], ["up", "-", "-"]);
         server.drain = Some(PendingCopies { bytes_left: 1 << 30, seconds_left: Some(4190) });
         (server.used_bytes, server.capacity_bytes, server.version, server.newest_level) =
@@ -415,11 +420,12 @@ mod tests {
             [state(&server), used(&server), build(&server, &status())],
             ["draining, 1 h 10 min left", "39 %", "0.1.0 (level 1)"]
         );
-        (server.state, server.copysets, server.maintenance_left_ms) = ("down".into(), 0, 1_799_000);
+        (server.state, server.copysets, server.maintenance_left_ms) =
+            (ServerState::Down, 0, 1_799_000);
         assert_eq!(state(&server), "down, drained, maintenance, 30 min left");
         let hanging = Chunkserver {
-            state: "up".into(),
-            health: "hanging_disk".into(),
+            state: ServerState::Up,
+            health: ServerHealth::HangingDisk,
             ..Chunkserver::default()
         };
         assert_eq!(state(&hanging), "up, hanging disk");

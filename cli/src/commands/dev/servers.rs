@@ -12,6 +12,7 @@ use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use spline_admin::MdsClient;
+use spline_admin::states::ServerState;
 use spline_api::Api;
 use spline_chunkserver::Chunkserver;
 use spline_fileserver::FileServer;
@@ -202,7 +203,7 @@ async fn give_up_lost(mds: SocketAddr, address: SocketAddr) {
     let give_up = async || {
         let mds = mds_connection::connect_to_any(&[mds.to_string()]).await?;
         let is_lost = |server: &spline_admin::cluster::Chunkserver| {
-            server.address == address.to_string() && server.state != "up"
+            server.address == address.to_string() && server.state != ServerState::Up
         };
         match mds.status().await?.chunkservers.into_iter().find(is_lost) {
             Some(lost) => mds.lose_chunkserver(lost.id, true).await.map(drop),
@@ -261,7 +262,8 @@ pub(crate) async fn wait_until_led(mds: &MdsClient, limit: Duration) -> anyhow::
     let wait = Wait::at_most(limit);
     loop {
         let status = mds.status().await?;
-        let up = status.chunkservers.iter().filter(|server| server.state == "up").count();
+        let up =
+            status.chunkservers.iter().filter(|server| server.state == ServerState::Up).count();
         let led = status.copysets.iter().filter(|copyset| copyset.leader.is_some()).count();
         if up >= CHUNKSERVERS && !status.copysets.is_empty() && led == status.copysets.len() {
             return Ok(());

@@ -20,6 +20,7 @@ use anyhow::{Context, bail, ensure};
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::cluster::ClusterStatus;
+use spline_admin::states::{ServerState, VolumeHealth};
 use spline_admin::volumes::Filter;
 use spline_chunkserver::Config;
 use spline_process::config::{self, path};
@@ -205,7 +206,10 @@ async fn class_and_pool(disk: &LocalDisk, client: &MdsClient) -> Option<String> 
     let address = written.chunkservers.values().next()?.listen().ok()?.to_string();
 
     let status = client.status().await.ok()?;
-    let server = status.chunkservers.iter().find(|it| it.address == address && it.state == "up")?;
+    let server = status
+        .chunkservers
+        .iter()
+        .find(|it| it.address == address && it.state == ServerState::Up)?;
     Some(format!("\nit has the class {}, and is in the pool {}", server.class, server.pool))
 }
 
@@ -342,8 +346,8 @@ async fn ensure_unneeded(
     let Some(objection) = former_use.objection(status) else { return Ok(()) };
 
     let mut volumes = client.list(&Filter::default()).await?;
-    volumes.retain(|volume| volume.health != "healthy");
-    volumes.sort_by_key(|volume| volume.health != "unavailable");
+    volumes.retain(|volume| volume.health != VolumeHealth::Healthy);
+    volumes.sort_by_key(|volume| volume.health != VolumeHealth::Unavailable);
     let mut names = Vec::from_iter(volumes.iter().take(NAMED_MAX).map(|it| it.name.to_string()));
     names
         .extend((volumes.len() > NAMED_MAX).then(|| format!("{} more", volumes.len() - NAMED_MAX)));

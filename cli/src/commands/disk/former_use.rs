@@ -5,6 +5,7 @@ use crate::setup::block_device::BlockDevice;
 use crate::setup::program::{self, LOOK_LIMIT};
 use crate::ui::output::list;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset};
+use spline_admin::states::{CopysetState, ServerState, WarningKind};
 use spline_chunkserver::data_dir::{IDENTITY, Identity};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -90,7 +91,7 @@ impl FormerUse {
 
     /// The cluster's chunkservers that can start again with their data here.
     pub(super) fn returning<'a>(&self, status: &'a ClusterStatus) -> Vec<&'a Chunkserver> {
-        let may_start = |server: &&Chunkserver| server.state != "up" && !server.banned;
+        let may_start = |server: &&Chunkserver| server.state != ServerState::Up && !server.banned;
         let mut returning = Vec::from_iter(self.known(status).filter(may_start));
         // Their number decides where the others lie.
         returning.retain(|_| !self.is_uncertain);
@@ -128,7 +129,7 @@ impl FormerUse {
     pub(super) fn objection(&self, status: &ClusterStatus) -> Option<String> {
         let own = Vec::from_iter(self.known(status).filter(|it| !it.banned).map(|it| it.id));
         let helps = |id: &&u32| {
-            let is_up = |server: &Chunkserver| server.id == **id && server.state == "up";
+            let is_up = |server: &Chunkserver| server.id == **id && server.state == ServerState::Up;
             !own.contains(id) && status.chunkservers.iter().any(is_up)
         };
         let may_be_any = self.is_uncertain || self.has_unknown(status);
@@ -143,7 +144,7 @@ impl FormerUse {
             let is_member = copyset.members.iter().any(|id| own.contains(id));
             let lacks_quorum = 2 * others <= copyset.members.len();
             match is_member {
-                true => lacks_quorum || copyset.state == "unavailable",
+                true => lacks_quorum || copyset.state == CopysetState::Unavailable,
                 false => lacks_quorum && may_be_any,
             }
         };
@@ -178,5 +179,5 @@ impl FormerUse {
 }
 
 fn is_recovering(status: &ClusterStatus) -> bool {
-    status.warnings.iter().any(|warning| warning.kind == "recovering")
+    status.warnings.iter().any(|warning| warning.kind == WarningKind::Recovering)
 }

@@ -83,7 +83,7 @@ fn describe(entries: &[DiskEntry]) -> String {
                 let [used, capacity] = [it.used_bytes, it.capacity_bytes].map(ByteSize);
                 [
                     it.id.to_string(),
-                    it.state.clone(),
+                    it.state.to_string(),
                     used.to_string(),
                     capacity.to_string(),
                     it.class.clone(),

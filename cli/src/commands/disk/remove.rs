@@ -17,6 +17,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::disks::{Disk, DiskAction};
+use spline_admin::states::ServerState;
 use spline_trust::HostDir;
 use std::os::unix::fs::FileTypeExt;
 
@@ -155,7 +156,7 @@ async fn registered(
     let own = HostDir::new(&global.trust_dir).load()?.map(|own| own.host().name.to_string());
     let has_no_config = |it: &Disk| {
         Some(&it.host) == own.as_ref()
-            && it.state != "gone"
+            && it.state != ServerState::Gone
             && it.replicas > 0
             && !configured.contains(&it.address)
     };
@@ -189,12 +190,12 @@ async fn give_up(
     force: bool,
     steps: &mut Steps,
 ) -> anyhow::Result<()> {
-    if let Some(Disk { id, .. }) = servers.iter().find(|server| server.state == "up") {
+    if let Some(Disk { id, .. }) = servers.iter().find(|server| server.state == ServerState::Up) {
         anyhow::bail!(
             "chunkserver {id} is up, so its disk is not lost; leave --lost out to drain it"
         );
     }
-    for Disk { id, .. } in servers.iter().filter(|server| server.state != "gone") {
+    for Disk { id, .. } in servers.iter().filter(|server| server.state != ServerState::Gone) {
         let lose =
             async { mark_when_known(client, DiskAction::Lose { force }, &id.to_string()).await };
         steps.take(format!("give up chunkserver {id}"), lose).await?;

@@ -9,6 +9,7 @@ use anyhow::Context;
 use futures_util::{StreamExt, stream};
 use spline_admin::MdsClient;
 use spline_admin::cluster::Warning;
+use spline_admin::states::ServerState;
 use spline_process::VERSION;
 use spline_trust::HostDir;
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,7 +87,9 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
             .into_iter()
             .map(|it| server(format!("metadata server {}", it.id), it.address, it.version)),
     );
-    let disks = chunkservers.into_iter().filter(|it| it.state != "gone" && !it.address.is_empty());
+    let disks = chunkservers
+        .into_iter()
+        .filter(|it| it.state != ServerState::Gone && !it.address.is_empty());
     all.extend(disks.map(|it| server(format!("chunkserver {}", it.id), it.address, it.version)));
     // A cluster of an early level has no workers or file servers, and refuses the calls.
     let workers = client.tasks(false).await.map(|tasks| tasks.workers).unwrap_or_default();

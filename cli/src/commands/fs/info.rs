@@ -49,7 +49,7 @@ impl Report {
             ("name", file_system.name.clone()),
             ("size", ByteSize(file_system.size_bytes).to_string()),
             ("pool", file_system.pool.clone()),
-            ("state", file_system.state.clone()),
+            ("state", file_system.state.to_string()),
             ("server", or_dash(&file_system.server)),
             ("mounts", file_system.mounts.to_string()),
         ];

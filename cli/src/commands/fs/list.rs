@@ -3,6 +3,7 @@
 use super::server::{NO_SERVER, is_confined};
 use crate::ui::output::{counted, or_dash, table};
 use spline_admin::file_systems::{FileServer, FileSystem, FileSystems};
+use spline_admin::states::ServerState;
 use spline_types::ByteSize;
 
 pub(super) fn human(FileSystems { file_systems, servers }: &FileSystems) -> String {
@@ -33,7 +34,7 @@ fn file_system_row(file_system: &FileSystem) -> Vec<String> {
         usage.map_or_else(|| "-".into(), |usage| usage.files.to_string()),
         file_system.mounts.to_string(),
         file_system.waiting_mounts.len().to_string(),
-        file_system.state.clone(),
+        file_system.state.to_string(),
         or_dash(&file_system.server),
         file_system.pool.clone(),
     ]
@@ -41,7 +42,7 @@ fn file_system_row(file_system: &FileSystem) -> Vec<String> {
 
 fn server_row(server: &FileServer) -> Vec<String> {
     let FileServer { address, state, file_systems, version } = server.clone();
-    vec![address, state, file_systems.to_string(), version]
+    vec![address, state.to_string(), file_systems.to_string(), version]
 }
 
 /// One line; nothing for a cluster without file systems.
@@ -54,7 +55,7 @@ pub(super) fn summary(FileSystems { file_systems, servers }: &FileSystems) -> St
         counted(file_systems.len() as u64, "file system"),
         counted(file_systems.iter().map(|it| u64::from(it.mounts)).sum(), "mount"),
         file_systems.iter().map(|it| it.waiting_mounts.len()).sum::<usize>(),
-        servers.iter().filter(|server| server.state == "up").count(),
+        servers.iter().filter(|server| server.state == ServerState::Up).count(),
         counted(servers.len() as u64, "file server"),
     )
 }

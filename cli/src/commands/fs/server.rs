@@ -4,6 +4,7 @@ use crate::ui::wait::Wait;
 use anyhow::ensure;
 use spline_admin::MdsClient;
 use spline_admin::file_systems::FileSystemDetails;
+use spline_admin::states::ServerState;
 use spline_types::VolumeName;
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ pub(super) async fn ensure_running(client: &MdsClient) -> anyhow::Result<()> {
         return Ok(());
     }
     let wait = Wait::at_most(REPORT_LIMIT);
-    while !client.file_systems().await?.servers.iter().any(|server| server.state == "up") {
+    while !client.file_systems().await?.servers.iter().any(|server| server.state == ServerState::Up)
+    {
         ensure!(wait.goes_on().await, NO_SERVER);
     }
     Ok(())

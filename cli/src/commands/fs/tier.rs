@@ -9,6 +9,7 @@ use crate::ui::wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::file_systems::FileSystem;
+use spline_admin::states::TierMode;
 use spline_admin::tiers::{Tier, TierChange};
 use spline_types::{ByteSize, VolumeName, duration};
 use std::time::Duration;
@@ -81,7 +82,7 @@ fn explain(
     yes: bool,
     output: Output,
 ) -> anyhow::Result<()> {
-    if before.tier.as_ref().is_some_and(|tier| tier.mode == "on") {
+    if before.tier.as_ref().is_some_and(|tier| tier.mode == TierMode::On) {
         return Ok(());
     }
     let old_keep = before.tier.as_ref().map(|tier| Duration::from_secs(tier.keep_seconds));
@@ -121,10 +122,11 @@ async fn await_fetch(
     let wait = async {
         loop {
             let file_system = client.file_system(name).await?;
-            let Some(tier) = file_system.tier.as_ref().filter(|tier| tier.mode != "off") else {
+            let Some(tier) = file_system.tier.as_ref().filter(|tier| tier.mode != TierMode::Off)
+            else {
                 return Ok(file_system);
             };
-            ensure!(tier.mode == "leaving", "the tier was turned on again: name={name}");
+            ensure!(tier.mode == TierMode::Leaving, "the tier was turned on again: name={name}");
 
             let cold_bytes = tier.usage.as_ref().map_or(0, |usage| usage.cold_bytes);
             total = total.max(cold_bytes);
@@ -157,8 +159,8 @@ fn human(FileSystem { name, tier, .. }: &FileSystem) -> String {
 pub(super) fn rows(tier: &Tier) -> Vec<(&'static str, String)> {
     let time = |seconds| duration::format(Duration::from_secs(seconds));
     let Tier { store, after_seconds, keep_seconds, .. } = tier;
-    let mut rows = vec![match tier.mode.as_str() {
-        "on" => (
+    let mut rows = vec![match &tier.mode {
+        TierMode::On => (
             "tier",
             format!(
                 "{store}, after {}; dead objects stay for {}",
@@ -166,7 +168,7 @@ pub(super) fn rows(tier: &Tier) -> Vec<(&'static str, String)> {
                 time(*keep_seconds)
             ),
         ),
-        "leaving" => ("tier", format!("{store}, ending: its data comes back")),
+        TierMode::Leaving => ("tier", format!("{store}, ending: its data comes back")),
         _ => {
             ("tier", format!("{store}, off: the volume has all data, and the rest goes by itself"))
         }

@@ -4,6 +4,7 @@ use crate::ui::output::{list, unix_ms, utc};
 use crate::ui::shell_quoting::quoted;
 use spline_admin::MdsClient;
 use spline_admin::hosts::{Host, JoinToken};
+use spline_admin::states::HostState;
 
 /// So many metadata servers survive the loss of one.
 const METADATA_SERVERS: usize = 3;
@@ -65,13 +66,14 @@ fn by_role(names: &[String], known: &[Host], again: bool, now_ms: u64) -> [Vec<S
     let may_join = |host: &Host| host.token_expires_unix_ms.is_some_and(|end| end > now_ms);
     let counts = |host: &&Host| {
         host.roles.iter().any(|role| role == "mds")
-            && (host.state == "joined" || (may_join(host) && !is_named(host)))
+            && (host.state == HostState::Joined || (may_join(host) && !is_named(host)))
     };
     let missing = METADATA_SERVERS.saturating_sub(known.iter().filter(counts).count());
 
     let (mut with_mds, mut others) = (Vec::new(), Vec::new());
     for name in names.iter().map(|name| name.to_ascii_lowercase()) {
-        let has_joined = known.iter().any(|host| host.name == name && host.state == "joined");
+        let has_joined =
+            known.iter().any(|host| host.name == name && host.state == HostState::Joined);
         if with_mds.contains(&name) || (has_joined && !again) {
             continue;
         }
@@ -111,11 +113,11 @@ pub(crate) fn describe(all: &[Invitation]) -> String {
 mod tests {
     use super::*;
 
-    fn with_mds(name: &str, state: &str, token_expires_unix_ms: Option<u64>) -> Host {
+    fn with_mds(name: &str, state: HostState, token_expires_unix_ms: Option<u64>) -> Host {
         Host {
             name: name.into(),
             roles: vec!["mds".into()],
-            state: state.into(),
+            state,
             generation: 0,
             lowest_generation: 0,
             renewed_unix_ms: None,
@@ -131,9 +133,9 @@ mod tests {
     #[test]
     fn hosts_get_the_role_mds_until_three_have_it_or_are_invited_for_it() {
         let known = [
-            with_mds("a", "joined", None),
-            with_mds("b", "invited", Some(10)),
-            with_mds("c", "removed", None),
+            with_mds("a", HostState::Joined, None),
+            with_mds("b", HostState::Invited, Some(10)),
+            with_mds("c", HostState::Removed, None),
         ];
         for (names, again, now_ms, wanted) in [
             ("x y z", false, 5, ["x", "y z"]),

@@ -14,6 +14,7 @@ use spline_admin::cluster::Copyset;
 use spline_admin::disks::DiskAction;
 use spline_admin::hosts::Host;
 use spline_admin::metadata_servers::Member;
+use spline_admin::states::{CopysetState, HostState, MemberRole, ServerState};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub(super) async fn run(
     output: Output,
 ) -> anyhow::Result<()> {
     let (mut host, mut others) = find(client, name).await?;
-    if host.heard_ms.is_none() && host.state == "joined" {
+    if host.heard_ms.is_none() && host.state == HostState::Joined {
         tokio::time::sleep(REPORT_WAIT).await;
         (host, others) = find(client, name).await?;
     }
@@ -39,10 +40,10 @@ pub(super) async fn run(
     let disks = disks.map(|disks| disks.chunkservers).unwrap_or_default();
 
     // A new host may have taken over the address.
-    let is_removed = host.state == "removed";
+    let is_removed = host.state == HostState::Removed;
     let is_own = |ip: String| {
         host.addresses.contains(&ip)
-            && others.iter().all(|it| it.state != "joined" || !it.addresses.contains(&ip))
+            && others.iter().all(|it| it.state != HostState::Joined || !it.addresses.contains(&ip))
     };
     let is_there = |member: &Member| {
         member.address.parse::<SocketAddr>().is_ok_and(|at| is_own(at.ip().to_string()))
@@ -51,8 +52,10 @@ pub(super) async fn run(
 
     let is_recent = |heard_ms: Option<u64>| heard_ms.is_some_and(|ms| ms < SILENCE_MS);
     let is_alive = (!is_removed && is_recent(host.heard_ms))
-        || members.iter().any(|member| member.role == "leader" || is_recent(member.heard_ms))
-        || disks.iter().any(|disk| disk.state == "up");
+        || members
+            .iter()
+            .any(|member| member.role == MemberRole::Leader || is_recent(member.heard_ms))
+        || disks.iter().any(|disk| disk.state == ServerState::Up);
     ensure!(
         !is_alive,
         "the host was heard in the last {} s, so it is not lost; check the name. To remove a host \
@@ -68,7 +71,7 @@ pub(super) async fn run(
     let mut steps = Steps::new(dry_run, output);
     // First, so that nothing is changed if a quorum needs the disks.
     let ids = Vec::from_iter(disks.iter().map(|disk| disk.id));
-    if disks.iter().any(|disk| disk.state != "gone") {
+    if disks.iter().any(|disk| disk.state != ServerState::Gone) {
         let lose = mark_when_known(client, DiskAction::Lose { force }, &what);
         steps.take(format!("give up chunkservers {}", list(&ids)), lose).await?;
     }
@@ -90,7 +93,8 @@ pub(super) async fn run(
 
     let mut text = format!("host {name} is removed\n");
     let has_no_quorum = |copyset: &Copyset| {
-        copyset.state == "unavailable" && copyset.members.iter().any(|id| ids.contains(id))
+        copyset.state == CopysetState::Unavailable
+            && copyset.members.iter().any(|id| ids.contains(id))
     };
     if replicas > 0 && client.status().await?.copysets.iter().any(has_no_quorum) {
         text += "copysets have no quorum, and are not rebuilt; do not erase its disks, and see \

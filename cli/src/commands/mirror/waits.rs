@@ -6,6 +6,7 @@ use crate::ui::wait;
 use anyhow::{Context, Result, bail};
 use spline_admin::MdsClient;
 use spline_admin::mirrors::Mirror;
+use spline_admin::states::{MirrorRole, MirrorState};
 use std::time::{Duration, Instant};
 
 /// How long the other site gets to answer. A request to step down is void after 10 s.
@@ -81,7 +82,7 @@ impl<'a> LongWait<'a> {
 
 fn problem_of(mirror: &Mirror) -> String {
     match mirror.problem.as_str() {
-        "" if mirror.state == "paused" => "it is paused".to_owned(),
+        "" if mirror.state == MirrorState::Paused => "it is paused".to_owned(),
         "" => format!("site {} does not answer", mirror.site),
         problem => problem.to_owned(),
     }
@@ -92,7 +93,7 @@ pub(super) async fn until_paired(client: &MdsClient, name: &str) -> Result<Mirro
     let mut watch = Watch::new(client, name);
     loop {
         let mirror = watch.look().await?;
-        if mirror.state != "pairing" {
+        if mirror.state != MirrorState::Pairing {
             return Ok(mirror);
         }
         // Two sites that were added a moment ago have yet to find each other.
@@ -121,18 +122,18 @@ pub(super) async fn until_primary(
         let mirror = wait.watch.look().await?;
         let (Mirror { site, peer_in_use: volume, .. }, problem) = (&mirror, problem_of(&mirror));
         let is_late = wait.watch.begun.elapsed() > ANSWER_LIMIT;
-        has_begun |= mirror.peer_role == "demoting";
+        has_begun |= mirror.peer_role == MirrorRole::Demoting;
 
-        match mirror.role.as_str() {
-            "primary" if mirror.state != "rolling_back" => break Ok(mirror),
-            "primary" if is_late => break Err(
+        match &mirror.role {
+            MirrorRole::Primary if mirror.state != MirrorState::RollingBack => break Ok(mirror),
+            MirrorRole::Primary if is_late => break Err(
                 "this site is the primary, but its volumes are still being rolled back to the point; \
                  exports wait for that, see spline status"
                     .to_owned(),
             ),
-            "primary" => {}
+            MirrorRole::Primary => {}
             _ if has_begun
-                && mirror.peer_role == "primary"
+                && mirror.peer_role == MirrorRole::Primary
                 && wait.watch.begun.elapsed() > ANSWER_LIMIT =>
             {
                 break Err(format!("site {site} was promoted again meanwhile"));
@@ -168,7 +169,7 @@ pub(super) async fn until_verified(
 
     let outcome = loop {
         let mirror = wait.watch.look().await?;
-        if mirror.role != "primary" {
+        if mirror.role != MirrorRole::Primary {
             break Err("the verification has ended, because the roles have changed".to_owned());
         } else if !mirror.verifying && mirror.verified_unix_ms.is_none() {
             break Err(format!(

@@ -5,6 +5,7 @@
 
 use crate::ui::output::{Output, labels, table, write, write_part};
 use spline_admin::MdsClient;
+use spline_admin::states::MoveState;
 use spline_admin::volumes::{Filter, Volume};
 use spline_types::ByteSize;
 
@@ -91,7 +92,7 @@ fn row(volume: &Volume) -> Vec<String> {
 
 /// The health of a volume, the verdict of a salvage that keeps it read-only, and its part in moves.
 pub(super) fn health(volume: &Volume) -> String {
-    let has_failed = volume.moving.as_ref().is_some_and(|it| it.state == "failed");
+    let has_failed = volume.moving.as_ref().is_some_and(|it| it.state == MoveState::Failed);
     let named = [
         ("loss", &volume.loss),
         ("moved-to", &volume.moved_to),
@@ -101,7 +102,7 @@ pub(super) fn health(volume: &Volume) -> String {
         ("old-copy-of", &volume.old_copy_of),
     ];
 
-    let mut marks = vec![volume.health.replace('_', "-")];
+    let mut marks = vec![volume.health.as_str().replace('_', "-")];
     let named = named.into_iter().filter(|(_, value)| !value.is_empty());
     marks.extend(named.map(|(mark, value)| format!("{mark}:{value}")));
     marks.extend(volume.move_in_doubt.then(|| "move-in-doubt".to_owned()));

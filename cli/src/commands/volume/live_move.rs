@@ -14,6 +14,7 @@ use crate::ui::output::{Output, WrongUsage};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};
 use spline_admin::moves::NewMove;
+use spline_admin::states::MoveState;
 use spline_admin::volumes::{Attributes, Volume, VolumeSpec};
 use spline_types::BlockSize;
 use spline_types::limits::MOVE_RATE_MIN;
@@ -139,8 +140,8 @@ pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> an
     })??;
     drop(follower);
 
-    output.print(&moved, |moved| match moved.state.as_str() {
-        "done" => format!(
+    output.print(&moved, |moved| match &moved.state {
+        MoveState::Done => format!(
             "moved {0} to {destination}\n{0} is kept and leads there; delete it when all exports \
              use the new name",
             moved.source
@@ -194,18 +195,18 @@ async fn cancel(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
     let ended = gateway.cancel_move(flags.source.as_str()).await?;
     let VolumeMove { source, destination, state, .. } = &ended;
     ensure!(
-        state != "done",
+        *state != MoveState::Done,
         Refusal::Differs(format!(
             "too late, the move has switched: {source} leads to {destination}"
         ))
     );
     ensure!(
-        state != "interrupted",
+        *state != MoveState::Interrupted,
         "{ended}; a command that waits for it starts it again, end that"
     );
 
-    output.print(&ended, |_| match state.as_str() {
-        "cancelled" => format!(
+    output.print(&ended, |_| match state {
+        MoveState::Cancelled => format!(
             "{ended}; repeat the move later. Delete {destination} only if this move has made it, \
              and no other move has finished since"
         ),
@@ -299,7 +300,7 @@ impl Follower<'_> {
             return Ok(VolumeMove {
                 source: self.flags.source.to_string(),
                 destination: source.name.to_string(),
-                state: "done".into(),
+                state: MoveState::Done,
                 size_bytes: source.size.0,
                 done_bytes: source.size.0,
                 ..VolumeMove::default()
@@ -312,12 +313,14 @@ impl Follower<'_> {
         let mut now = self.gateway.start_move(&source.name, self.destination, self.rate).await?;
         loop {
             self.rate = Some(now.bytes_per_second);
-            self.has_copied |= now.done_bytes > 0 || now.state == "copying";
-            match now.state.as_str() {
-                "done" => return Ok(now),
-                "interrupted" => bail!(TryAgain(now.error)),
-                "failed" | "cancelled" => bail!("{} has not moved: {}", now.source, now.error),
-                "preparing" => {}
+            self.has_copied |= now.done_bytes > 0 || now.state == MoveState::Copying;
+            match &now.state {
+                MoveState::Done => return Ok(now),
+                MoveState::Interrupted => bail!(TryAgain(now.error)),
+                MoveState::Failed | MoveState::Cancelled => {
+                    bail!("{} has not moved: {}", now.source, now.error)
+                }
+                MoveState::Preparing => {}
                 _ if self.flags.no_wait => return Ok(now),
                 _ => self.progress.show(now.done_bytes, Some(now.size_bytes)),
             }

@@ -3,6 +3,7 @@
 use crate::ui::output::{Output, table};
 use spline_admin::MdsClient;
 use spline_admin::salvage::Losses;
+use spline_admin::states::Verdict;
 use spline_types::VolumeName;
 
 pub(super) async fn show(
@@ -38,9 +39,9 @@ async fn is_file_system(client: &MdsClient, name: &VolumeName) -> bool {
 
 fn human(name: &VolumeName, losses: &Losses, is_file_system: bool) -> String {
     let Losses { verdict, accepted, ranges } = losses;
-    let lack = match verdict.as_str() {
-        "intact" => return format!("no salvage has cost {name} any data"),
-        "lost" => "lack",
+    let lack = match verdict {
+        Verdict::Intact => return format!("no salvage has cost {name} any data"),
+        Verdict::Lost => "lack",
         _ => "may lack",
     };
     let rows = ranges.iter().map(|range| vec![range.offset.to_string(), range.length.to_string()]);

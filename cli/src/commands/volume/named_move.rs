@@ -8,6 +8,7 @@ use crate::ui::wait;
 use anyhow::{Context, bail};
 use spline_admin::MdsClient;
 use spline_admin::moves::NewMove;
+use spline_admin::states::MoveState;
 use spline_admin::volumes::{RunningMove, Volume};
 use spline_types::{ByteSize, VolumeName};
 use std::time::{Duration, Instant};
@@ -35,11 +36,11 @@ impl NamedMove<'_> {
         let before = client.start_move(name, new).await?;
         let Some(running) = &before.moving else {
             let text = format!("{name} is {} already", place(&before.pool, !before.key.is_empty()));
-            return output.print(&report(&before, "done"), |_| text);
+            return output.print(&report(&before, MoveState::Done), |_| text);
         };
         let Some(flags) = progress else {
             let text = format!("{name} is being moved; spline volume info {name} shows how far");
-            return output.print(&report(&before, &running.state), |_| text);
+            return output.print(&report(&before, running.state.clone()), |_| text);
         };
 
         let mut progress = Progress::new(format!("moving {name}"), Unit::Bytes, flags, *output);
@@ -60,7 +61,7 @@ impl NamedMove<'_> {
             ),
         };
         let now = place(&after.pool, !after.key.is_empty());
-        output.print(&report(&after, "done"), |_| {
+        output.print(&report(&after, MoveState::Done), |_| {
             format!("{name} is {now} now; {old_copy}\nback up the metadata: older backups lack this move")
         })
     }
@@ -85,13 +86,13 @@ impl NamedMove<'_> {
                 anyhow::ensure!(volume.id >= copy_id, "{name} has not moved: it was cancelled");
                 return Ok(volume);
             };
-            match running.state.as_str() {
-                "failed" => bail!(
+            match &running.state {
+                MoveState::Failed => bail!(
                     "{name} has not moved; repeat the command, or delete the unfinished copy with \
                      spline volume move --cancel {name}: {}",
                     running.reason
                 ),
-                "copying" => {
+                MoveState::Copying => {
                     copied = Instant::now();
                     progress.show(running.done_bytes, Some(volume.size_bytes));
                 }
@@ -113,14 +114,14 @@ impl NamedMove<'_> {
         anyhow::ensure!(self.client.cancel_move(name).await?, "too late, {name} has moved");
 
         let text = format!("the move of {name} is cancelled, and its unfinished copy is deleted");
-        self.output.print(&report(&volume, "cancelled"), |_| text).map(|()| true)
+        self.output.print(&report(&volume, MoveState::Cancelled), |_| text).map(|()| true)
     }
 }
 
 /// How far a move is, in words.
 pub(super) fn progress(volume: &Volume, running: &RunningMove) -> String {
-    let detail = match running.state.as_str() {
-        "copying" => {
+    let detail = match &running.state {
+        MoveState::Copying => {
             format!(", {} of {}", ByteSize(running.done_bytes), ByteSize(volume.size_bytes))
         }
         _ if running.reason.is_empty() => String::new(),
@@ -134,12 +135,12 @@ fn place(pool: &str, is_encrypted: bool) -> String {
 }
 
 /// The JSON that the form with two names has too.
-fn report(volume: &Volume, state: &str) -> VolumeMove {
+fn report(volume: &Volume, state: MoveState) -> VolumeMove {
     let running = volume.moving.as_ref();
     VolumeMove {
         source: volume.name.clone(),
         destination: volume.name.clone(),
-        state: state.to_owned(),
+        state,
         size_bytes: volume.size_bytes,
         done_bytes: running.map_or(volume.size_bytes, |it| it.done_bytes),
         bytes_per_second: running.map_or(0, |it| it.bytes_per_second),

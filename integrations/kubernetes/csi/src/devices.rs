@@ -240,7 +240,7 @@ impl Devices {
         request: Request<DeviceRequest>,
     ) -> Result<Response<ReplicaHealth>, Status> {
         let volume = self.mds.get(&name(&request.get_ref().volume)?).await.map_err(of_cluster)?;
-        Ok(Response::new(ReplicaHealth { health: volume.health, loss: volume.loss }))
+        Ok(Response::new(ReplicaHealth { health: volume.health.to_string(), loss: volume.loss }))
     }
 }
 

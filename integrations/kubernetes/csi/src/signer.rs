@@ -26,6 +26,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::hosts::Host;
+use spline_admin::states::HostState;
 use spline_trust::{PublicKey, Role};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -94,7 +95,7 @@ impl JoinRules {
             |role: &str| role == Role::Gateway.as_str() || role.starts_with("tenant:");
         host.name.starts_with(&self.host_prefix)
             && matches!(host.roles.as_slice(), [role] if is_of_nodes(role))
-            && host.state != "removed"
+            && host.state != HostState::Removed
             && !of_nodes.contains(&host.name)
             && host.heard_ms.is_none_or(|ms| Duration::from_millis(ms) > SWEEP_EVERY)
     }

@@ -8,6 +8,7 @@ use crate::kernel::SHARED_DIR;
 use crate::plan::chance;
 use crate::trace;
 use spline_admin::backups::BackupStore;
+use spline_admin::states::TaskState;
 use spline_types::VolumeName;
 
 pub(super) async fn add_store(calls: &Calls) {
@@ -23,9 +24,9 @@ pub(super) async fn back_up(calls: &Calls, snapshot: &VolumeName) -> String {
     if let Some(task) = &backup.task {
         let has_ended = async || {
             let task = mds.task(task.id).await.map_err(|error| error.to_string())?;
-            match task.state.as_str() {
-                "done" => Ok(()),
-                "failed" => {
+            match &task.state {
+                TaskState::Done => Ok(()),
+                TaskState::Failed => {
                     trace::violation("availability", format!("a backup has failed: {}", task.error))
                 }
                 state => Err(format!("{state} {}", task.error)),

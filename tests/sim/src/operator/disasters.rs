@@ -10,6 +10,7 @@ use crate::plan::{any, chance, draw, up_to};
 use crate::{kernel, trace};
 use anyhow::{Context, ensure};
 use spline_admin::cluster::ClusterStatus;
+use spline_admin::states::ServerState;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -41,7 +42,7 @@ fn members(calls: &Calls, status: &ClusterStatus) -> [Member; 3] {
     let mut all = Vec::from_iter(calls.cluster.with_role(Role::Chunkserver).map(|node| {
         let address = node.address().to_string();
         let mut there = status.chunkservers.iter().filter(|it| it.address == address);
-        let id = there.find(|it| it.state == "up").expect("the cluster is healthy").id;
+        let id = there.find(|it| it.state == ServerState::Up).expect("the cluster is healthy").id;
         Member { id, node: Rc::clone(node) }
     }));
     [(); 3].map(|()| all.swap_remove(draw(0..all.len())))
@@ -114,7 +115,7 @@ pub(super) async fn put_back_copy(calls: &Calls, servers: &Servers) -> bool {
     let is_set_aside = async || {
         let all = calls.mds.status().await?.chunkservers;
         let old = all.iter().find(|it| it.id == copied.id).context("it is not listed")?;
-        ensure!(old.state == "gone", "{old:?}");
+        ensure!(old.state == ServerState::Gone, "{old:?}");
         Ok(())
     };
     calls.persist("see the old copy set aside", is_set_aside).await;

@@ -8,6 +8,7 @@ use anyhow::ensure;
 use spline_admin::Error;
 use spline_admin::cluster::ClusterStatus;
 use spline_admin::disks::DiskAction;
+use spline_admin::states::{CopysetState, MemberRole, ScrubState, WarningKind};
 use spline_mds::Source;
 use spline_types::Level;
 use std::cell::RefCell;
@@ -43,7 +44,11 @@ impl Servers {
         ensure!(!status.copysets.is_empty(), "there are no copysets");
         for copyset in &status.copysets {
             let has_lost = copyset.members.iter().any(|it| self.lost.borrow().contains(it));
-            ensure!(copyset.state == "healthy" && !has_lost, "{copyset:?} {:?}", status.warnings);
+            ensure!(
+                copyset.state == CopysetState::Healthy && !has_lost,
+                "{copyset:?} {:?}",
+                status.warnings
+            );
         }
         Ok(status)
     }
@@ -53,7 +58,7 @@ impl Servers {
         let is_whole = async || {
             self.healthy().await?;
             let members = self.calls.mds.members().await?.members;
-            let voters = members.iter().filter(|member| member.role != "learner").count();
+            let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
             let may_join = cluster.level.get() >= Level::MANAGED.get();
             ensure!(voters == cluster.plan.metadata_servers || !may_join, "{members:?}");
             Ok(())
@@ -179,7 +184,10 @@ impl Servers {
 
         let has_recovered = async || {
             let warnings = mds.status().await?.warnings;
-            ensure!(warnings.iter().all(|warning| warning.kind != "recovering"), "{warnings:?}");
+            ensure!(
+                warnings.iter().all(|warning| warning.kind != WarningKind::Recovering),
+                "{warnings:?}"
+            );
             Ok(())
         };
         self.calls.persist("restore the metadata", has_recovered).await;
@@ -198,7 +206,8 @@ impl Servers {
             let has_ended = async || {
                 let mut scrub = mds.scrub_status().await?;
                 scrub.chunkservers.retain(|report| !self.lost.borrow().contains(&report.id));
-                let is_done = scrub.chunkservers.iter().all(|report| report.state == "done");
+                let is_done =
+                    scrub.chunkservers.iter().all(|report| report.state == ScrubState::Done);
                 ensure!(is_done || scrub.number != number, "{scrub:?}");
                 Ok(scrub)
             };

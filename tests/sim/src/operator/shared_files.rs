@@ -10,6 +10,7 @@ use crate::plan::{any, chance, up_to};
 use crate::{coverage, kernel, trace};
 use anyhow::ensure;
 use prometheus_client::registry::Registry;
+use spline_admin::states::FileSystemState;
 use spline_admin::tiers::WalkAction;
 use spline_admin::volumes::{Attributes, VolumeSpec};
 use spline_client::{ClientConfig, ClusterClient};
@@ -244,7 +245,10 @@ impl SharedFiles {
     async fn wait_until_closed(&self) {
         let are_closed = async || {
             let all = self.calls.mds.file_systems().await?.file_systems;
-            ensure!(all.iter().all(|file_system| file_system.state == "closed"), "{all:?}");
+            ensure!(
+                all.iter().all(|file_system| file_system.state == FileSystemState::Closed),
+                "{all:?}"
+            );
             Ok(())
         };
         self.calls.persist("see that all file systems are closed", are_closed).await;

@@ -14,6 +14,7 @@ use crate::plan::{chance, one_of, up_to};
 use crate::{coverage, faults, trace};
 use anyhow::{Context, ensure};
 use spline_admin::mirrors::{Mirror, SiteChanges};
+use spline_admin::states::{MirrorRole, MirrorState};
 use spline_types::ByteSize;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -236,7 +237,12 @@ impl Operator {
         let has_all = async || {
             let mirror = self.standby().mirror().await?;
             let is_new = mirror.point_age_ms.is_some_and(|age| age < 2 * EVERY.as_millis() as u64);
-            ensure!(is_new && mirror.state == "mirroring", "{} {}", mirror.state, mirror.problem);
+            ensure!(
+                is_new && mirror.state == MirrorState::Mirroring,
+                "{} {}",
+                mirror.state,
+                mirror.problem
+            );
 
             let point = self.standby().point().await;
             self.model.check_point(&point);
@@ -253,7 +259,7 @@ impl Operator {
         let promote = async || {
             let mirror =
                 new.calls.mds.promote_mirror(MIRROR, false).await?.mirror.context("no mirror")?;
-            ensure!(mirror.role == "primary", "{} {}", mirror.peer_role, mirror.problem);
+            ensure!(mirror.role == MirrorRole::Primary, "{} {}", mirror.peer_role, mirror.problem);
             Ok(())
         };
         let guest = async {
@@ -272,7 +278,7 @@ impl Operator {
         }
         self.primary.update(|at| 1 - at);
         self.write().await;
-        old.until("see the old primary as the standby", |it| it.role == "standby").await;
+        old.until("see the old primary as the standby", |it| it.role == MirrorRole::Standby).await;
     }
 
     /// Promotes the standby while the guest writes, and ends the split brain at either site.
@@ -300,10 +306,12 @@ impl Operator {
             (new, self.model.go_to(at_old))
         };
         for site in &self.sites {
-            site.until("see the split brain", |it| it.state == "split_brain").await;
+            site.until("see the split brain", |it| it.state == MirrorState::SplitBrain).await;
         }
         self.discard(loser, &lost).await;
-        self.primary().until("see the split brain end", |it| it.state != "split_brain").await;
+        self.primary()
+            .until("see the split brain end", |it| it.state != MirrorState::SplitBrain)
+            .await;
     }
 
     async fn discard(&self, site: &Site, content: &State) {
@@ -357,7 +365,7 @@ impl Operator {
     async fn restore(&self, site: &Site) {
         site.servers.restore_metadata_after(self.write()).await;
         let mirror = site.until("see the restored mirror", |_| true).await;
-        if mirror.state != "restored" && mirror.state != "rolling_back" {
+        if mirror.state != MirrorState::Restored && mirror.state != MirrorState::RollingBack {
             trace::violation("one_primary", format!("an old role counts: state={}", mirror.state));
         }
 

@@ -11,6 +11,7 @@ use crate::plan::{any, chance};
 use crate::volume::Volume;
 use crate::{coverage, kernel, trace};
 use spline_admin::Error;
+use spline_admin::states::WarningKind;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -109,6 +110,6 @@ impl Trash {
         let Calls { cluster, mds, .. } = &*self.calls;
         let status = self.calls.persist("look for a purge", async || mds.status().await).await;
         cluster.with_role(Role::Chunkserver).any(|node| node.has_been_full.get())
-            && status.warnings.iter().any(|warning| warning.kind == "trash_purged")
+            && status.warnings.iter().any(|warning| warning.kind == WarningKind::TrashPurged)
     }
 }

@@ -11,6 +11,7 @@ use crate::sectors::{VOLUME_BYTES, Value};
 use crate::volume::Volume;
 use crate::{coverage, faults, trace};
 use spline_admin::Error;
+use spline_admin::states::Verdict;
 use spline_admin::volumes::{Attributes, Filter, SnapshotDisposal, VolumeSpec};
 use spline_gateway::{OpenMode, OpenOptions};
 use spline_types::{ByteSize, VolumeName};
@@ -268,7 +269,7 @@ impl Volumes {
             let losses = calls.persist(&format!("ask what {name} has lost"), ask).await;
             trace::event(format_args!("{name}: {losses:?}"));
 
-            if losses.verdict == "intact" || losses.accepted {
+            if losses.verdict == Verdict::Intact || losses.accepted {
                 coverage::add("verdict.intact", 1);
                 guest.is_replaced.set(false);
                 if guest.has_ended.get() && running.iter().any(|it| Rc::ptr_eq(it, guest)) {

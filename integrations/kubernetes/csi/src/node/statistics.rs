@@ -1,6 +1,7 @@
 //! The usage and the condition of a volume, as the kubelet shows them in events and metrics.
 
 use super::NodeSettings;
+use spline_admin::states::{Verdict, VolumeHealth};
 use spline_rpc::csi as pb;
 use spline_rpc::devices::devices_client::DevicesClient;
 use spline_rpc::devices::{DeviceRequest, ReplicaHealth};
@@ -30,21 +31,26 @@ pub(super) async fn replicas(node: &NodeSettings, name: &VolumeName) -> ReplicaH
 
 /// Combines the problem of the node, which may be empty, with what the cluster says.
 pub(super) fn condition(on_node: String, replicas: ReplicaHealth) -> pb::VolumeCondition {
-    let in_cluster = match (&*replicas.loss, &*replicas.health) {
-        ("lost" | "unknown", _) => {
+    let health = VolumeHealth::from(replicas.health);
+    let in_cluster = match (Verdict::from(replicas.loss), &health) {
+        (Verdict::Lost | Verdict::Unknown, _) => {
             "a salvage has cost it data or may have, so it is read-only: see spline volume losses"
         }
-        (_, "unavailable") => "its data has no quorum, and requests wait: see spline status",
-        (_, "last_replica") => "some of its data has one replica left: see spline status",
-        (_, "degraded") => "some of its data lacks a replica: see spline status",
+        (_, VolumeHealth::Unavailable) => {
+            "its data has no quorum, and requests wait: see spline status"
+        }
+        (_, VolumeHealth::LastReplica) => {
+            "some of its data has one replica left: see spline status"
+        }
+        (_, VolumeHealth::Degraded) => "some of its data lacks a replica: see spline status",
         _ => "",
     };
 
     let mut problems = vec![in_cluster, &on_node];
     problems.retain(|problem| !problem.is_empty());
-    let message = match &*replicas.health {
+    let message = match health {
         _ if !problems.is_empty() => problems.join("; "),
-        "healthy" => "the volume is healthy".to_owned(),
+        VolumeHealth::Healthy => "the volume is healthy".to_owned(),
         _ => "the device is served; the cluster has not told the health of its replicas".to_owned(),
     };
     pb::VolumeCondition { abnormal: !problems.is_empty(), message }
