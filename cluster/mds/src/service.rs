@@ -1,9 +1,9 @@
 //! The gRPC server of `mds.proto`. Each of its services converts messages to typed calls, and their
 //! results to messages.
 //!
-//! One module for each service, such as `volumes`, lists its calls in [`routes`]. This file has what
-//! they share: the layers, and the counting of requests. The generated types stop here. Must never
-//! know: how anything is decided.
+//! One module for each service, such as `volumes`, lists its calls in [`routes`]. This file has
+//! what they share: the layers, and the counting of requests. The generated types stop here. Must
+//! never know: how anything is decided.
 
 mod activity;
 mod audit;
