@@ -40,7 +40,7 @@ impl AllocatingLoad {
     /// # Errors
     /// If the export does not serve.
     pub fn start(export: &Export, seed: u64) -> anyhow::Result<Self> {
-        let client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+        let client = export.connect()?;
         let (segments, (hurry, hurried)) = (Arc::new(AtomicUsize::new(0)), channel());
         let spread = AllocatedBlocks {
             history: History::new(SEGMENTS * BLOCKS),
@@ -99,7 +99,7 @@ impl AllocatedBlocks {
     /// # Errors
     /// The first block with a wrong version.
     pub fn verify(&mut self, export: &Export) -> anyhow::Result<()> {
-        let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+        let mut client = export.connect()?;
         (0..self.segments.load(Ordering::Acquire) * BLOCKS)
             .try_for_each(|number| self.read(&mut client, number))
     }

@@ -40,9 +40,7 @@ impl BackupFixture {
 
     /// Runs a line of `spline`.
     pub fn run(&self, line: &str) -> anyhow::Result<Value> {
-        self.cluster
-            .spline(&line.split(' ').collect::<Vec<_>>())
-            .with_context(|| self.worker.log_tail())
+        self.cluster.run(line).with_context(|| self.worker.log_tail())
     }
 
     /// Runs a command that must exit with `status`, and say `words` on standard error.
@@ -123,7 +121,7 @@ impl Model {
         ranges: &[(usize, usize)],
     ) -> anyhow::Result<Self> {
         let export = cluster.export(volume, false)?;
-        let (mut client, mut model) = (volume_io::connect(&export)?, self.clone());
+        let (mut client, mut model) = (export.connect()?, self.clone());
         ranges.iter().try_for_each(|&(at, length)| model.write(&mut client, at, length))?;
         client.close()?;
         volume_io::close(cluster, export).map(|()| model)

@@ -1,5 +1,7 @@
 //! Blocks whose content names the block and the write that made it, in every word.
 
+use spline_harness::nbd::{Connection, Kind};
+
 /// Bytes of a block.
 pub const BYTES: usize = 4096;
 
@@ -38,6 +40,23 @@ pub fn read(block: u64, bytes: &[u8]) -> Result<u64, String> {
     Err(format!(
         "block holds what no write made: block={block} version={version} differs_at={position:?}"
     ))
+}
+
+/// Writes a version of a block to a volume that consists of such blocks.
+///
+/// # Errors
+/// If the request fails.
+pub fn store(client: &mut Connection, block: u64, version: u64) -> anyhow::Result<()> {
+    client.succeed(Kind::Write, block * BYTES as u64, BYTES as u32, &fill(block, version)).map(drop)
+}
+
+/// The version that a block of such a volume has.
+///
+/// # Errors
+/// If the request fails, and as [`read`].
+pub fn load(client: &mut Connection, block: u64) -> anyhow::Result<u64> {
+    let bytes = client.succeed(Kind::Read, block * BYTES as u64, BYTES as u32, &[])?;
+    read(block, &bytes).map_err(anyhow::Error::msg)
 }
 
 fn mix(block: u64, version: u64, word: u64) -> u64 {

@@ -55,7 +55,7 @@ impl LargeLoad {
         let shared = Arc::new(Shared::default());
         let mut threads = Vec::new();
         for number in 1..=LANES {
-            let (client, shared) = (connect(export)?, Arc::clone(&shared));
+            let (client, shared) = (export.connect()?, Arc::clone(&shared));
             let first = number * CHUNK_BYTES / block::BYTES as u64 - BLOCKS as u64 / 2;
             let lane = Lane { first, history: History::new(BLOCKS) };
             let random = StdRng::seed_from_u64(seed.wrapping_add(number));
@@ -127,7 +127,7 @@ impl Lane {
     /// # Errors
     /// The first block with a wrong version.
     pub fn verify(&mut self, export: &Export) -> anyhow::Result<()> {
-        self.read(&mut connect(export)?, 0..BLOCKS)
+        self.read(&mut export.connect()?, 0..BLOCKS)
     }
 
     fn run(
@@ -226,8 +226,4 @@ fn choose(random: &mut StdRng, recent: &Range<usize>) -> (Kind, Range<usize>) {
         65..75 => (Kind::Read, recent.clone()),
         _ => (Kind::Read, ragged),
     }
-}
-
-fn connect(export: &Export) -> anyhow::Result<Connection> {
-    Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)
 }

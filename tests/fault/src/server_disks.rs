@@ -176,7 +176,7 @@ fn in_time(
     export: &Export,
     work: impl FnOnce(&mut Connection) -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<()> {
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     let thread = std::thread::spawn(move || work(&mut client));
     wait_until(what, RECOVERY_LIMIT, || Ok(thread.is_finished().then_some(())))?;
     thread.join().map_err(|_| anyhow!("client panicked"))?

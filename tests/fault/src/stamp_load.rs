@@ -11,6 +11,7 @@ use crate::workload::RECOVERY_LIMIT;
 use anyhow::{anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::{Export, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -28,8 +29,6 @@ pub const CELLS: usize = CHUNKS * CHUNK_CELLS;
 pub const VOLUME_BYTES: u64 = (CHUNKS as u64) << 24;
 /// Connections. Each has every fourth cell, and one request at a time.
 const LANES: usize = 4;
-/// NBD_ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 
 /// No stamp is used twice, so that one of another volume or from before a rollback is noticed.
 static NEXT_STAMP: AtomicU64 = AtomicU64::new(1);
@@ -74,8 +73,7 @@ fn stamp_of(cell: usize, bytes: &[u8]) -> anyhow::Result<u64> {
 /// # Errors
 /// If a read fails in another way, or a cell is torn.
 pub fn read_each(export: &Export) -> anyhow::Result<Vec<Option<u64>>> {
-    let (mut client, mut stamps) =
-        (Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, Vec::new());
+    let (mut client, mut stamps) = (export.connect()?, Vec::new());
     for (cell, (offset, length)) in (0..CELLS).map(range_of).enumerate() {
         stamps.push(match client.call(Kind::Read, offset, length, &[])? {
             (0, read) => Some(stamp_of(cell, &read)?),
@@ -91,8 +89,7 @@ pub fn read_each(export: &Export) -> anyhow::Result<Vec<Option<u64>>> {
 /// # Errors
 /// If a read fails, or a cell is torn.
 pub fn read_all(export: &Export) -> anyhow::Result<Vec<u64>> {
-    let (mut client, mut stamps) =
-        (Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?, Vec::new());
+    let (mut client, mut stamps) = (export.connect()?, Vec::new());
     for first in (0..CELLS).step_by(CHUNK_CELLS) {
         let used = client.succeed(Kind::Read, range_of(first).0, USED_BYTES, &[])?;
         for (cell, (offset, length)) in (first..).zip((0..CHUNK_CELLS).map(range_of)) {
@@ -180,7 +177,7 @@ impl StampLoad {
             .timeline()
             .point(&read_all(export)?, begun..=Instant::now())
             .map_err(anyhow::Error::msg)?;
-        let connect = |_| Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT);
+        let connect = |_| export.connect();
         let clients = (0..LANES).map(connect).collect::<anyhow::Result<Vec<_>>>()?;
         let spawn = |(lane, client)| {
             let (shared, random) = (Arc::clone(&shared), StdRng::seed_from_u64(seed ^ lane as u64));

@@ -10,7 +10,7 @@ use crate::history::History;
 use crate::in_flight::{InFlight, check_read};
 use crate::load_thread::LoadThread;
 use anyhow::ensure;
-use spline_harness::nbd::errno::ENOSPC;
+use spline_harness::nbd::errno::{ENOSPC, ESHUTDOWN};
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::wait_until;
 use std::path::{Path, PathBuf};
@@ -24,9 +24,6 @@ pub use crate::load_thread::RECOVERY_LIMIT;
 
 /// Requests in flight.
 pub const DEPTH: usize = 32;
-
-/// NBD_ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 
 /// How long a request waited for its answer, including reconnections. This is what a guest notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -7,6 +7,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
+/// The programs that `make install` installs.
+pub const INSTALLED: [&str; 11] = [
+    "spline",
+    "spline-mds",
+    "spline-chunkserver",
+    "spline-gateway",
+    "spline-nebd",
+    "spline-worker",
+    "spline-api",
+    "spline-nvme",
+    "spline-fileserver",
+    "spline-mount",
+    "spline-nbds",
+];
+
 /// The binary `name` of this workspace, from the same build profile as the running test, or from
 /// the directory `SPLINE_BIN_DIR`. A missing binary is built. An existing one is used as it is,
 /// even if it is out of date; `make test` builds first.

@@ -354,6 +354,16 @@ impl Cluster {
         })
     }
 
+    /// Waits until no gateway has a session of the volume.
+    ///
+    /// # Errors
+    /// If one keeps it.
+    pub fn wait_until_closed(&self, volume: &str) -> anyhow::Result<()> {
+        wait_until("the volume to be closed", START_LIMIT, || {
+            Ok(self.spline(&["volume", "info", volume])?["session"].is_null().then_some(()))
+        })
+    }
+
     /// Starts a second gateway with another id. Returns it and its link socket.
     ///
     /// # Errors
@@ -549,6 +559,15 @@ impl Cluster {
     pub fn export(&self, volume: &str, read_only: bool) -> anyhow::Result<Export> {
         let build = self.build.as_deref();
         Export::start_from(build, self.dir(), &self.gateway_socket(), volume, read_only)
+    }
+
+    /// Creates and exports a volume.
+    ///
+    /// # Errors
+    /// Why it does not serve.
+    pub fn serve(&self, name: &str, size: &str) -> anyhow::Result<Export> {
+        self.create_volume(name, size)?;
+        self.export(name, false)
     }
 
     /// Like [`Cluster::export`], for a guest.

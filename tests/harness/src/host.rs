@@ -50,6 +50,24 @@ impl Host {
         Ok(host)
     }
 
+    /// Starts a gateway without a cluster, which shares the files in `root` with the other hosts
+    /// there.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn with_shared_files(root: &Path, name: &str) -> anyhow::Result<Self> {
+        let records = root.join("records");
+        std::fs::create_dir_all(&records)?;
+        let config = format!(
+            "mds = []\n\
+             file_roots = [{root:?}]\n\
+             [[shared_files]]\n\
+             path = {root:?}\n\
+             records = {records:?}\n"
+        );
+        Self::start(root, name, &config)
+    }
+
     /// Starts a further gateway of a cluster, with `more` lines in its config.
     ///
     /// # Errors

@@ -20,6 +20,8 @@ pub mod errno {
     pub const ENOSPC: u32 = 28;
     /// The disk has failed, or nebd does not know the reason.
     pub const EIO: u32 = 5;
+    /// The session is over.
+    pub const ESHUTDOWN: u32 = 108;
 }
 
 /// Commands, with their numbers from NBD proto.md.

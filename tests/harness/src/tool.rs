@@ -15,6 +15,12 @@ impl Tool {
         Self(Command::new(name))
     }
 
+    /// One job of fio on the NBD export at `uri`, with a report in JSON.
+    pub fn fio(uri: &str) -> Self {
+        let flags = "--output-format=json --ioengine=nbd --thread --name=job --group_reporting";
+        Self::new("fio").args(flags.split(' ')).args([format!("--uri={uri}")])
+    }
+
     /// Adds arguments.
     #[must_use]
     pub fn args<I: IntoIterator<Item = S>, S: AsRef<std::ffi::OsStr>>(

@@ -11,18 +11,7 @@ fn job_bytes() -> u64 {
 
 /// Runs fio in the rig's directory, because it leaves files there. No job may report an error.
 fn fio(rig: &Rig, export: &Export, arguments: &[&str]) -> anyhow::Result<serde_json::Value> {
-    let report = Tool::new("fio")
-        .within(rig.dir())
-        .args([
-            "--output-format=json",
-            "--ioengine=nbd",
-            "--thread",
-            "--name=job",
-            "--group_reporting",
-        ])
-        .args([&format!("--uri={}", export.uri())])
-        .args(arguments)
-        .json()?;
+    let report = Tool::fio(&export.uri()).within(rig.dir()).args(arguments).json()?;
     let jobs = report["jobs"].as_array().map(Vec::as_slice).unwrap_or_default();
     ensure!(!jobs.is_empty() && jobs.iter().all(|job| job["error"] == 0), "{report}");
     Ok(report)

@@ -255,18 +255,7 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
     let volume = rig.create("disk", DISK)?;
     let host = |name| match rig {
         Rig::Cluster(cluster) => Host::of(cluster, name, ""),
-        Rig::File { .. } => {
-            let (dir, records) = (rig.dir(), rig.dir().join("records"));
-            std::fs::create_dir_all(&records)?;
-            let config = format!(
-                "mds = []\n\
-                 file_roots = [{dir:?}]\n\
-                 [[shared_files]]\n\
-                 path = {dir:?}\n\
-                 records = {records:?}\n"
-            );
-            Host::start(dir, name, &config)
-        }
+        Rig::File { .. } => Host::with_shared_files(rig.dir(), name),
     };
     let (a, b) = (host("a")?, host("b")?);
     let mut source = a.vhost(&volume, &[])?;

@@ -31,7 +31,7 @@ impl Fixture {
     }
 
     fn spline(&self, line: &str) -> anyhow::Result<Value> {
-        self.cluster.spline(&Vec::from_iter(line.split(' '))).with_context(|| line.to_owned())
+        self.cluster.run(line).with_context(|| line.to_owned())
     }
 
     fn json(&self, request: &str) -> anyhow::Result<Value> {

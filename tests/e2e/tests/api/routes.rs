@@ -3,8 +3,7 @@
 use crate::{Fixture, column};
 use anyhow::ensure;
 use serde_json::json;
-use spline_harness::cluster::START_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 
 /// The names of a whole list, read in pages of two.
 fn paged(fixture: &Fixture, list: &str) -> anyhow::Result<String> {
@@ -67,7 +66,7 @@ fn routes_do_what_commands_do() -> anyhow::Result<()> {
 fn diffs(fixture: &Fixture) -> anyhow::Result<()> {
     fixture.spline("snapshot create d@a")?;
     let export = fixture.cluster.export("d", false)?;
-    let mut client = Connection::open(&export.socket, "d", START_LIMIT)?;
+    let mut client = export.connect()?;
     for offset in [0, 8192, 20_480] {
         client.succeed(Kind::Write, offset, 512, &[1; 512])?;
     }

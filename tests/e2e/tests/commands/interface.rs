@@ -5,6 +5,7 @@ use crate::manual::rows;
 use anyhow::{Context, Result, ensure};
 use protox::prost_reflect::{DescriptorPool, Kind};
 use serde_json::Value;
+use spline_harness::binaries::INSTALLED;
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::{Dev, binaries, tempdir, tool, wait_until};
 use spline_tidy::graph::root;
@@ -13,20 +14,6 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-const PROGRAMS: [&str; 11] = [
-    "spline",
-    "spline-chunkserver",
-    "spline-gateway",
-    "spline-mds",
-    "spline-nbds",
-    "spline-nebd",
-    "spline-worker",
-    "spline-api",
-    "spline-nvme",
-    "spline-fileserver",
-    "spline-mount",
-];
 
 type Names = BTreeSet<String>;
 
@@ -108,7 +95,7 @@ fn add_command(command: &str, names: &mut Names) -> Result<()> {
 #[test]
 fn commands_and_flags_stay() -> Result<()> {
     let mut names = Names::new();
-    PROGRAMS.iter().try_for_each(|program| add_command(program, &mut names))?;
+    INSTALLED.iter().try_for_each(|program| add_command(program, &mut names))?;
     ensure_pinned("commands.txt", &names)
 }
 
@@ -116,7 +103,7 @@ fn commands_and_flags_stay() -> Result<()> {
 #[test]
 fn each_program_names_its_version_and_commit() -> Result<()> {
     let commit = std::env::var("SPLINE_COMMIT").ok().filter(|commit| !commit.is_empty());
-    for program in PROGRAMS.into_iter().chain(["spline-csi"]) {
+    for program in INSTALLED.into_iter().chain(["spline-csi"]) {
         let said = tool::run(Command::new(binaries::find(program)?).arg("--version"))?;
         let words = Vec::from_iter(said.split_whitespace());
         ensure!(words.starts_with(&[program, env!("CARGO_PKG_VERSION")]), "{said}");
@@ -133,7 +120,7 @@ fn each_program_names_its_version_and_commit() -> Result<()> {
 fn settings_and_metrics_stay() -> Result<()> {
     let settings = rows("reference/configuration.md")?.into_iter().filter_map(|row| {
         let Some((table, program)) = row.section.split_once(" of ") else {
-            return PROGRAMS
+            return INSTALLED
                 .contains(&&*row.section)
                 .then(|| format!("setting {}.{}", row.section, row.name));
         };
@@ -306,7 +293,7 @@ fn protobuf_descriptors_stay() -> Result<()> {
 #[test]
 fn installed_files_stay() -> Result<()> {
     let (programs, to) = (tempdir()?, tempdir()?);
-    for program in PROGRAMS {
+    for program in INSTALLED {
         // Copying the real ones would take seconds.
         symlink("/bin/true", programs.path().join(program))?;
     }

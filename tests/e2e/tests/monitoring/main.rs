@@ -8,8 +8,7 @@ mod top;
 
 use anyhow::Context;
 use spline_harness::Export;
-use spline_harness::cluster::START_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use std::path::PathBuf;
 
 /// The directory with the files under test.
@@ -23,7 +22,7 @@ fn read(name: &str) -> anyhow::Result<String> {
 
 /// Starts a guest that repeats one request until its export ends.
 fn keep_busy(export: &Export, kind: Kind, bytes: u32) -> anyhow::Result<()> {
-    let mut client = Connection::open(&export.socket, &export.volume, START_LIMIT)?;
+    let mut client = export.connect()?;
     let data = vec![7; if kind == Kind::Write { bytes as usize } else { 0 }];
     client.succeed(kind, 0, bytes, &data)?;
     std::thread::spawn(move || while client.succeed(kind, 0, bytes, &data).is_ok() {});

@@ -119,10 +119,8 @@ fn with_page(process: &mut Process) -> anyhow::Result<String> {
 
 #[test]
 fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_as(&Shape { metadata_servers: Some(3), ..Shape::default() })?;
-    wait_until("a level with limits", START_LIMIT, || {
-        cluster.spline(&["cluster", "upgrade"]).map(Some)
-    })?;
+    let mut cluster =
+        Cluster::start_as(&Shape { metadata_servers: Some(3), ..Shape::default() })?.upgraded()?;
     cluster.spline(&[
         "volume",
         "create",

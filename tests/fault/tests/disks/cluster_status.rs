@@ -29,9 +29,8 @@ fn a_copyset_is_not_healthy_while_a_member_awaits_its_snapshot() -> anyhow::Resu
     let chunkserver_config = "checkpoint_log = \"64K\"\nsnapshot_rate = \"2M\"\n";
     let mut cluster =
         Cluster::start_as(&Shape { copysets: Some(1), chunkserver_config, ..Shape::default() })?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+    let export = cluster.serve("disk", "1G")?;
+    let mut client = export.connect()?;
     cluster.spline(&["cluster", "status", "--wait", "60"])?;
     let victim = cluster.by_leadership()?[2];
     cluster.chunkservers[victim].kill9()?;
@@ -57,7 +56,7 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
     cluster.create_volume("disk", "1G")?;
     cluster.create_volume("empty", "1G")?;
     let export = cluster.export("disk", false)?;
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     let stores = |cluster: &Cluster, bytes: u32| {
         wait_until("the usage to be known", RECOVERY_LIMIT, || {
             Ok((cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == bytes)

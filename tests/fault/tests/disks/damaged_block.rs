@@ -4,7 +4,7 @@
 use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::{Cluster, wait_until};
 
 /// Number of written blocks, all in one chunk.
@@ -13,8 +13,7 @@ const BLOCKS: u64 = 64;
 const DAMAGED: [u64; 3] = [3, 4, 40];
 
 fn read(client: &mut Connection, number: u64) -> u64 {
-    let data = client.succeed(Kind::Read, number * block::BYTES as u64, block::BYTES as u32, &[]);
-    block::read(number, &data.expect("reads")).expect("a whole block")
+    block::load(client, number).expect("a whole block")
 }
 
 /// Sum of a counter over all chunkservers.
@@ -25,15 +24,11 @@ fn repaired(cluster: &Cluster) -> f64 {
 #[test]
 fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
     let cluster = Cluster::start().expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let export = cluster.export("disk", false).expect("export");
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let export = cluster.serve("disk", "1G").expect("export");
+    let mut client = export.connect().expect("connects");
 
     for number in 0..BLOCKS {
-        let data = block::fill(number, 1);
-        client
-            .succeed(Kind::Write, number * data.len() as u64, data.len() as u32, &data)
-            .expect("writes");
+        block::store(&mut client, number, 1).expect("writes");
     }
     let last = block::fill(BLOCKS - 1, 1);
     wait_until("every replica to have applied", RECOVERY_LIMIT, || {
@@ -63,7 +58,6 @@ fn blocks_that_two_of_three_replicas_have_damaged_are_read_and_repaired() {
     );
 
     // A client's write to a part of a damaged block is kept too.
-    let data = block::fill(3, 2);
-    client.succeed(Kind::Write, 3 * data.len() as u64, data.len() as u32, &data).expect("writes");
+    block::store(&mut client, 3, 2).expect("writes");
     assert_eq!(read(&mut client, 3), 2);
 }

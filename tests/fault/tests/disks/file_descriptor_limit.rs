@@ -54,8 +54,7 @@ fn lacks_files(cluster: &Cluster, written: &AtomicU64) -> anyhow::Result<()> {
 #[test]
 fn a_chunkserver_without_file_descriptors_goes_on() {
     let mut cluster = Cluster::start().expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let export = cluster.export("disk", false).expect("export");
+    let export = cluster.serve("disk", "1G").expect("export");
 
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
@@ -74,7 +73,7 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
         went_on.expect("goes on");
     });
 
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut client = export.connect().expect("connects");
     for mib in 0..written.into_inner().min(VOLUME) {
         let read = client.succeed(Kind::Read, mib * MIB, MIB as u32, &[]).expect("reads");
         assert!(read == data(mib), "mib={mib}");

@@ -5,7 +5,7 @@ use anyhow::Context;
 use spline_fault::failover::{lead_alone, replace_disk, wait_until_refilled};
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Shape, wait_until};
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -23,8 +23,7 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
     // Three copysets, the number that holds a segment, so that every one gets writes.
     let shape = Shape { checkpoint_log: "64K", copysets: Some(3), ..Shape::default() };
     let mut cluster = Cluster::start_as(&shape)?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
+    let export = cluster.serve("disk", "1G")?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
 
@@ -103,9 +102,8 @@ fn a_replica_with_a_damaged_log_is_filled_again() {
 #[test]
 fn replicas_whose_logs_name_lost_data_are_filled_again() {
     let mut cluster = Cluster::start().expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let export = cluster.export("disk", false).expect("export");
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let export = cluster.serve("disk", "1G").expect("export");
+    let mut client = export.connect().expect("connects");
 
     let data = vec![7; 1 << 20];
     let offsets = || (0..8).map(|chunk| chunk * (16 << 20));

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use spline_fault::block;
 use spline_fault::disk::{check_sound_except, damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Shape, rounds, wait_until};
 
 const SECTOR: usize = 512;
@@ -23,9 +23,8 @@ const WRITES_BETWEEN_KILLS: usize = 150;
 pub(crate) fn survive_kills(shape: &Shape) -> anyhow::Result<()> {
     let mut random = StdRng::seed_from_u64(rounds::seed()?);
     let mut cluster = Cluster::start_as(shape)?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+    let export = cluster.serve("disk", "1G")?;
+    let mut client = export.connect()?;
 
     // A large write, which goes to its slots at once, and blocks that a checkpoint covers.
     let mut model = vec![7; 256 << 10];

@@ -36,9 +36,8 @@ impl Fixture {
             mds_config,
             ..Shape::default()
         })?;
-        cluster.create_volume("disk", "1G")?;
-        let export = cluster.export("disk", false)?;
-        let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+        let export = cluster.serve("disk", "1G")?;
+        let mut client = export.connect()?;
         (0..pieces)
             .try_for_each(|piece| write(&mut client, piece * PIECE, &vec![7; PIECE as usize]))?;
         Ok(Self { client, export, cluster })
@@ -81,7 +80,7 @@ impl Fixture {
         let before = self.leave_behind(|_| Ok(()))?;
         let newcomer = self.cluster.add_chunkserver(None)?;
         let is_done = AtomicBool::new(false);
-        let mut client = Connection::open(&self.export.socket, "disk", RECOVERY_LIMIT)?;
+        let mut client = self.export.connect()?;
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 let mut numbers = (1..).take_while(|_| !is_done.load(Ordering::Relaxed));

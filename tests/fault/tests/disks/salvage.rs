@@ -36,7 +36,7 @@ impl Disk {
 
     fn open(cluster: &Cluster, name: &str) -> anyhow::Result<Self> {
         let export = cluster.export(name, false)?;
-        let client = Connection::open(&export.socket, name, RECOVERY_LIMIT)?;
+        let client = export.connect()?;
         Ok(Self { export, client })
     }
 
@@ -62,10 +62,7 @@ impl Disk {
     fn close(mut self, cluster: &Cluster) -> anyhow::Result<()> {
         self.client.close()?;
         self.export.nebd.terminate(RECOVERY_LIMIT)?;
-        wait_until("the session to end", RECOVERY_LIMIT, || {
-            let info = cluster.spline(&["volume", "info", &self.export.volume])?;
-            Ok(info["session"].is_null().then_some(()))
-        })
+        cluster.wait_until_closed(&self.export.volume)
     }
 }
 

@@ -5,7 +5,6 @@ use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Cluster, metrics, ports, wait_until};
 use std::fs;
 use std::net::SocketAddr;
@@ -15,11 +14,6 @@ use std::path::Path;
 const BLOCKS: u64 = 40;
 /// Writes after which a stopping chunkserver makes a checkpoint.
 const CHECKPOINT_WRITES: u64 = 32;
-
-fn write(client: &mut Connection, number: u64, version: u64) -> anyhow::Result<()> {
-    let data = block::fill(number, version);
-    client.succeed(Kind::Write, number * data.len() as u64, data.len() as u32, &data).map(drop)
-}
 
 /// Waits until every replica has this version of a block on its disk.
 fn ensure_everywhere(cluster: &Cluster, number: u64, version: u64) -> anyhow::Result<()> {
@@ -85,10 +79,9 @@ fn change_rate(cluster: &mut Cluster, server: usize, from: &str, to: &str) -> an
 /// are in all checkpoints.
 fn at_rest() -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start()?.upgraded()?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
-    (0..BLOCKS).try_for_each(|number| write(&mut client, number, 1))?;
+    let export = cluster.serve("disk", "1G")?;
+    let mut client = export.connect()?;
+    (0..BLOCKS).try_for_each(|number| block::store(&mut client, number, 1))?;
     ensure_everywhere(&cluster, BLOCKS - 1, 1)?;
     for server in &mut cluster.chunkservers {
         server.terminate(RECOVERY_LIMIT)?;
@@ -125,7 +118,7 @@ fn warns_of_lasting_damage() -> anyhow::Result<()> {
     warns_of(&cluster, metrics, &["damaged"])
         .context("after a restart and a check of something else")?;
     let export = cluster.export("disk", false)?;
-    write(&mut Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?, 5, 2)?;
+    block::store(&mut export.connect()?, 5, 2)?;
     ensure_everywhere(&cluster, 5, 2)?;
     cluster.spline(&["cluster", "scrub"])?;
     warns_of(&cluster, metrics, &[])
@@ -138,8 +131,8 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
         cluster.create_volume(volume, "1G")?;
     }
     let export = cluster.export("disk", false)?;
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
-    (0..BLOCKS).try_for_each(|number| write(&mut client, number, 1))?;
+    let mut client = export.connect()?;
+    (0..BLOCKS).try_for_each(|number| block::store(&mut client, number, 1))?;
     ensure_everywhere(&cluster, BLOCKS - 1, 1)?;
     for (server, number) in [(0, 3), (1, 20), (1, 21)] {
         damage(&cluster, server, number)?;
@@ -166,11 +159,11 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     copy_files(&pool, &copy)?;
     cluster.chunkservers[2].start()?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
-    write(&mut client, 7, 2)?;
+    block::store(&mut client, 7, 2)?;
     // So much log that a stopping server makes a checkpoint. Else it would execute the lost write
     // again.
-    (0..CHECKPOINT_WRITES).try_for_each(|_| write(&mut client, 8, 1))?;
-    write(&mut client, 9, 2)?;
+    (0..CHECKPOINT_WRITES).try_for_each(|_| block::store(&mut client, 8, 1))?;
+    block::store(&mut client, 9, 2)?;
     // Then it has all of that log.
     ensure_everywhere(&cluster, 9, 2)?;
     cluster.chunkservers[2].terminate(RECOVERY_LIMIT)?;
@@ -197,7 +190,7 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
     };
     let finder = &cluster.chunkservers[(0..3).find(is_finder).context("nobody has found it")?];
     finder.stop()?;
-    [7, 9].into_iter().try_for_each(|number| write(&mut client, number, 3))?;
+    [7, 9].into_iter().try_for_each(|number| block::store(&mut client, number, 3))?;
     finder.cont()?;
     ensure_everywhere(&cluster, 9, 3)?;
     cluster.wait_until_led()?;

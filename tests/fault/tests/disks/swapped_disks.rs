@@ -42,8 +42,7 @@ fn replicas(dir: &Path) -> anyhow::Result<usize> {
 
 fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
+    let export = cluster.serve("disk", "1G")?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let id = cluster.status()?.server(VICTIM).context("server")?.id;
@@ -130,8 +129,7 @@ fn disks_and_addresses_that_are_mixed_up_lose_nothing() {
 /// must not help to elect one that lacks them.
 fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
+    let export = cluster.serve("disk", "1G")?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let (bystander, behind) = (0, 2);

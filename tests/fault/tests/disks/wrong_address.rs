@@ -23,8 +23,7 @@ fn a_wrong_address_costs_a_replica_and_not_the_guests() -> anyhow::Result<()> {
         ensure!(cluster.metric(1, "spline_raft_peers_lost")? == 1.0, "only one is missed");
         Ok(Some(()))
     })?;
-    cluster.create_volume("disk", "1G")?;
-    let export = cluster.export("disk", false)?;
+    let export = cluster.serve("disk", "1G")?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(600)?;
     verify(&export.socket, "disk", &mut workload.finish()?)

@@ -6,11 +6,10 @@ use anyhow::{Context, ensure};
 use spline_client::{ClientConfig, ClusterClient, SessionOptions};
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::{Cluster, Export, Process, Shape, wait_until};
 
-/// ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 /// Every volume has four segments. The first host never allocates two of them.
 const SIZE: &str = "4G";
 /// A block of a segment that the first host has written to, and the second one never uses.
@@ -30,7 +29,7 @@ impl Client {
     fn new(cluster: &Cluster, volume: &str, written: bool) -> anyhow::Result<Self> {
         cluster.create_volume(volume, SIZE)?;
         let export = cluster.export(volume, false)?;
-        let mut connection = Connection::open(&export.socket, volume, RECOVERY_LIMIT)?;
+        let mut connection = export.connect()?;
         if written {
             connection.succeed(Kind::Write, 0, block::BYTES as u32, &block::fill(OLD, 1))?;
         }
@@ -99,7 +98,7 @@ fn another_host_opens() -> anyhow::Result<()> {
         } else {
             Export::start(&there, &other_socket, volume, false)?
         };
-        let connection = Connection::open(&export.socket, volume, RECOVERY_LIMIT)?;
+        let connection = export.connect()?;
         Ok((export, connection))
     };
     let write = |connection: &mut Connection| {
@@ -216,7 +215,7 @@ fn copysets_without_a_majority() -> anyhow::Result<()> {
     cluster.chunkservers[1].start()?;
     let export = opening.join().map_err(|_| anyhow::anyhow!("panicked"))??;
     for (export, volume) in [(export, "disk"), (forced, "forced")] {
-        let mut client = Connection::open(&export.socket, volume, RECOVERY_LIMIT)?;
+        let mut client = export.connect()?;
         let seen = client.succeed(Kind::Read, 0, block::BYTES as u32, &[])?;
         ensure!(block::read(OLD, &seen) == Ok(1), "the first write is there: volume={volume}");
     }

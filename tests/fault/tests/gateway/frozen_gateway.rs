@@ -8,14 +8,13 @@ use spline_fault::broken::build;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Export, Process, Rig, Shape, binaries, ports, rounds, wait_until};
 use std::path::Path;
 use std::time::Duration;
 
-/// ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 /// Writes that chunkservers refused because of their epoch.
 const REFUSED: &str = "spline_chunkserver_requests_total{op=\"write\",outcome=\"fenced\"}";
 /// The block whose write is held in the network when its gateway is suspended.
@@ -38,17 +37,12 @@ fn offset(number: u64) -> u64 {
 }
 
 fn write_all(client: &mut Connection, version: u64) -> anyhow::Result<()> {
-    for number in 0..BLOCKS {
-        let data = block::fill(number, version);
-        client.succeed(Kind::Write, offset(number), data.len() as u32, &data)?;
-    }
-    Ok(())
+    (0..BLOCKS).try_for_each(|number| block::store(client, number, version))
 }
 
 fn show(client: &mut Connection, version: u64) -> anyhow::Result<()> {
     for number in 0..BLOCKS {
-        let data = client.succeed(Kind::Read, offset(number), block::BYTES as u32, &[])?;
-        let found = block::read(number, &data).map_err(anyhow::Error::msg)?;
+        let found = block::load(client, number)?;
         ensure!(found == version, "block={number} version={found} expected={version}");
     }
     Ok(())
@@ -83,9 +77,8 @@ impl Fixture {
     /// With `taken`, the gateway itself has received some of the writes.
     fn new(taken: &[u64]) -> anyhow::Result<Self> {
         let cluster = Cluster::start_as(&Shape { proxied: true, ..Shape::default() })?;
-        cluster.create_volume("disk", &EXPORT_BYTES.to_string())?;
-        let export = cluster.export("disk", false)?;
-        let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+        let export = cluster.serve("disk", &EXPORT_BYTES.to_string())?;
+        let mut client = export.connect()?;
         write_all(&mut client, 1)?;
         let (mut sender, receiver) = client.split()?;
         cluster.hold().arm(&block::fill(HELD, 2)[..256]);
@@ -152,7 +145,7 @@ fn replaced_by_hand() -> anyhow::Result<()> {
     let Fixture { mut cluster, export, receiver, sent } = Fixture::new(&TAKEN)?;
     let _again = replace_by_hand(&cluster)?;
     ensure!(answers(receiver, sent)? == vec![0; sent], "every write is answered");
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     write_all(&mut client, 3)?;
     wake(&cluster)?;
     stays(&mut cluster, &mut client, 3)
@@ -200,7 +193,7 @@ fn lease_runs_out() -> anyhow::Result<()> {
     let dir = cluster.dir().join("other");
     std::fs::create_dir(&dir)?;
     let second = Export::start(&dir, &socket, "disk", false)?;
-    let mut client = Connection::open(&second.socket, "disk", RECOVERY_LIMIT)?;
+    let mut client = second.connect()?;
     show(&mut client, 1)?;
     write_all(&mut client, 3)?;
     wake(&cluster)?;
@@ -217,7 +210,7 @@ fn a_gateway_that_was_frozen_beyond_its_lease() {
 /// continued long after it was replaced.
 fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     write_all(&mut client, 1)?;
     let (mut sender, receiver) = client.split()?;
 
@@ -239,7 +232,7 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
         Ok(std::fs::read_to_string(format!("/proc/{old}/stat"))?.contains(") T ").then_some(()))
     })?;
 
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     write_all(&mut client, 3)?;
     if let Rig::Cluster(cluster) = &rig {
         wake(cluster)?;
@@ -271,7 +264,7 @@ fn an_old_process_that_is_frozen_in_the_middle_of_its_upgrade() {
 fn of_a_file() -> anyhow::Result<()> {
     let mut rig = Rig::file_unlent()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     write_all(&mut client, 1)?;
     let (mut sender, _receiver) = client.split()?;
     rig.gateway().stop()?;

@@ -6,7 +6,7 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
-use spline_harness::nbd::{Connection, Kind, errno};
+use spline_harness::nbd::{Kind, errno};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Export, Rig, Tool, rounds, wait_until};
 use std::fs::File;
@@ -68,7 +68,7 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
 fn a_file_stays_with_a_nebd_that_stood_still_during_an_upgrade() -> anyhow::Result<()> {
     let mut rig = Rig::file()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     client.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
     export.nebd.stop()?;
     rig.upgrade(None)?;
@@ -91,7 +91,7 @@ fn a_file_stays_with_a_nebd_that_stood_still_during_an_upgrade() -> anyhow::Resu
 fn a_file_that_was_deleted_is_used_until_its_export_ends() -> anyhow::Result<()> {
     let mut rig = Rig::file()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     client.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
     std::fs::remove_file(rig.dir().join("disk.img"))?;
     // Another file with the same name must not be mistaken for it.
@@ -122,7 +122,7 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
     const READS: u64 = 48;
     let rig = Rig::file_below(None, "file_io = \"buffered\"")?;
     let export = rig.serve("disk", READS * MIB)?;
-    let open = || Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT);
+    let open = || export.connect();
     let (mut other, content) = (open()?, |at: u64| vec![at as u8 + 1; MIB as usize]);
     for at in 0..READS {
         other.succeed(Kind::Write, at * MIB, MIB as u32, &content(at))?;
@@ -218,7 +218,7 @@ mod system {
         let device = Device::over(&backing)?;
         let rig = Rig::file_below(Some(Path::new("/dev")), "")?;
         let export = rig.export(&format!("file:{}", device.0), false)?;
-        let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+        let mut client = export.connect()?;
         client.succeed(Kind::Write, 0, 65_536, &[7; 65_536])?;
         client.succeed(Kind::Flush, 0, 0, &[])?;
         file.set_len(MIB)?;

@@ -2,8 +2,7 @@
 //! are declared as shared. That stays so after an upgrade or a crash of the gateway.
 
 use anyhow::ensure;
-use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Export, Rig};
 
@@ -29,12 +28,12 @@ fn a_disk_is_written_by_one_process_of_the_host() -> anyhow::Result<()> {
 
     // A reader does not disturb any other process.
     let reader = rig.export(&volume, true)?;
-    Connection::open(&reader.socket, &volume, RECOVERY_LIMIT)?.succeed(Kind::Read, 0, 4096, &[])?;
+    reader.connect()?.succeed(Kind::Read, 0, 4096, &[])?;
 
     // After a nebd was killed, the next one can use its volume at once.
     guest.nebd.kill9()?;
     let mut export = rig.export(&volume, false)?;
-    let mut client = Connection::open(&export.socket, &volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     client.succeed(Kind::Write, 0, 4096, &[1; 4096])?;
     // The volume stays reserved after a restart of the gateway, which then does not know the nebd
     // yet.

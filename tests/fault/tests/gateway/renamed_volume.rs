@@ -4,11 +4,9 @@
 
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::{Cluster, Shape, wait_until};
-
-/// ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 
 fn data(version: u64) -> Vec<u8> {
     block::fill(0, version)
@@ -28,7 +26,7 @@ fn waiting_writes_do_not_reach_another_volume_with_the_name() {
     cluster.create_volume("disk", "1G").expect("volume");
     cluster.create_volume("other", "1G").expect("volume");
     let export = cluster.export("disk", false).expect("export");
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut client = export.connect().expect("connects");
     client.succeed(Kind::Write, 0, block::BYTES as u32, &data(1)).expect("writes");
 
     cluster.gateway.kill9().expect("dies");
@@ -43,7 +41,7 @@ fn waiting_writes_do_not_reach_another_volume_with_the_name() {
 
     for (name, version) in [("disk", None), ("old", Some(1))] {
         let export = cluster.export(name, false).expect("export");
-        let mut client = Connection::open(&export.socket, name, RECOVERY_LIMIT).expect("connects");
+        let mut client = export.connect().expect("connects");
         let found = client.succeed(Kind::Read, 0, block::BYTES as u32, &[]).expect("reads");
         assert!(found == version.map_or(vec![0; block::BYTES], data), "volume {name}");
     }
@@ -52,9 +50,8 @@ fn waiting_writes_do_not_reach_another_volume_with_the_name() {
 #[test]
 fn a_volume_keeps_its_name_while_it_is_exported() {
     let cluster = Cluster::start_as(&Shape::default()).expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let mut export = cluster.export("disk", false).expect("export");
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut export = cluster.serve("disk", "1G").expect("export");
+    let mut client = export.connect().expect("connects");
     client.succeed(Kind::Write, 0, block::BYTES as u32, &data(1)).expect("writes");
     let refused = cluster.spline(&["volume", "rename", "disk", "old"]).expect_err("it is in use");
     assert!(refused.to_string().contains("end its exports there first: name=disk"), "{refused}");
@@ -64,7 +61,7 @@ fn a_volume_keeps_its_name_while_it_is_exported() {
 
     rename(&cluster, &["disk", "old"]);
     let export = cluster.export("old", false).expect("export");
-    let mut client = Connection::open(&export.socket, "old", RECOVERY_LIMIT).expect("connects");
+    let mut client = export.connect().expect("connects");
     let found = client.succeed(Kind::Read, 0, block::BYTES as u32, &[]).expect("reads");
     assert!(found == data(2));
 }

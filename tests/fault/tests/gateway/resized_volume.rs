@@ -12,7 +12,7 @@ const GIB: u64 = 1 << 30;
 const BLOCK: u32 = 4096;
 
 fn connect(export: &Export) -> Connection {
-    Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT).expect("connects")
+    export.connect().expect("connects")
 }
 
 /// Connects repeatedly until the export has this size.

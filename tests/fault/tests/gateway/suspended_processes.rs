@@ -9,8 +9,7 @@ use spline_harness::{Cluster, Process, VhostExport, binaries, tempdir, wait_unti
 #[test]
 fn a_stopped_leader_is_replaced_and_comes_back() {
     let cluster = Cluster::start().expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let export = cluster.export("disk", false).expect("export");
+    let export = cluster.serve("disk", "1G").expect("export");
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 2);
     workload.wait_for_progress(300).expect("progress before");
     let leader = cluster.by_leadership().expect("leaders")[0];

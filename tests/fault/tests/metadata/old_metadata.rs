@@ -7,7 +7,7 @@ use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_until_healthy};
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::cluster::{START_LIMIT, Shape};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::tool::{self, Tool};
 use spline_harness::{Cluster, Export, Process, wait_until};
 use std::ffi::OsStr;
@@ -35,7 +35,7 @@ fn serve(cluster: &Cluster, name: &str, size: &str) -> anyhow::Result<Export> {
 
 /// Writes its number, plus one, to the beginning of each chunk. A segment has 64.
 fn mark(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
-    let mut guest = Connection::open(&export.socket, &export.volume, START_LIMIT)?;
+    let mut guest = export.connect()?;
     for chunk in chunks {
         guest.succeed(Kind::Write, u64::from(*chunk) * CHUNK_BYTES, 4096, &[chunk + 1; 4096])?;
     }
@@ -44,8 +44,7 @@ fn mark(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
 
 /// Checks that exactly these chunks are marked.
 fn has_marks(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
-    let (mut guest, mut marked) =
-        (Connection::open(&export.socket, &export.volume, START_LIMIT)?, Vec::new());
+    let (mut guest, mut marked) = (export.connect()?, Vec::new());
     for chunk in 0..u8::try_from(guest.size() / CHUNK_BYTES)? {
         if guest.succeed(Kind::Read, u64::from(chunk) * CHUNK_BYTES, 4096, &[])?
             == [chunk + 1; 4096]

@@ -3,30 +3,21 @@
 
 use anyhow::Result;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Export, Host, wait_until};
+use spline_harness::nbd::Kind;
+use spline_harness::{Host, wait_until};
 
 const SOURCE: usize = 0;
 const DESTINATION: usize = 1;
 
 fn give_up(dead: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (root, records, image) = (dir.path(), dir.path().join("records"), dir.path().join("disk"));
-    std::fs::create_dir(&records)?;
+    let (root, image) = (dir.path(), dir.path().join("disk"));
     std::fs::write(&image, [1; 4096])?;
-    let config = format!(
-        "mds = []\n\
-         file_roots = [{root:?}]\n\
-         [[shared_files]]\n\
-         path = {root:?}\n\
-         records = {records:?}\n"
-    );
-    let mut hosts = [Host::start(root, "a", &config)?, Host::start(root, "b", &config)?];
+    let mut hosts = [Host::with_shared_files(root, "a")?, Host::with_shared_files(root, "b")?];
     let volume = format!("file:{}", image.display());
     let source = hosts[SOURCE].nbd(&volume, &[])?;
     let destination = hosts[DESTINATION].nbd(&volume, &["--migrate"])?;
-    let connect = |export: &Export| Connection::open(&export.socket, &volume, RECOVERY_LIMIT);
-    let (mut old, mut new) = (connect(&source)?, connect(&destination)?.split()?);
+    let (mut old, mut new) = (source.connect()?, destination.connect()?.split()?);
 
     hosts[dead].gateway.kill9()?;
     new.0.send(Kind::Write, 1, 0, 4096, &[2; 4096])?;
@@ -35,7 +26,7 @@ fn give_up(dead: usize) -> Result<()> {
     })?;
     drop(new);
     // After this handshake, nebd has seen the first client go.
-    let mut reader = connect(&destination)?;
+    let mut reader = destination.connect()?;
     let mut read = || reader.succeed(Kind::Read, 0, 4096, &[]).map(|block| block[0]);
     if dead == SOURCE {
         assert_eq!(read()?, 1, "the export waits again");

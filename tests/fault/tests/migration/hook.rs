@@ -30,16 +30,8 @@ impl Libvirt {
         for name in ["root", "data"] {
             std::fs::File::create(dir.join(name))?.set_len(1 << 20)?;
         }
-        let records = dir.join("records");
-        std::fs::create_dir(&records)?;
-        let config = format!(
-            "mds = []\n\
-             file_roots = [{dir:?}]\n\
-             [[shared_files]]\n\
-             path = {dir:?}\n\
-             records = {records:?}\n"
-        );
-        let pair = [Self(Host::start(dir, "a", &config)?), Self(Host::start(dir, "b", &config)?)];
+        let pair =
+            [Self(Host::with_shared_files(dir, "a")?), Self(Host::with_shared_files(dir, "b")?)];
         pair.iter().try_for_each(|host| host.sh(DEFINE).map(drop))?;
         Ok(pair)
     }

@@ -206,8 +206,7 @@ fn a_guest_moves_into_the_cluster_gets_encrypted_and_leaves() -> anyhow::Result<
 fn the_old_name_takes_no_settings_and_its_guest_can_migrate() -> anyhow::Result<()> {
     let rig = with_cluster()?;
     let cluster = cluster(&rig);
-    cluster.create_volume("a", &EXPORT_BYTES.to_string())?;
-    let export = cluster.export("a", false)?;
+    let export = cluster.serve("a", &EXPORT_BYTES.to_string())?;
     let load = loaded(&export)?;
     moves::run(&rig, "a b")?;
     let mut history = load.finish()?;

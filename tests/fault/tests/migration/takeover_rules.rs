@@ -5,14 +5,13 @@ use anyhow::{Result, ensure};
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::rounds::{rounds, seed};
 use spline_harness::{Cluster, Export, Host, wait_until};
 
 const VOLUME: &str = "disk";
 const MIGRATE: &[&str] = &["--migrate"];
-/// ESHUTDOWN: the session is over.
-const FENCED: u32 = 108;
 /// Requests after which a workload counts as served.
 const SOME: u64 = 100;
 
@@ -21,10 +20,6 @@ fn start() -> Result<(Cluster, [Host; 2])> {
     cluster.create_volume(VOLUME, "1G")?;
     let hosts = [Host::of(&cluster, "a", "")?, Host::of(&cluster, "b", "")?];
     Ok((cluster, hosts))
-}
-
-fn connect(export: &Export) -> Result<Connection> {
-    Connection::open(&export.socket, VOLUME, RECOVERY_LIMIT)
 }
 
 /// Fills a block behind those of the workloads. Returns the error number.
@@ -46,13 +41,13 @@ fn ensure_refused(host: &Host, why: &str) -> Result<()> {
 fn a_destination_reads_until_it_takes_over() -> Result<()> {
     let (_cluster, [mut a, mut b]) = start()?;
     let source = a.nbd(VOLUME, &[])?;
-    let mut old = connect(&source)?;
+    let mut old = source.connect()?;
     ensure_refused(&b, "open on another gateway")?;
 
     // A first migration fails.
     b.nbd(VOLUME, MIGRATE)?.nebd.terminate(RECOVERY_LIMIT)?;
     let destination = b.nbd(VOLUME, MIGRATE)?;
-    let mut new = connect(&destination)?;
+    let mut new = destination.connect()?;
     ensure_refused(&b, "destination of a migration")?;
     for step in 1..=5 {
         match step {
@@ -68,7 +63,7 @@ fn a_destination_reads_until_it_takes_over() -> Result<()> {
 
     let take_over = |host: &Host| host.spline(&["export", "take-over", VOLUME]);
     assert_eq!(take_over(&b)?["taken"], true);
-    assert_eq!(write(&mut old, 6)?, FENCED);
+    assert_eq!(write(&mut old, 6)?, ESHUTDOWN);
     assert_eq!(take_over(&b)?["taken"], false);
     assert!(take_over(&a).is_err(), "the source must not take the volume back");
     assert_eq!((read(&mut new)?, write(&mut new, 7)?, read(&mut new)?), (5, 0, 7));
@@ -82,14 +77,14 @@ fn a_late_first_write_does_not_take_the_volume_from_a_third_host() -> Result<()>
     let (cluster, [a, b]) = start()?;
     let _source = a.nbd(VOLUME, &[])?;
     let destination = b.nbd(VOLUME, MIGRATE)?;
-    let mut late = connect(&destination)?;
+    let mut late = destination.connect()?;
     b.gateway.stop()?;
     let late = std::thread::spawn(move || write(&mut late, 1));
     let third = Export::start_by_force(cluster.dir(), &cluster.gateway_socket(), VOLUME)?;
-    let mut newest = connect(&third)?;
+    let mut newest = third.connect()?;
     assert_eq!(write(&mut newest, 2)?, 0);
     b.gateway.cont()?;
-    assert_eq!(late.join().expect("no panic")?, FENCED);
+    assert_eq!(late.join().expect("no panic")?, ESHUTDOWN);
     assert_eq!((read(&mut newest)?, write(&mut newest, 3)?), (2, 0));
     Ok(())
 }
@@ -100,10 +95,10 @@ fn a_late_first_write_does_not_take_the_volume_from_a_third_host() -> Result<()>
 fn an_interrupted_takeover_is_finished() -> Result<()> {
     let (cluster, [a, mut b]) = start()?;
     let source = a.nbd(VOLUME, &[])?;
-    let mut old = connect(&source)?;
+    let mut old = source.connect()?;
     assert_eq!(write(&mut old, 1)?, 0);
     let destination = b.nbd(VOLUME, MIGRATE)?;
-    let mut new = connect(&destination)?;
+    let mut new = destination.connect()?;
     cluster.chunkservers.iter().try_for_each(|server| server.stop())?;
     let first = std::thread::spawn(move || write(&mut new, 2));
     wait_until("the session to be b's", RECOVERY_LIMIT, || {
@@ -113,7 +108,7 @@ fn an_interrupted_takeover_is_finished() -> Result<()> {
     b.restart()?;
     cluster.chunkservers.iter().try_for_each(|server| server.cont())?;
     assert_eq!(first.join().expect("no panic")?, 0);
-    assert_eq!((write(&mut old, 3)?, read(&mut connect(&destination)?)?), (FENCED, 2));
+    assert_eq!((write(&mut old, 3)?, read(&mut destination.connect()?)?), (ESHUTDOWN, 2));
     Ok(())
 }
 
@@ -131,12 +126,12 @@ fn no_write_is_lost_there_and_back() -> Result<()> {
     for round in 0..rounds(2) {
         let seed = seed.wrapping_add(round as u64);
         let mut vhost = hosts[1].vhost(VOLUME, MIGRATE)?;
-        let mut old = connect(&nbd)?;
+        let mut old = nbd.connect()?;
         load.wait_for_progress(SOME)?;
         let guest = GuestLoad::start(&vhost.socket, load.finish()?, seed);
         disturb(&mut hosts, round)?;
         guest.wait_for_progress(SOME)?;
-        assert_eq!(write(&mut old, 1)?, FENCED, "two writers: round={round}");
+        assert_eq!(write(&mut old, 1)?, ESHUTDOWN, "two writers: round={round}");
 
         nbd.nebd.terminate(RECOVERY_LIMIT)?;
         nbd = hosts[0].nbd(VOLUME, MIGRATE)?;

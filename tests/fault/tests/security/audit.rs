@@ -10,16 +10,13 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-fn spline(cluster: &Cluster, line: &str) -> Result<Value> {
-    cluster.spline(&line.split(' ').collect::<Vec<_>>())
-}
-
 /// Outcome, action and details of each entry that matches.
 fn log(cluster: &Cluster, filter: &str) -> Result<Vec<String>> {
     let line = |entry: &Value| {
         ["outcome", "action", "details"].map(|key| entry[key].as_str().unwrap_or("?")).join(" ")
     };
-    Ok(spline(cluster, &format!("audit {filter}"))?
+    Ok(cluster
+        .run(&format!("audit {filter}"))?
         .as_array()
         .context("no list")?
         .iter()
@@ -60,10 +57,10 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
         "snapshot create a@x",
         "cluster scrub a --no-wait",
     ] {
-        spline(&cluster, line)?;
+        cluster.run(line)?;
     }
     for line in ["volume create a 2M", "backup store add s s3://id:hunter2@bucket"] {
-        ensure!(spline(&cluster, line).is_err(), "{line}");
+        ensure!(cluster.run(line).is_err(), "{line}");
     }
     let all = [
         "ok volume.create name=a size_bytes=1048576",
@@ -74,7 +71,7 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
     assert_eq!(log(&cluster, "a --since 1h")?, all);
     assert_eq!(log(&cluster, "a --failed")?, all[3..]);
     assert_eq!(log(&cluster, "--action snapshot")?, all[1..2]);
-    let page = spline(&cluster, "audit a -n 2")?;
+    let page = cluster.run("audit a -n 2")?;
     assert_eq!(log(&cluster, &format!("a --before {}", page[0]["number"]))?, all[..2]);
     assert_eq!(log(&cluster, &format!("a --after {}", page[0]["number"]))?, all[3..]);
     ensure!(
@@ -88,7 +85,7 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
     let journal = cluster.mds.log()?;
     ensure!(
         journal.contains("store.add")
-            && !(journal + &spline(&cluster, "audit")?.to_string()).contains("hunter2")
+            && !(journal + &cluster.run("audit")?.to_string()).contains("hunter2")
     );
 
     open_by_force(&cluster)?;
@@ -101,7 +98,7 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
     );
     assert_eq!(log(&cluster, "missing")?.len(), 30);
 
-    spline(&cluster, "snapshot schedule a every 1s keep 1 last")?;
+    cluster.run("snapshot schedule a every 1s keep 1 last")?;
     wait_until("the schedule's entry", LIMIT, || {
         Ok(log(&cluster, "--user (schedule)")?
             .iter()
@@ -113,14 +110,13 @@ fn each_call_is_on_record_once_with_its_outcome() -> Result<()> {
 #[test]
 fn the_log_outlasts_its_leader_and_comes_back_with_a_backup() -> Result<()> {
     let mut cluster = Cluster::start_as(&Shape { copysets: Some(1), ..Shape::default() })?;
-    spline(&cluster, "volume create a 1M")?;
-    spline(&cluster, "volume rm a --yes")?;
+    cluster.run("volume create a 1M")?;
+    cluster.run("volume rm a --yes")?;
     let file = cluster.dir().join("today");
-    spline(&cluster, &format!("mds backup {}", file.display()))?;
-    let before = spline(&cluster, "audit a")?;
+    cluster.run(&format!("mds backup {}", file.display()))?;
+    let before = cluster.run("audit a")?;
     assert_eq!(before[1]["action"], "volume.delete");
-    let now =
-        |cluster: &Cluster| wait_until("the log", LIMIT, || spline(cluster, "audit a").map(Some));
+    let now = |cluster: &Cluster| wait_until("the log", LIMIT, || cluster.run("audit a").map(Some));
 
     cluster.grow_metadata(3)?;
     cluster.mds.kill9()?;

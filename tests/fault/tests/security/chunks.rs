@@ -312,7 +312,7 @@ fn backup_is_read(Fixture { cluster, keys }: &Fixture) -> Result<()> {
     let _worker = cluster.start_worker(&keys.join(cluster, "backups", "worker")?)?;
     let io = |volume, kind, data: &[u8]| {
         let export = cluster.export(volume, false)?;
-        nbd::Connection::open(&export.socket, volume, RECOVERY_LIMIT)?.succeed(kind, 0, 4096, data)
+        export.connect()?.succeed(kind, 0, 4096, data)
     };
     cluster.create_volume("small", "16M")?;
     io("small", nbd::Kind::Write, &[7; 4096])?;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use spline_fault::history::History;
 use spline_fault::operator::{insist, list, stop};
 use spline_fault::tls_cluster::{self, Keys};
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
+use spline_fault::workload::{BLOCKS, EXPORT_BYTES, Workload, verify};
 use spline_foreign::{HIDDEN, INTRUDER, Target};
 use spline_harness::{Cluster, Export, Host, nbd, ports, seed};
 use spline_trust::{Role, Trust};
@@ -152,7 +152,7 @@ fn foreign_volumes(fixture: &Fixture) -> Result<Vec<Target>> {
 
     // Only the copysets of its segments serve a public image.
     let mut image = fixture.cluster.export("public/image", false)?;
-    let mut disk = nbd::Connection::open(&image.socket, &image.volume, RECOVERY_LIMIT)?;
+    let mut disk = image.connect()?;
     disk.succeed(nbd::Kind::Write, 0, 512, &[7; 512])?;
     disk.close()?;
     stop(&mut image.nebd)?;

@@ -30,7 +30,7 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
     fixture.run("backup sweep")?;
     fixture.says("backup store rm local", 5, "lazy")?;
     let export = fixture.cluster.export("lazy", false)?;
-    let mut client = volume_io::connect(&export)?;
+    let mut client = export.connect()?;
     model.write(&mut client, 512, 512)?;
     model.check(&mut client, 0, MIB)?;
 
@@ -80,12 +80,13 @@ fn worker_in(cluster: &Cluster, host: &Path, listen: SocketAddr) -> anyhow::Resu
 #[test]
 fn a_worker_that_sees_another_directory_gets_no_work_for_the_store() -> anyhow::Result<()> {
     let cluster = volume_io::start()?;
-    let run = |line: &str| cluster.spline(&line.split(' ').collect::<Vec<_>>());
     let [right, wrong] = ["right", "wrong"].map(|host| cluster.dir().join(host));
     let listen = spline_harness::ports::free(2)?;
     let _workers =
         [worker_in(&cluster, &right, listen[0])?, worker_in(&cluster, &wrong, listen[1])?];
-    wait_until("both workers", RECOVERY_LIMIT, || Ok(run("task ls")?["workers"].get(1).map(drop)))?;
+    wait_until("both workers", RECOVERY_LIMIT, || {
+        Ok(cluster.run("task ls")?["workers"].get(1).map(drop))
+    })?;
 
     let add_store = || -> anyhow::Result<()> {
         let add = ["backup", "store", "add", "local", "/proc/self/cwd/store"];
@@ -102,19 +103,19 @@ fn a_worker_that_sees_another_directory_gets_no_work_for_the_store() -> anyhow::
 
     let model = Model::create(&cluster, "vm", MIB, &[(0, 4096)])?;
     for count in 1..=2 {
-        let id = id_of(&run("backup create vm")?)?;
-        ensure!(run("backup ls")?.as_array().map(Vec::len) == Some(count));
-        run(&format!("backup restore {id} lazy{count} --lazy"))?;
+        let id = id_of(&cluster.run("backup create vm")?)?;
+        ensure!(cluster.run("backup ls")?.as_array().map(Vec::len) == Some(count));
+        cluster.run(&format!("backup restore {id} lazy{count} --lazy"))?;
         model.ensure_in(&cluster, &format!("lazy{count}"))?;
     }
     ensure!(objects(&wrong.join("store"), "")?.is_empty());
-    let warnings = run("cluster status")?["warnings"].to_string();
+    let warnings = cluster.run("cluster status")?["warnings"].to_string();
     ensure!(!warnings.contains("store_differs"), "a store on one host is in order: {warnings}");
 
     let other_marker = "spline-store 1\n000000000000000000000000000000ab\n";
     std::fs::write(wrong.join("store/spline1/store.id"), other_marker)?;
     wait_until("the status to name the worker", RECOVERY_LIMIT, || {
-        let warnings = run("cluster status")?["warnings"].to_string();
+        let warnings = cluster.run("cluster status")?["warnings"].to_string();
         let is_named = warnings.contains(&listen[1].to_string());
         Ok((is_named && warnings.contains("store_differs")).then_some(()))
     })
@@ -177,7 +178,7 @@ fn damage_is_found_and_never_read_and_the_next_backup_is_sound() -> anyhow::Resu
     std::fs::write(first_eighth, bytes)?;
 
     let export = fixture.cluster.export("hurt", false)?;
-    let mut client = volume_io::connect(&export)?;
+    let mut client = export.connect()?;
     ensure!(client.call(Kind::Read, 0, 4096, &[])?.0 == errno::EIO);
     ensure!(fixture.run("backup ls vm")?[0]["damaged_objects"] == 1);
     fixture.says(&format!("backup verify {first}"), 1, "objects=1")?;

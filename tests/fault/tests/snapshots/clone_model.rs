@@ -71,7 +71,7 @@ struct OpenVolume {
 impl OpenVolume {
     fn new(cluster: &Cluster, model: Model) -> anyhow::Result<Self> {
         let export = cluster.export(&model.name, false)?;
-        let client = volume_io::connect(&export)?;
+        let client = export.connect()?;
         ensure!(
             client.size() == model.size,
             "{}: size={} expected={}",

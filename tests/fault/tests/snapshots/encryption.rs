@@ -84,7 +84,7 @@ fn a_host_without_the_right_key_is_refused_and_fences_nobody() -> Result<()> {
     let cluster = volume_io::start()?.encrypted()?;
     let mut model = Model::create(&cluster, "disk", MIB, &[(0, MIB)])?;
     let export = cluster.export("disk", false)?;
-    let mut client = volume_io::connect(&export)?;
+    let mut client = export.connect()?;
 
     let keys = cluster.dir().join("other-keys");
     fs::create_dir(&keys)?;
@@ -103,7 +103,7 @@ fn a_host_without_the_right_key_is_refused_and_fences_nobody() -> Result<()> {
     // With the key, it is the destination of a live migration.
     fs::copy(cluster.key_dir().join("main.key"), keys.join("main.key"))?;
     let destination = host.nbd("disk", &["--migrate"])?;
-    let mut moved = volume_io::connect(&destination)?;
+    let mut moved = destination.connect()?;
     model.check(&mut moved, 0, MIB)?;
     model.write(&mut moved, 100, 1000)?;
     ensure!(client.call(Kind::Write, 0, 512, &[0; 512])?.0 != 0, "the source is not fenced");
@@ -115,7 +115,7 @@ fn a_guest_whose_gateway_has_lost_the_key_counts_as_waiting() -> Result<()> {
     let mut cluster = volume_io::start()?.encrypted()?;
     let model = Model::create(&cluster, "disk", MIB, &[(0, MIB)])?;
     let export = cluster.export("disk", false)?;
-    let mut client = volume_io::connect(&export)?;
+    let mut client = export.connect()?;
 
     let (key, away) = (cluster.key_dir().join("main.key"), cluster.dir().join("away"));
     fs::rename(&key, &away)?;
@@ -165,7 +165,7 @@ fn a_found_snapshot_of_a_deleted_volume_can_be_declared_plain() -> Result<()> {
 
     // The size of a volume that was found is rounded up.
     let export = cluster.export("c", true)?;
-    model.check(&mut volume_io::connect(&export)?, 0, MIB)
+    model.check(&mut export.connect()?, 0, MIB)
 }
 
 #[test]

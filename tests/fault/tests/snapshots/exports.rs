@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use spline_fault::broken::{build, go_on, reached};
 use spline_fault::operator::list;
-use spline_fault::volume_io::{self, connect};
+use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::vhost::DeviceOptions;
@@ -42,9 +42,8 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
     rand::fill(&mut image[at..at + 131_072]);
     let file = cluster.dir().join("image");
     std::fs::write(&file, &image)?;
-    cluster.create_volume("vm1", "20M")?;
-    let volume = cluster.export("vm1", false)?;
-    let mut writer = connect(&volume)?;
+    let volume = cluster.serve("vm1", "20M")?;
+    let mut writer = volume.connect()?;
     writer.succeed(Kind::Write, at as u64, 131_072, &image[at..at + 131_072])?;
     cluster.spline(&["snapshot", "create", "vm1@a"])?;
     writer.succeed(Kind::Trim, 0, 20 << 20, &[])?;
@@ -70,7 +69,7 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
             .args(["compare", "-f", "raw", "-F", "raw", &uri])
             .args([&file])
             .run()?;
-        ensure!(connect(export)?.call(Kind::Write, 0, 512, &[3; 512])?.0 == errno::EPERM);
+        ensure!(export.connect()?.call(Kind::Write, 0, 512, &[3; 512])?.0 == errno::EPERM);
     }
 
     let guests = VhostExport::start(
@@ -104,7 +103,7 @@ fn an_export_keeps_its_snapshot_whatever_becomes_of_the_name() -> anyhow::Result
         Cluster::start_as(&Shape { copysets: Some(3), ..Shape::default() })?.upgraded()?;
     cut(&cluster)?;
     let export = cluster.export("vm1@a", false)?;
-    let mut client = connect(&export)?;
+    let mut client = export.connect()?;
     cluster.spline(&["snapshot", "rename", "vm1@a", "old"])?;
     cluster.spline(&["snapshot", "create", "vm1@a"])?;
     let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), "vm1@a")?;
@@ -131,7 +130,7 @@ fn an_export_that_has_lost_its_snapshot_fails() -> anyhow::Result<()> {
     let cluster = Cluster::start_as(&shape)?.upgraded()?;
     cut(&cluster)?;
     let export = cluster.export("vm1@a", false)?;
-    let mut client = connect(&export)?;
+    let mut client = export.connect()?;
     cluster.wire().cut();
     cluster.spline(&["snapshot", "rm", "vm1@a"])?;
     cluster.spline(&["snapshot", "create", "vm1@a"])?;
@@ -168,7 +167,7 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
     const CUT_PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
     let mut rig = Rig::Cluster(Box::new(volume_io::start()?));
     let export = rig.serve("vm1", 1 << 20)?;
-    let mut client = connect(&export)?;
+    let mut client = export.connect()?;
 
     for (name, fails) in [("vm1@done", false), ("vm1@failed", true)] {
         let dir = tempdir()?;
@@ -207,12 +206,12 @@ fn a_gateway_that_has_lost_a_clone_reads_nothing_stale() -> anyhow::Result<()> {
     cut(&cluster)?;
     cluster.spline(&["clone", "vm1@a", "vm2"])?;
     let (export, (_gateway, socket)) = (cluster.export("vm2", false)?, cluster.second_gateway()?);
-    let mut old = connect(&export)?;
+    let mut old = export.connect()?;
     cluster.wire().cut();
     std::thread::scope(|scope| {
         let taking = scope.spawn(|| {
             let export = Export::start_by_force(cluster.dir(), &socket, "vm2")?;
-            write(&mut connect(&export)?, 3).map(|()| export)
+            write(&mut export.connect()?, 3).map(|()| export)
         });
         // Keeps its cache of covers fresh.
         while !taking.is_finished() && read(&mut old).is_ok() {}

@@ -132,9 +132,7 @@ impl<'a> Guest<'a> {
     fn stop(mut self, site: &Site, volume: &str) -> Result<()> {
         self.connection.close()?;
         self.export.nebd.terminate(LIMIT)?;
-        spline_harness::wait_until("the session to end", LIMIT, || {
-            Ok(site.run(&format!("volume info {volume}"))?["session"].is_null().then_some(()))
-        })
+        site.cluster.wait_until_closed(volume)
     }
 }
 

@@ -2,7 +2,7 @@
 //! catalogue.
 
 use anyhow::{Context, ensure};
-use spline_fault::volume_io::{close, connect, content, start, write};
+use spline_fault::volume_io::{close, content, start, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, tool, wait_until};
@@ -50,11 +50,11 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     cluster.spline(&["snapshot", "rm", "disk@dead"])?;
     // Only snapshots have the chunk from now on.
     let disk = cluster.export("disk", false)?;
-    connect(&disk)?.succeed(Kind::Trim, 0, SIZE as u32, &[])?;
+    disk.connect()?.succeed(Kind::Trim, 0, SIZE as u32, &[])?;
     close(&cluster, disk)?;
     cluster.spline(&["clone", "disk@new", "open"])?;
     let open = cluster.export("open", false)?;
-    connect(&open)?.succeed(Kind::Write, 0, 4096, &[4; 4096])?;
+    open.connect()?.succeed(Kind::Write, 0, 4096, &[4; 4096])?;
     let closed = cluster.spline(&["clone", "disk@old", "closed"])?["volume"]["id"].clone();
     write(&cluster, "closed", 0, &[5; 4096])?;
     // Its parent has no segment where it is written, and nobody reads or writes that parent after
@@ -77,19 +77,19 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     has_snapshots(&cluster, &["old", "found-3"])?;
     reads(&cluster, "disk@found-3", 3, 3)?;
     cluster.spline(&["snapshot", "create", "open@after"])?;
-    connect(&open)?.succeed(Kind::Write, 0, 4096, &[6; 4096])?;
+    open.connect()?.succeed(Kind::Write, 0, 4096, &[6; 4096])?;
     reads(&cluster, "open@after", 4, 3)?;
     let lost = cluster.export(&format!("found-{closed}"), true)?;
-    ensure!(connect(&lost)?.succeed(Kind::Read, 0, 4096, &[])? == [5; 4096]);
+    ensure!(lost.connect()?.succeed(Kind::Read, 0, 4096, &[])? == [5; 4096]);
     for offset in [4096, 16 << 20] {
-        let mut guest = connect(&lost)?;
+        let mut guest = lost.connect()?;
         ensure!(guest.succeed(Kind::Read, offset, 4096, &[]).is_err(), "offset={offset}");
         guest.succeed(Kind::Read, 0, 4096, &[])?;
     }
     close(&cluster, lost)?;
     let lost = cluster.export(&format!("found-{beside}"), true)?;
     ensure!(
-        connect(&lost)?.succeed(Kind::Read, 0, 4096, &[]).is_err(),
+        lost.connect()?.succeed(Kind::Read, 0, 4096, &[]).is_err(),
         "zeros in place of the parent"
     );
     close(&cluster, lost)?;
@@ -111,7 +111,7 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     let beside = cluster.export("beside", true)?;
     for (offset, byte) in [(0, 7), (1 << 30, 8)] {
         ensure!(
-            connect(&beside)?.succeed(Kind::Read, offset, 4096, &[])? == [byte; 4096],
+            beside.connect()?.succeed(Kind::Read, offset, 4096, &[])? == [byte; 4096],
             "offset={offset}"
         );
     }

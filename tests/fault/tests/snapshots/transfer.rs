@@ -79,7 +79,7 @@ fn files(sh: &Shell) -> anyhow::Result<()> {
 
     sh.json("snap create vm1@a")?;
     let export = sh.0.export("vm1", false)?;
-    volume_io::connect(&export)?.succeed(Kind::Write, 0, 5, b"guest")?;
+    export.connect()?.succeed(Kind::Write, 0, 5, b"guest")?;
     assert_eq!(sh.json("volume save vm1 out")?["data_bytes"], (2 << 20) + 4096 + 512);
     volume_io::close(&sh.0, export)?;
 

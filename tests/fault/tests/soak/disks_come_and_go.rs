@@ -25,21 +25,10 @@ const ZONES: u64 = 16;
 /// One run of fio over a volume of 4 GiB. Each `pass` has its own pattern, so that a lost write is
 /// noticed. With `randwrite` it writes and then verifies, with `randread` it only verifies.
 fn fio(export: &Export, mode: &str, pass: u32) -> anyhow::Result<()> {
-    let report = Tool::new("fio")
+    let report = Tool::fio(&export.uri())
         .within(export.socket.parent().context("a directory")?)
-        .args([
-            "--output-format=json",
-            "--ioengine=nbd",
-            "--thread",
-            "--name=job",
-            "--group_reporting",
-        ])
         .args(["--bs=32k", "--offset_increment=256M", "--verify=pattern", "--verify_fatal=1"])
-        .args([
-            format!("--uri={}", export.uri()),
-            format!("--rw={mode}"),
-            format!("--verify_pattern=0xa5{pass:06x}%o"),
-        ])
+        .args([format!("--rw={mode}"), format!("--verify_pattern=0xa5{pass:06x}%o")])
         .args([format!("--size={ZONE_BYTES}"), format!("--numjobs={ZONES}")])
         .json()?;
     let job = &report["jobs"][0];

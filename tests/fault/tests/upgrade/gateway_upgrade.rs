@@ -6,7 +6,7 @@ use spline_fault::block;
 use spline_fault::broken::{build, go_on, reached};
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Process, Rig, Shape, Stalls, binaries, rounds, wait_until};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -93,21 +93,12 @@ fn a_file_is_handed_over() {
 /// Writes that chunkservers refused because of their epoch.
 const REFUSED: &str = "spline_chunkserver_requests_total{op=\"write\",outcome=\"fenced\"}";
 
-fn write(client: &mut Connection, version: u64) -> anyhow::Result<()> {
-    client.succeed(Kind::Write, 0, block::BYTES as u32, &block::fill(0, version)).map(drop)
-}
-
-fn read(client: &mut Connection) -> anyhow::Result<u64> {
-    let data = client.succeed(Kind::Read, 0, block::BYTES as u32, &[])?;
-    block::read(0, &data).map_err(anyhow::Error::msg)
-}
-
 /// A write of the old process is held in the network. The new process repeats it, and a newer write
 /// to the same block is answered. Then the held write arrives, although its process has ended.
 fn a_write_comes_late(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
-    write(&mut client, 1)?;
+    let mut client = export.connect()?;
+    block::store(&mut client, 0, 1)?;
     let (mut sender, mut receiver) = client.split()?;
     let Rig::Cluster(cluster) = &rig else { unreachable!("a cluster") };
     cluster.hold().arm(&block::fill(0, 2)[..256]);
@@ -116,17 +107,17 @@ fn a_write_comes_late(mut rig: Rig) -> anyhow::Result<()> {
     rig.upgrade(None)?;
     let answer = receiver.reply()?.context("connection ended")?;
     ensure!((answer.errno, answer.cookie) == (0, 7), "{answer:?}");
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
-    write(&mut client, 3)?;
+    let mut client = export.connect()?;
+    block::store(&mut client, 0, 3)?;
     let Rig::Cluster(cluster) = &mut rig else { unreachable!("a cluster") };
     let refused = cluster.metric_of_all(REFUSED);
     cluster.hold().release();
     wait_until("the late write to be refused", RECOVERY_LIMIT, || {
         Ok((cluster.metric_of_all(REFUSED) > refused).then_some(()))
     })?;
-    ensure!(read(&mut client)? == 3);
+    ensure!(block::load(&mut client, 0)? == 3);
     cluster.chunkservers.iter_mut().try_for_each(Process::restart)?;
-    ensure!(read(&mut client)? == 3);
+    ensure!(block::load(&mut client, 0)? == 3);
     Ok(())
 }
 

@@ -134,7 +134,7 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
         let found = block_bytes(&cluster, name)?;
         ensure!(found == block.parse::<u64>()?, "volume={name} block={found} expected={block}");
         let export = cluster.export(name, false)?;
-        let mut client = Connection::open(&export.socket, name, cluster::START_LIMIT)?;
+        let mut client = export.connect()?;
         ensure!(
             client.size() == bytes.parse::<u64>()?,
             "volume={name} size={} expected={bytes}",
@@ -174,7 +174,7 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
 fn can_be_cut(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     const BYTES: u32 = 1 << 20;
     let (export, snapshot) = (cluster.export(name, false)?, format!("{name}@old"));
-    let mut client = Connection::open(&export.socket, name, cluster::START_LIMIT)?;
+    let mut client = export.connect()?;
     let before = client.succeed(Kind::Read, 0, BYTES, &[])?;
     cluster.spline(&["snapshot", "create", &snapshot])?;
     client.succeed(Kind::Write, 0, block::BYTES as u32, &block::fill(0, 9))?;
@@ -343,15 +343,14 @@ fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> 
         "volume create new 1M --label a=b",
         "cluster set trash_time=1d",
     ];
-    let run = |cluster: &Cluster, line: &str| cluster.spline(&Vec::from_iter(line.split(' ')));
     for line in of_level_5 {
-        let said = format!("{:#}", run(&cluster, line).expect_err(line));
+        let said = format!("{:#}", cluster.run(line).expect_err(line));
         ensure!(said.contains("spline cluster upgrade"), "{said}");
     }
-    ensure!(run(&cluster, "df")?[0]["name"] == "default");
+    ensure!(cluster.run("df")?[0]["name"] == "default");
 
     let cluster = cluster.upgraded()?;
-    of_level_5.iter().try_for_each(|line| run(&cluster, line).map(drop))?;
+    of_level_5.iter().try_for_each(|line| cluster.run(line).map(drop))?;
     let schedules = cluster.spline(&["snapshot", "schedule"])?;
     ensure!(
         schedules[0]["rule"] == "every day at 03:00 keep 2 daily" && schedules[0]["stale"] == false

@@ -112,8 +112,7 @@ fn survive(
 
 fn survive_in_turn(faults: [(&'static str, Fault); 4]) {
     let mut cluster = Cluster::start().expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let mut export = cluster.export("disk", false).expect("export");
+    let mut export = cluster.serve("disk", "1G").expect("export");
     let (mut history, mut stalls) = (History::new(BLOCKS), Stalls::default());
     let mut seed = 0;
     for round in 1..=rounds(1) {

@@ -3,7 +3,7 @@
 
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::{Cluster, Shape, wait_until};
 
 /// Any block works.
@@ -13,24 +13,19 @@ const BLOCK: u64 = 5;
 const DEAD: &str = "spline_chunkserver_fenced_total";
 
 fn write(client: &mut Connection, version: u64) {
-    let data = block::fill(BLOCK, version);
-    client
-        .succeed(Kind::Write, BLOCK * data.len() as u64, data.len() as u32, &data)
-        .expect("writes");
+    block::store(client, BLOCK, version).expect("writes");
 }
 
 fn read(client: &mut Connection) -> u64 {
-    let data = client.succeed(Kind::Read, BLOCK * block::BYTES as u64, block::BYTES as u32, &[]);
-    block::read(BLOCK, &data.expect("reads")).expect("a whole block")
+    block::load(client, BLOCK).expect("a whole block")
 }
 
 #[test]
 fn a_first_attempt_does_not_land_after_a_newer_write() {
     let mut cluster =
         Cluster::start_as(&Shape { proxied: true, ..Shape::default() }).expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let export = cluster.export("disk", false).expect("export");
-    let mut client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let export = cluster.serve("disk", "1G").expect("export");
+    let mut client = export.connect().expect("connects");
     write(&mut client, 1);
     let dead = cluster.metric_of_all(DEAD);
 

@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
-use spline_fault::volume_io::{close, connect, content, write};
+use spline_fault::volume_io::{close, content, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Shape, wait_until};
@@ -37,7 +37,7 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
 
     cluster.spline(&["clone", "disk@b", "clone"])?;
     let (mut clone, export) = (contents[1].1.clone(), cluster.export("clone", false)?);
-    let mut guest = connect(&export)?;
+    let mut guest = export.connect()?;
     guest.succeed(Kind::Trim, 8192, 8192, &[])?;
     clone[8192..16_384].fill(0);
 

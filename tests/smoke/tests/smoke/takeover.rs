@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{Cluster, Export, Host, metrics, ports, wait_until};
 use std::net::SocketAddr;
@@ -11,8 +12,6 @@ use std::net::SocketAddr;
 const BLOCK: u64 = 4096;
 const CHUNK: u64 = 16 << 20;
 const GIB: u64 = 1 << 30;
-/// The session is over.
-const ESHUTDOWN: u32 = 108;
 
 /// An export and its client.
 struct Disk {
@@ -22,10 +21,7 @@ struct Disk {
 
 impl Disk {
     fn of(export: Export) -> Result<Self> {
-        Ok(Self {
-            client: Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?,
-            export,
-        })
+        Ok(Self { client: export.connect()?, export })
     }
 
     fn write(&mut self, at: u64, byte: u8) -> Result<()> {
@@ -75,7 +71,7 @@ impl Fixture {
     }
 
     fn run(&self, line: &str) -> Result<Value> {
-        self.cluster.spline(&line.split(' ').collect::<Vec<_>>())
+        self.cluster.run(line)
     }
 
     fn source(&self, volume: &str) -> Result<Disk> {
@@ -103,7 +99,7 @@ impl Fixture {
         self.run("volume resize vm 3G")?;
         self.run("volume set vm iops=5000")?;
         waiting.client = wait_until("the new size and limit", RECOVERY_LIMIT, || {
-            let client = Connection::open(&waiting.export.socket, "vm", RECOVERY_LIMIT)?;
+            let client = waiting.export.connect()?;
             let limit = metrics::sum(self.metrics, "spline_gateway_volume_iops_limit")? as u64;
             Ok(((client.size(), limit) == (3 * GIB, 5000)).then_some(client))
         })?;

@@ -5,11 +5,10 @@
 use anyhow::Context;
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::{Cluster, Export, Process, Shape, wait_until};
 
-/// ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 /// Writes that chunkservers refused because of their epoch.
 const REFUSED: &str = "spline_chunkserver_requests_total{op=\"write\",outcome=\"fenced\"}";
 /// Blocks in one chunk: the write to the first is held in the network, the write to the second is
@@ -23,13 +22,11 @@ fn offset(number: u64) -> u64 {
 }
 
 fn write(client: &mut Connection, number: u64, version: u64) {
-    let data = block::fill(number, version);
-    client.succeed(Kind::Write, offset(number), data.len() as u32, &data).expect("writes");
+    block::store(client, number, version).expect("writes");
 }
 
 fn read(client: &mut Connection, number: u64) -> u64 {
-    let data = client.succeed(Kind::Read, offset(number), block::BYTES as u32, &[]).expect("reads");
-    block::read(number, &data).expect("a whole block")
+    block::load(client, number).expect("a whole block")
 }
 
 fn send_write(sender: &mut Sender, number: u64, version: u64) {
@@ -61,8 +58,7 @@ impl Fixture {
     fn new() -> Self {
         let cluster =
             Cluster::start_as(&Shape { proxied: true, ..Shape::default() }).expect("cluster");
-        cluster.create_volume("disk", "1G").expect("volume");
-        let first = cluster.export("disk", false).expect("export");
+        let first = cluster.serve("disk", "1G").expect("export");
         let (other, other_socket) = cluster.second_gateway().expect("a second gateway");
         Self { cluster, first, _other: other, other_socket }
     }
@@ -71,7 +67,7 @@ impl Fixture {
 #[test]
 fn a_forced_open_fences_the_first_gateway() {
     let Fixture { mut cluster, first, _other, other_socket } = Fixture::new();
-    let mut old = Connection::open(&first.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut old = first.connect().expect("connects");
     [HELD, DELAYED, OTHER].into_iter().for_each(|number| write(&mut old, number, 1));
     let said = Export::refused(cluster.dir(), &other_socket, "disk").expect("is refused");
     assert!(said.contains("open on another gateway") && said.contains("--force"), "{said}");
@@ -87,7 +83,7 @@ fn a_forced_open_fences_the_first_gateway() {
 
     let second =
         Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
-    let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut new = second.connect().expect("connects");
     assert_eq!([HELD, DELAYED, OTHER].map(|number| read(&mut new, number)), [1, 1, 2]);
     [HELD, DELAYED].into_iter().for_each(|number| write(&mut new, number, 3));
 
@@ -119,14 +115,14 @@ fn a_forced_open_takes_the_volume_back() {
     let Fixture { cluster, first, _other, other_socket } = Fixture::new();
     let second =
         Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
-    let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut new = second.connect().expect("connects");
     write(&mut new, HELD, 1);
     drop(second);
     // At once, before the first gateway has renewed its lease: it still has links of its lost
     // session.
     let third = Export::start_by_force(cluster.dir(), &cluster.gateway_socket(), "disk")
         .expect("takes it back");
-    let mut newest = Connection::open(&third.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut newest = third.connect().expect("connects");
     assert_eq!(read(&mut newest, HELD), 1);
     write(&mut newest, HELD, 2);
     assert_eq!(read(&mut newest, HELD), 2);
@@ -136,7 +132,7 @@ fn a_forced_open_takes_the_volume_back() {
 #[test]
 fn waiting_writes_do_not_overwrite_those_of_another_gateway() {
     let Fixture { mut cluster, first, _other, other_socket } = Fixture::new();
-    let mut old = Connection::open(&first.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut old = first.connect().expect("connects");
     write(&mut old, HELD, 1);
     cluster.gateway.kill9().expect("dies");
     let (mut sender, receiver) = old.split().expect("splits");
@@ -146,20 +142,17 @@ fn waiting_writes_do_not_overwrite_those_of_another_gateway() {
     // one returns.
     let mut second =
         Export::start_by_force(cluster.dir(), &other_socket, "disk").expect("takes the volume");
-    let mut new = Connection::open(&second.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut new = second.connect().expect("connects");
     write(&mut new, HELD, 3);
     new.close().expect("closes");
     second.nebd.terminate(RECOVERY_LIMIT).expect("ends");
-    wait_until("the volume to be given back", RECOVERY_LIMIT, || {
-        Ok(cluster.spline(&["volume", "info", "disk"])?["session"].is_null().then_some(()))
-    })
-    .expect("is given back");
+    cluster.wait_until_closed("disk").expect("is given back");
 
     cluster.gateway.start().expect("starts");
     let (receiver, errors) = answers(receiver, 1).expect("the waiting client is answered");
     assert_eq!(errors, [ESHUTDOWN]);
     // New clients see the newest data. The old client can not continue.
-    let mut fresh = Connection::open(&first.socket, "disk", RECOVERY_LIMIT).expect("connects");
+    let mut fresh = first.connect().expect("connects");
     assert_eq!(read(&mut fresh, HELD), 3);
     write(&mut fresh, HELD, 4);
     send_write(&mut sender, HELD, 5);

@@ -13,8 +13,7 @@ const SILENCE: Duration = Duration::from_secs(4);
 #[test]
 fn two_of_three_chunkservers_stopped_make_writes_wait() {
     let cluster = Cluster::start().expect("cluster");
-    cluster.create_volume("disk", "1G").expect("volume");
-    let export = cluster.export("disk", false).expect("export");
+    let export = cluster.serve("disk", "1G").expect("export");
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
     workload.wait_for_progress(300).expect("progress before");
     let order = cluster.by_leadership().expect("leaders");

@@ -41,12 +41,10 @@ fn wait_until_said(process: &Process, what: &str, times: usize) -> anyhow::Resul
 
 fn guests_go_on() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
-    cluster.create_volume("disk", &EXPORT_BYTES.to_string())?;
-    let export = cluster.export("disk", false)?;
+    let export = cluster.serve("disk", &EXPORT_BYTES.to_string())?;
     let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
     workload.wait_for_progress(PROGRESS)?;
-    cluster.create_volume("new", "1G")?;
-    let new = cluster.export("new", false)?;
+    let new = cluster.serve("new", "1G")?;
     let mut guest = Connection::open(&new.socket, "new", READ_LIMIT)?;
     wait_until_said(&cluster.gateway, "new volume has its first segment volume=new", 0)?;
 

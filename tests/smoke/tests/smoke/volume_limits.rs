@@ -19,10 +19,6 @@ const BURST: u64 = 400;
 /// machine, but never less.
 const SHORTEST: Duration = Duration::from_millis(3500);
 
-fn connect(export: &Export) -> anyhow::Result<Connection> {
-    Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)
-}
-
 /// Sends [`BURST`] writes, each to a block of its own, without waiting for an answer.
 fn send_burst(client: Connection, fill: u8) -> anyhow::Result<Receiver> {
     let (mut sender, receiver) = client.split()?;
@@ -41,7 +37,7 @@ fn are_done(mut receiver: Receiver, fill: u8, export: &Export) -> anyhow::Result
         ensure!(reply.errno == 0 && open.remove(&reply.cookie), "{reply:?}");
     }
     // One request for all of them.
-    let found = connect(export)?.succeed(Kind::Read, 0, BURST as u32 * BLOCK, &[])?;
+    let found = export.connect()?.succeed(Kind::Read, 0, BURST as u32 * BLOCK, &[])?;
     let is_right = |(block, data): (usize, &[u8])| {
         data.iter().all(|byte| *byte == fill.wrapping_add(block as u8))
     };
@@ -70,7 +66,7 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     let mut rig = Rig::Cluster(Box::new(cluster));
     let Rig::Cluster(cluster) = &rig else { anyhow::bail!("a cluster") };
     allow_limits(cluster)?;
-    are_done(send_burst(connect(&export)?, 1)?, 1, &export)?;
+    are_done(send_burst(export.connect()?, 1)?, 1, &export)?;
 
     let set =
         cluster.spline(&["volume", "set", "disk", &format!("iops={IOPS}"), "bandwidth=500M"])?;
@@ -82,8 +78,8 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     let status = rig.gateway_status()?;
     ensure!(status["sessions"][0]["limits"] == set["limits"], "{status}");
     let started = Instant::now();
-    let waiting = send_burst(connect(&export)?, 2)?;
-    let mut neighbour = connect(&other)?;
+    let waiting = send_burst(export.connect()?, 2)?;
+    let mut neighbour = other.connect()?;
     for _ in 0..10 {
         neighbour.succeed(Kind::Write, 0, BLOCK, &[3; BLOCK as usize])?;
     }
@@ -91,7 +87,7 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     ensure!(started.elapsed() > SHORTEST, "{:?}", started.elapsed());
 
     // Each of these finds requests that are held.
-    let waiting = send_burst(connect(&export)?, 4)?;
+    let waiting = send_burst(export.connect()?, 4)?;
     rig.upgrade(None)?;
     rig.gateway_mut().kill9()?;
     rig.gateway_mut().start()?;
@@ -104,7 +100,7 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
         "volume", "create", "born", "1G", "--limit", "iops=500", "--limit", "burst=5s",
     ])?;
     ensure!(created["limits"]["iops"] == 500 && created["limits"]["burst_ms"] == 5000, "{created}");
-    are_done(send_burst(connect(&export)?, 5)?, 5, &export)
+    are_done(send_burst(export.connect()?, 5)?, 5, &export)
 }
 
 /// nebd has the file until the gateway learns of a limit, and then gives it back while its clients
@@ -117,8 +113,8 @@ fn a_lent_file_comes_back_when_it_gets_limits() -> anyhow::Result<()> {
         rig.gateway_status()?["sessions"][0]["lent_links"].as_u64().context("a session with links")
     };
     ensure!(lent(&rig)? == 1);
-    let client = connect(&export)?;
-    are_done(send_burst(connect(&export)?, 1)?, 1, &export)?;
+    let client = export.connect()?;
+    are_done(send_burst(export.connect()?, 1)?, 1, &export)?;
 
     let mut config = File::options().append(true).open(rig.dir().join("gateway.toml"))?;
     write!(config, "\n[[limit]]\nvolume = \"{}\"\niops = {IOPS}\n", export.volume)?;

@@ -8,7 +8,7 @@ use spline_harness::guest::Machine;
 use spline_harness::line::Line;
 use spline_harness::sites::SiteWorker;
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Guest, Shape, VhostExport, rounds, wait_calmly};
+use spline_harness::{Cluster, Guest, VhostExport, rounds, wait_calmly};
 use std::time::Duration;
 
 const VOLUMES: [&str; 2] = ["db", "log"];
@@ -28,16 +28,8 @@ struct Running {
 
 impl Site {
     fn start() -> Result<Self> {
-        let mds_config = "replicas = 1\n";
-        let shape = Shape {
-            chunkservers: Some(1),
-            copysets: Some(2),
-            lease: "3s",
-            mds_config,
-            ..Shape::default()
-        };
-        let cluster = Cluster::start_as(&shape)?.upgraded()?.with_certificate()?;
-        Ok(Self { worker: cluster.start_site_worker()?, cluster })
+        let (cluster, worker) = Cluster::start_site("")?;
+        Ok(Self { worker, cluster })
     }
 
     fn insist(&self, line: &str) -> Result<()> {

@@ -5,6 +5,7 @@ use super::load::Load;
 use anyhow::{Context, ensure};
 use spline_conformance::disk::nbd::NbdDisk;
 use spline_conformance::disk::virtio::GuestDisk;
+use spline_harness::binaries::INSTALLED;
 use spline_harness::{Machine, binaries, tool};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -13,20 +14,6 @@ use std::time::Duration;
 
 /// Time limit for a start or restart of a unit on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
-/// The programs that `make install` installs.
-pub(crate) const BINARIES: [&str; 11] = [
-    "spline",
-    "spline-mds",
-    "spline-chunkserver",
-    "spline-gateway",
-    "spline-nebd",
-    "spline-worker",
-    "spline-api",
-    "spline-nvme",
-    "spline-fileserver",
-    "spline-mount",
-    "spline-nbds",
-];
 pub(crate) const GATEWAY: &str = "spline-gateway.service";
 /// The unit of the guest's nebd.
 pub(crate) const NEBD: &str = "spline-nebd@vm.service";
@@ -57,7 +44,7 @@ pub(crate) fn repository() -> PathBuf {
 /// The directory of the binaries under test.
 pub(crate) fn bin_dir() -> anyhow::Result<PathBuf> {
     let mut binaries_dir = None;
-    for name in BINARIES {
+    for name in INSTALLED {
         binaries_dir = binaries::find(name)?.parent().map(Path::to_owned);
     }
     binaries_dir.context("a directory of binaries")

@@ -1,8 +1,9 @@
 //! `make install`: the installed files, the units according to systemd, and the permissions of
 //! users and sockets.
 
-use super::host::{self, BINARIES, GATEWAY, NEBD};
+use super::host::{self, GATEWAY, NEBD};
 use anyhow::{Context, ensure};
+use spline_harness::binaries::INSTALLED;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -38,7 +39,7 @@ fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else
     let root = tempfile::tempdir()?;
     host::make("install", root.path())?;
     let all = files(root.path())?;
-    for name in BINARIES {
+    for name in INSTALLED {
         ensure!(all.contains(&Path::new("usr/bin").join(name)), "{name} {all:?}");
     }
     ensure!(all.contains(Path::new("usr/share/spline/monitoring/alerts.yml")), "{all:?}");

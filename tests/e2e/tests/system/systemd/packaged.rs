@@ -1,8 +1,9 @@
 //! The life of the Debian package of `make deb` on a bare Debian: installed, upgraded under a
 //! running guest, removed, purged. Also the archive of `make dist`, with stand-ins for programs.
 
-use super::host::{self, BINARIES, GATEWAY, LIMIT, NEBD};
+use super::host::{self, GATEWAY, LIMIT, NEBD};
 use anyhow::{Context, ensure};
+use spline_harness::binaries::INSTALLED;
 use spline_harness::{Machine, binaries, tool};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -27,7 +28,7 @@ fn install(machine: &Machine, bin_dir: &Path) -> anyhow::Result<String> {
 
 /// Puts the binaries under test into `dir`, with a gateway of another version.
 fn another_version(dir: &Path) -> anyhow::Result<String> {
-    for name in BINARIES {
+    for name in INSTALLED {
         std::os::unix::fs::symlink(binaries::find(name)?, dir.join(name))?;
     }
     let gateway = dir.join("spline-gateway");
@@ -69,7 +70,7 @@ const ARCHIVE: &str = r#"
 fn the_archive_installs_what_make_installs_and_keeps_the_configuration() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let mut bash = Command::new("bash");
-    bash.args(["-euxo", "pipefail", "-c", ARCHIVE, "bash"]).arg(host::repository()).args(BINARIES);
+    bash.args(["-euxo", "pipefail", "-c", ARCHIVE, "bash"]).arg(host::repository()).args(INSTALLED);
     tool::run(bash.current_dir(dir.path()).env_remove("MAKEFLAGS")).map(drop)
 }
 

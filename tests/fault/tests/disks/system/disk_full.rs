@@ -115,9 +115,8 @@ impl Fixture {
         let disk = SmallDisk::mount(DISK_BYTES)?;
         let first_data_dir = Some(disk.path().join("data"));
         let cluster = Cluster::start_as(&Shape { first_data_dir, ..Shape::default() })?;
-        cluster.create_volume("disk", "2G")?;
-        let export = cluster.export("disk", false)?;
-        let client = Connection::open(&export.socket, "disk", RECOVERY_LIMIT)?;
+        let export = cluster.serve("disk", "2G")?;
+        let client = export.connect()?;
         let mut checker = Checker { client, history: History::new(CHUNKS) };
         for chunk in 0..FIRST {
             ensure!(checker.write(chunk)?, "there is room");
@@ -238,7 +237,7 @@ fn a_disk_full_of_chunks_goes_on_and_takes_back_what_is_discarded_and_deleted() 
     let mut fixture = Fixture::new().expect("fixture");
     fixture.cluster.create_volume("other", "1G").expect("volume");
     let mut export = fixture.cluster.export("other", false).expect("export");
-    let mut other = Connection::open(&export.socket, "other", RECOVERY_LIMIT).expect("connects");
+    let mut other = export.connect().expect("connects");
     for piece in 0..16 {
         other.succeed(Kind::Write, piece << 20, 1 << 20, &vec![9; 1 << 20]).expect("writes");
     }

@@ -333,9 +333,7 @@ impl Fixture {
         load.wait_for_progress(PROGRESS)?;
         let history = load.finish().context("clients of the gateway that has taken the volume")?;
         export.nebd.terminate(RECOVERY_LIMIT)?;
-        wait_until("the volume to be given back", RECOVERY_LIMIT, || {
-            Ok(cluster.spline(&["volume", "info", volume])?["session"].is_null().then_some(()))
-        })?;
+        cluster.wait_until_closed(volume)?;
         cluster.wire().repair();
         Ok(history)
     }

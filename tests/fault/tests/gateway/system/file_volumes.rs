@@ -4,7 +4,7 @@
 
 use anyhow::ensure;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind, errno};
+use spline_harness::nbd::{Kind, errno};
 use spline_harness::small_disk::SmallDisk;
 use spline_harness::{Export, Rig, Tool, metrics, ports, wait_until};
 use std::fs::File;
@@ -49,7 +49,7 @@ fn guests_on_a_full_disk_get_errors_that_the_log_explains() -> anyhow::Result<()
     let export = rig.export(&volume, false)?;
     disk.fill()?;
 
-    let mut client = Connection::open(&export.socket, &volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     for at in 0..5 {
         let (error, _) = client.call(Kind::Write, at * MIB, 65_536, &[1; 65_536])?;
         ensure!(error == errno::ENOSPC, "errno={error}");
@@ -92,7 +92,7 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
         let rig = Rig::file_below(path.parent(), "")?;
         let volume = format!("file:{}", path.display());
         let export = rig.export(&volume, false)?;
-        let mut client = Connection::open(&export.socket, &volume, RECOVERY_LIMIT)?;
+        let mut client = export.connect()?;
         ensure!(client.size() == bytes, "{volume} size={}", client.size());
         let found = client.succeed(Kind::Read, 0, start.len() as u32, &[])?;
         ensure!(found == start, "{volume} reads something else");

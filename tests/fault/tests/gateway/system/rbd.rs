@@ -7,7 +7,7 @@ mod migration;
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::{Ceph, Export, Rig, Stalls, rounds, tempdir, wait_until};
 use std::io::Write;
 use std::path::Path;
@@ -158,7 +158,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     load.threaten();
     rig.gateway().stop()?;
     let second = Export::start_by_force(other.dir(), &other.gateway_socket(), &export.volume)?;
-    let mut client = Connection::open(&second.socket, &second.volume, RECOVERY_LIMIT)?;
+    let mut client = second.connect()?;
     let zeros = vec![0; 1 << 20];
     for at in (0..EXPORT_BYTES).step_by(zeros.len()) {
         client.succeed(Kind::Write, at, zeros.len() as u32, &zeros)?;
@@ -229,7 +229,7 @@ fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     ceph.rbd(&["export-diff", "foreign@one", &diff]).run()?;
     ceph.rbd(&["resize", "--size", &format!("{}B", 2 * EXPORT_BYTES), "foreign"]).run()?;
     wait_until("the new size", RECOVERY_LIMIT, || {
-        let client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+        let client = export.connect()?;
         Ok((client.size() == 2 * EXPORT_BYTES).then_some(()))
     })?;
     load.wait_for_progress(PROGRESS)?;
@@ -288,14 +288,14 @@ fn without_the_right_to_blocklist(rig: &mut Rig, _: &mut Stalls) -> anyhow::Resu
 
 fn snapshots(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("base", 4 << 20)?;
-    let mut client = Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)?;
+    let mut client = export.connect()?;
     client.succeed(Kind::Write, 0, 4096, &[1; 4096])?;
     ceph(rig)?.rbd(&["snap", "create", "base@one"]).run()?;
     client.succeed(Kind::Write, 0, 4096, &[2; 4096])?;
     let said = Export::refused(rig.dir(), &rig.gateway_socket(), "rbd:rbd/base@one")?;
     ensure!(said.contains("add --read-only"), "{said}");
     let old = rig.export("rbd:rbd/base@one", true)?;
-    let mut reader = Connection::open(&old.socket, &old.volume, RECOVERY_LIMIT)?;
+    let mut reader = old.connect()?;
     ensure!(reader.succeed(Kind::Read, 0, 4096, &[])? == [1; 4096], "the old content");
     rig.upgrade(None)?;
     ensure!(reader.succeed(Kind::Read, 0, 4096, &[])? == [1; 4096], "also after an upgrade");

@@ -14,7 +14,7 @@ use round::{Moment, Round, Side};
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::migrating_guest::{Disk, Qemu};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::network::Namespace;
 use spline_harness::{Cluster, Export, Host, guest, rounds, wait_until};
 use std::collections::BTreeMap;
@@ -152,7 +152,7 @@ impl Fixture {
         self.exports.end()?;
         for (disk, volume) in self.volumes.iter().enumerate() {
             let export = self.destination.on(|host| host.nbd(volume, &["--migrate"]))?;
-            let mut client = Connection::open(&export.socket, volume, RECOVERY_LIMIT)?;
+            let mut client = export.connect()?;
             written.check(disk, |offset| {
                 client.succeed(Kind::Read, offset, block::BYTES as u32, &[])
             })?;

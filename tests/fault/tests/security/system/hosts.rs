@@ -182,7 +182,7 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
                 "the upgrade alone has made a certificate"
             );
         }
-        let mut client = Connection::open(&export.socket, VOLUME, RECOVERY_LIMIT)?;
+        let mut client = export.connect()?;
         wait_until("plain text on the network", RECOVERY_LIMIT, || {
             Ok(is_readable(&fixture.hosts[GUESTS], &mut client)?.then_some(()))
         })?;

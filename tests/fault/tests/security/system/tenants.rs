@@ -141,7 +141,7 @@ fn copies_data(node: &Node<'_>) -> Result<()> {
 
 fn moves_an_open_volume(node: &Node<'_>) -> Result<()> {
     let export = node.network.within(|| node.host.nbd("acme/a", &[]))?;
-    let mut disk = nbd::Connection::open(&export.socket, "acme/a", RECOVERY_LIMIT)?;
+    let mut disk = export.connect()?;
     disk.succeed(nbd::Kind::Write, 0, BLOCK.len() as u32, &BLOCK)?;
 
     node.spline("volume move acme/a --pool cold")?;

@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::operator::insist;
-use spline_fault::volume_io::{close, connect, content};
+use spline_fault::volume_io::{close, content};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Shape, wait_until};
@@ -16,7 +16,7 @@ pub(super) fn stays_out(cluster: &Cluster, other: &Path, volume: &str) -> anyhow
     const BYTES: u32 = block::BYTES as u32;
     insist(cluster, &["volume", "create", volume, "1M"])?;
     let (export, snapshot) = (cluster.export(volume, false)?, format!("{volume}@cut"));
-    let (mut client, late) = (connect(&export)?, block::fill(0, rand::random()));
+    let (mut client, late) = (export.connect()?, block::fill(0, rand::random()));
     client.succeed(Kind::Write, 0, BYTES, &block::fill(0, 1))?;
     let (mut sender, mut receiver) = client.split()?;
     cluster.hold().arm(&late[..16]);
@@ -25,7 +25,7 @@ pub(super) fn stays_out(cluster: &Cluster, other: &Path, volume: &str) -> anyhow
 
     insist(cluster, &["snapshot", "create", &snapshot])?;
     let shown = Export::start(cluster.dir(), other, &snapshot, true)?;
-    let read = |export| connect(export)?.succeed(Kind::Read, 0, BYTES, &[]);
+    let read = |export: &Export| export.connect()?.succeed(Kind::Read, 0, BYTES, &[]);
     let first = read(&shown)?;
     cluster.hold().release();
     ensure!(
@@ -56,9 +56,8 @@ fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
     let cluster =
         Cluster::start_as(&Shape { copysets: Some(1), default_times: true, ..Shape::default() })?
             .upgraded()?;
-    cluster.create_volume("disk", "1M")?;
-    let export = cluster.export("disk", false)?;
-    let mut client = connect(&export)?;
+    let export = cluster.serve("disk", "1M")?;
+    let mut client = export.connect()?;
     let mut write = |byte| client.succeed(Kind::Write, 0, BYTES as u32, &[byte; BYTES]);
     let dropped = || cluster.metric_of_all("spline_chunkserver_maps_dropped_total");
 

@@ -58,7 +58,7 @@ impl Fixture {
     }
 
     fn spline(&self, command: &str) -> anyhow::Result<Value> {
-        self.cluster.spline(&command.split(' ').collect::<Vec<_>>())
+        self.cluster.run(command)
     }
 
     fn add_store(&self, name: &str) -> anyhow::Result<Value> {
@@ -78,7 +78,7 @@ impl Fixture {
 
     fn change(&mut self, volume: &str, eighths: &[usize]) -> anyhow::Result<()> {
         let export = self.cluster.export(volume, false)?;
-        let mut client = volume_io::connect(&export)?;
+        let mut client = export.connect()?;
         for (segment, window) in
             self.volumes.get_mut(volume).context("no volume")?.iter_mut().enumerate()
         {
@@ -134,7 +134,7 @@ impl Fixture {
             let volume = format!("restored-{}", self.dice.random::<u32>());
             self.spline(&format!("backup restore {id} {volume} {how}"))?;
             let export = self.cluster.export(&volume, true)?;
-            let mut client = volume_io::connect(&export)?;
+            let mut client = export.connect()?;
             for (segment, window) in (0..).zip(content) {
                 let read = client.succeed(Kind::Read, segment << 30, WINDOW as u32, &[])?;
                 ensure!(read == *window, "backup_restores: backup={id} segment={segment} {how}");

@@ -182,7 +182,7 @@ fn diffs_name_the_written_blocks_of_volumes_and_clones() -> anyhow::Result<()> {
 
     for volume in ["vm1", "vm2"] {
         let export = sh.0.export(volume, false)?;
-        let mut client = volume_io::connect(&export)?;
+        let mut client = export.connect()?;
         client.succeed(Kind::Write, BORDER - 512, 1024, &[2; 1024])?;
         sh.json(&format!("snapshot create {volume}@gone"))?;
         client.succeed(Kind::Trim, BORDER + 65_536, 8192, &[])?;
@@ -236,7 +236,7 @@ mod system {
         ))?;
 
         let (export, mut random) = (sh.0.export("vm1", false)?, StdRng::seed_from_u64(seed));
-        let mut client = volume_io::connect(&export)?;
+        let mut client = export.connect()?;
         for number in 1..=20 {
             for change in 0..30 {
                 // Around the border of two chunks, so that the changes often meet.

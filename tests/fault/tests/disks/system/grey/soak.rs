@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use spline_fault::grey::{Fault, Testbed, TestbedPlan, VOLUME};
 use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Kind;
 use spline_harness::{Export, Tool, rounds, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -97,8 +97,7 @@ fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server()
                 .position(|node| leader["address"] == node.address())
                 .context("no such host")?;
             let mut client = wait_until("the new size", RECOVERY_LIMIT, || {
-                Ok(Some(Connection::open(&testbed.export().socket, VOLUME, RECOVERY_LIMIT)?)
-                    .filter(|it| it.size() == 8 << 30))
+                Ok(Some(testbed.export().connect()?).filter(|it| it.size() == 8 << 30))
             })?;
 
             testbed.begin(sick, fault)?;

@@ -5,6 +5,7 @@ use super::{Case, FEW, ceph};
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::{
     Export, Host, Process, Rig, Stalls, Tool, binaries, metrics, ports, rounds, wait_until,
@@ -32,8 +33,6 @@ pub(crate) const SLOW_CASES: [(&str, Case); 7] = [
 const MIGRATE: &[&str] = &["--migrate"];
 /// A place that workloads leave alone.
 const SPARE: u64 = 512 << 10;
-/// NBD's error for a session that is over.
-const ESHUTDOWN: u32 = 108;
 
 type Fault = fn(&mut Host) -> anyhow::Result<()>;
 const FAULTS: [(&str, Fault); 2] = [("killed", Host::restart), ("upgraded", Host::upgrade)];
@@ -44,16 +43,12 @@ fn host(rig: &mut Rig, name: &str, more: &str) -> anyhow::Result<Host> {
     Host::start(rig.dir(), name, &config)
 }
 
-fn connect(export: &Export) -> anyhow::Result<Connection> {
-    Connection::open(&export.socket, &export.volume, RECOVERY_LIMIT)
-}
-
 fn write(export: &Export, byte: u8) -> anyhow::Result<()> {
-    connect(export)?.succeed(Kind::Write, SPARE, 4096, &[byte; 4096]).map(drop)
+    export.connect()?.succeed(Kind::Write, SPARE, 4096, &[byte; 4096]).map(drop)
 }
 
 fn reads(export: &Export, byte: u8) -> anyhow::Result<()> {
-    let found = connect(export)?.succeed(Kind::Read, SPARE, 4096, &[])?;
+    let found = export.connect()?.succeed(Kind::Read, SPARE, 4096, &[])?;
     ensure!(found == [byte; 4096], "wrong content: found={} written={byte}", found[0]);
     Ok(())
 }
@@ -177,7 +172,7 @@ fn third_gateway(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let source = rig.serve("third", EXPORT_BYTES)?;
     let (b, c) = (host(rig, "third-b", "")?, host(rig, "third-c", "")?);
     let (late, mut first) = (b.nbd(&source.volume, MIGRATE)?, c.nbd(&source.volume, MIGRATE)?);
-    let mut losers = [connect(&source)?, connect(&late)?];
+    let mut losers = [source.connect()?, late.connect()?];
     write(&first, 1)?;
     first.nebd.terminate(RECOVERY_LIMIT)?;
     losers.iter_mut().try_for_each(ensure_fenced)?;
@@ -216,7 +211,7 @@ fn faults_during_a_takeover(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()>
             let case = format!("{name} at_source={at_source} round={round}");
             let waiting = guest.wait()?;
             guest.load.threaten();
-            let (mut sender, mut receiver) = connect(&waiting)?.split()?;
+            let (mut sender, mut receiver) = waiting.connect()?.split()?;
             sender.send(Kind::Write, 1, SPARE, 4096, &[1; 4096])?;
             // Fails if the source is fenced before.
             let _ = guest.load.wait_for_progress(8 * round);
@@ -282,7 +277,7 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 
     guest.load.threaten();
     guest.source.gateway.kill9()?;
-    let (mut sender, mut receiver) = connect(&waiting)?.split()?;
+    let (mut sender, mut receiver) = waiting.connect()?.split()?;
     sender.send(Kind::Write, 1, SPARE, 4096, &[1; 4096])?;
     wait_until("the destination to ask", RECOVERY_LIMIT, || {
         Ok(guest.destination.gateway.log()?.contains("asks the source").then_some(()))
@@ -375,7 +370,7 @@ fn from_qemu(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
 
     ensure!(times_blocklisted(&destination)? == 0, "{}", destination.gateway.log_tail());
     ensure!(
-        connect(&qemu)?.call(Kind::Write, SPARE, 4096, &[2; 4096])?.0 != 0,
+        qemu.connect()?.call(Kind::Write, SPARE, 4096, &[2; 4096])?.0 != 0,
         "QEMU still writes"
     );
     reads(&waiting, 1)?;

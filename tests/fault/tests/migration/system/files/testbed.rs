@@ -106,7 +106,7 @@ impl Testbed {
 impl Side {
     pub(super) fn open(&self, flags: &[&str]) -> anyhow::Result<User> {
         let export = self.host.nbd(&self.volume, flags)?;
-        Ok(User { client: Connection::open(&export.socket, &self.volume, RECOVERY_LIMIT)?, export })
+        Ok(User { client: export.connect()?, export })
     }
 
     pub(super) fn refuses(&self, flags: &[&str], why: &str) -> anyhow::Result<()> {
@@ -152,8 +152,7 @@ impl User {
         mut self,
         meanwhile: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
-        let mut client =
-            Connection::open(&self.export.socket, &self.export.volume, RECOVERY_LIMIT)?;
+        let mut client = self.export.connect()?;
         let write = std::thread::spawn(move || client.succeed(Kind::Write, 65_536, 512, &[1; 512]));
         meanwhile()?;
         wait_until("the takeover", RECOVERY_LIMIT, || Ok(write.is_finished().then_some(())))

@@ -5,13 +5,11 @@ use anyhow::{Context, ensure};
 use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::migrating_guest::Disk;
+use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::network::Namespace;
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::{Export, Host, VhostExport};
-
-/// NBD_ESHUTDOWN: the session is over.
-const ESHUTDOWN: u32 = 108;
 
 pub(super) struct IsolatedHost {
     pub(super) host: Host,
@@ -43,7 +41,7 @@ impl Exports {
         flags: &[&str],
     ) -> anyhow::Result<Self> {
         let nbd = host.nbd(&volumes[0], flags)?;
-        let mut bystander = Connection::open(&nbd.socket, &nbd.volume, RECOVERY_LIMIT)?;
+        let mut bystander = nbd.connect()?;
         bystander.succeed(Kind::Read, UNUSED, block::BYTES as u32, &[])?;
         Ok(Self {
             nbd,
