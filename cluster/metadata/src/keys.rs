@@ -11,6 +11,7 @@ use super::refusal::Refusal;
 use super::row_key::Key;
 use spline_keys::{KeyId, KeyName, WrappedKey};
 use spline_trust::Tenant;
+use spline_types::ordered::{map_of, set_of};
 use spline_types::{Level, TenantId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +55,7 @@ impl MetaState {
     /// rotation.
     pub fn keys_for(&self, tenant: TenantId) -> impl Iterator<Item = &KnownKey> {
         let wrapped = self.volumes_of(tenant).filter_map(|it| it.attributes.encryption.key());
-        let used = BTreeSet::from_iter(wrapped.map(|it| it.wrapping_id));
+        let used = set_of(wrapped.map(|it| it.wrapping_id));
         let all = self.counters.keys.iter();
         all.filter(move |key| self.is_key_for(key, tenant) || used.contains(&key.public.id()))
     }
@@ -258,7 +259,7 @@ impl MetaState {
             return Err(Refusal::invalid(format!("wrapped for another key: key={name} id={id}")));
         }
 
-        let by_id: BTreeMap<KeyId, _> = rewrapped.iter().map(|key| (key.id, key)).collect();
+        let by_id: BTreeMap<KeyId, _> = map_of(rewrapped.iter().map(|key| (key.id, key)));
         let changes =
             self.to_rewrap(new).filter_map(|(it, old)| Some((it.id, *by_id.get(&old.id)?)));
         for (volume, key) in Vec::from_iter(changes) {

@@ -10,6 +10,7 @@ use super::refusal::Refusal;
 use super::row_key::Key;
 use super::{MetaState, RESTORE_GAP};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
+use spline_types::ordered::map_of;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, PoolId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -234,7 +235,7 @@ impl MetaState {
     fn restart_copysets(&mut self, restarts: &[Restart]) {
         self.keep_usual_replicas();
 
-        let mut fences = BTreeMap::from_iter(restarts.iter().map(|it| (it.copyset, Vec::new())));
+        let mut fences = map_of(restarts.iter().map(|it| (it.copyset, Vec::new())));
         let mut hit = Vec::new();
         for volume in self.owners() {
             let mut own = self.copysets_with(volume.id);

@@ -5,6 +5,7 @@ use crate::topology::{ServerState, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::{Chunkserver, Copyset, Reason};
 use spline_metadata::refusal::Refusal;
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -251,7 +252,7 @@ impl View {
         }
 
         let copysets = Vec::from_iter(self.copysets.iter().filter(|it| it.pool == pool).cloned());
-        let holders = BTreeSet::from_iter(copysets.iter().flat_map(|copyset| {
+        let holders = set_of(copysets.iter().flat_map(|copyset| {
             copyset.members.iter().chain(copyset.change.iter().flat_map(|change| &change.add))
         }));
         let servers = (self.servers.iter())

@@ -5,6 +5,7 @@
 
 use rand::{Rng, RngExt};
 use spline_types::ChunkserverId;
+use spline_types::ordered::{map_of, set_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A chunkserver that may hold replicas.
@@ -78,13 +79,12 @@ pub(crate) fn plan_more_copysets<'a>(
     shape: Shape,
     random: &mut impl Rng,
 ) -> Option<Vec<Vec<ChunkserverId>>> {
-    let zones: BTreeSet<&str> = sites.iter().map(|site| site.zone.as_str()).collect();
+    let zones: BTreeSet<&str> = set_of(sites.iter().map(|site| site.zone.as_str()));
     if shape.replicas == 0 || zones.len() < shape.replicas {
         return None;
     }
     let mut plan = Plan::new(sites, weights, shape, random);
-    let numbers: BTreeMap<ChunkserverId, usize> =
-        sites.iter().map(|site| site.id).zip(0..).collect();
+    let numbers: BTreeMap<ChunkserverId, usize> = map_of(sites.iter().map(|site| site.id).zip(0..));
     for members in existing {
         plan.pair(members.iter().filter_map(|id| numbers.get(id).copied()).collect());
     }

@@ -9,6 +9,7 @@ use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::record::pools::Pool;
 use spline_types::ChunkserverId;
+use spline_types::ordered::{map_of, set_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A pool at one moment. All bytes but the raw ones are those of one replica.
@@ -54,7 +55,7 @@ impl Space {
     pub fn of_all(state: &MetaState, topology: &Topology, settings: &Settings) -> Vec<Self> {
         let hosts = state.hosts_by_chunkserver();
         let of = |pool: &Pool| (pool.id, Self::of_disks(pool, state, &hosts, topology, settings));
-        let mut all = BTreeMap::from_iter(state.pools().iter().map(of));
+        let mut all = map_of(state.pools().iter().map(of));
 
         for (id, copyset) in state.copysets() {
             let Some(space) = all.get_mut(&copyset.pool) else { continue };
@@ -90,7 +91,7 @@ impl Space {
             pool: pool.clone(),
             replicas,
             chunkservers: own.len(),
-            hosts: BTreeSet::from_iter(own.iter().map(|server| host(server.id))).len(),
+            hosts: set_of(own.iter().map(|server| host(server.id))).len(),
             raw: own.iter().map(|it| topology.capacity(it.id)).fold(0, u64::saturating_add),
             usable: replicated(&disks, replicas as usize, |id| topology.capacity(id)),
             available: replicated(&disks, replicas as usize, free),
@@ -103,7 +104,7 @@ impl Space {
 /// How much data fits if each disk has these `bytes`. With too few zones, each holds all of it.
 fn replicated(disks: &[Disk], replicas: usize, bytes: impl Fn(ChunkserverId) -> u64) -> u64 {
     let (zones, hosts) = (|| disks.iter().map(|it| it.zone), || disks.iter().map(|it| it.host));
-    let replicas = replicas.min(BTreeSet::from_iter(zones()).len()).max(1);
+    let replicas = replicas.min(set_of(zones()).len()).max(1);
     // No sum overflows, whatever a chunkserver claims.
     let weights = Vec::from_iter(disks.iter().map(|disk| (bytes(disk.id) >> 16) as usize));
 

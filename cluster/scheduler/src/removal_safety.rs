@@ -4,6 +4,7 @@
 use super::failure_domains::Domains;
 use super::{CopysetView, Limits, ServerView, View};
 use crate::topology::ServerState;
+use spline_types::ordered::set_of;
 use spline_types::{ByteSize, ChunkserverId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -111,8 +112,7 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
 /// # Errors
 /// Names the host.
 pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String> {
-    let hosts: BTreeSet<_> =
-        servers.iter().filter_map(|id| Some(&view.servers.get(id)?.host)).collect();
+    let hosts = set_of(servers.iter().filter_map(|id| Some(&view.servers.get(id)?.host)));
     for host in hosts {
         let is_there = |id: &&ChunkserverId| {
             servers.contains(id) && view.server_is(**id, |server| server.host == *host)

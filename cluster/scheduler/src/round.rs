@@ -7,6 +7,7 @@ use super::projected_load::Loads;
 use super::{CopysetView, Limits, Operator, View};
 use crate::topology::ServerState;
 use spline_metadata::record::Reason;
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -285,5 +286,5 @@ fn has_mass_silence(view: &View, loads: &Loads) -> bool {
 /// Whether more than one host and more than a fifth of `all` chunkservers are silent. Rebuilding
 /// all that would flood the others, and probably in vain. `hosts` has the host of each silent one.
 pub fn is_mass_silence(hosts: &[&str], all: usize) -> bool {
-    5 * hosts.len() > all && BTreeSet::from_iter(hosts).len() > 1
+    5 * hosts.len() > all && set_of(hosts).len() > 1
 }

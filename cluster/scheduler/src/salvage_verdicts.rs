@@ -5,6 +5,7 @@ use super::salvage_plan::{Plan, PlannedRestart};
 use spline_metadata::MetaState;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict, merged};
 use spline_metadata::record::{Volume, Writer};
+use spline_types::ordered::map_of;
 use spline_types::{CopysetId, Epoch, PoolId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +44,7 @@ pub fn judge(
         }
         own_loss(state, volume, plan, answers)
     };
-    let own = BTreeMap::from_iter(state.owners().filter_map(|it| Some((it.id, loss_of(it)?))));
+    let own = map_of(state.owners().filter_map(|it| Some((it.id, loss_of(it)?))));
 
     let mut all = own.clone();
     for clone in state.owners() {

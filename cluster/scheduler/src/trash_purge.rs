@@ -13,6 +13,7 @@ use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::record::snapshots::{SnapshotId, Stage};
 use spline_types::limits::{CHUNK_BYTES, VOLUME_SNAPSHOTS_MAX};
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, PoolName, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -39,7 +40,7 @@ pub fn victims(state: &MetaState, topology: &Topology, pass: Pass, now: Instant)
     let mut candidates = BTreeMap::<(u64, VolumeId), BTreeMap<ChunkserverId, u64>>::new();
 
     let stored = state.trash().filter(|(volume, _)| topology.bytes_of_volume(volume.id) > 0);
-    let pools = BTreeSet::from_iter(stored.map(|(volume, _)| volume.attributes.pool));
+    let pools = set_of(stored.map(|(volume, _)| volume.attributes.pool));
     let mut contents = BTreeMap::new();
 
     for id in state.chunkservers().map(|it| it.id) {
@@ -109,7 +110,7 @@ fn exceeded_limit(id: ChunkserverId, topology: &Topology, pass: Pass, now: Insta
 /// The clones to purge now, so that their sources can get more snapshots.
 pub fn surplus_clones(state: &MetaState) -> Vec<VolumeId> {
     let layers = state.trash().filter_map(|(clone, _)| clone.lineage.layer.as_ref());
-    let mut sources = BTreeSet::from_iter(layers.map(|layer| layer.id.volume));
+    let mut sources = set_of(layers.map(|layer| layer.id.volume));
     sources.retain(|id| state.volume(*id).is_some());
     sources.into_iter().flat_map(|source| surplus_clones_of(state, source)).collect()
 }

@@ -21,6 +21,7 @@ pub mod limits;
 mod log_position;
 mod move_record;
 mod number_with_unit;
+pub mod ordered;
 mod pool;
 mod range;
 mod request;

@@ -10,6 +10,7 @@ pub(crate) mod status;
 mod step_down;
 
 use crate::node::peer_info::{Dismissal, PeerInfo, Receiver};
+use spline_types::ordered::{map_of, set_of};
 
 use crate::clock::unix_ms;
 use crate::node::identity::Identity;
@@ -132,11 +133,9 @@ impl Members {
     /// The other servers. A server that lags knows new ones only by their peer info.
     fn book(&self) -> BTreeMap<MemberId, Address> {
         let roster = self.roster();
-        let mut book: BTreeMap<_, _> = (roster.servers.iter())
-            .map(|(id, member)| {
-                (*id, Address { socket: member.address, store: member.store.clone() })
-            })
-            .collect();
+        let mut book = map_of((roster.servers.iter()).map(|(id, member)| {
+            (*id, Address { socket: member.address, store: member.store.clone() })
+        }));
         let mut peer_infos = self.peer_infos();
         peer_infos.retain(|id, _| !roster.has_removed(*id));
         for (id, (peer_info, came)) in peer_infos.iter() {
@@ -294,7 +293,7 @@ impl Members {
             }
         }
 
-        let addresses: BTreeSet<&String> = wanted.iter().map(|(address, _)| address).collect();
+        let addresses: BTreeSet<&String> = set_of(wanted.iter().map(|(address, _)| address));
         *peers = addresses
             .into_iter()
             .map(|address| {

@@ -21,6 +21,7 @@ use futures_util::future::LocalBoxFuture;
 use spline_atomic_file::{create_private, sync_directory};
 use spline_metadata::MetaState;
 use spline_types::Level;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -179,8 +180,7 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
         known.map(|address| address.to_string()).chain(config.join.iter().cloned()).collect();
     let peer_infos = members::answering(&addresses, state.cluster()).await;
 
-    let mut running: BTreeSet<_> =
-        peer_infos.iter().map(|peer_info| peer_info.address.to_string()).collect();
+    let mut running = set_of(peer_infos.iter().map(|peer_info| peer_info.address.to_string()));
     // A closed cluster gives no peer info to a host that it does not know. Then a port that is open
     // must count.
     for address in

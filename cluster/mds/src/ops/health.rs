@@ -41,6 +41,7 @@ use spline_metadata::MetaState;
 use spline_scheduler::copyset_members::Site;
 use spline_scheduler::topology::Topology;
 use spline_types::ChunkserverId;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -151,7 +152,7 @@ pub(crate) fn is_unspecified(address: &str) -> bool {
 pub(crate) fn is_trial(state: &MetaState) -> bool {
     let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
     let lasting = lasting.filter(|(server, _)| !server.gone && !server.draining);
-    let hosts = BTreeSet::from_iter(lasting.map(|(_, host)| host));
+    let hosts = set_of(lasting.map(|(_, host)| host));
     hosts.len() == 1
         && hosts.iter().all(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
 }
@@ -217,7 +218,7 @@ pub(crate) fn lack(sites: &[Site], config: &Config) -> Option<Lack> {
     if up < needed {
         return Some(Lack::Chunkservers { up, needed });
     }
-    let zones: BTreeSet<&str> = sites.iter().map(|site| site.zone.as_str()).collect();
+    let zones: BTreeSet<&str> = set_of(sites.iter().map(|site| site.zone.as_str()));
     let needed = config.replicas as usize;
     (zones.len() < needed)
         .then(|| Lack::Zones { zones: zones.into_iter().map(ToOwned::to_owned).collect(), needed })

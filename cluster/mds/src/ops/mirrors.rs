@@ -18,6 +18,7 @@ use spline_metadata::mirrors::MIRROR_VOLUMES_MAX;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, Role, ShortName};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::trash_purge::nearly_full_pools;
+use spline_types::ordered::set_of;
 use spline_types::{PoolName, TenantName, VolumeName};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -50,7 +51,7 @@ pub(crate) async fn add(
     names: &[VolumeName],
 ) -> Result<Changed, Refusal> {
     check_size_of_group(names.len())?;
-    if BTreeSet::from_iter(names).len() < names.len() {
+    if set_of(names).len() < names.len() {
         return Err(Refusal::invalid("name each volume only once in a mirror"));
     }
     check_every(mirror.every_ms)?;

@@ -10,6 +10,7 @@ use spline_metadata::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, 
 use spline_metadata::refusal::Refusal;
 use spline_rpc::policy_follower::COMMAND;
 use spline_trust::{HostName, Role};
+use spline_types::ordered::{map_of, set_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -101,8 +102,8 @@ impl View<'_> {
     pub(crate) fn speak_plain(&self) -> Vec<String> {
         let joined = self.state.register().addresses();
         let spoke = self.reports.plain.keys().copied().filter(|address| !joined.contains(address));
-        let mut all: BTreeMap<_, _> =
-            spoke.chain(self.bare()).map(|address| (address, (None, BTreeSet::new()))).collect();
+        let mut all =
+            map_of(spoke.chain(self.bare()).map(|address| (address, (None, BTreeSet::new()))));
 
         for (address, what) in self.servers().filter(|(address, _)| !joined.contains(address)) {
             all.entry(address).or_default().1.insert(what);
@@ -230,10 +231,10 @@ impl View<'_> {
 
         let bare =
             self.reports.all().map(|(report, _)| report).filter(|report| report.shown.is_none());
-        let workers: BTreeSet<_> = bare
-            .filter(|report| report.process.is_worker())
-            .flat_map(|report| report.process.addresses())
-            .collect();
+        let workers = set_of(
+            bare.filter(|report| report.process.is_worker())
+                .flat_map(|report| report.process.addresses()),
+        );
         all.iter_mut().for_each(|host| host.has_worker = !host.addresses.is_disjoint(&workers));
 
         all.sort_by(|one, other| one.addresses.cmp(&other.addresses));
@@ -290,9 +291,8 @@ impl View<'_> {
     fn new_addresses(&self) -> impl Iterator<Item = HostCommand> {
         self.reports.by_host(self.now).into_iter().filter_map(|(name, reports)| {
             let row = self.state.register().hosts.get(name).filter(|row| row.current.is_some())?;
-            let all: BTreeSet<_> =
-                reports.iter().flat_map(|report| report.process.addresses()).collect();
-            let some: BTreeSet<_> = all.into_iter().take(ADDRESSES_MAX).collect();
+            let all = set_of(reports.iter().flat_map(|report| report.process.addresses()));
+            let some = set_of(all.into_iter().take(ADDRESSES_MAX));
             some.iter()
                 .any(|address| !row.addresses.contains(address))
                 .then(|| HostCommand::Seen(name.clone(), some))

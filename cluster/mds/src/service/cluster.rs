@@ -24,6 +24,7 @@ use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::router::Router;
 use spline_scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -447,7 +448,7 @@ fn routes_reply(
     let routes = match wanted {
         [] => state.copysets().map(|(id, copyset)| route(id, &copyset.servers())).collect(),
         // Repeated ids would let a short request ask for a huge answer.
-        wanted => BTreeSet::from_iter(wanted)
+        wanted => set_of(wanted)
             .into_iter()
             .filter_map(|id| {
                 let id = CopysetId::new(*id);

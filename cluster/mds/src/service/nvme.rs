@@ -15,6 +15,7 @@ use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Network;
 use spline_types::VolumeId;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -138,7 +139,7 @@ fn portal(text: &str) -> Result<SocketAddr, Refusal> {
 
 fn portals(texts: &[String]) -> Result<Vec<SocketAddr>, Refusal> {
     let all = texts.iter().map(|text| portal(text)).collect::<Result<Vec<_>, _>>()?;
-    if all.len() > PORTALS_MAX || BTreeSet::from_iter(&all).len() < all.len() {
+    if all.len() > PORTALS_MAX || set_of(&all).len() < all.len() {
         let why = format!("name at most {PORTALS_MAX} portals, each once: count={}", all.len());
         return Err(Refusal::invalid(why));
     }
@@ -188,7 +189,7 @@ fn allowed_hosts(hosts: &[String], networks: &[String]) -> Result<AllowedHosts, 
 fn report(report: pb::PortalReport) -> (String, Report) {
     let pb::PortalReport { nqn, serves, holds, obstacle, connected } = report;
     let obstacle = obstacle.chars().filter(|it| !it.is_control()).take(OBSTACLE_MAX).collect();
-    let hosts = BTreeSet::from_iter(connected).into_iter().filter(|it| it.len() <= NQN_BYTES_MAX);
+    let hosts = set_of(connected).into_iter().filter(|it| it.len() <= NQN_BYTES_MAX);
     (nqn, Report { serves, holds, obstacle, connected: hosts.take(HOSTS_MAX).collect() })
 }
 

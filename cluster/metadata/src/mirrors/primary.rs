@@ -5,6 +5,7 @@ use crate::MetaState;
 use crate::access::Operation;
 use crate::record::mirrors::{Mirror, Point, PointId, Role, Verification};
 use crate::refusal::Refusal;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ impl MetaState {
     /// The time between the rounds of a mirror.
     pub fn interval_of(&self, mirror: &Mirror) -> Duration {
         let sessions = self.volumes_in(mirror).filter_map(|volume| volume.session.as_ref());
-        match (mirror.every_ms, BTreeSet::from_iter(sessions.map(|it| &it.gateway.id)).len()) {
+        match (mirror.every_ms, set_of(sessions.map(|it| &it.gateway.id)).len()) {
             (0, ..=1) => EVERY,
             (0, _) => EVERY_ON_SEVERAL,
             (every_ms, _) => Duration::from_millis(every_ms),

@@ -4,6 +4,7 @@
 use crate::MetaState;
 use crate::record::Chunkserver;
 use spline_types::ChunkserverId;
+use spline_types::ordered::map_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Chunkserver {
@@ -19,11 +20,9 @@ impl MetaState {
     /// these.
     pub fn hosts_by_chunkserver(&self) -> BTreeMap<ChunkserverId, &str> {
         let living = self.chunkservers().filter(|server| !server.gone);
-        let names: BTreeMap<&str, &str> = living
-            .filter_map(|server| {
-                Some((server.address_host()?, self.register.host_name(server.id)?))
-            })
-            .collect();
+        let names: BTreeMap<&str, &str> = map_of(living.filter_map(|server| {
+            Some((server.address_host()?, self.register.host_name(server.id)?))
+        }));
 
         let hosts = self.chunkservers().map(|server| {
             let by_address =

@@ -7,6 +7,7 @@ use crate::record::tasks::{RowId, Schedule, Stage, Task};
 use crate::refusal::Refusal;
 use crate::row_key::Key;
 use crate::schedule_rule::Rule;
+use spline_types::ordered::set_of;
 use spline_types::{Level, VolumeId};
 use std::collections::BTreeSet;
 
@@ -58,16 +59,16 @@ impl TaskTable {
     /// waits for that.
     pub fn due(&self, now_ms: u64) -> Vec<RowId> {
         let scheduled = self.backups().filter(|(_, backup)| backup.scheduled);
-        let busy: BTreeSet<_> = scheduled
-            .map(|(_, backup)| (backup.address.volume, Some(&backup.address.store)))
-            .collect();
+        let busy = set_of(
+            scheduled.map(|(_, backup)| (backup.address.volume, Some(&backup.address.store))),
+        );
         let due = self.schedules.iter().filter(|(_, schedule)| {
             let (Schedule { volume, store, rule, .. }, due_ms) = (schedule, schedule.due_ms());
             // A clock that was far ahead must not stop a schedule until that time comes.
             let is_due = due_ms <= now_ms || due_ms > rule.next_after(now_ms + SKEW_MS);
             is_due && !busy.contains(&(*volume, store.as_ref()))
         });
-        BTreeSet::from_iter(due.map(|(id, schedule)| (schedule.due_ms(), *id)))
+        set_of(due.map(|(id, schedule)| (schedule.due_ms(), *id)))
             .into_iter()
             .map(|(_, id)| id)
             .collect()

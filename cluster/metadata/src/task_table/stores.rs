@@ -9,6 +9,7 @@ use crate::record::snapshots::SnapshotId;
 use crate::record::tasks::{Address, Cleanup, Location, Pin, RowId, Store, Work};
 use crate::refusal::Refusal;
 use crate::row_key::Key;
+use spline_types::ordered::map_of;
 use spline_types::{Level, VolumeId};
 use std::collections::BTreeMap;
 
@@ -139,12 +140,8 @@ impl MetaState {
     /// Finds the store on which work depends. A flatten depends on that of the backup below its
     /// volume.
     pub fn store_finder<'a>(&'a self) -> impl Fn(&'a Work) -> Option<&'a str> {
-        let stores: BTreeMap<_, _> = self
-            .task_table
-            .pins
-            .values()
-            .map(|pin| (pin.layer, pin.backup.store.as_str()))
-            .collect();
+        let stores =
+            map_of(self.task_table.pins.values().map(|pin| (pin.layer, pin.backup.store.as_str())));
         move |work| match work {
             Work::Flatten(id) => self
                 .layers(self.volume(*id)?)

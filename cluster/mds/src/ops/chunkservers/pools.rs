@@ -16,6 +16,7 @@ use spline_scheduler::copyset_members::{Shape, Site, has_enough, plan_copysets};
 use spline_scheduler::pool_space::Space;
 use spline_scheduler::settings::COPYSETS_MAX;
 use spline_scheduler::{Limits, ServerView, View, removal_safety};
+use spline_types::ordered::set_of;
 use spline_types::{DiskClass, PoolId, PoolName};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -246,18 +247,18 @@ fn sites(
     }));
 
     let hosts = || sites.iter().map(|site| site.host.as_str());
-    let zones = BTreeSet::from_iter(sites.iter().map(|site| &site.zone)).len();
+    let zones = set_of(sites.iter().map(|site| &site.zone)).len();
     if zones >= replicas as usize && (has_enough(hosts(), replicas as usize) || is_trial(state)) {
         return Ok(sites);
     }
 
     let living = state.chunkservers().filter(|server| !server.gone);
-    let classes = BTreeSet::from_iter(living.filter_map(|it| Some(it.class.as_ref()?.as_str())));
+    let classes = set_of(living.filter_map(|it| Some(it.class.as_ref()?.as_str())));
     Err(Refusal::precondition(format!(
         "each replica needs a host and a zone of its own with a disk of this class that is up; add \
          such disks, or ask for fewer replicas: class={class} replicas={replicas} hosts={} \
          zones={zones} classes={}",
-        BTreeSet::from_iter(hosts()).len(),
+        set_of(hosts()).len(),
         Vec::from_iter(classes).join(",")
     )))
 }

@@ -13,6 +13,7 @@ use spline_metadata::refusal::Refusal;
 use spline_scheduler::salvage_plan::{Plan, Planner, TERM_STEP};
 use spline_scheduler::salvage_verdicts::{self, Answers, Evidence};
 use spline_scheduler::topology::{ReplicaReport, Topology};
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, Epoch, LogPosition, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -114,7 +115,7 @@ impl Cluster {
     pub(crate) fn inquiry_for(&self, sessions: &[(VolumeId, Epoch)]) -> Option<Inquiry> {
         let evidence = self.evidence();
         let inquiry = evidence.inquiry.as_ref()?;
-        let sessions = &BTreeSet::from_iter(sessions.iter().copied()) & &inquiry.sessions;
+        let sessions = &set_of(sessions.iter().copied()) & &inquiry.sessions;
         (!sessions.is_empty()).then(|| Inquiry {
             id: inquiry.id,
             sessions,
@@ -237,7 +238,7 @@ pub(super) fn missed_deletions(
     }
 
     let copyset = leader.copyset;
-    let mut volumes = BTreeSet::from_iter(topology.volumes_in(copyset).iter().map(|(id, _)| *id));
+    let mut volumes = set_of(topology.volumes_in(copyset).iter().map(|(id, _)| *id));
     volumes.retain(|id| state.is_purged(*id));
     state.deletions_in(copyset).for_each(|id| _ = volumes.remove(&id));
     (!volumes.is_empty()).then_some(Command::Salvage(SalvageCommand::Reclaim { copyset, volumes }))

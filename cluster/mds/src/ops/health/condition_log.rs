@@ -4,6 +4,7 @@
 //! condition, the log its history.
 
 use crate::condition::{Condition, Kind, Warning, Writes};
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 
 /// The warnings that were logged and still hold: their kinds and subjects.
@@ -29,8 +30,7 @@ impl LoggedWarnings {
         let before =
             std::mem::replace(&mut self.warnings, condition.warnings.iter().map(key).collect());
         let holds = |kind: &Kind| condition.warnings.iter().any(|warning| warning.kind == *kind);
-        let over: BTreeSet<_> =
-            before.iter().map(|(kind, _)| *kind).filter(|kind| !holds(kind)).collect();
+        let over = set_of(before.iter().map(|(kind, _)| *kind).filter(|kind| !holds(kind)));
         let better = over.into_iter().map(|kind| Change::Better(kind, writes));
         let worse = condition.warnings.iter().filter(|warning| !before.contains(&key(warning)));
         worse.map(|warning| Change::Worse(warning.clone(), writes)).chain(better).collect()

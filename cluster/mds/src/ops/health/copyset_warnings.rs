@@ -15,6 +15,7 @@ use spline_metadata::record::Chunkserver;
 use spline_metadata::record::is_majority;
 use spline_scheduler::copyset_members::has_enough;
 use spline_scheduler::round::is_mass_silence;
+use spline_types::ordered::set_of;
 use spline_types::{ByteSize, ChunkserverId, Level, PoolId};
 use std::collections::BTreeSet;
 
@@ -40,8 +41,7 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
         condition.warn(Writes::Wait, Kind::Unavailable, text);
     }
 
-    let full: BTreeSet<_> =
-        survey.shares.keys().copied().filter(|id| topology.is_full(*id)).collect();
+    let full = set_of(survey.shares.keys().copied().filter(|id| topology.is_full(*id)));
     if !full.is_empty() {
         let count =
             survey.count(|health| health.members.iter().any(|member| full.contains(member)));
@@ -60,7 +60,7 @@ fn salvage_hint(survey: &Survey) -> String {
     let waiting = survey.copysets.iter().filter(|health| health.waits);
     let stuck = waiting.filter(|health| !is_majority(health.living, health.members.len()));
     let absent = stuck.flat_map(|health| &health.troubles).filter(|(_, it)| it.is_absence());
-    match BTreeSet::from_iter(absent.map(|(id, _)| id)) {
+    match set_of(absent.map(|(id, _)| id)) {
         ids if ids.is_empty() || ids.len() > NAMED_MAX => String::new(),
         ids => {
             let ids = String::from_iter(ids.iter().map(|id| format!(" {id}")));
@@ -149,7 +149,7 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds, short: usize) -> Str
 
 /// The disks that these pools need. One of another class would join another pool.
 fn disks_for(state: &MetaState, pools: &[PoolId]) -> String {
-    let classes = BTreeSet::from_iter(pools.iter().map(|id| state.pools().get(*id).class.as_ref()));
+    let classes = set_of(pools.iter().map(|id| state.pools().get(*id).class.as_ref()));
     let disks = classes.into_iter().map(|class| match class {
         Some(class) => format!("a disk of class {class}"),
         None => "a disk".to_owned(),
@@ -241,12 +241,13 @@ fn warn_of_shared_hosts(condition: &mut Condition, scene: &Scene, survey: &Surve
     let pool = state.pools().get(survey.crowded_pool);
     let replicas = scene.config.scheduling().replicas_of(pool) as usize;
     let lasting = state.chunkservers().zip(state.hosts_by_chunkserver().into_values());
-    let hosts: BTreeSet<&str> = lasting
-        .filter(|(server, _)| {
-            !server.gone && !server.draining && state.pools().has(pool.id, server)
-        })
-        .map(|(_, host)| host)
-        .collect();
+    let hosts: BTreeSet<&str> = set_of(
+        lasting
+            .filter(|(server, _)| {
+                !server.gone && !server.draining && state.pools().has(pool.id, server)
+            })
+            .map(|(_, host)| host),
+    );
 
     let remedy =
         match (has_enough(hosts.into_iter(), replicas), state.format_level() >= Level::MANAGED) {

@@ -8,6 +8,7 @@ use super::phrases::{LINES_MAX, NAMED_MAX, and_more};
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::is_majority;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 
 /// Warns about copysets that no chunkserver can bring back by starting.
@@ -23,7 +24,7 @@ pub(super) fn warn_of_lost_quorums(condition: &mut Condition, scene: &Scene, sur
     }
 
     let troubles = hit.iter().flat_map(|health| &health.troubles);
-    let gone = BTreeSet::from_iter(troubles.filter(|it| it.1 == Trouble::Gone).map(|it| it.0));
+    let gone = set_of(troubles.filter(|it| it.1 == Trouble::Gone).map(|it| it.0));
     let is_begun = scene.state.banned().any(|id| gone.contains(&id));
     let ids = String::from_iter(gone.iter().map(|id| format!(" {id}")));
     let remedy = if is_begun {

@@ -11,6 +11,7 @@ use spline_metadata::record::pools::EarlyPurge;
 use spline_scheduler::pool_space::Space;
 use spline_scheduler::trash_purge::PURGE_PERCENT;
 use spline_types::ByteSize;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
 
     let state = scene.state;
     let idle = state.chunkservers().filter(|it| !it.gone && state.pools().of(it).is_none());
-    let idle = BTreeSet::from_iter(idle.map(|server| server.id));
+    let idle = set_of(idle.map(|server| server.id));
     if !idle.is_empty() {
         let text = format!(
             "{} a class that no pool has, and will hold no data: make one with spline pool create, \

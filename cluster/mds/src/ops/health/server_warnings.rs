@@ -11,6 +11,7 @@ use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::Chunkserver;
 use spline_scheduler::topology::Unsound;
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -109,7 +110,7 @@ pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &S
                 && u128::from(disk.used) * 100 > u128::from(disk.capacity) * NEARLY_FULL_PERCENT
         })
     };
-    let filling: BTreeSet<_> = ids().filter(fills).collect();
+    let filling = set_of(ids().filter(fills));
     if !filling.is_empty() {
         let text = format!(
             "{} more than {NEARLY_FULL_PERCENT} % full: add disks to the same zone, or delete \
@@ -185,7 +186,7 @@ pub(super) fn warn_of_foreign_callers(condition: &mut Condition, scene: &Scene) 
             })
         })
     };
-    let strays: BTreeSet<_> = up().filter(has_strays).collect();
+    let strays = set_of(up().filter(has_strays));
     if !strays.is_empty() {
         let text = format!(
             "{} replicas that this metadata server does not know; they are kept: if its data is \
@@ -229,7 +230,7 @@ pub(super) fn warn_of_builds(
         || mixed_since
             .is_some_and(|since| scene.now.saturating_duration_since(since) >= UPGRADE_TIME);
     let (own_age, _) = builds.remove(&own_build()).unwrap_or_default();
-    let others: BTreeSet<_> = builds.into_values().flat_map(|(_, servers)| servers).collect();
+    let others = set_of(builds.into_values().flat_map(|(_, servers)| servers));
     if is_long && !others.is_empty() {
         let text = format!(
             "builds have differed for a week, {} another one than this metadata server: install \

@@ -10,6 +10,7 @@ use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::leases::Leases;
 use spline_metadata::MetaState;
 use spline_scheduler::topology::{Cause, Demotion, GatewayReport, RefusedVolume, VolumeWait};
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +85,7 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
     };
     let members = state.copyset(copyset).map(|row| row.servers()).unwrap_or_default();
     let those = |is_so: &dyn Fn(ChunkserverId) -> bool| {
-        BTreeSet::from_iter(members.iter().copied().filter(|id| is_so(*id)))
+        set_of(members.iter().copied().filter(|id| is_so(*id)))
     };
     let (hanging, down) =
         (those(&|id| topology.hangs_for(id, now).is_some()), those(&|id| !topology.is_up(id, now)));

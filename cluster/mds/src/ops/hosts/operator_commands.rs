@@ -9,6 +9,7 @@ use spline_metadata::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Roles};
 use spline_metadata::refusal::Refusal;
 use spline_trust::{HostName, Network, Role, Token};
 use spline_types::ChunkserverId;
+use spline_types::ordered::map_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -139,8 +140,7 @@ impl Hosts {
 
         let invited: Vec<_> = context.view(|view| {
             let register = view.state.register();
-            let mut hosts: BTreeMap<_, _> =
-                names.into_iter().map(|name| (name, Outsider::default())).collect();
+            let mut hosts = map_of(names.into_iter().map(|name| (name, Outsider::default())));
             let outsiders = name_all(register, &view.outsiders())?;
             if all {
                 hosts.extend(outsiders.clone());

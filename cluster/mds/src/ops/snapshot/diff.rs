@@ -11,6 +11,7 @@ use spline_metadata::MetaState;
 use spline_metadata::refusal::Refusal;
 use spline_types::geometry::{locate, segment_of};
 use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, SEGMENT_BYTES};
+use spline_types::ordered::set_of;
 use spline_types::{
     ChunkCommand, ChunkDiff, ChunkId, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault, FenceTag,
     Invalid, Level, SegmentIndex, Seq, SnapshotName, View, VolumeId, VolumeName,
@@ -132,7 +133,7 @@ impl Snapshots {
     /// up the diffs of other volumes.
     async fn try_page(&self, window: &Window, query: &DiffQuery) -> Result<DiffPage, CopysetFault> {
         let _permit = self.diff_client.pages.acquire().await;
-        let copysets: BTreeSet<_> = window.stripes.values().flatten().copied().collect();
+        let copysets = set_of(window.stripes.values().flatten().copied());
         let answers = try_join_all(copysets.into_iter().map(|it| self.diff_in(it, window))).await?;
 
         let mut chunks: Vec<_> = answers.into_iter().flatten().collect();

@@ -11,6 +11,7 @@ use spline_metadata::MetaState;
 use spline_metadata::command::Command;
 use spline_metadata::command::recovery::{Covers, FoundPool, Group, Past, Step, VolumeData};
 use spline_metadata::record::{Chunkserver, Volume};
+use spline_types::ordered::set_of;
 use spline_types::{
     ChunkserverId, CopysetId, Epoch, ReplicaId, SegmentIndex, VolumeId, VolumeName,
 };
@@ -244,9 +245,9 @@ impl Inventory {
     /// in place of `wanted`. A stored setting is only raised, because copysets may still be on
     /// their way to it.
     fn replicas(&self, state: &MetaState, others: &[FoundPool], wanted: u32) -> Option<u32> {
-        let others = BTreeSet::from_iter(others.iter().flat_map(|pool| &pool.copysets));
+        let others = set_of(others.iter().flat_map(|pool| &pool.copysets));
         let own = self.settled.iter().filter(|(id, _)| !others.contains(id));
-        let voters = BTreeSet::from_iter(own.map(|(_, voters)| *voters));
+        let voters = set_of(own.map(|(_, voters)| *voters));
         let most = (*voters.last()?).clamp(1, REPLICAS_MAX);
         // An only replica moves by way of two voters.
         let most = if most == 2 && voters.contains(&1) && wanted != 2 { 1 } else { most };
@@ -256,8 +257,7 @@ impl Inventory {
 
     /// Who has not answered yet.
     pub(crate) fn missing(&self, state: &MetaState) -> Missing {
-        let mut copysets: BTreeSet<_> =
-            state.copysets().filter(|(_, row)| row.led).map(|(id, _)| id).collect();
+        let mut copysets = set_of(state.copysets().filter(|(_, row)| row.led).map(|(id, _)| id));
         let mut servers = Vec::new();
         if state.is_recovering() {
             servers.extend(self.named.iter().filter(|id| !self.heard.contains_key(id)));
@@ -318,7 +318,7 @@ impl Inventory {
     }
 
     fn end(&self, state: &MetaState, replicas: Option<u32>) -> Step {
-        let members: BTreeSet<_> = state.copysets().flat_map(|(_, row)| row.servers()).collect();
+        let members = set_of(state.copysets().flat_map(|(_, row)| row.servers()));
         let is_known = |id: &ChunkserverId| {
             self.named.contains(id) || self.heard.contains_key(id) || members.contains(id)
         };

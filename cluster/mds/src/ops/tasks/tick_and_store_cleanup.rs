@@ -13,6 +13,7 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::tasks::{Cleanup, RowId, Stage};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::task_table::TaskTable;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -58,15 +59,16 @@ impl Tasks {
         Ok(context.meta_log.peek(|state| {
             let task_table = state.task_table();
             let stores = task_table.cleanups.values().map(|cleanup| &cleanup.backup.store);
-            let stores: BTreeSet<_> = stores
-                .chain(unpruned(task_table).map(|(_, store)| store))
-                .filter(|store| workers > 0 && !task_table.is_read_only(store))
-                .collect();
+            let stores = set_of(
+                stores
+                    .chain(unpruned(task_table).map(|(_, store)| store))
+                    .filter(|store| workers > 0 && !task_table.is_read_only(store)),
+            );
             // A run after a jump of the clock would expire a snapshot or backup before its time.
             let clock = context.clock.read();
             let mut due = task_table.due(clock.earliest_ms);
             if clock.doubted_for.is_some() {
-                let by_latest = BTreeSet::from_iter(task_table.due(clock.latest_ms));
+                let by_latest = set_of(task_table.due(clock.latest_ms));
                 due.retain(|id| by_latest.contains(id));
             }
             // After a loss, new copies would take the place of the good ones.

@@ -5,6 +5,7 @@ use spline_metadata::MetaState;
 use spline_metadata::hosts::{HostCommand, HostRow};
 use spline_trust::Role;
 use spline_types::Level;
+use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 
 /// Whether the role `gateway` still includes `worker`, although the level says otherwise.
@@ -47,8 +48,7 @@ impl View<'_> {
             .all()
             .map(|(report, _)| report)
             .filter(|report| report.process.is_worker());
-        let seen: BTreeSet<_> =
-            reports.filter_map(|report| Some(&report.shown.as_ref()?.host)).collect();
+        let seen = set_of(reports.filter_map(|report| Some(&report.shown.as_ref()?.host)));
         let workers = joined().filter(|(name, row)| {
             row.roles.contains(&Role::Gateway) && (!needs_proof(row) || seen.contains(name))
         });

@@ -4,6 +4,7 @@
 use crate::storage::audited_call::sanitizer::Details;
 use prost::Message;
 use spline_rpc::{Method, mds as pb};
+use spline_types::ordered::map_of;
 use std::collections::{BTreeMap, HashMap};
 
 /// An audited call.
@@ -179,7 +180,7 @@ impl<T: Single> Field for Option<T> {
 
 impl Field for HashMap<String, String> {
     fn add_to(&self, details: &mut Details, _: &str) {
-        BTreeMap::from_iter(self).into_iter().for_each(|(key, value)| details.add(key, value));
+        map_of(self).into_iter().for_each(|(key, value)| details.add(key, value));
     }
 }
 
