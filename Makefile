@@ -1,7 +1,8 @@
 # make demo         runs a whole cluster in one process, with a volume exported over NBD and a file system, until Ctrl-C
 # make check        does the same, but writes, reads back, verifies and stops
-# make quick        checks formatting and the rules of the tree, and runs the unit tests
-# make test         checks lints too, and runs all tests that need no root; as root it installs the tools that they use
+# make quick        checks formatting and runs the unit tests, of all packages or of PACKAGE=..., compiling incrementally
+# make test         runs the tests of the crates, and one with real processes for each contract and feature; needs only Rust
+# make test-all     then also the lints, and all other tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
 # make lint         checks formatting and lints only
 # make nightly      runs what takes too long for every change, or some PARTS="..." of that; needs root
@@ -22,8 +23,8 @@ OBJCOPY ?= objcopy
 TARGET = $(or $(CARGO_TARGET_DIR),target)
 comma := ,
 RUST_VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-# Release builds get line numbers for backtraces and profilers. Not in Cargo.toml, because `cargo install` would leave them in the binary.
-export CARGO_PROFILE_RELEASE_DEBUG ?= line-tables-only
+# From cold, incremental compilation takes a fifth longer.
+export CARGO_INCREMENTAL ?= 0
 # What `--version` prints. Only the main.rs of each program is compiled again when it changes.
 ifeq ($(origin SPLINE_COMMIT),undefined)
 SPLINE_COMMIT := $(shell test -e .git && git -c safe.directory="$(CURDIR)" describe --always --dirty --abbrev=8 --exclude='*' 2>/dev/null)
@@ -34,8 +35,17 @@ JOBS ?= $(shell echo $$((2 * $$(nproc))))
 # Runs only the tests whose names contain this text.
 TESTS ?=
 NEXTEST = $(CARGO) nextest run --workspace --locked
-# The steps of make lint. `make test LINTS=` leaves them out.
-LINTS ?= rustfmt clippy,lint-scripts
+# What make test builds and runs: the unit tests of all packages but these, and these test programs.
+LATER_PACKAGES = spline-csi spline-bench spline-sim spline-e2e spline-fault spline-foreign spline-upgrade
+FIRST_PROGRAMS = smoke nbd vhost link file_messages cluster wal store three_chunkservers services failed_log tree file_server mount
+# It leaves out the modules with these names: they need root, time or other programs.
+LATER_MODULES = (^|::)(system|soak|openssl)::
+FIRST_PACKAGES = --locked --workspace $(LATER_PACKAGES:%=--exclude %)
+RUN_TESTS = CARGO="$(CARGO)" JOBS=$(JOBS) TESTS="$(TESTS)" SKIP='$(LATER_MODULES)' .ci/run-tests
+# The same tests as a filter of nextest, so that make test-all runs each test once.
+FIRST_TESTS = (kind(lib) $(LATER_PACKAGES:%=- package(=%)) $(FIRST_PROGRAMS:%=| binary(=%))) - test(/$(LATER_MODULES)/)
+# The steps of make lint besides rustfmt. `make test-all LINTS=` leaves them out.
+LINTS ?= clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
 PARTS ?= cluster grey variants guests files nvme kubernetes failover openstack upgrade older sim workflows
 PART_LIMIT ?= 75m
@@ -60,7 +70,7 @@ CASES ?= 20000
 FUZZ_SECONDS ?= 600
 FUZZ_TOOLCHAIN ?= nightly
 FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight nvme files
-# Programs that `make test` uses, each with its Debian package. None of these packages may enable a service.
+# Programs that `make test-all` uses, each with its Debian package. None of these packages may enable a service.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
 	/usr/lib/python3/dist-packages/cryptography/__init__.py:python3-cryptography \
@@ -104,31 +114,51 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
-	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools doc-tests tests-default tests-system guest-images \
+.PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
+	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-system guest-images \
 	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
+# With spline-features and --examples, the tests need no second build: see tests/features/Cargo.toml.
 demo: toolchain
-	$(CARGO) build --profile demo --locked -p spline -p spline-nebd -p spline-mount
-	@echo "This build is only lightly optimised. For figures: make build && $(TARGET)/release/spline dev" >&2
-	@exec "$(TARGET)/demo/spline" dev $(DEV)
+	$(CARGO) build --locked -p spline -p spline-nebd -p spline-mount -p spline-features --bins --examples
+	@echo "This build is hardly optimised. For figures: make build && $(TARGET)/release/spline dev" >&2
+	@exec "$(TARGET)/debug/spline" dev $(DEV)
 
 check:
 	$(MAKE) demo DEV=--check
 
-quick: nextest rustfmt
-	$(NEXTEST) --lib --profile quick --test-threads $(JOBS) $(TESTS)
+quick sim: export CARGO_INCREMENTAL = 1
+quick: toolchain
+	$(CARGO) fmt $(if $(PACKAGE),-p $(PACKAGE),--all) --check
+	@$(RUN_TESTS) $(if $(PACKAGE),--locked -p $(PACKAGE) -p spline-features,$(FIRST_PACKAGES)) --lib
 
 # .ci/steps makes targets one after the other, or together if a comma joins them, and reports their times.
 test: toolchain
-	@.ci/steps $@ test-tools,test-programs $(LINTS) doc-tests tests-default
+	@.ci/steps $@ first-programs rustfmt,tests-first
+	@printf '\n%s\n' "Not run: the lints, the simulation, the CSI driver, and most tests of faults, of the command line and with other"
+	@echo "projects' clients (make test-all); those that need root (make test-system); the long ones (make nightly)."
+
+test-all: test
+	@$(MAKE) --no-print-directory test-rest
+
+test-rest: toolchain
+	@.ci/steps $@ test-tools,test-programs functions $(LINTS) tests-default
+
+first-programs: toolchain
+	$(CARGO) build $(FIRST_PACKAGES) --bins --examples
+
+tests-first:
+	@$(RUN_TESTS) $(FIRST_PACKAGES) --lib $(FIRST_PROGRAMS:%=--test %)
+
+functions: toolchain
+	@CARGO="$(CARGO)" CARGO_INCREMENTAL=0 .ci/count-functions --workspace --locked
 
 test-system: root toolchain
 	@.ci/steps $@ guest-images,test-programs tests-system
 
 lint: toolchain
-	@.ci/steps $@ $(LINTS)
+	@.ci/steps $@ rustfmt $(LINTS)
 
 test-tools: tools prometheus nginx nextest
 
@@ -147,13 +177,13 @@ clippy:
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 
 lint-scripts: tools eslint lint-openstack
-	shellcheck .ci/* packaging/build-* $(addprefix packaging/,crate-licences glibc-version install-archive oci-archive release-notes)
+	shellcheck $(filter-out %-budgets,$(wildcard .ci/*)) packaging/build-* $(addprefix packaging/,crate-licences glibc-version install-archive oci-archive release-notes)
 
-doc-tests:
-	$(CARGO) test --workspace --doc --locked --quiet
+tests-default:
+	$(NEXTEST) --tests --test-threads $(JOBS) --no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
 
-tests-default tests-system: tests-%:
-	$(NEXTEST) --tests --profile $* --test-threads $(JOBS) $(TESTS)
+tests-system:
+	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
 
 # Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
 NIGHTLY_PARTS = $(PARTS:%=nightly-%)
@@ -235,7 +265,7 @@ soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
 soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
 soak: root nightly-tools upgrade
 	$(CARGO) build --release --workspace --bins --tests --locked
-	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|fault|e2e)$$/)'
+	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|smoke|fault|e2e)$$/)'
 	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
 	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::) | binary(=files) & test(s3_store)'
 	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/release")"
@@ -336,6 +366,9 @@ uninstall: paths
 	done
 	rm -rf "$(DESTDIR)$(PREFIX)/share/doc/spline" "$(DESTDIR)$(PREFIX)/share/spline"
 
+# What is published gets line numbers for backtraces and profilers. They add a tenth to the time of a build.
+deb image dist: export CARGO_PROFILE_RELEASE_DEBUG ?= line-tables-only
+
 # Debian packages of what `make install` and `make install-debug` install. With BIN_DIR=..., nothing is compiled.
 deb: paths $(if $(filter file,$(origin BIN_DIR)),build)
 	@packaging/build-deb "$(BIN_DIR)" "$(DEB_DIR)"
@@ -377,7 +410,7 @@ fuzz-tools:
 fmt:
 	$(CARGO) fmt --all
 
-# By the rules in deny.toml. Not a part of make test, because its result changes with the database of advisories.
+# By the rules in deny.toml. Not a part of make test-all, because its result changes with the database of advisories.
 deny: toolchain
 	@command -v cargo-deny >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
 		$(CARGO) install --locked --debug --root "$(TOOLS_DIR)" cargo-deny --version 0.19.0 || \

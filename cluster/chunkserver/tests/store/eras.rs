@@ -19,7 +19,7 @@ use std::sync::Arc;
 const GONE: Fault = Fault::Invalid(Invalid::Gone);
 
 pub(crate) fn with_a_server(test: impl AsyncFnOnce(&Server, &Copyset)) {
-    let (_alone, dir) = (alone(), tempfile::tempdir_in("/dev/shm").expect("tempdir"));
+    let (_alone, dir) = (alone(), crate::directory_in_memory());
     runtime().block_on(async {
         let server = Server::create(dir.path()).await;
         test(&server, &server.copyset(COPYSET)).await;

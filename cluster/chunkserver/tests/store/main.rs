@@ -73,3 +73,19 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         .await
         .unwrap_or_else(|_| panic!("waited in vain for {what}"));
 }
+
+/// A directory in which syncs take no time. In a container, `/dev/shm` is too small for the stores
+/// of several tests, and the directory lies on a disk.
+fn directory_in_memory() -> tempfile::TempDir {
+    const MEMORY: &str = "/dev/shm";
+    const ROOM_BYTES: u64 = 1 << 30;
+
+    let free =
+        nix::sys::statvfs::statvfs(MEMORY).map(|it| it.blocks_available() * it.fragment_size());
+    let made = if free.is_ok_and(|free| free >= ROOM_BYTES) {
+        tempfile::tempdir_in(MEMORY)
+    } else {
+        tempfile::tempdir()
+    };
+    made.expect("tempdir")
+}

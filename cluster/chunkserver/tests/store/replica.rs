@@ -56,7 +56,7 @@ impl Replica {
     /// Makes the directory of a replica whose power is never cut. It lies in memory, where syncs
     /// take no time.
     pub(crate) fn directory() -> TempDir {
-        let dir = tempfile::tempdir_in("/dev/shm").expect("tempdir");
+        let dir = crate::directory_in_memory();
         Self::create(dir.path());
         dir
     }

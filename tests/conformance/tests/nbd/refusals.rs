@@ -2,8 +2,8 @@
 
 use anyhow::ensure;
 use spline_conformance::MIB;
+use spline_harness::Rig;
 use spline_harness::nbd::{Connection, Kind, errno};
-use spline_harness::{Rig, Tool};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -39,7 +39,6 @@ fn writes_to_a_read_only_export() -> anyhow::Result<()> {
     Rig::both(|rig| {
         let volume = rig.create("disk", MIB)?;
         let export = rig.export(&volume, true)?;
-        Tool::new("nbdinfo").args(["--is", "read-only", &export.uri()]).run()?;
         let mut connection = Connection::open(&export.socket, &export.volume, LIMIT)?;
         for (kind, data) in
             [(Kind::Write, vec![1; 512]), (Kind::Trim, vec![]), (Kind::WriteZeroes, vec![])]

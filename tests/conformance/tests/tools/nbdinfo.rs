@@ -34,6 +34,8 @@ fn what_an_export_says_of_itself() -> anyhow::Result<()> {
             Tool::new("nbdinfo").args(["--can", can, &export.uri()]).run()?;
         }
         Tool::new("nbdinfo").args(["--is", "read-only", &export.uri()]).fails()?;
+        let read_only = rig.export(&rig.create("other", MIB)?, true)?;
+        Tool::new("nbdinfo").args(["--is", "read-only", &read_only.uri()]).run()?;
         let contexts = shown["contexts"].as_array().map(Vec::as_slice).unwrap_or_default();
         ensure!(contexts.iter().any(|context| context == "base:allocation"), "{info}");
 

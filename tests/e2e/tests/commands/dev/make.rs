@@ -23,8 +23,8 @@ fn script(path: &Path, body: &str) -> anyhow::Result<()> {
 fn demo(rust: &str, variables: &[&str]) -> anyhow::Result<(bool, String)> {
     let dir = TempDir::new()?;
     let (target, cargo) = (dir.path().join("a b"), dir.path().join("cargo"));
-    std::fs::create_dir_all(target.join("demo"))?;
-    script(&target.join("demo/spline"), "echo \"called: $*\"")?;
+    std::fs::create_dir_all(target.join("debug"))?;
+    script(&target.join("debug/spline"), "echo \"called: $*\"")?;
     script(&cargo, &format!("echo 'cargo {rust} (0123abc 2026-01-01)'"))?;
 
     let output = Command::new("make")
