@@ -139,11 +139,13 @@ test: toolchain
 	@printf '\n%s\n' "Not run: the lints, the simulation, the CSI driver, and most tests of faults, of the command line and with other"
 	@echo "projects' clients (make test-all); those that need root (make test-system); the long ones (make nightly)."
 
+# TESTS=... may select only tests of the second part.
+test-all: export MAY_BE_NONE = true
 test-all: test
 	@$(MAKE) --no-print-directory test-rest
 
 test-rest: toolchain
-	@.ci/steps $@ test-tools,test-programs functions $(LINTS) tests-default
+	@.ci/steps $@ test-tools,test-programs $(LINTS) tests-default functions
 
 first-programs: toolchain
 	$(CARGO) build $(FIRST_PACKAGES) --bins --examples
@@ -266,7 +268,7 @@ soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
 soak: root nightly-tools upgrade
 	$(CARGO) build --release --workspace --bins --tests --locked
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|smoke|fault|e2e)$$/)'
-	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|chunkserver)$$/)'
+	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|metadata|scheduler|chunkserver)$$/)'
 	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::) | binary(=files) & test(s3_store)'
 	$(OPENSTACK) test BIN_DIR="$$(realpath "$(TARGET)/release")"
 	$(SEPARATE_DEBUG)

@@ -142,6 +142,7 @@ pub(crate) struct Service {
     handover: Option<Arc<HandoverSender>>,
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Service {
     pub(crate) fn new(
         id: String,

@@ -74,6 +74,7 @@ struct Mds {
     members: u32,
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Mds {
     fn new(members: u32) -> Self {
         Self { state: Arc::default(), members }

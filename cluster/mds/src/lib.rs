@@ -6,8 +6,8 @@
 //! works, what guests do with a volume.
 //!
 //! A request passes [`service`] (gRPC) → [`ops`] (what the leader does, with
-//! [`spline_scheduler`]) → [`storage`] (the log and the tables) → [`spline_metadata`] (the rows, and
-//! the commands that change them). [`node`] is this server among the other metadata servers.
+//! [`spline_scheduler`]) → [`storage`] (the log and the tables) → [`spline_metadata`] (the rows,
+//! and the commands that change them). [`node`] is this server among the other metadata servers.
 //!
 //! Invariants: `one_writer` (a session is a compare-and-swap of the volume's epoch in replicated
 //! state), `replicas_identical` (`apply` is deterministic), `bounded` (every list that a request

@@ -13,7 +13,7 @@ use spline_keys::{KeyId, KeyName, WrappedKey};
 use spline_trust::Tenant;
 use spline_types::ordered::{map_of, set_of};
 use spline_types::{Level, TenantId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Most wrapping keys. Old ones stay as long as their backups.
 const KEYS_MAX: usize = 64;

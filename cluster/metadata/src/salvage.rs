@@ -12,7 +12,7 @@ use super::{MetaState, RESTORE_GAP};
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use spline_types::ordered::map_of;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, PoolId, ReplicaId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 impl MetaState {
     /// Whether all processes keep the evidence that a salvage needs.

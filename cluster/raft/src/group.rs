@@ -533,8 +533,8 @@ impl Group {
                 )));
             }
 
-            // From here on the followers may vote for `to` although this replica's lease still runs, so
-            // it must not read under that lease.
+            // From here on the followers may vote for `to` although this replica's lease still
+            // runs, so it must not read under that lease.
             self.member.acks.begin_leader_transfer(status.term);
             self.member.replica.transfer(to.0).await?;
 

@@ -160,10 +160,6 @@ impl RaftHost {
     ///
     /// # Errors
     /// `Io` with the WAL's reason; `Refused` if the timings contradict each other.
-    #[expect(
-        clippy::unused_async,
-        reason = "needs a runtime for its clock; callers must not rely on it being quick"
-    )]
     pub fn open(
         config: RaftConfig,
         metrics: &mut Registry,
@@ -176,8 +172,8 @@ impl RaftHost {
                 lease: config.election_max,
             };
 
-            // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but other
-            // hosts of the same process may.
+            // Recovery reads the whole log and blocks. Nothing else runs on this host yet, but
+            // other hosts of the same process may.
             let wal_config = WalConfig { level: config.level.clone(), ..config.wal.clone() };
             let wal = Wal::open(&config.dir, wal_config, metrics);
             let (wal, _recovered) = wal.map_err(std::io::Error::other)?;

@@ -8,7 +8,7 @@ use spline_metadata::refusal::Refusal;
 use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The cluster at one moment.

@@ -10,7 +10,7 @@ use spline_metadata::MetaState;
 use spline_metadata::record::pools::Pool;
 use spline_types::ChunkserverId;
 use spline_types::ordered::{map_of, set_of};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A pool at one moment. All bytes but the raw ones are those of one replica.
 #[derive(Clone, Debug, Default)]

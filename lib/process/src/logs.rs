@@ -29,6 +29,7 @@ use anyhow::Context;
 use formatter::{LimitedFormatter, Limiter};
 use std::fs::File;
 use std::io::IsTerminal;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
@@ -50,7 +51,7 @@ static LIMITER: LazyLock<Arc<Limiter>> = LazyLock::new(Arc::default);
 /// If the filter does not parse, or logging is already set up.
 pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
     let (filter, strange) = filter(DEFAULT)?;
-    let builder = builder().with_writer(std::io::stderr);
+    let builder = builder(&filter).with_writer(std::io::stderr);
     let limiter = Arc::clone(&LIMITER);
     let result = if json {
         let builder = builder.json().flatten_event(true);
@@ -76,10 +77,11 @@ pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
 /// # Errors
 /// As [`init`], and if the file can not be opened.
 pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result<()> {
-    let file = File::options().create(true).append(true).open(path);
+    // The log of a metadata server repeats the audit log.
+    let file = File::options().create(true).append(true).mode(0o600).open(path);
     let file = file.with_context(|| format!("can not open the log: path={}", path.display()))?;
     let (filter, strange) = filter(default)?;
-    let builder = builder().with_ansi(false);
+    let builder = builder(&filter).with_ansi(false);
     let builder = builder
         .map_event_format(|format| LimitedFormatter::new(format, false, Arc::clone(&LIMITER)));
     let result = builder.with_writer(Mutex::new(file)).finish().with(filter).try_init();
@@ -89,8 +91,12 @@ pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result
 
 /// A message that can not be written is dropped. The library would report that with `eprintln!`,
 /// which panics if standard error is what fails, as on a full disk or when its reader has ended.
-fn builder() -> SubscriberBuilder {
-    tracing_subscriber::fmt().log_internal_errors(false).with_max_level(LevelFilter::TRACE)
+fn builder(filter: &Targets) -> SubscriberBuilder {
+    // Messages above this level cost only a comparison.
+    let most = filter.iter().map(|(_, level)| level).chain(filter.default_level()).max();
+    tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_max_level(most.unwrap_or(LevelFilter::OFF))
 }
 
 /// The process is ready. From now on the logger may start a thread while it holds messages back.
@@ -149,6 +155,14 @@ fn without_conditions(written: &str) -> (String, Vec<String>) {
         && let Some(length) = rest[start..].find(']')
     {
         conditions.push(rest.drain(start..=start + length).collect());
+
+        // What silences a few messages must not silence all others.
+        let begin = rest[..start].rfind(',').map_or(0, |comma| comma + 1);
+        let end = rest[start..].find(',').map_or(rest.len(), |comma| start + comma);
+        let level = part(&rest[start..end]).parse::<LevelFilter>();
+        if start < end && level.is_ok_and(|level| level < LevelFilter::INFO) {
+            rest.drain(begin..end);
+        }
     }
     (rest, conditions)
 }
@@ -220,6 +234,7 @@ mod tests {
         let (filter, told) = completed("spline_gateway[{volume=a,op=b}]=debug", DEFAULT);
         assert_eq!(filter, "warn,spline_gateway=debug,openraft=error");
         assert_eq!(told, ["[{volume=a,op=b}]"]);
+        assert_eq!(completed("info,[{volume=a}]=off", DEFAULT).0, "info,openraft=error");
     }
 
     #[test]

@@ -4,8 +4,8 @@
 //! the regions that nebd shares. Must not know: what the memory contains.
 //!
 //! `guest_cannot_crash_us`: if a file is truncated while it is mapped, touching a page that has
-//! vanished raises SIGBUS. So memory has a [`sigbus_guard`](crate::sigbus_guard), unless its file is
-//! sealed against truncation. Once a page has vanished, every access to that memory fails.
+//! vanished raises SIGBUS. So memory has a [`sigbus_guard`](crate::sigbus_guard), unless its file
+//! is sealed against truncation. Once a page has vanished, every access to that memory fails.
 
 use crate::mapping::FileMapping;
 use crate::sigbus_guard::{GUARDS_MAX, Guard, Replace};

@@ -6,9 +6,9 @@
 //! a call is meant ([`cluster_id`]), and who may make it ([`guard`] → [`required_roles`],
 //! [`caller`]). [`metadata_leader`] finds the metadata server that leads, and [`metadata_relay`]
 //! does so for users without a key. [`channel`] and [`server`] are the two ends of a connection,
-//! a [`Method`] is the type of a call, and a [`router`] finds its handler. [`policy_follower`] keeps
-//! policy and certificate up to date. `resolver` looks up host names. Must never know: the data
-//! plane, raft, which process serves a call.
+//! a [`Method`] is the type of a call, and a [`router`] finds its handler. [`policy_follower`]
+//! keeps policy and certificate up to date. `resolver` looks up host names. Must never know: the
+//! data plane, raft, which process serves a call.
 //!
 //! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the
 //! chunkserver's heartbeat and the command line.

@@ -2,8 +2,8 @@
 //! [`mds::mirrors::Pause`](crate::mds::mirrors::Pause). Callers, servers and the tables of rights
 //! and of the audit name that type, so the compiler checks path, request and reply.
 //!
-//! Code that is generic over a call is compiled again for each call. So it only encodes and decodes,
-//! and does all else on bytes.
+//! Code that is generic over a call is compiled again for each call. So it only encodes and
+//! decodes, and does all else on bytes.
 
 use futures_util::stream::BoxStream;
 use prost::Message;

@@ -22,7 +22,6 @@ use spline_atomic_file::{create_private, sync_directory};
 use spline_metadata::MetaState;
 use spline_types::Level;
 use spline_types::ordered::set_of;
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;

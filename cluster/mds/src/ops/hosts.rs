@@ -1,12 +1,12 @@
 //! Security between hosts: tokens, certificates, the authority, and the policy.
 //!
 //! Called by [`crate::service`] and [`crate::Mds`]. Decisions are in the
-//! [register](spline_metadata::hosts), so the next leader carries them on; the reports of hosts belong
-//! to a leadership. `operator_commands` serves operators, `certificates` and `policy_sync` serve
-//! hosts. `background` is what a server does unasked, as [`super::trust_plan`] decides. [`keyring`]
-//! has the secrets, which `key_client` fetches from other servers, [`own_certificate`] this host's
-//! certificate, [`worker_role`] the role of workers. Locks: the reports come last. Must never know:
-//! generated types, how TLS works.
+//! [register](spline_metadata::hosts), so the next leader carries them on; the reports of hosts
+//! belong to a leadership. `operator_commands` serves operators, `certificates` and `policy_sync`
+//! serve hosts. `background` is what a server does unasked, as [`super::trust_plan`] decides.
+//! [`keyring`] has the secrets, which `key_client` fetches from other servers, [`own_certificate`]
+//! this host's certificate, [`worker_role`] the role of workers. Locks: the reports come last. Must
+//! never know: generated types, how TLS works.
 
 mod background;
 mod certificates;

@@ -1,5 +1,5 @@
-//! Changes wrapping keys. [`spline_metadata`] knows which volumes need one; only the stores know which
-//! backups do.
+//! Changes wrapping keys. [`spline_metadata`] knows which volumes need one; only the stores know
+//! which backups do.
 //!
 //! Called by [`crate::service`]. Must never know: generated types, secrets.
 

@@ -1,7 +1,7 @@
 //! Operations on mirrors for operators.
 //!
-//! Called by [`crate::service`]. [`spline_metadata::mirrors`] has the rules. Parts: [`rounds`] serves
-//! the workers. Must never know: generated types.
+//! Called by [`crate::service`]. [`spline_metadata::mirrors`] has the rules. Parts: [`rounds`]
+//! serves the workers. Must never know: generated types.
 
 pub(crate) mod rounds;
 
@@ -20,7 +20,6 @@ use spline_metadata::refusal::Refusal;
 use spline_scheduler::trash_purge::nearly_full_pools;
 use spline_types::ordered::set_of;
 use spline_types::{PoolName, TenantName, VolumeName};
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 

@@ -26,7 +26,6 @@ use spline_rpc::router::Router;
 use spline_scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

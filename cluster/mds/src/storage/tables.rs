@@ -214,7 +214,8 @@ impl Store {
         commit(write)
     }
 
-    /// Replaces all rows in one transaction, and keeps only the checkpoint. Durable when this returns.
+    /// Replaces all rows in one transaction, and keeps only the checkpoint. Durable when this
+    /// returns.
     ///
     /// # Errors
     /// If the disk fails. Then the old rows are still there.

@@ -6,7 +6,6 @@ use crate::access::Operation;
 use crate::record::mirrors::{Mirror, Point, PointId, Role, Verification};
 use crate::refusal::Refusal;
 use spline_types::ordered::set_of;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The usual time between rounds.

@@ -18,7 +18,8 @@ impl MetaState {
             return Ok(());
         }
 
-        // Where the volume's next session would have begun. A larger lead comes from another restore.
+        // Where the volume's next session would have begun. A larger lead comes from another
+        // restore.
         let next = volume.epoch.get().max(self.restored().map_or(0, |it| it.epoch_floor));
         let lead = resumed.get().saturating_sub(next);
         if self.has_named_moves() && (COPY_EPOCH_GAP..RESTORE_GAP).contains(&lead) {

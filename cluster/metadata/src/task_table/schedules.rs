@@ -9,7 +9,6 @@ use crate::row_key::Key;
 use crate::schedule_rule::Rule;
 use spline_types::ordered::set_of;
 use spline_types::{Level, VolumeId};
-use std::collections::BTreeSet;
 
 /// A cut that fails is tried again after this time, so that the restart of a gateway does not cost
 /// a day's backup.

@@ -11,7 +11,6 @@ use crate::refusal::Refusal;
 use crate::row_key::Key;
 use spline_types::ordered::map_of;
 use spline_types::{Level, VolumeId};
-use std::collections::BTreeMap;
 
 /// The search for a backup asks all stores at once.
 const STORES_MAX: usize = 32;

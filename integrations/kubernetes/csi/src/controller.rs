@@ -78,6 +78,7 @@ impl Controller {
     }
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Controller {
     async fn controller_get_capabilities(&self, _: Request<Empty>) -> Answer<pb::Capabilities> {
         Ok(capabilities(&[
@@ -148,6 +149,7 @@ impl Controller {
     }
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Controller {
     async fn group_controller_get_capabilities(
         &self,

@@ -12,6 +12,7 @@ const ONLINE_EXPANSION: i32 = 1;
 #[derive(Debug)]
 pub struct Identity;
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Identity {
     pub(crate) fn router() -> Router<Self> {
         Router::new(Self)

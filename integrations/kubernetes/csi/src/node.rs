@@ -115,6 +115,7 @@ impl Node {
     }
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Node {
     async fn node_get_capabilities(&self, _: Request<Empty>) -> Answer<pb::Capabilities> {
         Ok(capabilities(&[

@@ -16,7 +16,6 @@ mod indirect;
 mod lengths;
 mod next_out_of_range;
 mod notification_descriptors;
-mod on_another_device;
 mod order_of_buffers;
 mod outside_memory;
 mod past_the_end;

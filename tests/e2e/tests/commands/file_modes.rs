@@ -41,7 +41,7 @@ fn what_holds_data_or_metadata_is_private() -> anyhow::Result<()> {
     let private = files_with_the_secret(&["!", "-perm", "/044"])?;
     let names = BTreeSet::from_iter(private.lines().filter_map(|path| path.rsplit('/').next()));
     ensure!(names.is_superset(&["backup", "image", "meta.redb"].into()), "{private}");
-    let readable = files_with_the_secret(&["-perm", "/044", "!", "-name", "*.log"])?;
+    let readable = files_with_the_secret(&["-perm", "/044"])?;
     ensure!(readable.is_empty(), "other users may read these:\n{readable}");
     Ok(())
 }

@@ -130,6 +130,7 @@ impl Server {
     }
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Server {
     async fn open(
         &self,

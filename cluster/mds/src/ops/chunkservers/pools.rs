@@ -18,7 +18,6 @@ use spline_scheduler::settings::COPYSETS_MAX;
 use spline_scheduler::{Limits, ServerView, View, removal_safety};
 use spline_types::ordered::set_of;
 use spline_types::{DiskClass, PoolId, PoolName};
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// How long the removal of a pool waits for the chunks of volumes that were just deleted.

@@ -9,7 +9,6 @@ use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::is_majority;
 use spline_types::ordered::set_of;
-use std::collections::BTreeSet;
 
 /// Warns about copysets that no chunkserver can bring back by starting.
 pub(super) fn warn_of_lost_quorums(condition: &mut Condition, scene: &Scene, survey: &Survey) {

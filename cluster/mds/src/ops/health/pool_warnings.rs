@@ -12,7 +12,6 @@ use spline_scheduler::pool_space::Space;
 use spline_scheduler::trash_purge::PURGE_PERCENT;
 use spline_types::ByteSize;
 use spline_types::ordered::set_of;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Above this, there is still time to order disks.

@@ -13,7 +13,7 @@ use spline_scheduler::topology::{Cause, Demotion, GatewayReport, RefusedVolume, 
 use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Warns about the volumes that have waited longest.

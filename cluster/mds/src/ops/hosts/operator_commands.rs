@@ -10,7 +10,7 @@ use spline_metadata::refusal::Refusal;
 use spline_trust::{HostName, Network, Role, Token};
 use spline_types::ChunkserverId;
 use spline_types::ordered::map_of;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 

@@ -16,7 +16,7 @@ use spline_types::{
     ChunkCommand, ChunkDiff, ChunkId, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault, FenceTag,
     Invalid, Level, SegmentIndex, Seq, SnapshotName, View, VolumeId, VolumeName,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;

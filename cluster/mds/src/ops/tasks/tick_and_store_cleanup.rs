@@ -14,7 +14,6 @@ use spline_metadata::record::tasks::{Cleanup, RowId, Stage};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::task_table::TaskTable;
 use spline_types::ordered::set_of;
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 /// Something that may have to wait, and must not hold up the rest.

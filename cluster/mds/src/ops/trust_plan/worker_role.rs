@@ -6,7 +6,6 @@ use spline_metadata::hosts::{HostCommand, HostRow};
 use spline_trust::Role;
 use spline_types::Level;
 use spline_types::ordered::set_of;
-use std::collections::BTreeSet;
 
 /// Whether the role `gateway` still includes `worker`, although the level says otherwise.
 pub(in crate::ops) fn is_due(state: &MetaState) -> bool {

@@ -5,7 +5,7 @@ use crate::storage::audited_call::sanitizer::Details;
 use prost::Message;
 use spline_rpc::{Method, mds as pb};
 use spline_types::ordered::map_of;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 /// An audited call.
 pub(super) struct Action {

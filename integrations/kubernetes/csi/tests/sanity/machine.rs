@@ -65,6 +65,7 @@ impl Machine {
     }
 }
 
+#[allow(clippy::unused_async, reason = "a router takes async handlers")]
 impl Machine {
     /// Serves the calls of `Devices`.
     pub(crate) fn devices(self: &Arc<Self>) -> Service {
