@@ -34,13 +34,17 @@ export SPLINE_COMMIT
 JOBS ?= $(shell echo $$((2 * $$(nproc))))
 # Runs only the tests whose names contain this text.
 TESTS ?=
-NEXTEST = $(CARGO) nextest run --workspace --locked
+# The CSI driver is built apart. Its client of Kubernetes turns on the feature `log` of tracing, with which every message in every
+# crate takes far more code.
+ALL = --locked --workspace --exclude spline-csi
+DRIVER = --locked -p spline-csi
+NEXTEST = $(CARGO) nextest run $(ALL)
 # What make test builds and runs: the unit tests of all packages but these, and these test programs.
-LATER_PACKAGES = spline-csi spline-bench spline-sim spline-e2e spline-fault spline-foreign spline-upgrade
+LATER_PACKAGES = spline-bench spline-sim spline-e2e spline-fault spline-foreign spline-upgrade
 FIRST_PROGRAMS = smoke nbd vhost link file_messages cluster wal store three_chunkservers services failed_log tree file_server mount
 # It leaves out the modules with these names: they need root, time or other programs.
 LATER_MODULES = (^|::)(system|soak|openssl)::
-FIRST_PACKAGES = --locked --workspace $(LATER_PACKAGES:%=--exclude %)
+FIRST_PACKAGES = $(ALL) $(LATER_PACKAGES:%=--exclude %)
 RUN_TESTS = CARGO="$(CARGO)" JOBS=$(JOBS) TESTS="$(TESTS)" SKIP='$(LATER_MODULES)' .ci/run-tests
 # The same tests as a filter of nextest, so that make test-all runs each test once.
 FIRST_TESTS = (kind(lib) $(LATER_PACKAGES:%=- package(=%)) $(FIRST_PROGRAMS:%=| binary(=%))) - test(/$(LATER_MODULES)/)
@@ -115,7 +119,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 	done
 
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
-	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-system guest-images \
+	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system guest-images \
 	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
@@ -145,7 +149,7 @@ test-all: test
 	@$(MAKE) --no-print-directory test-rest
 
 test-rest: toolchain
-	@.ci/steps $@ test-tools,test-programs $(LINTS) tests-default functions
+	@.ci/steps $@ test-tools,test-programs $(LINTS) tests-default tests-driver functions
 
 first-programs: toolchain
 	$(CARGO) build $(FIRST_PACKAGES) --bins --examples
@@ -154,7 +158,7 @@ tests-first:
 	@$(RUN_TESTS) $(FIRST_PACKAGES) --lib $(FIRST_PROGRAMS:%=--test %)
 
 functions: toolchain
-	@CARGO="$(CARGO)" CARGO_INCREMENTAL=0 .ci/count-functions --workspace --locked
+	@CARGO="$(CARGO)" CARGO_INCREMENTAL=0 .ci/count-functions $(ALL)
 
 test-system: root toolchain
 	@.ci/steps $@ guest-images,test-programs tests-system
@@ -166,7 +170,8 @@ test-tools: tools prometheus nginx nextest
 
 # Tests start the binaries of other packages, which nextest would not build.
 test-programs: toolchain
-	$(CARGO) build --workspace --bins --tests --locked
+	$(CARGO) build $(ALL) --bins --tests
+	$(CARGO) build $(DRIVER) --bins --tests
 
 # Otherwise the first test that needs an image would make it, within its time limit.
 guest-images: system-tools nextest
@@ -183,6 +188,9 @@ lint-scripts: tools eslint lint-openstack
 
 tests-default:
 	$(NEXTEST) --tests --test-threads $(JOBS) --no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
+
+tests-driver:
+	$(CARGO) nextest run $(DRIVER) --tests --profile driver --test-threads $(JOBS) --no-tests=warn $(TESTS)
 
 tests-system:
 	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
@@ -266,7 +274,8 @@ soak: export SPLINE_CUTS = $(CUTS)
 soak: export SPLINE_SOAK_SECONDS = $(SOAK_SECONDS)
 soak: SOAK = $(NEXTEST) --release --tests --profile soak --no-capture
 soak: root nightly-tools upgrade
-	$(CARGO) build --release --workspace --bins --tests --locked
+	$(CARGO) build --release $(ALL) --bins --tests
+	$(CARGO) build --release $(DRIVER)
 	SPLINE_RELEASED_DIR="$$(realpath "$(RELEASED_DIR)")" $(SOAK) -E 'binary(=store) | package(/^spline-(conformance|smoke|fault|e2e)$$/)'
 	$(SOAK) -E 'kind(lib) & package(/^spline-(backup|mds|metadata|scheduler|chunkserver)$$/)'
 	SPLINE_S3_SERVER=seaweedfs $(SOAK) -E 'binary(=snapshots) & test(s3::) | binary(=files) & test(s3_store)'
@@ -298,12 +307,13 @@ broken: root toolchain system-tools
 bench: TOOLS += perf:linux-perf fincore:util-linux-extra ceph-mds:ceph-mds ceph-fuse:ceph-fuse \
 	mfsmaster:moosefs-master mfschunkserver:moosefs-chunkserver mfsmount:moosefs-client
 bench: toolchain system-tools
-	$(CARGO) build --release --workspace --bins --locked
+	$(CARGO) build --release $(ALL) --bins
 	$(SEPARATE_DEBUG)
 	"$(TARGET)/release/spline-bench" $(BENCH)
 
 build: toolchain
-	$(CARGO) build --release --workspace --locked $(BINARIES:%=--bin %)
+	$(CARGO) build --release $(ALL) $(addprefix --bin ,$(filter-out spline-csi,$(BINARIES)))
+	$(if $(filter spline-csi,$(BINARIES)),$(CARGO) build --release $(DRIVER))
 	$(SEPARATE_DEBUG)
 
 # Most shells do not expand ~ in NAME=~/path. Without this check, make would create a directory named ~.

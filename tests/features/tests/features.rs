@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Each package of a selection, with its features.
-fn packages(selection: &str) -> BTreeSet<String> {
+fn packages(selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--prefix=none", "--format={p} {f}", selection])
+        .args(["tree", "--locked", "--prefix=none", "--format={p} {f}"])
+        .args(selection)
         .output()
         .expect("runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -17,8 +18,8 @@ fn packages(selection: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_demo_and_all_tests_share_one_build() {
-    let own = packages("--package=spline-features");
-    let of_workspace = packages("--workspace");
+    let own = packages(&["--package=spline-features"]);
+    let of_workspace = packages(&["--workspace", "--exclude=spline-csi"]);
     assert!(own.iter().any(|package| package.starts_with("tokio v")), "{own:?}");
 
     let differing = Vec::from_iter(own.difference(&of_workspace));

@@ -73,7 +73,12 @@ fn build(name: &str, dir: &Path) -> anyhow::Result<()> {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Cargo.toml");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    command.args(["build", "--workspace", "--bin", name, "--manifest-path"]).arg(manifest);
+    // As the Makefile selects them, so that nothing else is compiled again.
+    let packages: &[&str] = match name {
+        "spline-csi" => &["--package=spline-csi"],
+        _ => &["--workspace", "--exclude=spline-csi", "--examples"],
+    };
+    command.args(["build", "--bin", name]).args(packages).arg("--manifest-path").arg(manifest);
     if dir.ends_with("release") {
         command.arg("--release");
     }
