@@ -449,10 +449,11 @@ impl Disk {
     }
 }
 
+/// The system call. It has the same number on all processors that Debian supports.
+const CACHESTAT: libc::c_long = 451;
+
 /// Number of pages of a range that are in the page cache. 0 if the kernel does not tell.
 fn cached_pages(file: BorrowedFd<'_>, range: ByteRange) -> u64 {
-    /// The same number for all processors that Debian supports.
-    const CACHESTAT: libc::c_long = 451;
     let asked = [range.offset(), range.length()];
     // Pages that are cached, dirty, under writeback, evicted, and recently evicted.
     let mut counts = [0u64; 5];

@@ -81,11 +81,11 @@ fn after_a_failed_sync_nothing_is_written_and_all_is_read() {
     disk.serve(BlockOp::Read, range(0, 3), false, Buffer::Into(&mut [0; 3])).expect("reads");
 }
 
-/// Whether the kernel can say what is in the page cache.
+/// Whether the call is there: Linux has it from 6.5 on, and a container may refuse it.
 fn has_cachestat() -> bool {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split('.').map_while(|part| part.parse::<u32>().ok());
-    (numbers.next(), numbers.next()) >= (Some(6), Some(5))
+    // SAFETY: the kernel refuses the descriptor before it looks at the other arguments.
+    unsafe { libc::syscall(CACHESTAT, -1, 0, 0, 0) };
+    std::io::Error::last_os_error().raw_os_error() == Some(libc::EBADF)
 }
 
 #[test]

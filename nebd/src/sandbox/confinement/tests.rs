@@ -24,46 +24,6 @@ fn call(number: libc::c_long, arguments: [libc::c_long; 3]) -> Errno {
 }
 
 #[test]
-fn both_layers_hold_on_this_kernel() {
-    let confinement = confined(|confinement| {
-        let status = std::fs::read_to_string("/proc/thread-self/status");
-        assert_eq!(status.expect_err("out of reach").kind(), ErrorKind::PermissionDenied);
-        assert!(rustix::thread::no_new_privs().expect("answers"));
-        confinement
-    });
-    assert_eq!(confinement, Confinement { user: false, landlock: true, seccomp: true });
-    let mut registry = Registry::default();
-    confinement.register(&mut registry);
-    let mut page = String::new();
-    prometheus_client::encoding::text::encode(&mut page, &registry).expect("encodes");
-    for (by, is) in [("landlock", 1), ("seccomp", 1), ("user", 0)] {
-        assert!(page.contains(&format!("spline_nebd_confined{{by=\"{by}\"}} {is}\n")), "{page}");
-    }
-}
-
-#[test]
-fn each_layer_alone_opens_no_file() {
-    let landlock = || {
-        assert_ne!(shut_files(&AllowedDirs::new()).expect("restricts"), RulesetStatus::NotEnforced)
-    };
-    let seccomp = || seccomp::install(Part::Nebd).expect("restricts");
-    let layers: [(fn(), Errno); 2] = [(landlock, Errno::ACCESS), (seccomp, Errno::PERM)];
-    for (restrict, expected) in layers {
-        let thread = std::thread::spawn(move || {
-            rustix::thread::set_no_new_privs(true).expect("renounces");
-            restrict();
-            for refused in
-                [std::fs::read("/etc/passwd").map(drop), std::fs::read_dir("/").map(drop)]
-            {
-                let error = refused.expect_err("refused");
-                assert_eq!(Errno::from_io_error(&error), Some(expected));
-            }
-        });
-        thread.join().expect("it is refused");
-    }
-}
-
-#[test]
 fn files_are_out_of_reach() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let file = dir.path().join("file");
@@ -243,4 +203,55 @@ fn what_serving_takes_still_works() {
             assert_eq!(refused, Errno::PERM);
         }
     });
+}
+
+/// These need Landlock, which a container may refuse.
+mod landlock_layer {
+    use super::*;
+
+    #[test]
+    fn both_layers_hold_on_this_kernel() {
+        let confinement = confined(|confinement| {
+            let status = std::fs::read_to_string("/proc/thread-self/status");
+            assert_eq!(status.expect_err("out of reach").kind(), ErrorKind::PermissionDenied);
+            assert!(rustix::thread::no_new_privs().expect("answers"));
+            confinement
+        });
+        assert_eq!(confinement, Confinement { user: false, landlock: true, seccomp: true });
+        let mut registry = Registry::default();
+        confinement.register(&mut registry);
+        let mut page = String::new();
+        prometheus_client::encoding::text::encode(&mut page, &registry).expect("encodes");
+        for (by, is) in [("landlock", 1), ("seccomp", 1), ("user", 0)] {
+            assert!(
+                page.contains(&format!("spline_nebd_confined{{by=\"{by}\"}} {is}\n")),
+                "{page}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_layer_alone_opens_no_file() {
+        let landlock = || {
+            assert_ne!(
+                shut_files(&AllowedDirs::new()).expect("restricts"),
+                RulesetStatus::NotEnforced
+            )
+        };
+        let seccomp = || seccomp::install(Part::Nebd).expect("restricts");
+        let layers: [(fn(), Errno); 2] = [(landlock, Errno::ACCESS), (seccomp, Errno::PERM)];
+        for (restrict, expected) in layers {
+            let thread = std::thread::spawn(move || {
+                rustix::thread::set_no_new_privs(true).expect("renounces");
+                restrict();
+                for refused in
+                    [std::fs::read("/etc/passwd").map(drop), std::fs::read_dir("/").map(drop)]
+                {
+                    let error = refused.expect_err("refused");
+                    assert_eq!(Errno::from_io_error(&error), Some(expected));
+                }
+            });
+            thread.join().expect("it is refused");
+        }
+    }
 }
