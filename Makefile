@@ -47,7 +47,8 @@ LATER_MODULES = (^|::)(system|soak|openssl|landlock_layer)::
 FIRST_PACKAGES = $(ALL) $(LATER_PACKAGES:%=--exclude %)
 RUN_TESTS = CARGO="$(CARGO)" JOBS=$(JOBS) TESTS="$(TESTS)" SKIP='$(LATER_MODULES)' .ci/run-tests
 # The same tests as a filter of nextest, so that make test-all runs each test once.
-FIRST_TESTS = (kind(lib) $(LATER_PACKAGES:%=- package(=%)) $(FIRST_PROGRAMS:%=| binary(=%))) - test(/$(LATER_MODULES)/)
+FIRST_TESTS = ((kind(lib) $(foreach name,$(LATER_PACKAGES),- package(=$(name)))) \
+	$(foreach name,$(FIRST_PROGRAMS),| binary(=$(name)))) - test(/$(LATER_MODULES)/)
 # The steps of make lint besides rustfmt. `make test-all LINTS=` leaves them out.
 LINTS ?= clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
