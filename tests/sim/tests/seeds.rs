@@ -133,17 +133,18 @@ fn no_local_read_is_stale_after_a_takeover_or_a_failed_write() {
     reach(681, &["path.local_read", "step.FailWrites", "request.unavailable"]);
 }
 
-/// This seed has found no bug.
+/// These seeds have found no bug.
 #[test]
 fn snapshots_and_their_diffs_hold_among_splits_merges_and_crashes() {
-    reach(4, &["path.redirect", "path.merge", "check.diff", "path.replay"]);
+    reach_with([3, 1, 4, 2], &["path.redirect", "path.merge", "check.diff", "path.replay"]);
 }
 
-/// This seed has found no bug. Only its operator may evict a mount.
+/// Nor have these, of which the first two are encrypted. Only their operator may evict a mount.
 #[test]
 fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly() {
     const SEED: u64 = 4_294_967_314;
-    reach(SEED, &["file_system.encrypted", "path.stored_answer", "check.open_orphan"]);
+    let seeds = [4_294_967_303, SEED, 4_294_967_302, 4_294_967_305];
+    reach_with(seeds, &["file_system.encrypted", "path.stored_answer", "check.open_orphan"]);
     assert_eq!(run(SEED, &["--quiet"]), run(SEED, &["--quiet"]));
 }
 
