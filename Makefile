@@ -113,10 +113,11 @@ IMAGE ?= $(TARGET)/image/spline.tar
 # Where `make dist` puts the files of a release.
 DIST_DIR ?= $(TARGET)/dist
 
-# Moves the debug information of each binary to NAME.debug. Follows each release build, because cargo puts the whole binaries back.
+# Moves the debug information of each binary to NAME.debug. The servers keep their symbols, for backtraces in their logs; those of
+# spline would be a quarter of its size. Follows each release build, because cargo puts the whole binaries back.
 SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --only-keep-debug --compress-debug-sections $$name $$name.debug && \
-		$(OBJCOPY) --strip-debug --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
+		$(OBJCOPY) --strip-$$([ $$name = spline ] && echo all || echo debug) --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
