@@ -29,6 +29,7 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 pub(crate) fn run(spline: Command, arguments: &[OsString]) -> anyhow::Result<()> {
     let (share, servers) = arguments
         .split_first()
+        .filter(|(share, _)| !share.as_encoded_bytes().starts_with(b"-"))
         .with_context(|| format!("usage: spline {NAME} SHARE_DIR [SERVER...]"))?;
     let servers = servers.iter().map(|path| command_of(path.as_ref(), &[]));
     write_all(share.as_ref(), spline, servers.collect::<anyhow::Result<_>>()?)
@@ -123,5 +124,11 @@ mod tests {
             assert!(text.contains(part), "{file} lacks {part}: {text}");
         }
         assert!(!share.path().join("man/man1/spline-help.1").exists());
+    }
+
+    #[test]
+    fn a_flag_is_not_taken_for_the_directory() {
+        let refused = run(Command::new("spline"), &["--help".into()]).expect_err("is refused");
+        assert!(refused.to_string().starts_with("usage: "), "{refused}");
     }
 }
