@@ -23,7 +23,7 @@ OBJCOPY ?= objcopy
 TARGET = $(or $(CARGO_TARGET_DIR),target)
 comma := ,
 RUST_VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-# From cold, incremental compilation takes a fifth longer.
+# Incremental compilation slows a cold build, and takes much space.
 export CARGO_INCREMENTAL ?= 0
 # What `--version` prints. Only the main.rs of each program is compiled again when it changes.
 ifeq ($(origin SPLINE_COMMIT),undefined)
@@ -380,7 +380,7 @@ uninstall: paths
 	done
 	rm -rf "$(DESTDIR)$(PREFIX)/share/doc/spline" "$(DESTDIR)$(PREFIX)/share/spline"
 
-# What is published gets line numbers for backtraces and profilers. They add a tenth to the time of a build.
+# What is published gets line numbers for backtraces and profilers. They slow the build.
 deb image dist: export CARGO_PROFILE_RELEASE_DEBUG ?= line-tables-only
 
 # Debian packages of what `make install` and `make install-debug` install. With BIN_DIR=..., nothing is compiled.

@@ -172,7 +172,7 @@ impl Service {
             callers.with_tokens(Arc::new(move |it| Box::pin(Arc::clone(&service).grant(it))));
         let layers = id.clone().around(callers.around(audited), refused);
         server::Service::new(move |request| {
-            // Whoever takes this server for a gateway learns that, and not of a missing right.
+            // A call for a gateway is unknown here. The guard would blame the caller's rights.
             if !request.uri().path().starts_with(PATHS) {
                 return server::Service::refuse(Status::unimplemented(""));
             }
