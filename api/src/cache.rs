@@ -2,7 +2,6 @@
 //! `Cache-Control: max-age`. So fifty consoles cost the metadata server as much as one.
 
 use crate::guard::text;
-use crate::lock;
 use crate::metrics::Metrics;
 use axum::Extension;
 use axum::body::Bytes;
@@ -11,8 +10,9 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use spline_admin::tokens::Token;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
@@ -44,7 +44,7 @@ impl Cache {
     }
 
     fn cell(&self, key: Key, max_age: Duration) -> Option<Arc<OnceCell<Answer>>> {
-        let mut answers = lock(&self.answers);
+        let mut answers = self.answers.lock();
         answers.retain(|other, cell| match cell.get() {
             Some(answer) => answer.made.elapsed() < if *other == key { max_age } else { AGE_MAX },
             None => Arc::strong_count(cell) > 1,
@@ -67,7 +67,7 @@ pub(crate) async fn serve(
         let response = next.run(request).await;
         // Whoever has changed something sees that at once. A refused caller must not cost others.
         if !response.status().is_client_error() {
-            lock(&cache.answers).clear();
+            cache.answers.lock().clear();
         }
         return response;
     }

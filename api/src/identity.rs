@@ -5,7 +5,6 @@
 //! so many browsers cost no more than one.
 
 use crate::guard::{Site, text};
-use crate::lock;
 use crate::problem::{Code, Problem};
 use crate::server::Ends;
 use axum::extract::{Request, State};
@@ -15,9 +14,10 @@ use axum::response::Response;
 use spline_admin::MdsClient;
 use spline_admin::tokens::Token;
 use spline_trust::{ApiToken, RateLimit, TokenHash};
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a check counts, and so how long a removed token may still get cached answers.
@@ -56,7 +56,7 @@ impl Identities {
     pub(crate) async fn identify(&self, secret: &ApiToken, from: Ends) -> Result<Token, Problem> {
         let (hash, begun) = (secret.hash(), Instant::now());
         let is_fresh = || {
-            let mut known = lock(&self.known);
+            let mut known = self.known.lock();
             let known = known.get_mut(&hash)?;
             known.used = begun;
             Some(begun.saturating_duration_since(known.checked) < VALID_FOR)
@@ -80,14 +80,14 @@ impl Identities {
             }
         }
 
-        lock(&self.known).get(&hash).map(|known| known.token.clone()).ok_or_else(|| {
+        self.known.lock().get(&hash).map(|known| known.token.clone()).ok_or_else(|| {
             Code::Unauthenticated.because("the token is unknown, removed or has expired")
         })
     }
 
     /// Counts an attempt with a secret that may be guessed.
     pub(crate) fn admit_attempt(&self, from: Ends) -> Result<(), Problem> {
-        let (mut attempts, now) = (lock(&self.attempts), Instant::now());
+        let (mut attempts, now) = (self.attempts.lock(), Instant::now());
         let (by_address, all) = &mut *attempts;
         if by_address.len() >= ADDRESSES_MAX {
             by_address.clear();
@@ -102,11 +102,11 @@ impl Identities {
     }
 
     pub(crate) fn forget(&self, secret: &ApiToken) {
-        lock(&self.known).remove(&secret.hash());
+        self.known.lock().remove(&secret.hash());
     }
 
     fn in_use(&self) -> Vec<TokenHash> {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         known.retain(|_, known| known.used.elapsed() < KEPT_FOR);
         known.keys().copied().collect()
     }
@@ -115,7 +115,7 @@ impl Identities {
         let checked = Instant::now();
         let mut valid = HashMap::<_, _>::from_iter(self.mds.check_tokens(&hashes).await?);
 
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         for hash in hashes {
             let used = known.remove(&hash).map_or(checked, |old| old.used);
             if let Some(token) = valid.remove(&hash) {

@@ -29,7 +29,7 @@ use axum::{Extension, Router};
 use prometheus_client::registry::Registry;
 use spline_admin::MdsClient;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -102,9 +102,4 @@ fn router(config: &Config, metrics: &metrics::Metrics) -> Router {
         .route("/openapi.json", description)
         .merge(console::pages())
         .layer(from_fn_with_state(Arc::new(guard::Guard::new(config, metrics)), guard::check))
-}
-
-/// Locks a mutex. No holder leaves its content half changed, so poison is ignored.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

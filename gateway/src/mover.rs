@@ -13,8 +13,9 @@ use crate::engine::{Content, Engine, OpenError};
 use crate::link::Links;
 use participant::Participant;
 pub(crate) use report::{Order, Report, State, Stop};
+use spline_types::lock::Mutex;
 use spline_types::{MoveRecord, VolumeName};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -52,13 +53,9 @@ impl Mover {
         Self { links, moves: Mutex::default() }
     }
 
-    fn moves(&self) -> MutexGuard<'_, Vec<Move>> {
-        self.moves.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// All moves, the oldest first.
     pub(crate) fn reports(&self) -> Vec<Report> {
-        self.moves().iter().map(|it| it.report.borrow().clone()).collect()
+        self.moves.lock().iter().map(|it| it.report.borrow().clone()).collect()
     }
 
     /// Describes the volume to which a name leads.
@@ -76,7 +73,7 @@ impl Mover {
     /// Begins a move. If it is under way already, only sets its rate, in bytes per second.
     pub(crate) fn start(&self, asked: Report, rate: Option<u64>) -> Result<Report, OpenError> {
         let Report { source, destination, .. } = &asked;
-        let mut moves = self.moves();
+        let mut moves = self.moves.lock();
         let running = || moves.iter().filter(|it| it.is_running());
         if let Some(other) = running().find(|it| it.concerns(source) || it.concerns(destination)) {
             let Report { source: from, destination: to, .. } = other.report.borrow().clone();
@@ -119,7 +116,7 @@ impl Mover {
     /// interrupted begins again. Returns those that can not begin, with the reason.
     pub(crate) fn follow(&self, orders: Vec<Report>) -> Vec<Report> {
         let mut ended = Vec::new();
-        for known in self.moves().iter() {
+        for known in self.moves.lock().iter() {
             let Report { order: Some(order), state, .. } = &*known.report.borrow() else {
                 continue;
             };
@@ -140,7 +137,7 @@ impl Mover {
     /// Ends the last move from or to a volume, unless its switch has begun. Returns how it ended.
     pub(crate) async fn cancel(&self, name: &VolumeName) -> Result<Report, OpenError> {
         let name = self.links.registry.served_as(name);
-        let found = self.moves().iter().rfind(|it| it.concerns(&name)).cloned();
+        let found = self.moves.lock().iter().rfind(|it| it.concerns(&name)).cloned();
         let Move { report, cancelled } = found.ok_or_else(|| {
             OpenError::NotFound(format!(
                 "this gateway does not move the volume, see spline gateway status: volume={name}"
@@ -169,7 +166,7 @@ impl Mover {
             )));
         }
 
-        if self.moves().iter().any(|it| it.is_running() && it.concerns(name)) {
+        if self.moves.lock().iter().any(|it| it.is_running() && it.concerns(name)) {
             return Err(OpenError::Held(format!(
                 "the volume's move is under way, cancel that first: volume={name}"
             )));

@@ -26,10 +26,11 @@ use lifecycle::Lifecycle;
 pub(crate) use loans::Loans;
 use rustix::event::{PollFd, PollFlags, poll};
 use spline_link::InstanceId;
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockRequest, Fault, Invalid, VolumeName};
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 use throttle::Throttle;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -178,15 +179,11 @@ impl Session {
         }
     }
 
-    fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a link. Links of the same nebd, and links whose connection is closed, are stopped and
     /// become its predecessors.
     pub(crate) fn join(self: &Arc<Self>, caller: Caller<'_>) -> Membership {
         let Caller { instance, access, socket, ring } = caller;
-        let mut members = self.members();
+        let mut members = self.members.lock();
 
         let mut predecessors = Vec::new();
         for member in members.now.values() {
@@ -237,7 +234,7 @@ impl Session {
     pub(crate) fn other_writer(&self, access: Access) -> Option<Access> {
         let alone = access.writes && !access.shared && !self.engine.traits().read_only;
         let ours = access.process.filter(|_| alone)?;
-        let members = self.members();
+        let members = self.members.lock();
         let others = members.now.values().filter(|member| {
             let process = member.access.process;
             member.access.writes && process.is_some_and(|it| it != ours) && !hung_up(&member.socket)
@@ -252,7 +249,7 @@ impl Session {
 
     /// The number of links, without the gateway's own mover.
     pub(crate) fn exports(&self) -> usize {
-        self.members().now.values().filter(|member| member.kind != MemberKind::Mover).count()
+        self.members.lock().now.values().filter(|member| member.kind != MemberKind::Mover).count()
     }
 
     /// The names from before a move by which links know the volume.
@@ -266,7 +263,7 @@ impl Session {
 
     /// What each member is.
     pub(crate) fn member_kinds(&self) -> Vec<MemberKind> {
-        self.members().now.values().map(|member| member.kind.clone()).collect()
+        self.members.lock().now.values().map(|member| member.kind.clone()).collect()
     }
 
     /// Whether nebds may borrow the volume's file now.
@@ -276,29 +273,29 @@ impl Session {
 
     /// Ends the links that could borrow the file, so that their nebds reconnect and get it.
     pub(crate) fn lend_again(&self) {
-        let members = self.members();
+        let members = self.members.lock();
         let could = |it: &&Member| it.ring && it.kind == MemberKind::Link && self.lends();
         members.now.values().filter(could).for_each(|member| member.stop.cancel());
     }
 
     /// Whether a nebd is connected.
     pub(crate) fn is_used(&self) -> bool {
-        self.members().now.values().any(|member| !hung_up(&member.socket))
+        self.members.lock().now.values().any(|member| !hung_up(&member.socket))
     }
 
     /// Voids the grace periods that have begun, as a link does that joins.
     pub(crate) fn restart_grace(&self) {
-        self.members().joined += 1;
+        self.members.lock().joined += 1;
     }
 
     /// The number of links with a ring.
     pub(crate) fn rings(&self) -> usize {
-        self.members().now.values().filter(|member| member.ring).count()
+        self.members.lock().now.values().filter(|member| member.ring).count()
     }
 
     /// The senders of orders to each link's task. Each holds a few orders at most.
     pub(crate) fn links_orders(&self) -> Vec<mpsc::UnboundedSender<Order>> {
-        self.members().now.values().map(|member| member.orders.clone()).collect()
+        self.members.lock().now.values().map(|member| member.orders.clone()).collect()
     }
 
     /// Waits until no link is left.
@@ -314,7 +311,7 @@ impl Session {
 
     /// If there is no link now, the number of links that have ever joined.
     pub(crate) fn idle_since(&self) -> Option<u64> {
-        let members = self.members();
+        let members = self.members.lock();
         members.now.is_empty().then_some(members.joined)
     }
 
@@ -422,7 +419,7 @@ impl Session {
 impl Membership {
     /// Notes that this is no ordinary link.
     pub(crate) fn set_kind(&mut self, kind: MemberKind) {
-        if let Some(member) = self.session.members().now.get_mut(&self.id) {
+        if let Some(member) = self.session.members.lock().now.get_mut(&self.id) {
             member.kind = kind.clone();
         }
         self.kind = kind;
@@ -453,7 +450,7 @@ impl Membership {
     /// Notes that nebd has borrowed the volume's file and will send no requests.
     pub(crate) fn lent(&mut self) {
         self.ring = false;
-        if let Some(member) = self.session.members().now.get_mut(&self.id) {
+        if let Some(member) = self.session.members.lock().now.get_mut(&self.id) {
             member.ring = false;
         }
     }
@@ -461,7 +458,7 @@ impl Membership {
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        let mut members = self.session.members();
+        let mut members = self.session.members.lock();
         members.now.remove(&self.id);
         self.session.links.send_replace(members.now.len());
     }

@@ -5,9 +5,10 @@ use crate::{Error, Keys, Location, Metrics, Store};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
 use spline_process::{config, text_decoder};
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Most stores that stay open, far more than a cluster has. Beyond that all are opened anew.
 const OPEN_MAX: usize = 256;
@@ -65,7 +66,7 @@ impl Stores {
     /// # Errors
     /// If its keys are missing, or can not be read.
     pub fn open(&self, spec: &StoreSpec) -> Result<Store, Error> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if let Some(store) = open.get(spec) {
             return Ok(store.clone());
         }

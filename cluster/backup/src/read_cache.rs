@@ -4,8 +4,9 @@ use crate::Result;
 use crate::format::List;
 use crate::object_keys::Object;
 use bytes::Bytes;
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// Bytes that an entry is counted with beside its content. So also small, failed and abandoned ones
@@ -83,10 +84,6 @@ impl<V> State<V> {
 }
 
 impl<V: Clone> Recent<V> {
-    fn state(&self) -> MutexGuard<'_, State<V>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Of those who ask for a key at once, one fetches, and all get its result. If it is dropped,
     /// the next fetches. Errors are not kept.
     pub(crate) async fn get(
@@ -95,7 +92,7 @@ impl<V: Clone> Recent<V> {
         fetch: impl Future<Output = Result<V>>,
     ) -> Result<V> {
         let cell = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let (cell, bytes) = state
                 .take(key)
                 .map_or_else(|| (Arc::default(), ENTRY_BYTES), |entry| (entry.cell, entry.bytes));
@@ -104,7 +101,7 @@ impl<V: Clone> Recent<V> {
         };
         let fetch = || async {
             let result = fetch.await;
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.take(key);
             if let Ok(value) = &result {
                 state.put(key, &cell, ENTRY_BYTES + (self.weigh)(value) as u64, self.limit);

@@ -15,9 +15,10 @@
 //! their own.
 
 use fnv::FnvHashMap;
+use spline_types::lock::Mutex;
 use spline_types::{CopysetId, Epoch, FenceTag, Seq};
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use tokio::sync::Notify;
 
 /// The seqs of one session. Pure.
@@ -104,7 +105,7 @@ impl Attempts {
 
     fn seq_table(&self) -> MutexGuard<'_, SeqTable> {
         // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.seq_table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seq_table.lock()
     }
 }
 

@@ -11,9 +11,10 @@ use crate::mds_types::MetaError;
 use crate::transport::Network;
 use crate::volume::Session;
 use futures_util::FutureExt;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::future::{Ready, ready};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -51,13 +52,9 @@ impl<N: Network> Followers<N> {
     }
 
     // Each change leaves the table whole, so a poisoned lock is usable.
-    fn table(&self) -> MutexGuard<'_, Table<N>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Lets a session follow until it is fenced or dropped.
     pub(crate) fn add(self: &Arc<Self>, session: &Arc<Session<N>>) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.sessions.is_empty() {
             tokio::spawn(self.clone().follow_all().boxed());
         } else {
@@ -73,7 +70,7 @@ impl<N: Network> Followers<N> {
     }
 
     fn next_round(&self) -> Option<Vec<Arc<Session<N>>>> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let alive = table.sessions.iter().filter_map(Weak::upgrade);
         let alive: Vec<_> = alive.filter(|session| !session.fence.is_shut()).collect();
         *table =
@@ -83,7 +80,7 @@ impl<N: Network> Followers<N> {
 
     async fn follow_new(self: Arc<Self>, session: Arc<Session<N>>, round: u64) {
         let _permit = self.newcomers.acquire().await;
-        while self.table().round == round && !session.fence.is_shut() {
+        while self.table.lock().round == round && !session.fence.is_shut() {
             self.call(std::slice::from_ref(&session), obey).await;
         }
     }

@@ -14,12 +14,12 @@ use crate::transport::Network;
 use crate::volume::{ChunkView, Session};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_types::limits::SEGMENT_CHUNKS;
+use spline_types::lock::Mutex;
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Fault, Invalid, SegmentIndex,
     Unavailable, VolumeId,
 };
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -67,7 +67,7 @@ impl FenceTargets {
 
     /// Adds the copysets of an allocated segment.
     pub(crate) fn add(&self, segment: SegmentIndex, copysets: &[CopysetId]) {
-        let mut chunks = self.chunks();
+        let mut chunks = self.chunks.lock();
         for (copyset, index) in
             repeating_prefix(copysets).iter().zip(segment.get() * SEGMENT_CHUNKS..)
         {
@@ -80,13 +80,10 @@ impl FenceTargets {
         let target = |(copyset, index): (&CopysetId, &ChunkIndex)| {
             (*copyset, ChunkId { volume: self.volume, index: *index })
         };
-        self.chunks().iter().take(limit).map(target).collect()
+        self.chunks.lock().iter().take(limit).map(target).collect()
     }
 
     // An entry is either complete or absent, so a poisoned lock is usable.
-    fn chunks(&self) -> MutexGuard<'_, HashMap<CopysetId, ChunkIndex>> {
-        self.chunks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The start of a segment's copysets that the rest only repeats. It spares a large volume millions
@@ -105,7 +102,7 @@ impl UnfinishedFencing {
     /// the previous one. This holds only if the previous session was this client's and was never
     /// served: then they refuse every older session, and there is none in between.
     pub(crate) fn take(&self, volume: VolumeId, epoch: Epoch) -> HashSet<CopysetId> {
-        let before = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&volume);
+        let before = self.0.lock().remove(&volume);
         before
             .filter(|(known, _)| known.get() + 1 == epoch.get())
             .map(|(_, told)| told)
@@ -113,7 +110,7 @@ impl UnfinishedFencing {
     }
 
     pub(crate) fn put(&self, volume: VolumeId, epoch: Epoch, told: HashSet<CopysetId>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() >= UNFINISHED_MAX {
             all.clear();
         }

@@ -5,8 +5,9 @@
 
 use futures_util::future::BoxFuture;
 use spline_keys::{KeyDir, KeyError, KeyId, VolumeKey, WrappedKey};
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// The key of an open volume.
 #[derive(Clone, Debug)]
@@ -38,22 +39,18 @@ impl Keyring {
         wrapped: WrappedKey,
     ) -> BoxFuture<'_, Result<UnlockedKey, KeyError>> {
         Box::pin(async move {
-            let known = self.open().get(&wrapped.id).and_then(Weak::upgrade);
+            let known = self.open.lock().get(&wrapped.id).and_then(Weak::upgrade);
             if let Some(key) = known {
                 return Ok(UnlockedKey { wrapped, key });
             }
 
             let key = Arc::new(self.dir.unlock(&wrapped).await?);
-            let mut open = self.open();
+            let mut open = self.open.lock();
             open.retain(|_, key| key.strong_count() > 0);
             // Another volume may have been faster, and must not lose its entry.
             let key = open.get(&wrapped.id).and_then(Weak::upgrade).unwrap_or(key);
             open.insert(wrapped.id, Arc::downgrade(&key));
             Ok(UnlockedKey { wrapped, key })
         })
-    }
-
-    fn open(&self) -> MutexGuard<'_, HashMap<KeyId, Weak<VolumeKey>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,9 +11,10 @@ use crate::metrics::Metrics;
 use bytes::Bytes;
 use fnv::FnvHashMap;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::lock::Mutex;
 use spline_types::{ChunkIndex, ChunkRange, CopysetId, Era, Fault, VolumeId};
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -119,7 +120,7 @@ impl ParentCache {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -5,8 +5,9 @@
 //! Called by `volume`. Must never know attempts.
 
 use spline_types::ByteRange;
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use tokio::sync::Notify;
 
 /// The changes of one session that have not been answered. The gateway limits their number.
@@ -63,7 +64,7 @@ impl RangeLocks {
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
         // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 }
 

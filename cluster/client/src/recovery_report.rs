@@ -8,9 +8,10 @@ use crate::eras::Eras;
 use crate::mds_types::{OpenedSession, RenewedSession, SessionState};
 use crate::transport::Transport;
 use crate::volume::{Session, Unsynced};
+use spline_types::lock::Mutex;
 use spline_types::{CopysetId, Epoch, MoveRecord, SegmentIndex, VolumeId};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// What is known about one session now. It lives as long as the session's data path.
 #[derive(Debug)]
@@ -26,10 +27,6 @@ pub(crate) struct RecoveryReport {
 pub(crate) struct RecoveryReports(Mutex<HashMap<(VolumeId, Epoch), Weak<RecoveryReport>>>);
 
 // Each change is one assignment, so a poisoned lock is usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl RecoveryReports {
     pub(crate) fn add(
         &self,
@@ -42,14 +39,14 @@ impl RecoveryReports {
             unsynced: session.unsynced.clone(),
         });
 
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.retain(|_, recovery_report| recovery_report.strong_count() > 0);
         all.insert((opened.volume, opened.epoch), Arc::downgrade(&recovery_report));
         recovery_report
     }
 
     pub(crate) fn of(&self, session: (VolumeId, Epoch)) -> Option<Arc<RecoveryReport>> {
-        lock(&self.0).get(&session)?.upgrade()
+        self.0.lock().get(&session)?.upgrade()
     }
 
     /// Notes the result of a renewal in `history`. Returns false if it must be ignored, because its
@@ -60,7 +57,7 @@ impl RecoveryReports {
         else {
             return true;
         };
-        let mut known = lock(&recovery_report.opened);
+        let mut known = recovery_report.opened.lock();
         if known.history >= history {
             known.geometry.size = known.geometry.size.max(*size);
             known.name.clone_from(name);
@@ -72,21 +69,21 @@ impl RecoveryReports {
 
 impl RecoveryReport {
     pub(crate) fn allocated(&self, index: SegmentIndex, copysets: &Arc<[CopysetId]>) {
-        lock(&self.opened).segments.insert(index, Arc::clone(copysets));
+        self.opened.lock().segments.insert(index, Arc::clone(copysets));
     }
 
     pub(crate) fn recorded_move(&self, record: &MoveRecord) {
-        lock(&self.opened).move_record.clone_from(record);
+        self.opened.lock().move_record.clone_from(record);
     }
 
     /// The session, if the metadata of `history` has not been told about it.
     pub(crate) fn owed_to(&self, history: u64) -> Option<OpenedSession> {
-        let known = lock(&self.opened);
+        let known = self.opened.lock();
         (known.history < history).then(|| OpenedSession { era: self.eras.now(), ..known.clone() })
     }
 
     pub(crate) fn given_to(&self, history: u64) {
-        let mut known = lock(&self.opened);
+        let mut known = self.opened.lock();
         known.history = known.history.max(history);
     }
 }

@@ -9,12 +9,13 @@ use crate::mds_types::{MetaError, RouteUpdate};
 use crate::transport::Network;
 use fnv::FnvHashMap;
 use futures_util::FutureExt;
+use spline_types::lock::{Mutex, RwLock};
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -178,44 +179,50 @@ impl Routes {
         copyset: CopysetId,
         asked: &[ChunkserverId],
     ) -> Option<(ChunkserverId, SocketAddr)> {
-        self.read().target(copyset, asked)
+        self.table.read().target(copyset, asked)
     }
 
     /// See [`Table::local_replica`].
     pub(crate) fn local_replica(&self, copyset: CopysetId) -> Option<LocalReplica> {
-        self.read().local_replica(copyset, Instant::now())
+        self.table.read().local_replica(copyset, Instant::now())
     }
 
     /// Counts a read that a follower on this host has answered.
     pub(crate) fn note_local_answer(&self, server: ChunkserverId) {
-        if let Some(local) = self.read().local.get(&server) {
+        if let Some(local) = self.table.read().local.get(&server) {
             local.answers.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Sends a chunkserver on this host no reads as a follower for a while.
     pub(crate) fn avoid(&self, server: ChunkserverId) {
-        if let Some(local) = self.write().local.get_mut(&server) {
+        if let Some(local) = self.table.write().local.get_mut(&server) {
             local.avoid(Instant::now());
         }
     }
 
     /// See [`Table::note_leader`]. Takes no write lock if nothing changes.
     pub(crate) fn note_leader(&self, copyset: CopysetId, leader: ChunkserverId) {
-        if self.read().copysets.get(&copyset).is_some_and(|route| route.leader == Some(leader)) {
+        if self
+            .table
+            .read()
+            .copysets
+            .get(&copyset)
+            .is_some_and(|route| route.leader == Some(leader))
+        {
             return;
         }
-        self.write().note_leader(copyset, leader);
+        self.table.write().note_leader(copyset, leader);
     }
 
     /// See [`Table::doubt`].
     pub(crate) fn doubt(&self, copyset: CopysetId, id: ChunkserverId) {
-        self.write().doubt(copyset, id);
+        self.table.write().doubt(copyset, id);
     }
 
     /// Returns the addresses of a copyset's members, for people.
     pub(crate) fn addresses(&self, copyset: CopysetId) -> String {
-        let table = self.read();
+        let table = self.table.read();
         let members = table.copysets.get(&copyset).into_iter().flat_map(|route| &route.members);
         let known: Vec<_> =
             members.filter_map(|id| table.addresses.get(id)).map(ToString::to_string).collect();
@@ -224,7 +231,7 @@ impl Routes {
 
     /// Returns the presumed leaders of at most `limit` copysets.
     pub(crate) fn leaders(&self, limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
-        let table = self.read();
+        let table = self.table.read();
         let led =
             table.copysets.iter().filter_map(|(copyset, route)| Some((*copyset, route.leader?)));
         led.take(limit).collect()
@@ -232,7 +239,7 @@ impl Routes {
 
     /// Returns the copysets whose members are not known.
     pub(crate) fn unknown(&self, copysets: HashSet<CopysetId>) -> Vec<CopysetId> {
-        let table = self.read();
+        let table = self.table.read();
         let known =
             |id: &CopysetId| table.copysets.get(id).is_some_and(|route| !route.members.is_empty());
         copysets.into_iter().filter(|id| !known(id)).collect()
@@ -245,7 +252,7 @@ impl Routes {
         copysets: &[CopysetId],
     ) -> Result<(), MetaError> {
         let update = network.routes(copysets).await?;
-        self.write().apply(update);
+        self.table.write().apply(update);
         self.learned.notify_waiters();
         Ok(())
     }
@@ -253,7 +260,7 @@ impl Routes {
     /// Asks the metadata server soon, in a background task.
     pub(crate) fn ask(self: &Arc<Self>, network: &Arc<impl Network>, copyset: CopysetId) {
         {
-            let mut asking = self.asking.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut asking = self.asking.lock();
             asking.wanted.insert(copyset);
             if std::mem::replace(&mut asking.running, true) {
                 return;
@@ -284,19 +291,12 @@ impl Routes {
     }
 
     fn take_wanted(&self) -> Option<Vec<CopysetId>> {
-        let mut asking = self.asking.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut asking = self.asking.lock();
         asking.running = !asking.wanted.is_empty();
         asking.running.then(|| asking.wanted.drain().collect())
     }
 
     // Every change leaves the table usable at each step, so a poisoned lock is usable too.
-    fn read(&self) -> RwLockReadGuard<'_, Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Table> {
-        self.table.write().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::volume::clone_layers::is_zero;
 use bytes::Bytes;
 use spline_process::clock::Moment;
 use spline_types::limits::CHUNK_BYTES;
+use spline_types::lock::Mutex;
 use spline_types::{
     ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId,
     CloneBitmap, CopysetId, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
@@ -23,7 +24,7 @@ use spline_wire::clone_payloads::{encode_bitmap, encode_changes};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -63,7 +64,7 @@ pub(crate) fn span(volume: u64, op: ChunkOp, offset: u32, length: u32) -> Span {
 
 impl Simulated {
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub(crate) fn session(self: &Arc<Self>, volume: u64, layers: &[Layer]) -> Arc<Session<Self>> {

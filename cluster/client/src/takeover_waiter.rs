@@ -10,8 +10,9 @@ use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
 use crate::span::{Span, SpanAnswer};
 use crate::volume_client::VolumeClient;
 use spline_types::geometry::{chunk_ranges, segment_of};
+use spline_types::lock::RwLock;
 use spline_types::{ByteRange, CopysetId, Epoch, Fault, SegmentIndex, VolumeName};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLockReadGuard};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
@@ -73,7 +74,7 @@ impl Waiter {
     /// The volume, with the size, limits, lease and segments of the last renewal. The epoch is the
     /// source's when the wait began.
     pub fn known(&self) -> RwLockReadGuard<'_, OpenedSession> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner)
+        self.known.read()
     }
 
     /// The copysets of a segment's chunks. `None` counts only after [`Waiter::locate`].
@@ -148,7 +149,7 @@ impl Waiter {
             self.has_grown.notify_one();
         }
 
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         known.segments.extend(now.segments);
         known.geometry.size = known.geometry.size.max(now.geometry.size);
         (known.limits, known.lease) = (now.limits, now.lease);

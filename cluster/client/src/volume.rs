@@ -26,6 +26,7 @@ use bytes::Bytes;
 use clone_layers::bitmap_cache::BitmapCache;
 use local_replica::SentChange;
 use spline_keys::VolumeKey;
+use spline_types::lock::Mutex;
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, CopysetId, Epoch, Era, Fault, FenceTag, Invalid,
     OnUnavailable, Seq, Unavailable, View, VolumeId,
@@ -34,8 +35,8 @@ use spline_wire::CallError;
 use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms, decode_extents};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -114,7 +115,7 @@ pub(crate) struct Unsynced(Arc<Mutex<UnsyncedChanges>>);
 
 impl Unsynced {
     pub(crate) fn lock(&self) -> MutexGuard<'_, UnsyncedChanges> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

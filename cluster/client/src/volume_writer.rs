@@ -14,13 +14,14 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_keys::VolumeKey;
 use spline_types::geometry::{chunk_ranges, segment_of};
+use spline_types::lock::Mutex;
 use spline_types::{
     BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault,
     Geometry, Invalid, OnUnavailable, Replication, SegmentIndex, Unavailable, VolumeId, VolumeName,
 };
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
@@ -251,7 +252,7 @@ impl VolumeWriter {
     pub fn note_lent_write(&self, range: ByteRange, logged: &[Replication]) {
         for (at, (chunk, range)) in chunk_ranges(range).enumerate() {
             let (segment, position) = segment_of(chunk);
-            let copysets = self.segments().get(&segment).and_then(|it| it.get().cloned());
+            let copysets = self.segments.lock().get(&segment).and_then(|it| it.get().cloned());
             if let Some(&copyset) = copysets.as_ref().and_then(|it| it.get(position as usize)) {
                 let mut unsynced = self.client.session.unsynced.lock();
                 unsynced.note_lent(copyset, Change { chunk, range }, logged.get(at).copied());
@@ -375,7 +376,7 @@ impl VolumeWriter {
         range: ChunkRange,
     ) -> Result<Option<Span>, Fault> {
         let (segment, position) = segment_of(index);
-        let copysets = Arc::clone(self.segments().entry(segment).or_default());
+        let copysets = Arc::clone(self.segments.lock().entry(segment).or_default());
         if op == ChunkOp::Write {
             copysets.get_or_try_init(|| self.client.allocate_segment(segment)).await?;
         }
@@ -386,10 +387,6 @@ impl VolumeWriter {
     }
 
     // An entry is either complete or absent, so a poisoned lock is usable.
-    fn segments(&self) -> MutexGuard<'_, HashMap<SegmentIndex, Segment>> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// See [`VolumeClient::prove`].
     ///
     /// # Errors

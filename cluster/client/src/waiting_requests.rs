@@ -1,9 +1,10 @@
 //! The requests that wait for the cluster. Filled by `volume`; read by the worker, and for the
 //! cluster's status. Must never know what is done about them.
 
+use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, VolumeId};
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -72,7 +73,7 @@ impl Waits {
                 volume: wait.volume,
                 time: wait.since.elapsed(),
                 copyset: wait.copyset,
-                silent: *lock(&wait.silent),
+                silent: *wait.silent.lock(),
             })
             .collect()
     }
@@ -92,7 +93,7 @@ impl Waits {
     }
 
     fn add(&self, wait: &Arc<Wait>) {
-        let mut list = lock(&self.0);
+        let mut list = self.0.lock();
         // Not each time, because thousands begin together when a leader fails.
         if list.len() == list.capacity() {
             list.retain(|earlier| earlier.strong_count() > 0);
@@ -103,7 +104,7 @@ impl Waits {
     }
 
     fn current(&self) -> Vec<Arc<Wait>> {
-        let mut list = lock(&self.0);
+        let mut list = self.0.lock();
         list.retain(|wait| wait.strong_count() > 0);
         list.iter().filter_map(Weak::upgrade).collect()
     }
@@ -111,16 +112,12 @@ impl Waits {
 
 impl Wait {
     pub(crate) fn note(&self, silent: SilentServer) {
-        *lock(&self.silent) = Some(silent);
+        *self.silent.lock() = Some(silent);
     }
 
     pub(crate) fn note_answer(&self, from: ChunkserverId) {
-        lock(&self.silent).take_if(|silent| silent.chunkserver == from);
+        self.silent.lock().take_if(|silent| silent.chunkserver == from);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -137,7 +134,7 @@ mod tests {
 
         let is_silent_after = |id| {
             wait.note_answer(ChunkserverId::new(id));
-            lock(&wait.silent).is_some()
+            wait.silent.lock().is_some()
         };
         assert_eq!([2, 1].map(is_silent_after), [true, false]);
     }
@@ -149,7 +146,7 @@ mod tests {
         let (copyset, time) = (CopysetId::new(7), Duration::from_secs(20));
         let chunk = ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(0) };
         let span = Span { copyset, chunk, op: ChunkOp::Discard, range: ChunkRange::whole() };
-        session.network.silent.lock().expect("whole").insert(copyset);
+        session.network.silent.lock().insert(copyset);
 
         let mut request = std::pin::pin!(waits.watch(session.execute(span, Vec::new())));
         assert!(tokio::time::timeout(time, &mut request).await.is_err());
@@ -157,7 +154,7 @@ mod tests {
         let [oldest] = session.waits.by_volume()[..] else { panic!("one volume waits") };
         assert_eq!((oldest.copyset, oldest.time), (Some(copyset), time));
 
-        session.network.silent.lock().expect("whole").clear();
+        session.network.silent.lock().clear();
         request.await.expect("served");
         assert_eq!((waits.all(), session.waits.by_volume()), (vec![], vec![]));
     }

@@ -1,7 +1,7 @@
 //! The wall clock. Commands carry its time, so that applying them needs none.
 
 use nix::time::{ClockId, clock_gettime};
-use std::sync::{Mutex, PoisonError};
+use spline_types::lock::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A larger step of the wall clock is a jump.
@@ -63,7 +63,7 @@ impl CheckedClock {
 
     /// The time now.
     pub(crate) fn read(&self) -> Reading {
-        self.reference.lock().unwrap_or_else(PoisonError::into_inner).read(Sample::now())
+        self.reference.lock().read(Sample::now())
     }
 
     /// Whether this server has itself seen so much time pass, or a day. A clock that was wrong at

@@ -32,7 +32,8 @@
 //! starts as if it had heard from that leader just now. The leader itself may be elected again at
 //! any time, because the lease is its own.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use crate::openraft_types::{LeaderId, Vote};
@@ -69,7 +70,7 @@ impl Promise {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Every change is made as a whole, so the state is valid even after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Call this before an append goes to the core, and pass the result to [`Promise::accepted`].

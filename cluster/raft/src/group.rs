@@ -221,7 +221,7 @@ impl Group {
             return Err(ProposeError::Stopped.into());
         }
         let Ok((entry, number)) = outcome.await else { return Err(ProposeError::Unknown.into()) };
-        let entry = entry.lock().expect("nothing panics under the lock");
+        let entry = entry.lock();
         match &*entry {
             Ok(applied) => applied.data.get(number).cloned().ok_or(ProposeError::Unknown.into()),
             Err(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {

@@ -6,10 +6,11 @@
 use crate::host_state::HostState;
 use crate::sole_member::{self, SoleMember};
 use futures_util::FutureExt;
+use spline_types::lock::RwLock;
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -430,13 +431,8 @@ impl RaftHost {
     pub async fn shutdown(&self) {
         let host = &self.0;
         let _one = host.changing.lock().await;
-        let members: Vec<Arc<Member>> = host
-            .members
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .drain()
-            .map(|(_, member)| member)
-            .collect();
+        let members: Vec<Arc<Member>> =
+            host.members.write().drain().map(|(_, member)| member).collect();
         if tokio::time::timeout(CHECKPOINTS_LIMIT, host.checkpoint_all(&members)).await.is_err() {
             tracing::warn!(
                 limit = ?CHECKPOINTS_LIMIT,

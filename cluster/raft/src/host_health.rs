@@ -4,10 +4,10 @@
 //! `leader_transfer` decides with [`judge`], and notes the result in [`HostHealth`]. Peers tell
 //! each other their [`PeerHealth`] in the answers to heartbeats. Has no side effects.
 
+use spline_types::lock::Mutex;
 pub use spline_types::{Symptom, Thresholds};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -55,20 +55,16 @@ struct State {
 }
 
 impl HostHealth {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn thresholds(&self) -> Thresholds {
-        self.state().thresholds
+        self.state.lock().thresholds
     }
 
     pub(crate) fn set_thresholds(&self, thresholds: Thresholds) {
-        self.state().thresholds = thresholds;
+        self.state.lock().thresholds = thresholds;
     }
 
     pub(crate) fn symptom(&self) -> Option<Symptom> {
-        self.state().symptom.map(|(symptom, _)| symptom)
+        self.state.lock().symptom.map(|(symptom, _)| symptom)
     }
 
     pub(crate) fn is_sick(&self) -> bool {
@@ -82,7 +78,7 @@ impl HostHealth {
 
     /// Notes what was seen now. Returns the symptom that counts.
     pub(crate) fn note(&self, seen: Option<Symptom>, now: Moment) -> Option<Symptom> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.symptom = seen
             .map(|symptom| (symptom, now))
             .or(state.symptom.filter(|(_, at)| now < *at + SYMPTOM_FOR));
@@ -91,16 +87,16 @@ impl HostHealth {
     }
 
     pub(crate) fn note_call(&self, now: Moment) {
-        self.state().reached.get_or_insert(now);
+        self.state.lock().reached.get_or_insert(now);
     }
 
     pub(crate) fn note_pause(&self) {
-        self.state().reached = None;
+        self.state.lock().reached = None;
     }
 
     /// Whether a peer that does not reach this host says something about the network.
     pub(crate) fn should_be_reached(&self, now: Moment) -> bool {
-        self.state().reached.is_some_and(|since| now >= since + REACHED_AFTER)
+        self.state.lock().reached.is_some_and(|since| now >= since + REACHED_AFTER)
     }
 }
 

@@ -5,9 +5,10 @@
 //! `hosted_replica`.
 
 use futures_util::FutureExt;
+use spline_types::lock::RwLock;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fnv::FnvHashMap;
@@ -75,7 +76,7 @@ pub(crate) struct HostState {
 
 impl HostState {
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {
-        self.members.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.members.read().values().cloned().collect()
     }
 
     /// Makes checkpoints of the groups whose logs would take long to replay.
@@ -106,14 +107,14 @@ impl HostState {
     }
 
     pub(crate) async fn stop_member(&self, id: GroupId) {
-        let member = self.members.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        let member = self.members.write().remove(&id);
         if let Some(member) = member {
             member.stop().await;
         }
     }
 
     pub(crate) fn member(&self, id: GroupId) -> Option<Arc<Member>> {
-        self.members.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.members.read().get(&id).cloned()
     }
 }
 
@@ -196,7 +197,7 @@ impl HostState {
         let member = Arc::new(Member::new(host, id, node, replica, log, acks, receivers, promise));
 
         tokio::spawn(watch(Arc::downgrade(&member), core, machine).boxed());
-        self.members.write().unwrap_or_else(PoisonError::into_inner).insert(id, member.clone());
+        self.members.write().insert(id, member.clone());
         self.wake.notify_one();
         Group { member, wal: self.wal.clone(), quota: self.quota.clone() }
     }

@@ -8,9 +8,10 @@
 use crate::held_commit::HeldCommit;
 use crate::openraft_types::{AppendRequest, LogId, Vote};
 use crate::round_tracker::RoundTracker;
+use spline_types::lock::Mutex;
+use std::sync::Arc;
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -216,7 +217,7 @@ impl Member {
 
     /// What this replica holds back as a follower; `None` if its host does not batch.
     pub(crate) fn held_commit(&self) -> Option<MutexGuard<'_, HeldCommit>> {
-        Some(self.held_commit.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.held_commit.as_ref()?.lock())
     }
 
     pub(crate) fn is_batching(&self) -> bool {

@@ -9,12 +9,13 @@
 //! it on disk too, or with `hold_until_durable` its effects on files. `bounded`: every read is
 //! limited in bytes.
 
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt, stream};
@@ -91,7 +92,7 @@ impl Tail {
     fn state(&self) -> MutexGuard<'_, State> {
         // The state is plain data, so it stays readable after a panic under the lock, which would
         // be a defect anyway.
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn synced(&self, batch: u64, last: LogId, outcome: &io::Result<()>) {

@@ -6,7 +6,8 @@ use openraft::impls::{BoxedErrorSource, EmptyNode, InlineBatch, leader_id_adv};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::responder::Responder;
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig, alias};
-use std::sync::{Arc, Mutex};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::proposal_quota::EntryCommand;

@@ -3,8 +3,9 @@
 //! Asked by `proposal_rounds`. A proposal carries its [`RoundTicket`] through openraft. Must not
 //! know what a proposal means.
 
+use spline_types::lock::Mutex;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -37,7 +38,7 @@ pub(crate) struct Pace(Mutex<Option<(Instant, Duration)>>);
 impl Pace {
     fn last(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
         // A panic can not leave this half changed, because only assignments run under the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn wait(&self) -> Duration {
@@ -94,7 +95,7 @@ impl Drop for RoundTicket {
 impl RoundTracker {
     pub(crate) fn in_flight(&self) -> MutexGuard<'_, InFlight> {
         // A panic can not leave this half changed, because only assignments run under the lock.
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock()
     }
 
     /// Waits until no proposal is under way.

@@ -15,7 +15,7 @@
 
 use futures_util::FutureExt;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -287,12 +287,12 @@ fn campaign(member: &Member, pre_vote: bool) {
 }
 
 fn may_retry(member: &Member, now: Moment) -> bool {
-    let not_before = *member.campaign_not_before.lock().unwrap_or_else(PoisonError::into_inner);
+    let not_before = *member.campaign_not_before.lock();
     not_before.is_none_or(|at| now >= at)
 }
 
 fn set_retry(member: &Member, at: Moment) {
-    *member.campaign_not_before.lock().unwrap_or_else(PoisonError::into_inner) = Some(at);
+    *member.campaign_not_before.lock() = Some(at);
 }
 
 /// When this replica may stand for election: after the end of the lease that it knows of, in the

@@ -35,13 +35,14 @@ mod state;
 pub mod sync_latency;
 
 use futures_util::FutureExt;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -385,7 +386,7 @@ impl OpenLog {
     }
 
     fn join(&self) {
-        let preparer = self.preparer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let preparer = self.preparer.lock().take();
         if preparer.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("a write-ahead log thread panicked");
         }

@@ -13,9 +13,9 @@ use spline_metadata::refusal::Refusal;
 use spline_metadata::segment::SEGMENT_COPYSETS;
 use spline_types::ReplicaId;
 use spline_types::limits::SEGMENT_CHUNKS;
+use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, PoolId};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A list serves one segment for so many copysets, so a segment costs about the same in a cluster
@@ -69,7 +69,7 @@ impl Allocator {
         now: Instant,
     ) -> Result<Vec<CopysetId>, Refusal> {
         let disks = disks(state, topology, pool, now);
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         kept.retain(|of, list| list.is_fresh(now) && (*of != pool || list.holds(state, &disks)));
 
         let uses = state.copyset_count().div_ceil(COPYSETS_PER_USE);

@@ -9,13 +9,14 @@ use crate::Shared;
 use bytes::Bytes;
 use spline_backup::{BackupRef, Cache, Error, Reader, StoreSpec};
 use spline_types::limits::VOLUME_INFLIGHT_BYTES;
+use spline_types::lock::Mutex;
 use spline_types::{
     ByteSize, ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable, VolumeId,
 };
 use spline_wire::chunk_messages::encode_extents;
 use spline_wire::clone_payloads::encode_changes;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
@@ -63,11 +64,11 @@ struct Unanswered(Mutex<Option<(Instant, Instant)>>);
 
 impl Unanswered {
     fn asked(&self, now: Instant) {
-        self.times().get_or_insert((now, now)).1 = now;
+        self.0.lock().get_or_insert((now, now)).1 = now;
     }
 
     fn answered(&self) {
-        *self.times() = None;
+        *self.0.lock() = None;
     }
 
     /// `is_asked`: a request is under way.
@@ -75,13 +76,9 @@ impl Unanswered {
         if is_asked {
             self.asked(now);
         }
-        let mut times = self.times();
+        let mut times = self.0.lock();
         times.take_if(|(_, last)| now > *last + REPEATED_WITHIN);
         times.is_some_and(|(first, last)| last >= first + STALLED_AFTER)
-    }
-
-    fn times(&self) -> MutexGuard<'_, Option<(Instant, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -106,7 +103,7 @@ impl Layers {
             return Err(Fault::Unsupported);
         }
         let id = command.chunk.volume;
-        let known = self.known().get(&id).cloned();
+        let known = self.known.lock().get(&id).cloned();
         let layer = match known {
             Some(layer) => layer,
             None => self.look_up(shared, id).await?,
@@ -146,7 +143,7 @@ impl Layers {
 
     /// The stores for which reads wait. Called about once a second.
     pub(crate) fn stalled_stores(&self) -> Vec<String> {
-        let (known, now) = (self.known(), Instant::now());
+        let (known, now) = (self.known.lock(), Instant::now());
         let stalled = known.values().filter(|layer| {
             layer.unanswered.is_stalled(layer.room.available_permits() < ROOM_BYTES, now)
         });
@@ -178,7 +175,7 @@ impl Layers {
             tracing::warn!(layer = %id, %error, "can not ask which backup a layer is");
             AWAY
         })?;
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let before = known.remove(&id);
         let source = source.ok_or(Fault::Invalid(Invalid::Gone))?;
         let layer = before.filter(|layer| layer.source == source);
@@ -189,17 +186,13 @@ impl Layers {
         known.insert(id, Arc::clone(&layer));
         Ok(layer)
     }
-
-    fn known(&self) -> MutexGuard<'_, HashMap<VolumeId, Arc<Layer>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Forgets layers that have ended, until it is dropped.
 pub(crate) async fn forget_ended(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        let ids: Vec<_> = shared.layers.known().keys().copied().collect();
+        let ids: Vec<_> = shared.layers.known.lock().keys().copied().collect();
         for id in ids {
             if matches!(shared.layers.look_up(&shared, id).await, Err(AWAY)) {
                 break;

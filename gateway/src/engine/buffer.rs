@@ -6,9 +6,10 @@
 #![allow(unsafe_code)]
 
 use bytes::Bytes;
+use spline_types::lock::Mutex;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Alignment of every buffer, bytes: a page, which is enough for direct IO on every disk.
 pub(crate) const ALIGNMENT: usize = 4096;
@@ -66,8 +67,7 @@ impl BufferPool {
     /// A buffer of `len` bytes.
     pub(crate) fn take(&self, len: usize) -> Buffer {
         let (class, capacity) = class_of(len);
-        let idle =
-            self.0.get(class).and_then(|c| c.lock().unwrap_or_else(PoisonError::into_inner).pop());
+        let idle = self.0.get(class).and_then(|c| c.lock().pop());
         Buffer {
             block: Some(idle.unwrap_or_else(|| Block::new(capacity))),
             len,
@@ -78,7 +78,7 @@ impl BufferPool {
     fn put_back(&self, block: Block) {
         let (class, capacity) = class_of(block.layout.size());
         let Some(idle) = self.0.get(class) else { return };
-        let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = idle.lock();
         if idle.len() < IDLE_BYTES_PER_CLASS / capacity {
             idle.push(block);
         }
@@ -154,7 +154,7 @@ mod tests {
         for len in [0, 1, 4096, 4097, 4 << 20, (4 << 20) + 1, 32 << 20] {
             assert_eq!(pool.take(len).as_mut_slice().len(), len);
         }
-        let kept: usize = pool.0.iter().map(|class| class.lock().expect("unpoisoned").len()).sum();
+        let kept: usize = pool.0.iter().map(|class| class.lock().len()).sum();
         assert_eq!(kept, 3, "one of 4 KiB, one of 8 KiB, one of 4 MiB");
     }
 }

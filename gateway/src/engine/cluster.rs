@@ -30,14 +30,15 @@ use spline_client::{
 };
 use spline_link::Identity;
 use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::lock::{Mutex, RwLock};
 use spline_types::{
     BlockRequest, BlockSize, ChunkId, ChunkOp, ChunkserverId, CopysetId, Epoch, Fault, Geometry,
     MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
 };
 use split::Span;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tracing::{info, warn};
@@ -367,7 +368,7 @@ impl ClusterSession {
     }
 
     fn is_new(&self) -> bool {
-        self.segments.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.segments.read().is_empty()
     }
 
     /// Allocates a new volume's first segment as soon as possible. That takes no disk space. From
@@ -401,7 +402,7 @@ impl ClusterSession {
 
     /// Records the volume's name and limits as reported by the answer to `renewal`.
     fn described(&self, name: &str, limits: VolumeLimits, renewal: u64) {
-        let mut called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut called = self.called.lock();
         if renewal < called.renewal {
             return;
         }
@@ -418,7 +419,7 @@ impl ClusterSession {
     /// Checks that the volume still has the name under which it was opened. Otherwise that name may
     /// belong to another volume.
     fn ensure_same_name(&self) -> Result<(), OpenError> {
-        let called = self.called.lock().unwrap_or_else(PoisonError::into_inner);
+        let called = self.called.lock();
         if called.name == self.name.as_str() {
             Ok(())
         } else {
@@ -467,12 +468,12 @@ impl ClusterSession {
 
 impl Chunks for ClusterSession {
     fn allocated(&self, segment: SegmentIndex) -> Option<Arc<[CopysetId]>> {
-        self.segments.read().unwrap_or_else(PoisonError::into_inner).get(&segment).cloned()
+        self.segments.read().get(&segment).cloned()
     }
 
     async fn allocate(&self, segment: SegmentIndex) -> Result<Arc<[CopysetId]>, Fault> {
         let flight = {
-            let mut allocating = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut allocating = self.allocating.lock();
             Arc::clone(allocating.entry(segment).or_default())
         };
         let ask = || async {
@@ -481,12 +482,12 @@ impl Chunks for ClusterSession {
         };
         let allocated = flight.get_or_try_init(ask).await.cloned();
         if let Ok(copysets) = &allocated {
-            let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
+            let mut segments = self.segments.write();
             segments.insert(segment, Arc::clone(copysets));
         }
         // Removed after the segment is inserted, so that a concurrent request finds one or the
         // other. After a failure the next request tries again.
-        self.allocating.lock().unwrap_or_else(PoisonError::into_inner).remove(&segment);
+        self.allocating.lock().remove(&segment);
         allocated
     }
 

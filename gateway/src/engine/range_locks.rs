@@ -12,8 +12,9 @@ mod tests;
 
 use crate::engine::buffer::ALIGNMENT;
 use spline_types::ByteRange;
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// The ranges of one volume that are in use.
@@ -110,15 +111,11 @@ impl Table {
 }
 
 impl RangeLocks {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until no conflicting request uses the range's pages.
     pub(crate) async fn hold(&self, range: ByteRange, alone: bool) -> RangeGuard {
         let claim = Claim::of(range, alone);
         let waiting = {
-            let mut table = self.table();
+            let mut table = self.0.lock();
             if table.may_take(&claim) {
                 let index = table.take(claim);
                 return RangeGuard { range_locks: self.clone(), index };
@@ -141,7 +138,7 @@ impl RangeLocks {
 
 impl Drop for RangeGuard {
     fn drop(&mut self) {
-        let mut table = self.range_locks.table();
+        let mut table = self.range_locks.0.lock();
         table.give_back(self.index);
         let granted = table.grant();
         drop(table);

@@ -3,8 +3,9 @@
 
 use spline_link::welcome::TEXT_BYTES_MAX;
 use spline_types::VolumeName;
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// nebd tries again within a second, but an open may take many to fail. One that was not refused
@@ -47,7 +48,7 @@ impl Refusals {
     }
 
     fn present(&self, now: Instant) -> MutexGuard<'_, BTreeMap<VolumeName, RefusedVolume>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, volume| now < volume.last + SILENCE_MAX);
         all
     }

@@ -17,12 +17,12 @@ use spline_link::{
     HEADER_BYTES, Header, Hello, Identity, InstanceId, Message, Mode, Refusal, VersionRange,
     Welcome,
 };
+use spline_types::lock::Mutex;
 use spline_types::{
     BlockOp, BlockSize, ByteRange, Completion, Epoch, Extent, Geometry, Invalid, OnUnavailable,
     RequestId, VolumeLimits, VolumeName,
 };
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
@@ -349,7 +349,7 @@ impl Engine for Gated {
 
     fn verify_ownership(&self, by_name: bool) -> BoxFuture<'_, Result<(), OpenError>> {
         Box::pin(async move {
-            self.log.lock().expect("unpoisoned").push(("prove", 0));
+            self.log.lock().push(("prove", 0));
             self.proofs.acquire().await.expect("open").forget();
             if self.over.load(Ordering::Acquire) {
                 self.status.send_modify(|now| now.lost = true);
@@ -377,11 +377,11 @@ impl Engine for Gated {
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         let (log, gate, id) = (Arc::clone(&self.log), Arc::clone(&self.gate), request.id.get());
         Box::pin(async move {
-            log.lock().expect("unpoisoned").push(("start", id));
+            log.lock().push(("start", id));
             if id < 1000 {
                 gate.acquire().await.expect("open").forget();
             }
-            log.lock().expect("unpoisoned").push(("end", id));
+            log.lock().push(("end", id));
             if (FENCED..1000).contains(&id) {
                 return Err(Fault::Fenced);
             }
@@ -395,7 +395,7 @@ impl Engine for Gated {
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.log.lock().expect("unpoisoned").push(("close", 0)) })
+        Box::pin(async { self.log.lock().push(("close", 0)) })
     }
 }
 
@@ -418,7 +418,7 @@ impl Opener for One {
         };
         Box::pin(async move {
             if away.load(Ordering::Acquire) {
-                log.lock().expect("unpoisoned").push(("away", 0));
+                log.lock().push(("away", 0));
                 return Err(OpenError::Unavailable("away".to_owned()));
             }
             let engine =
@@ -428,7 +428,7 @@ impl Opener for One {
     }
 
     fn leave_cluster(&self) {
-        self.0.log.lock().expect("unpoisoned").push(("leave cluster", 0));
+        self.0.log.lock().push(("leave cluster", 0));
     }
 
     fn stop(&self) {}
@@ -488,18 +488,12 @@ impl Bench {
 
     /// The log of requests and sessions.
     fn log(&self) -> Vec<(&'static str, u64)> {
-        let log = self.engine.log.lock().expect("unpoisoned");
+        let log = self.engine.log.lock();
         log.iter().copied().filter(|(what, _)| *what != "prove").collect()
     }
 
     fn proofs_asked(&self) -> usize {
-        self.engine
-            .log
-            .lock()
-            .expect("unpoisoned")
-            .iter()
-            .filter(|(what, _)| *what == "prove")
-            .count()
+        self.engine.log.lock().iter().filter(|(what, _)| *what == "prove").count()
     }
 
     async fn until(&self, what: impl Fn(&[(&'static str, u64)]) -> bool) {
@@ -518,7 +512,7 @@ async fn a_new_link_waits_for_the_requests_of_the_old_one() {
     let bench = Bench::new(16, Duration::from_secs(60));
     // The same nebd reconnects; then another one connects after the first has died.
     for (old, new) in [(1, 1), (2, 3)] {
-        bench.engine.log.lock().expect("unpoisoned").clear();
+        bench.engine.log.lock().clear();
         let mut other = bench.link(99, Mode::Open).await;
         let mut first = bench.link(old, Mode::Open).await;
         first.request(1, BlockOp::Write, 0, 512, &[0; 512]).await;

@@ -13,11 +13,12 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use spline_link::loan_counters::OpCounters;
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, Fault, VolumeLimits, VolumeName};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -51,12 +52,8 @@ struct Counters {
 
 impl Drop for VolumeMetrics {
     fn drop(&mut self) {
-        *lock(&self.counters.left) = Some(Instant::now());
+        *self.counters.left.lock() = Some(Instant::now());
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl VolumeMetrics {
@@ -131,7 +128,7 @@ impl LabelledVolume {
     /// Whether a scraper may not have read the last counts yet.
     fn is_news(&self, now: Instant) -> bool {
         self.is_held()
-            || lock(&self.counters.left).is_none_or(|left| now.duration_since(left) < KEPT)
+            || self.counters.left.lock().is_none_or(|left| now.duration_since(left) < KEPT)
     }
 }
 
@@ -147,7 +144,7 @@ impl Volumes {
     /// Returns the counters of a volume: the existing ones if they are still held or shown,
     /// otherwise new ones.
     pub(super) fn of(&self, name: &VolumeName) -> Arc<VolumeMetrics> {
-        let mut labelled = lock(&self.labelled);
+        let mut labelled = self.labelled.lock();
         let known = labelled.get(name);
         if let Some(held) = known.and_then(|known| known.held.upgrade()) {
             return held;
@@ -171,7 +168,9 @@ impl Volumes {
     /// The counters to show, by label.
     fn shown(&self) -> Vec<(String, Arc<Counters>)> {
         self.forget(Instant::now());
-        let mut shown: Vec<_> = lock(&self.labelled)
+        let mut shown: Vec<_> = self
+            .labelled
+            .lock()
             .iter()
             .map(|(name, known)| (name.to_string(), Arc::clone(&known.counters)))
             .collect();
@@ -181,7 +180,7 @@ impl Volumes {
 
     /// Removes volumes that were closed long ago.
     fn forget(&self, now: Instant) {
-        lock(&self.labelled).retain(|_, volume| volume.is_news(now));
+        self.labelled.lock().retain(|_, volume| volume.is_news(now));
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
@@ -324,7 +323,7 @@ pub(crate) mod tests {
                 line += &format!("{field}={value:?} ");
             };
             event.record(&mut add);
-            self.0.lock().expect("unpoisoned").push(line);
+            self.0.lock().push(line);
         }
         fn enter(&self, _: &tracing::span::Id) {}
         fn exit(&self, _: &tracing::span::Id) {}
@@ -347,7 +346,7 @@ pub(crate) mod tests {
             }
         });
         // What is the same is written once a minute.
-        let mut lines = log.0.lock().expect("unpoisoned").clone();
+        let mut lines = log.0.lock().clone();
         lines.sort();
         lines.dedup();
         assert_eq!(lines.len(), 4, "{lines:?}");
@@ -374,6 +373,6 @@ pub(crate) mod tests {
         );
         held.remove(0);
         volumes.of(&name("late")).ended(BlockOp::Write, Some(Fault::NoSpace), Duration::ZERO);
-        assert!(!lock(&volumes.labelled).contains_key(&name("v0")), "the place is free again");
+        assert!(!volumes.labelled.lock().contains_key(&name("v0")), "the place is free again");
     }
 }

@@ -5,9 +5,10 @@
 //! each; a lock is only taken while somebody waits. Invariant: `bounded`.
 
 use futures_util::future::BoxFuture;
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -41,10 +42,6 @@ pub(crate) struct Permit {
 }
 
 impl Limits {
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Waiter>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn take(&self, weight: u64) -> bool {
         let with_one_more = |inflight: u64| {
             let requests = inflight / ONE_REQUEST + weight / ONE_REQUEST;
@@ -56,7 +53,7 @@ impl Limits {
 
     fn wait(&self, weight: u64) -> oneshot::Receiver<Permit> {
         let (ready, granted) = oneshot::channel();
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.push_back(Waiter { weight, ready });
         self.waiting.store(queue.len(), Ordering::SeqCst);
         granted
@@ -67,7 +64,7 @@ impl Limits {
     /// one of the two sees the other.
     fn grant(self: &Arc<Self>) {
         let mut granted = Vec::new();
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         while let Some(first) = queue.front() {
             // Skips requests that no longer wait. Checked only once: if one is dropped after this,
             // it returns its permit.

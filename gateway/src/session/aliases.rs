@@ -14,9 +14,10 @@ use super::registry::{Registry, not_the_destination};
 use super::{Caller, MemberKind, Membership};
 use crate::engine::{Content, OpenError, OpenOptions, replaced};
 use spline_link::{Accepted, Identity};
+use spline_types::lock::Mutex;
 use spline_types::{DiskTraits, Epoch, MoveRecord, Redirect, VolumeName};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fmt, fs, io};
 
 /// nebd is told the alias's number times this, plus the session's epoch, if that is small.
@@ -154,7 +155,7 @@ impl Aliases {
         &self,
         work: impl FnOnce(&str, &Path) -> io::Result<T>,
     ) -> Result<T, OpenError> {
-        let file = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.0.lock();
         let text = match fs::read_to_string(&*file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
             text => text,

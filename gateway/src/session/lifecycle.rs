@@ -21,8 +21,9 @@
 
 use super::repeater::Repeater;
 use arc_swap::ArcSwap;
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 /// Where a session is in its life cycle. `R` is the repeater, which tests replace.
@@ -251,12 +252,12 @@ impl Lifecycle {
 
     /// Notes when the other process took its last request, in nanoseconds of the monotonic clock.
     pub(crate) fn begin_pause(&self, since_ns: u64) {
-        *self.paused_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(since_ns);
+        *self.paused_since.lock() = Some(since_ns);
     }
 
     /// Returns when the pause began, to the first caller only.
     pub(super) fn end_pause(&self) -> Option<u64> {
-        self.paused_since.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.paused_since.lock().take()
     }
 
     /// From now on every change is durable before it is answered.

@@ -7,8 +7,8 @@
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use spline_link::InstanceId;
+use spline_types::lock::Mutex;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How often the pipes are checked while somebody waits for one.
@@ -41,13 +41,9 @@ impl Borrower {
 }
 
 impl Loans {
-    fn borrowers(&self) -> MutexGuard<'_, Vec<Borrower>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a borrower with a link. Returns false if there are too many.
     pub(crate) fn begin(&self, instance: InstanceId, watch: OwnedFd) -> bool {
-        let mut borrowers = self.borrowers();
+        let mut borrowers = self.0.lock();
         borrowers.retain(|borrower| {
             borrower.instance != instance && (borrower.is_here || !borrower.has_ended())
         });
@@ -60,7 +56,7 @@ impl Loans {
 
     /// Returns all borrowers, for the next process of this gateway.
     pub(crate) fn all(&self) -> Vec<(InstanceId, OwnedFd)> {
-        let borrowers = self.borrowers();
+        let borrowers = self.0.lock();
         // Left out if this process has no descriptor left. The next process then takes the borrower
         // for a new one.
         borrowers
@@ -72,7 +68,7 @@ impl Loans {
     /// Records a borrower's running requests and their bytes.
     pub(crate) fn loaded(&self, instance: InstanceId, load: (u32, u64)) {
         if let Some(borrower) =
-            self.borrowers().iter_mut().find(|borrower| borrower.instance == instance)
+            self.0.lock().iter_mut().find(|borrower| borrower.instance == instance)
         {
             borrower.load = load;
         }
@@ -81,7 +77,7 @@ impl Loans {
     /// Notes that a borrower's link has ended. The borrower may reconnect, or be dead.
     pub(crate) fn left(&self, instance: InstanceId) {
         if let Some(borrower) =
-            self.borrowers().iter_mut().find(|borrower| borrower.instance == instance)
+            self.0.lock().iter_mut().find(|borrower| borrower.instance == instance)
         {
             (borrower.is_here, borrower.load) = (false, (0, 0));
         }
@@ -89,7 +85,7 @@ impl Loans {
 
     /// Removes a borrower that has reported that it closed the file.
     pub(crate) fn returned(&self, instance: InstanceId) {
-        self.borrowers().retain(|borrower| borrower.instance != instance);
+        self.0.lock().retain(|borrower| borrower.instance != instance);
     }
 
     /// Waits until no operation runs of borrowers without a link, apart from `instance`. Returns
@@ -98,7 +94,7 @@ impl Loans {
         let give_up_at = Instant::now() + limit;
         loop {
             let is_settled = {
-                let mut borrowers = self.borrowers();
+                let mut borrowers = self.0.lock();
                 borrowers.retain(|borrower| borrower.is_here || !borrower.has_ended());
                 borrowers.iter().all(|borrower| borrower.is_here || borrower.instance == instance)
             };
@@ -111,12 +107,12 @@ impl Loans {
 
     /// Whether any nebd has the file, or an operation of one still runs.
     pub(crate) fn any(&self) -> bool {
-        self.borrowers().iter().any(|borrower| !borrower.has_ended())
+        self.0.lock().iter().any(|borrower| !borrower.has_ended())
     }
 
     /// The number of borrowers with a link, their running requests, and the bytes of these.
     pub(crate) fn load(&self) -> (usize, u32, u64) {
-        let borrowers = self.borrowers();
+        let borrowers = self.0.lock();
         let sum = |(requests, bytes), borrower: &Borrower| {
             (requests + borrower.load.0, bytes + borrower.load.1)
         };

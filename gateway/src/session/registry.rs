@@ -18,8 +18,9 @@ use crate::session::{MemberKind, PartedSocket};
 use futures_util::FutureExt;
 pub(crate) use handover::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -151,10 +152,6 @@ impl Registry {
         self.engines.as_ref()
     }
 
-    fn table(&self) -> MutexGuard<'_, SessionTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the cell of a volume; waits while sessions are held still.
     async fn cell(&self, name: &VolumeName) -> Result<Arc<SessionCell>, OpenError> {
         loop {
@@ -168,7 +165,7 @@ impl Registry {
     }
 
     fn cell_now(&self, name: &VolumeName) -> Result<Option<Arc<SessionCell>>, OpenError> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.held.is_some() {
             return Ok(None);
         }
@@ -182,7 +179,7 @@ impl Registry {
 
     /// Removes a cell that is empty and that nobody else uses. The caller has released its lock.
     fn forget(&self, name: &VolumeName, cell: &Arc<SessionCell>) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         // Two references remain: the table's and the caller's. Others must come through the table,
         // which is locked.
         let unused =
@@ -294,7 +291,8 @@ impl Registry {
             *session = None;
         }
 
-        if begins_to_write(&options, caller.access) && self.table().wanted_back().contains_key(name)
+        if begins_to_write(&options, caller.access)
+            && self.table.lock().wanted_back().contains_key(name)
         {
             return Err(OpenError::Unavailable(format!(
                 "another process of this host uses the volume and is waiting to reopen it: \
@@ -308,13 +306,13 @@ impl Registry {
         // nebd needs this cell.
         let is_young = self.newcomers_from.get().is_some_and(|from| Instant::now() < *from + YOUTH);
         let gives_way =
-            options.gives_way || (resumes && is_young) || self.table().loans_of(name).any();
+            options.gives_way || (resumes && is_young) || self.table.lock().loans_of(name).any();
         let options = OpenOptions { gives_way, ..options };
 
         let content = options.content;
         let engine = self.engines.open(name, options).await;
         if matches!(engine, Err(OpenError::Unavailable(_))) && resumes && caller.access.writes {
-            self.table().wanted_back().insert(name.clone(), Instant::now());
+            self.table.lock().wanted_back().insert(name.clone(), Instant::now());
         }
         let engine = engine?;
 
@@ -352,7 +350,7 @@ impl Registry {
         self.metrics.sessions.inc();
         let admission = Admission::new(self.limits.requests, self.limits.bytes);
         let metrics = self.metrics.of_volume(name);
-        let loans = self.table().loans_of(name);
+        let loans = self.table.lock().loans_of(name);
         Arc::new(Session::new(
             name.clone(),
             engine,
@@ -459,7 +457,7 @@ impl Registry {
 
     /// Closes a session, unless a link has joined since [`Session::idle_since`] returned `joined`.
     pub(crate) async fn close_if_idle(&self, session: &Arc<Session>, joined: u64) {
-        let Some(cell) = self.table().by_name.get(&session.name).cloned() else { return };
+        let Some(cell) = self.table.lock().by_name.get(&session.name).cloned() else { return };
         let mut held = cell.lock().await;
         let mut has_left = false;
         if held.as_ref().is_some_and(|now| Arc::ptr_eq(now, session))
@@ -484,7 +482,7 @@ impl Registry {
     /// the cluster any more.
     fn leave_cluster(&self) {
         // Checked under the lock, because every new link takes a cell first.
-        let table = self.table();
+        let table = self.table.lock();
         if table.held.is_none()
             && !table.by_name.keys().any(|name| self.engines.is_of_cluster(name))
         {
@@ -495,7 +493,7 @@ impl Registry {
     /// Closes a volume's session. Waits until its links have answered their requests and ended.
     /// Returns false if the volume is not open.
     pub(crate) async fn close_volume(&self, name: &VolumeName) -> bool {
-        let Some(cell) = self.table().by_name.get(name).cloned() else { return false };
+        let Some(cell) = self.table.lock().by_name.get(name).cloned() else { return false };
         let mut held = cell.lock().await;
         let session = held.take();
         if let Some(session) = &session {
@@ -510,7 +508,7 @@ impl Registry {
 
     /// Closes every session. The links have ended.
     pub(crate) async fn close_all(&self) {
-        let names: Vec<VolumeName> = self.table().by_name.keys().cloned().collect();
+        let names: Vec<VolumeName> = self.table.lock().by_name.keys().cloned().collect();
         futures_util::future::join_all(names.iter().map(|name| self.close_volume(name))).await;
         self.graces.close();
         self.graces.wait().await;
@@ -520,7 +518,7 @@ impl Registry {
 
     /// The current volumes; during an upgrade, those at its begin.
     pub(crate) fn listed(&self) -> VolumeListing {
-        let table = self.table();
+        let table = self.table.lock();
         table.held.clone().unwrap_or_else(|| table.list())
     }
 

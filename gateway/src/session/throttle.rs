@@ -14,9 +14,10 @@ mod queue;
 use crate::metrics::VolumeMetrics;
 use futures_util::FutureExt;
 use queue::{Client, Next, Queue};
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockRequest, VolumeLimits};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
@@ -60,15 +61,11 @@ impl Throttle {
         Arc::new(Self { limits, metrics, state: Mutex::new(state) })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a request may go at once. Otherwise its ticket is sent to its link when its turn has
     /// come.
     fn pass(self: &Arc<Self>, client: Client, bytes: u32, ticket: Ticket) -> bool {
         let (limits, now) = (*self.limits.borrow(), ticket.since);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.queue.set(limits, now);
         if state.queue.pass(client, bytes, now) {
             return true;
@@ -95,7 +92,7 @@ impl Throttle {
 
     /// Lets go whom the limits allow. Returns when to call this again; `None` if nobody waits.
     fn let_go(&self, limits: VolumeLimits, now: Instant) -> Option<Instant> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.queue.set(limits, now);
         loop {
             match state.queue.next(now, |ticket| !ticket.link.is_closed()) {
@@ -132,7 +129,7 @@ impl<T> Held<T> {
     /// For a new link of the volume.
     pub(crate) fn new(throttle: &Arc<Throttle>) -> Self {
         let link = {
-            let mut state = throttle.state();
+            let mut state = throttle.state.lock();
             state.links += 1;
             state.links
         };

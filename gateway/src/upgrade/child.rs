@@ -7,12 +7,13 @@
 use super::launch::Launch;
 use futures_util::FutureExt;
 use rustix::process::{Pid, Signal, kill_process_group};
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{ChildStderr, Command};
@@ -90,7 +91,7 @@ impl Child {
         self.group = None;
         let _ = timeout(LAST_WORDS, &mut self.relay).await;
         self.relay.abort();
-        let said = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
+        let said = self.tail.lock();
         let said = said.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" | ");
         match ended {
             Ok(Ok(status)) => format!("status={:?} stderr={said:?}", status.to_string()),
@@ -131,7 +132,7 @@ async fn relay(said: ChildStderr, tail: Tail) {
         if text.is_empty() || text.starts_with(' ') {
             continue;
         }
-        let mut tail = tail.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tail = tail.lock();
         if tail.len() >= TAIL_LINES {
             tail.pop_front();
         }

@@ -6,8 +6,8 @@
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use spline_types::lock::Mutex;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The decision, once there is one.
@@ -33,7 +33,7 @@ impl ExitDecision {
     /// Called when this process is told to stop. Returns false if another process has replaced this
     /// one, or is about to.
     pub(crate) fn decide_stop(&self) -> bool {
-        *self.decided().get_or_insert(ExitReason::Stop) == ExitReason::Stop
+        *self.0.lock().get_or_insert(ExitReason::Stop) == ExitReason::Stop
     }
 
     /// Commits an upgrade: `tell` sends the commit to the new process. Returns `None` if this
@@ -46,17 +46,13 @@ impl ExitDecision {
         tell: impl FnOnce() -> Result<(), E>,
     ) -> Result<Option<()>, E> {
         // A stop in the meantime waits for this lock.
-        let mut decided = self.decided();
+        let mut decided = self.0.lock();
         if *decided == Some(ExitReason::Stop) {
             return Ok(None);
         }
         tell()?;
         *decided = Some(ExitReason::Handover);
         Ok(Some(()))
-    }
-
-    fn decided(&self) -> MutexGuard<'_, Option<ExitReason>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

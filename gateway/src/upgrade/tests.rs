@@ -22,10 +22,11 @@ use crate::session::{Access, Caller};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use spline_link::{Identity, InstanceId};
+use spline_types::lock::Mutex;
 use spline_types::{BlockRequest, BlockSize, Epoch, Fault, Geometry, OnUnavailable, VolumeName};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -43,10 +44,7 @@ struct Remembering {
 
 impl Remembering {
     fn told(&self, what: &str) {
-        self.log
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(format!("{what} {}@{}", self.name, self.epoch));
+        self.log.lock().push(format!("{what} {}@{}", self.name, self.epoch));
     }
 }
 
@@ -227,7 +225,7 @@ impl Side {
 
     /// The calls of engines since this was last called.
     fn log(&self) -> Vec<String> {
-        std::mem::take(&mut *self.log.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.log.lock())
     }
 
     /// Epochs of the volumes that can be joined, by name.

@@ -23,11 +23,12 @@ use rustix::fs::{FallocateFlags, FileType, SeekFrom, fallocate, fdatasync, fstat
 use rustix::io::{Errno, ReadWriteFlags};
 use shared_inode::Inode;
 pub use shared_inode::PartWrite;
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockSize, ByteRange, Extent};
 use std::cell::Cell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// Zeros for file systems that cannot zero a range themselves, written in pieces of this size.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -338,7 +339,7 @@ impl Disk {
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        let _one = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.syncing.lock();
         // An earlier sync may have got the report about this data.
         if self.is_damaged() {
             return Err(DiskError::Damaged);

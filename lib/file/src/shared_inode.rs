@@ -3,8 +3,9 @@
 //! Each thread of a guest's disk opens the file once.
 
 use rustix::fs::Stat;
+use spline_types::lock::Mutex;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 /// Longest wait of a write for the writes that take the other way. They have ended by then, unless
@@ -41,7 +42,7 @@ struct PartWrites {
 /// Returns the state of a file. It is dropped when the last user closes the file.
 pub(crate) fn of(stat: &Stat) -> Arc<Inode> {
     let id = (stat.st_dev, stat.st_ino, stat.st_rdev);
-    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut open = OPEN.lock();
     open.retain(|(_, inode)| inode.strong_count() > 0);
     if let Some(inode) =
         open.iter().find(|(known, _)| *known == id).and_then(|(_, inode)| inode.upgrade())
@@ -68,7 +69,7 @@ pub struct PartWrite {
 impl PartWrite {
     /// Begins a write. Returns `None` if it has to wait.
     pub(crate) fn begin(inode: &Arc<Inode>, is_direct: bool) -> Option<Self> {
-        let mut now = inode.part_writes();
+        let mut now = inode.part_writes.lock();
         if now.waiting > 0 {
             return None;
         }
@@ -78,7 +79,7 @@ impl PartWrite {
     /// Begins a write as soon as no write that takes the other way runs, or after [`WAIT_LIMIT`].
     pub(crate) fn wait(inode: &Arc<Inode>, is_direct: bool) -> Self {
         let give_up_at = Instant::now() + WAIT_LIMIT;
-        let mut now = inode.part_writes();
+        let mut now = inode.part_writes.lock();
         now.waiting += 1;
         let begun = loop {
             let left = give_up_at.saturating_duration_since(Instant::now());
@@ -107,16 +108,10 @@ impl PartWrite {
     }
 }
 
-impl Inode {
-    fn part_writes(&self) -> MutexGuard<'_, PartWrites> {
-        self.part_writes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Drop for PartWrite {
     fn drop(&mut self) {
         let Some(inode) = &self.inode else { return };
-        let mut now = inode.part_writes();
+        let mut now = inode.part_writes.lock();
         now.running -= self.step;
         if now.running == 0 {
             inode.changed.notify_all();

@@ -31,7 +31,7 @@ use std::fs::File;
 use std::io::IsTerminal;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::SubscriberBuilder;
@@ -84,7 +84,7 @@ pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result
     let builder = builder(&filter).with_ansi(false);
     let builder = builder
         .map_event_format(|format| LimitedFormatter::new(format, false, Arc::clone(&LIMITER)));
-    let result = builder.with_writer(Mutex::new(file)).finish().with(filter).try_init();
+    let result = builder.with_writer(std::sync::Mutex::new(file)).finish().with(filter).try_init();
     LIMITER.allow_thread();
     begin(process, result, &strange)
 }

@@ -9,11 +9,11 @@
 
 use crate::environment;
 use rustix::net::{AddressFamily, SocketAddrUnix, getsockname, sockopt};
+use spline_types::lock::Mutex;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::sync::Mutex;
 
 /// Sockets from systemd that nobody has taken yet; `None` until the first call.
 static PASSED: Mutex<Option<Vec<OwnedFd>>> = Mutex::new(None);
@@ -24,7 +24,7 @@ static PASSED: Mutex<Option<Vec<OwnedFd>>> = Mutex::new(None);
 /// # Errors
 /// If systemd's variables are malformed, or it has passed sockets but none that listens at `path`.
 pub fn take_unix_listener(path: &Path) -> io::Result<Option<UnixListener>> {
-    let mut passed = PASSED.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut passed = PASSED.lock();
     if passed.is_none() {
         *passed = Some(passed_by_systemd()?);
     }

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use spline_export::status::Turn;
 use spline_link::{Accepted, FEATURE_WAITS, Hello, Identity, Mode};
 use spline_types::Epoch;
+use spline_types::lock::Mutex;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Version of the file, newest first. An empty file means that no gateway has accepted the export
 /// yet.
@@ -85,10 +85,6 @@ impl Takeover {
         })
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<LastWelcome>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Where the file lies.
     pub fn location(&self) -> &Path {
         &self.path
@@ -96,12 +92,12 @@ impl Takeover {
 
     /// Whether the export has not had the volume yet.
     pub fn waits(&self) -> bool {
-        self.last().is_none_or(|last| last.waits)
+        self.last.lock().is_none_or(|last| last.waits)
     }
 
     /// Makes the hello of a link that still waits continue from the last welcome of any link.
     pub fn update(&self, hello: &mut Hello) {
-        let last = self.last().filter(|_| hello.features & FEATURE_WAITS != 0);
+        let last = self.last.lock().filter(|_| hello.features & FEATURE_WAITS != 0);
         let Some(LastWelcome { waits, session, .. }) = last else { return };
         hello.mode = Mode::Resume { epoch: Epoch::new(session.epoch) };
         hello.identity = Identity::new(session.identity.0, session.identity.1);
@@ -126,7 +122,7 @@ impl Takeover {
     }
 
     fn record(&self, waits: bool, session: KnownSession) -> io::Result<()> {
-        let mut last = self.last();
+        let mut last = self.last.lock();
         let waited = last.map(|last| last.waits);
         if waits && waited == Some(false) {
             // A slow thread has read a welcome from before the takeover.
@@ -155,7 +151,7 @@ impl Takeover {
     /// What to do if the first hello of this process is refused, because the volume is held or was
     /// replaced.
     pub fn remedy(&self, refusal: &str) -> Option<String> {
-        match *self.last() {
+        match *self.last.lock() {
             Some(_) => Some(format!(
                 "this export continues one that did not end cleanly, and the volume has moved on \
                  since; if its guest has ended, remove {} to begin a new migration",
@@ -172,14 +168,14 @@ impl Takeover {
 
     /// Forgets everything, because the export was stopped cleanly and its links have ended.
     pub fn end(&self) {
-        *self.last() = None;
+        *self.last.lock() = None;
     }
 }
 
 impl Drop for Takeover {
     fn drop(&mut self) {
         // Emptied first, because the user that nebd has become may not be allowed to remove it.
-        if self.last().is_none()
+        if self.last.lock().is_none()
             && let Err(error) =
                 self.file.set_len(0).and_then(|()| crate::sandbox::porter::remove_file(&self.path))
         {

@@ -23,8 +23,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use spline_trust::{ApiToken, Trust};
+use spline_types::lock::Mutex;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
@@ -128,7 +129,7 @@ impl Guard {
 
     fn note_refusal(&self, right: Right, kind: &'static str, from: IpAddr, why: &Status) {
         self.refused.get_or_create(&[("call", right.call), ("caller", kind)]).inc();
-        let mut log_limit = self.log_limit.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log_limit = self.log_limit.lock();
         if log_limit.admit(from, Instant::now()) {
             tracing::warn!(call = right.call, %from, why = why.message(), "call refused");
         }

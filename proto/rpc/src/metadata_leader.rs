@@ -22,9 +22,10 @@ use prost::Message;
 use prost::bytes::Bytes;
 use search::Search;
 use spline_trust::{ApiToken, Role};
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::client::Grpc;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -194,7 +195,7 @@ impl Leader {
     /// runs.
     #[must_use]
     pub fn remembering(self, file: PathBuf) -> Self {
-        lock(&self.book).remember_in(file);
+        self.book.lock().remember_in(file);
         self
     }
 
@@ -314,29 +315,29 @@ impl Leader {
 
     /// The servers that answers have listed, sorted.
     pub(crate) fn listed(&self) -> Vec<String> {
-        lock(&self.book).listed().iter().cloned().collect()
+        self.book.lock().listed().iter().cloned().collect()
     }
 
     fn next(&self, tried: &BTreeMap<String, String>) -> Option<String> {
-        lock(&self.book).in_order().iter().find(|address| !tried.contains_key(*address)).cloned()
+        self.book.lock().in_order().iter().find(|address| !tried.contains_key(*address)).cloned()
     }
 
     fn missed(&self, address: &str) {
-        lock(&self.book).postpone(address);
-        lock(&self.channels).retain(|(other, _), _| other != address);
+        self.book.lock().postpone(address);
+        self.channels.lock().retain(|(other, _), _| other != address);
     }
 
     /// A connection. If this fails, the call was certainly not sent.
     async fn reach(&self, address: &str, repeat: Repeat) -> Result<Channel, String> {
         // Giving up the only server would not help.
-        let has_others = lock(&self.book).has_several();
+        let has_others = self.book.lock().has_several();
         let key = (address.to_owned(), has_others);
-        let known = lock(&self.channels).get(&key).cloned();
+        let known = self.channels.lock().get(&key).cloned();
         let channel = match known {
             Some(channel) => channel,
             None => connect(address, self.proof, has_others.then_some(self.silence)).await?,
         };
-        lock(&self.channels).insert(key, channel.clone());
+        self.channels.lock().insert(key, channel.clone());
         if repeat == Repeat::Never && has_others {
             // The kernel also accepts connections for a process that hangs. Any answer shows that
             // this one runs.
@@ -383,8 +384,4 @@ pub fn is_passing(status: &Status) -> bool {
         status.code(),
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted
     ) || std::error::Error::source(status).is_some()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

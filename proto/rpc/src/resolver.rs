@@ -5,10 +5,10 @@
 //! time, on a thread that no runtime waits for. While lookups fail or are slow, the name's last
 //! addresses are used.
 
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -67,7 +67,7 @@ fn ask(
     name: &str,
     look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<watch::Receiver<Name>> {
-    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut names = NAMES.lock();
     if names.len() >= NAMES_MAX && !names.contains_key(name) {
         return Err(io::Error::other(format!(
             "too many host names, use IP addresses: limit={NAMES_MAX}"

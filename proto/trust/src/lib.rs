@@ -66,8 +66,3 @@ pub use volume_prefix::VolumePrefix;
 
 /// The first byte of TLS. Neither HTTP/2 nor our frames start with it.
 pub const TLS_HANDSHAKE: u8 = 0x16;
-
-/// Locks a mutex. No holder leaves its content half changed, so poison is ignored.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -10,13 +10,14 @@ pub use peer_record::OldKey;
 
 use crate::connection_rules::PolicyView;
 use crate::{
-    Certificate, Credentials, Fingerprint, Host, HostDir, PeerKind, Policy, TrustError, lock,
+    Certificate, Credentials, Fingerprint, Host, HostDir, PeerKind, Policy, TrustError,
     private_files,
 };
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock, Mutex, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Time between two looks at the host's directory and the open connections. A join takes effect
@@ -27,12 +28,12 @@ static CURRENT: LazyLock<Mutex<Trust>> = LazyLock::new(|| Mutex::new(Trust::none
 
 /// Makes `trust` that of this process. Call it before the first connection.
 pub fn install(trust: Trust) {
-    *lock(&CURRENT) = trust;
+    *CURRENT.lock() = trust;
 }
 
 /// The trust of this process. Unless one was installed, it has no certificate and no policy.
 pub fn current() -> Trust {
-    lock(&CURRENT).clone()
+    CURRENT.lock().clone()
 }
 
 /// Where a [`Trust`] finds its files.
@@ -117,14 +118,14 @@ impl Trust {
     /// If the file can not be read, or is damaged. The credentials at hand stay.
     pub fn reload(&self) -> Result<(), TrustError> {
         let Some(dir) = &self.0.dir else { return Ok(()) };
-        let mut loaded = lock(&self.0.loaded);
+        let mut loaded = self.0.loaded.lock();
         let found = private_files::read(&dir.file())?.map(|text| Fingerprint::of(text.as_bytes()));
         if found != *loaded
             && let Some(credentials) = dir.load()?
         {
             let Host { name, generation, .. } = credentials.host();
             tracing::info!(host = %name, %generation, "using the host's certificate");
-            lock(&self.0.view).credentials = Some(Arc::new(credentials));
+            self.0.view.lock().credentials = Some(Arc::new(credentials));
             *loaded = found;
         }
         Ok(())
@@ -136,7 +137,7 @@ impl Trust {
     /// # Errors
     /// If its file can not be written. It counts nevertheless, and the next call writes again.
     pub fn apply(&self, policy: Policy) -> Result<(), TrustError> {
-        let mut is_unsaved = lock(&self.0.is_unsaved);
+        let mut is_unsaved = self.0.is_unsaved.lock();
         let before = self.view();
         if before.policy_of_keys().is_some_and(|known| {
             known.cluster == policy.cluster && known.revision > policy.revision
@@ -147,7 +148,7 @@ impl Trust {
         let is_new = before.policy.as_ref() != Some(&policy);
         // The same policy again does not outrank credentials that came after it.
         if is_new || (before.issuer_then != issuer && before.policy_of_keys().is_some()) {
-            let mut view = lock(&self.0.view);
+            let mut view = self.0.view.lock();
             (view.policy, view.issuer_then) = (Some(Arc::clone(&policy)), issuer);
             drop(view);
             *is_unsaved = true;
@@ -191,7 +192,7 @@ impl Trust {
     }
 
     pub(crate) fn view(&self) -> PolicyView {
-        lock(&self.0.view).clone()
+        self.0.view.lock().clone()
     }
 }
 

@@ -18,6 +18,7 @@ mod ids;
 mod labels;
 mod level;
 pub mod limits;
+pub mod lock;
 mod log_position;
 mod move_record;
 mod number_with_unit;

@@ -9,11 +9,12 @@
 //! its empty buffers for the full ones, so that no memory is allocated for a frame.
 
 use bytes::Bytes;
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
@@ -260,7 +261,7 @@ impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         // No code that can panic runs while the lock is held, so the queue is consistent even if
         // the lock is poisoned.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn leave(&self) {

@@ -11,9 +11,10 @@ use crate::frame::{Frame, Kind};
 use crate::outbox::NARROW_BYTES;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use spline_types::lock::Mutex;
 use spline_types::{ChunkOp, TenantId};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The budget of each tenant: a quarter of what a chunkserver has for all requests.
@@ -37,7 +38,7 @@ impl TenantBudgets {
         let budget = tenant.map(|tenant| {
             sender.narrow();
             receiver.limit_payloads(NARROW_BYTES);
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.lock();
             Arc::clone(all.entry(tenant).or_insert_with(|| Arc::new(Semaphore::new(TENANT_BYTES))))
         });
         MeteredReceiver { receiver, budget, frame: None, waiting: None, permit: None }

@@ -2,7 +2,7 @@
 //!
 //! Has no side effects. The workload reports refusals, and the test reports when a disk is full.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
 use std::time::Instant;
 
 /// Whether the cluster of a workload has room.
@@ -21,23 +21,19 @@ enum State {
 }
 
 impl FreeSpace {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a disk is about to be filled.
     pub fn runs_short(&self) {
-        *self.state() = State::Short;
+        *self.0.lock() = State::Short;
     }
 
     /// Records that all servers know since `at` that there is room again.
     pub fn comes_back(&self, at: Instant) {
-        *self.state() = State::Back(at);
+        *self.0.lock() = State::Back(at);
     }
 
     /// Whether a write that was sent at this time may be refused.
     pub fn excuses(&self, sent: Instant) -> bool {
-        match *self.state() {
+        match *self.0.lock() {
             State::Plenty => false,
             State::Short => true,
             State::Back(since) => sent <= since,

@@ -7,8 +7,9 @@ use crate::ownership::Ownership;
 use anyhow::{bail, ensure};
 use spline_harness::rounds::rounds;
 use spline_harness::wait_until;
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -34,20 +35,16 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    fn paced_from(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.paced_from.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Called before each request.
     pub(crate) fn pace(&self) {
-        let paced_from = *self.paced_from();
+        let paced_from = *self.paced_from.lock();
         if paced_from.is_some_and(|from| from <= Instant::now()) {
             std::thread::sleep(PACE);
         }
     }
 
     fn hurry(&self) {
-        if let Some(from) = &mut *self.paced_from() {
+        if let Some(from) = &mut *self.paced_from.lock() {
             *from = Instant::now() + FULL_SPEED_FOR;
         }
     }
@@ -82,7 +79,7 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     /// rounds, as in `make soak`, keeps the full speed.
     pub fn paced(self) -> Self {
         if rounds(1) == 1 {
-            *self.control.paced_from() = Some(Instant::now() + FULL_SPEED_FOR);
+            *self.control.paced_from.lock() = Some(Instant::now() + FULL_SPEED_FOR);
         }
         self
     }

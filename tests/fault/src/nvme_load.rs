@@ -9,8 +9,8 @@ use crate::workload::DEPTH;
 use anyhow::{Context, ensure};
 use spline_harness::nvme::{Command, Controller, INACCESSIBLE, Path};
 use spline_harness::{Cluster, wait_until};
+use spline_types::lock::Mutex;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The NQN of the host that [`export`] allows.
@@ -63,7 +63,8 @@ impl NvmeLoad {
             while !requests.is_empty() {
                 serve(optimized(&paths)?, &mut requests, &mut open, || {
                     let since = std::mem::replace(&mut answered, Instant::now()).elapsed();
-                    gap.0.lock().iter_mut().for_each(|gap| **gap = since.max(**gap));
+                    let mut longest = gap.0.lock();
+                    *longest = since.max(*longest);
                 })?;
             }
 
@@ -83,7 +84,7 @@ impl NvmeLoad {
 
     /// The longest time between two answers since the last call.
     pub fn take_gap(&self) -> Duration {
-        self.shared.0.lock().map(|mut gap| std::mem::take(&mut *gap)).unwrap_or_default()
+        std::mem::take(&mut *self.shared.0.lock())
     }
 }
 

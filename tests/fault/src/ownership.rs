@@ -3,7 +3,7 @@
 //! Has no side effects. The workload reports answers, and the test reports when another gateway
 //! opens the volume.
 
-use std::sync::{Mutex, PoisonError};
+use spline_types::lock::Mutex;
 use std::time::Instant;
 
 /// State of the gateway to which a workload is connected.
@@ -23,7 +23,7 @@ enum State {
 
 impl Ownership {
     fn set(&self, state: State) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.0.lock() = state;
     }
 
     /// Records that another gateway is about to open the volume.
@@ -42,7 +42,7 @@ impl Ownership {
     /// # Errors
     /// If the gateway had to answer differently.
     pub fn judge(&self, sent: Instant, fenced: bool) -> Result<bool, String> {
-        let state = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = *self.0.lock();
         match (state, fenced) {
             (State::Safe, true) => {
                 Err("session is over, though nobody else has opened the volume".into())

@@ -14,8 +14,9 @@ use rand::{RngExt, SeedableRng};
 use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::{Export, wait_until};
+use spline_types::lock::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -108,7 +109,7 @@ struct Shared {
 
 impl Shared {
     fn timeline(&self) -> MutexGuard<'_, Timeline> {
-        self.timeline.lock().unwrap_or_else(PoisonError::into_inner)
+        self.timeline.lock()
     }
 
     fn run(&self, lane: usize, mut client: Connection, mut random: StdRng) -> anyhow::Result<()> {

@@ -13,9 +13,10 @@ use anyhow::ensure;
 use spline_harness::nbd::errno::{ENOSPC, ESHUTDOWN};
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use spline_harness::wait_until;
+use spline_types::lock::Mutex;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 pub(crate) use crate::in_flight::offset;
@@ -44,11 +45,7 @@ pub struct NbdState {
     nebd_may_die: AtomicBool,
 }
 
-impl NbdState {
-    fn waits(&self) -> MutexGuard<'_, Vec<Wait>> {
-        self.waits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl NbdState {}
 
 /// A running workload of an NBD client.
 pub type Workload = LoadThread<NbdState>;
@@ -82,12 +79,12 @@ impl Workload {
 
     /// Longest wait for an answer so far.
     pub fn longest_wait(&self) -> Duration {
-        self.shared.waits().iter().map(|wait| wait.time).max().unwrap_or_default()
+        self.shared.waits.lock().iter().map(|wait| wait.time).max().unwrap_or_default()
     }
 
     /// All waits that have ended since the last call.
     pub fn take_waits(&self) -> Vec<Wait> {
-        std::mem::take(&mut *self.shared.waits())
+        std::mem::take(&mut *self.shared.waits.lock())
     }
 
     /// From now on, the connection may end.
@@ -206,7 +203,7 @@ impl Runner {
         // The wait is recorded first: a test that sees the answer counted may ask for it.
         let since = self.first_sent[tag];
         self.waiting_since = None;
-        self.shared.waits().push(Wait { since, time: since.elapsed() });
+        self.shared.waits.lock().push(Wait { since, time: since.elapsed() });
         self.requests.complete(tag, &bytes)?;
         Ok(true)
     }

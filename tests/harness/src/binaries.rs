@@ -1,11 +1,11 @@
 //! Finds the binaries under test, and builds missing ones.
 
 use anyhow::{Context, ensure};
+use spline_types::lock::Mutex;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 
 /// The programs that `make install` installs.
 pub const INSTALLED: [&str; 11] = [
@@ -38,7 +38,7 @@ pub fn find(name: &str) -> anyhow::Result<PathBuf> {
     let path = dir.join(name);
     // One build at a time in this process. Cargo's lock does the same for several processes.
     static BUILD: Mutex<()> = Mutex::new(());
-    let _one = BUILD.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let _one = BUILD.lock();
     if !path.is_file() {
         build(name, &dir)?;
     }

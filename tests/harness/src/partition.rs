@@ -5,9 +5,10 @@
 //! know: what the bytes mean.
 
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use spline_types::lock::Mutex;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar};
 
 /// Bytes that are forwarded at once.
 const PIECE_BYTES: usize = 64 << 10;
@@ -58,12 +59,8 @@ impl Partition {
 
     /// Cuts a server off, or repairs the network.
     pub(crate) fn set(&self, isolated: Option<IsolatedServer>) {
-        *self.isolated() = isolated;
+        *self.isolated.lock() = isolated;
         self.changed.notify_all();
-    }
-
-    fn isolated(&self) -> MutexGuard<'_, Option<IsolatedServer>> {
-        self.isolated.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn pump(
@@ -75,9 +72,9 @@ impl Partition {
         let _ = to.set_nodelay(true);
         let mut piece = vec![0; PIECE_BYTES];
         while let Ok(count @ 1..) = from.read(&mut piece) {
-            let isolated = *self.isolated();
+            let isolated = *self.isolated.lock();
             if isolated.is_some_and(&is_cut) {
-                drop(self.changed.wait_while(self.isolated(), |now| *now == isolated));
+                drop(self.changed.wait_while(self.isolated.lock(), |now| *now == isolated));
             }
             if to.write_all(&piece[..count]).is_err() {
                 break;

@@ -8,9 +8,10 @@
 //! new ones.
 
 use crate::wait_until;
+use spline_types::lock::Mutex;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, PoisonError, Weak};
 use std::time::Duration;
 
 /// Bytes that are forwarded at once.
@@ -43,14 +44,10 @@ enum State {
 }
 
 impl Hold {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Holds the first connection on which `bytes` are sent to a server from now on. The bytes
     /// themselves are held too.
     pub fn arm(&self, bytes: &[u8]) {
-        *self.state() = State::Armed(bytes.to_vec());
+        *self.state.lock() = State::Armed(bytes.to_vec());
     }
 
     /// Waits until a connection is held.
@@ -59,23 +56,19 @@ impl Hold {
     /// If none is held within `limit`.
     pub fn wait_until_held(&self, limit: Duration) -> anyhow::Result<()> {
         wait_until("the bytes to be held back", limit, || {
-            Ok((*self.state() == State::Held).then_some(()))
+            Ok((*self.state.lock() == State::Held).then_some(()))
         })
     }
 
     /// Forwards the data that was held.
     pub fn release(&self) {
-        *self.state() = State::Idle;
+        *self.state.lock() = State::Idle;
         self.changed.notify_all();
-    }
-
-    fn open(&self) -> MutexGuard<'_, Connections> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Closes every connection, and accepts no new one until [`Hold::repair`].
     pub fn cut(&self) {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         open.is_cut = true;
         for client in open.clients.drain(..).filter_map(|client| client.upgrade()) {
             // It may have ended already.
@@ -85,12 +78,12 @@ impl Hold {
 
     /// Accepts connections again.
     pub fn repair(&self) {
-        self.open().is_cut = false;
+        self.open.lock().is_cut = false;
     }
 
     /// Whether a new connection may pass.
     fn admit(&self, client: &Arc<TcpStream>) -> bool {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         open.clients.retain(|client| client.strong_count() > 0);
         open.clients.push(Arc::downgrade(client));
         !open.is_cut
@@ -98,7 +91,7 @@ impl Hold {
 
     /// Called before data is forwarded. Returns when that is allowed.
     fn pass(&self, recent: &[u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &*state {
             State::Armed(bytes) if contains(recent, bytes) => *state = State::Held,
             _ => return,
@@ -110,7 +103,7 @@ impl Hold {
     }
 
     fn tail_bytes(&self) -> usize {
-        match &*self.state() {
+        match &*self.state.lock() {
             State::Armed(bytes) => bytes.len(),
             State::Idle | State::Held => 0,
         }

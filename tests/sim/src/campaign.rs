@@ -3,10 +3,10 @@
 
 use crate::coverage;
 use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED};
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::{Command, ExitCode};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
@@ -51,10 +51,10 @@ impl Campaign {
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
         let shared = Mutex::new(Tally::default());
-        let tally = || shared.lock().expect("no panic under the lock");
+        let tally = || shared.lock();
         let next = || {
             let goes_on = self.keeps_going || tally().failed.is_empty();
-            seeds.lock().ok()?.next().filter(|_| goes_on && started.elapsed() < self.limit)
+            seeds.lock().next().filter(|_| goes_on && started.elapsed() < self.limit)
         };
 
         std::thread::scope(|scope| {

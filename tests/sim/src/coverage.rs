@@ -4,8 +4,8 @@ use crate::faults::Fault;
 use crate::operator::Step;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 pub(crate) const SIMULATED_MILLIS: &str = "simulated_ms";
 
@@ -154,11 +154,11 @@ const OF_TENANTS: &[&str] = &[
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
-    *COUNTS.lock().expect("no panic under the lock").entry(name.to_owned()).or_default() += count;
+    *COUNTS.lock().entry(name.to_owned()).or_default() += count;
 }
 
 pub(crate) fn count(name: &str) -> u64 {
-    COUNTS.lock().expect("no panic under the lock").get(name).copied().unwrap_or(0)
+    COUNTS.lock().get(name).copied().unwrap_or(0)
 }
 
 /// Counts a path that only the product's log shows.
@@ -200,7 +200,7 @@ pub(crate) fn required_of_tenants() -> impl Iterator<Item = String> {
 
 /// All counts, as `name=count`.
 pub(crate) fn report() -> String {
-    let counts = COUNTS.lock().expect("no panic under the lock");
+    let counts = COUNTS.lock();
     counts.iter().map(|(name, count)| format!("{name}={count}")).collect::<Vec<_>>().join(" ")
 }
 

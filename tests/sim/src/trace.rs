@@ -2,12 +2,13 @@
 //! with the simulated time and its host.
 
 use crate::{coverage, kernel};
+use spline_types::lock::Mutex;
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::fmt::{self, Display, Write as _};
 use std::hash::Hash;
 use std::io::Write as _;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
@@ -78,7 +79,7 @@ pub(crate) fn event(text: impl Display) {
         return print(&line);
     }
 
-    let mut tail = TAIL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut tail = TAIL.lock();
     if tail.len() == TAIL_LINES {
         tail.pop_front();
     }
@@ -99,7 +100,7 @@ pub(crate) fn violation(name: &str, text: impl Display) -> ! {
 
 fn fail(why: &str) -> ! {
     kernel::leave();
-    TAIL.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|line| print(line));
+    TAIL.lock().iter().for_each(|line| print(line));
     print(&format!("FAILED seed={} {why}", RUN.get().map_or(0, |(seed, _)| *seed)));
     exit(1)
 }

@@ -4,8 +4,9 @@
 use crate::cluster::files::{LOG, SLABS};
 use crate::kernel::{self, HostId, ProcessId};
 use crate::sectors::{self, Tag};
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::MutexGuard;
 
 struct Writes {
     /// What each host has begun to write to its log or its slabs.
@@ -22,7 +23,7 @@ fn writes() -> MutexGuard<'static, Writes> {
         unlogged: BTreeSet::new(),
         early: BTreeMap::new(),
     });
-    WRITES.lock().expect("no panic under the lock")
+    WRITES.lock()
 }
 
 /// A write that has not ended, with the data that it is the first to log.

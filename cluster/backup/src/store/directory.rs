@@ -8,6 +8,7 @@ use crate::object_keys::{ROOT, is_plain};
 use crate::{Error, Result};
 use bytes::Bytes;
 use spline_atomic_file::{Mode, Options, replace, sync_directory};
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -15,7 +16,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use tokio::runtime;
 use tokio::sync::Semaphore;
 
@@ -42,7 +43,7 @@ fn threads(directory: Option<PathBuf>, most: usize) -> Arc<Semaphore> {
     type Limits = HashMap<(runtime::Id, Option<PathBuf>), Arc<Semaphore>>;
     static LIMITS: LazyLock<Mutex<Limits>> = LazyLock::new(Mutex::default);
 
-    let mut limits = LIMITS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut limits = LIMITS.lock();
     limits.retain(|_, threads| Arc::strong_count(threads) > 1);
     let key = (runtime::Handle::current().id(), directory);
     limits.entry(key).or_insert_with(|| Arc::new(Semaphore::new(most))).clone()

@@ -5,7 +5,7 @@
 //! guests, which share the line.
 
 use crate::{Error, Result};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ struct WindowPermit<'a> {
 
 impl Drop for WindowPermit<'_> {
     fn drop(&mut self) {
-        self.window.state().leave(self.bytes, self.start.elapsed(), self.is_ok);
+        self.window.state.lock().leave(self.bytes, self.start.elapsed(), self.is_ok);
         self.window.freed.notify_one();
     }
 }
@@ -87,10 +87,6 @@ impl TransferWindow {
             freed: Notify::new(),
             outage: watch::Sender::new(None),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Executes a transfer when there is room for it.
@@ -112,8 +108,8 @@ impl TransferWindow {
         room.is_ok = result.is_ok();
 
         match &result {
-            Ok(_) => self.state().last_success = Instant::now(),
-            Err(error @ Error::Unavailable(_)) if self.state().last_success <= room.start => {
+            Ok(_) => self.state.lock().last_success = Instant::now(),
+            Err(error @ Error::Unavailable(_)) if self.state.lock().last_success <= room.start => {
                 self.outage.send_replace(Some(error.clone()));
             }
             Err(_) => (),
@@ -123,7 +119,7 @@ impl TransferWindow {
 
     async fn enter(&self, bytes: usize) -> WindowPermit<'_> {
         let _first = self.first.lock().await;
-        while !self.state().enter(bytes, Instant::now()) {
+        while !self.state.lock().enter(bytes, Instant::now()) {
             self.freed.notified().await;
         }
         WindowPermit { window: self, bytes, start: Instant::now(), is_ok: false }

@@ -1,17 +1,14 @@
 //! Ends requests that stand still. One that moves may take any time, because lines and listings
 //! have any speed and length.
 
+use spline_types::lock::Mutex;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 tokio::task_local! {
     static CURRENT: Activity;
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The requests of one store. Clones share it.
@@ -37,14 +34,14 @@ pub(crate) struct Activity {
 
 impl Watchdog {
     pub(super) fn begin(&self) -> Watched {
-        let mut requests = lock(&self.0);
+        let mut requests = self.0.lock();
         requests.open += 1;
         requests.last.get_or_insert_with(Instant::now);
         Watched(self.clone())
     }
 
     pub(super) fn silent_for(&self) -> Duration {
-        lock(&self.0).last.map(|last| last.elapsed()).unwrap_or_default()
+        self.0.lock().last.map(|last| last.elapsed()).unwrap_or_default()
     }
 }
 
@@ -56,7 +53,7 @@ impl Watched {
         request: impl Future<Output = Result<T, E>>,
     ) -> Option<Result<T, E>> {
         let activity = Activity::new(self.0.clone());
-        let deadline = || *lock(&activity.last) + limit;
+        let deadline = || *activity.last.lock() + limit;
         let mut request = pin!(CURRENT.scope(activity.clone(), request));
 
         loop {
@@ -71,7 +68,7 @@ impl Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        let mut requests = lock(&self.0.0);
+        let mut requests = self.0.0.lock();
         requests.open -= 1;
         if requests.open == 0 {
             requests.last = None;
@@ -97,8 +94,8 @@ impl Activity {
     /// Says that it has, and that it may go on for some time without a sign.
     pub(crate) fn note_for(&self, unseen: Duration) {
         let until = Instant::now() + unseen;
-        *lock(&self.last) = until;
-        if let Some(last) = &mut lock(&self.store.0).last {
+        *self.last.lock() = until;
+        if let Some(last) = &mut self.store.0.lock().last {
             *last = until.max(*last);
         }
     }

@@ -24,18 +24,18 @@ fn ids(copysets: impl IntoIterator<Item = u32>) -> HashSet<CopysetId> {
 async fn copysets_that_are_silent_hold_up_nobody_else() {
     let session = session(OnUnavailable::Wait, [Behaviour::Tells; 3]);
     let (silent, well) = (1..=100, 101..=500);
-    session.network.silent.lock().expect("whole").extend(ids(silent.clone()));
+    session.network.silent.lock().extend(ids(silent.clone()));
     let mut waiting = VecDeque::from(targets(1..=500));
     let begun = Instant::now();
     assert_eq!(session.fence_off(&mut waiting, PARALLEL, begun + LIMIT).await, Ok(None));
     assert!(begun.elapsed() < LIMIT + Duration::from_millis(10), "{:?}", begun.elapsed());
     assert_eq!(waiting.iter().map(|(copyset, _)| *copyset).collect::<HashSet<_>>(), ids(silent));
-    let asked = session.network.asked.lock().expect("whole").clone();
+    let asked = session.network.asked.lock().clone();
     let once =
         |copyset: u32| asked.iter().filter(|asked| **asked == CopysetId::new(copyset)).count() == 1;
     assert!({ well }.all(once));
 
-    session.network.silent.lock().expect("whole").clear();
+    session.network.silent.lock().clear();
     let begun = Instant::now();
     assert_eq!(session.fence_off(&mut waiting, PARALLEL, begun + LIMIT).await, Ok(None));
     assert_eq!((waiting.len(), begun.elapsed()), (0, Duration::ZERO));
@@ -48,7 +48,7 @@ async fn copysets_that_are_silent_hold_up_nobody_else() {
 async fn beside_what_is_served_all_copysets_are_told_in_the_end() {
     let session = session(OnUnavailable::Wait, [Behaviour::Tells; 3]);
     let (silent, all) = (1..=100, 1..=300);
-    session.network.silent.lock().expect("whole").extend(ids(silent));
+    session.network.silent.lock().extend(ids(silent));
     let fencing = tokio::spawn({
         let session = session.clone();
         async move { session.fence_off_all(targets(1..=300), &FencingPermits::default()).await }
@@ -56,7 +56,7 @@ async fn beside_what_is_served_all_copysets_are_told_in_the_end() {
     tokio::time::sleep(2 * 13 * (COPYSET_LIMIT + RETRY_AFTER)).await;
     assert!(!fencing.is_finished());
     assert_eq!(session.metrics.fenced_copysets.get(), 200, "each that could hear it");
-    session.network.silent.lock().expect("whole").clear();
+    session.network.silent.lock().clear();
     assert_eq!(fencing.await.expect("no panic"), Ok(()));
     assert_eq!(session.metrics.fenced_copysets.get(), all.count() as u64);
 }
@@ -87,13 +87,13 @@ fn an_opening_goes_on_where_the_one_before_ended() {
     for volume in 0..2 * UNFINISHED_MAX as u64 {
         unfinished.put(VolumeId::new(volume), epoch(1), HashSet::new());
     }
-    assert!(unfinished.0.lock().expect("whole").len() <= UNFINISHED_MAX);
+    assert!(unfinished.0.lock().len() <= UNFINISHED_MAX);
 }
 
 #[tokio::test(start_paused = true)]
 async fn any_copyset_can_prove_a_session() {
     let session = session(OnUnavailable::Wait, [Behaviour::Tells; 3]);
-    session.network.silent.lock().expect("whole").extend(ids(1..=2));
+    session.network.silent.lock().extend(ids(1..=2));
     let begun = Instant::now();
     assert_eq!(session.prove(targets(1..=3)).await, Ok(()));
     assert_eq!(begun.elapsed().as_secs(), (2 * PROOF_PATIENCE).as_secs());

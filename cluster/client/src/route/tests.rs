@@ -65,15 +65,19 @@ fn a_member_that_left_is_not_asked() {
 #[test]
 fn who_leads_is_told_on_and_believed() {
     let (known, fresh) = (Routes::default(), Routes::default());
-    known.write().apply(update(&[1, 2, 3], None));
+    known.table.write().apply(update(&[1, 2, 3], None));
     assert_eq!(known.leaders(10), []);
     known.note_leader(SET, id(3));
     assert_eq!(known.leaders(10), [(SET, id(3))]);
     assert_eq!(known.leaders(0), []);
     fresh.note_leader(SET, id(3));
     assert_eq!(fresh.unknown([SET].into()), [SET], "its members are to be asked for all the same");
-    fresh.write().apply(update(&[1, 2, 3], Some(1)));
-    assert_eq!(target(&fresh.read(), &[]), Some(3), "what was seen wins over what was reported");
+    fresh.table.write().apply(update(&[1, 2, 3], Some(1)));
+    assert_eq!(
+        target(&fresh.table.read(), &[]),
+        Some(3),
+        "what was seen wins over what was reported"
+    );
 }
 
 #[test]

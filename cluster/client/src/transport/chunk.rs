@@ -8,13 +8,13 @@ use fnv::FnvHashMap;
 use futures_util::FutureExt;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
+use spline_types::lock::RwLock;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
 use spline_wire::chunk_messages::{ReadTerms, Reply, encode_request_with};
 use spline_wire::relay::Server;
 use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::{PoisonError, RwLock};
 use tokio::runtime::{self, Handle};
 use tokio::time::Instant;
 
@@ -84,7 +84,7 @@ impl Chunkservers {
     /// other there are dropped. Also notes which ones can relay to each other.
     pub(super) fn know(&self, update: &RouteUpdate, cluster: Option<ClusterId>) {
         let cluster = cluster.map_or_else(String::new, |cluster| cluster.as_str().to_owned());
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         known.make_room();
         for (address, party) in &update.parties {
             if known.greetings.get(address).is_some_and(|greeting| greeting.to == *party) {
@@ -107,7 +107,7 @@ impl Chunkservers {
 
     /// The chunkservers that are reached only by way of another, each with that one.
     pub(super) fn relayed(&self) -> BTreeMap<ChunkserverId, ChunkserverId> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         let pairs = known.callers.iter().filter_map(|((to, ..), caller)| {
             Some((caller.relay()?, known.greetings.get(to)?.to.id))
         });
@@ -124,7 +124,7 @@ impl Chunkservers {
         if !own.is_new() {
             return own;
         }
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         let other = known
             .callers
             .iter()
@@ -137,12 +137,10 @@ impl Chunkservers {
     fn caller(&self, to: SocketAddr, role: Role) -> Caller {
         let key = (to, role, Handle::current().id());
         // Only complete entries are added and removed, so poisoned maps are usable.
-        if let Some(caller) =
-            self.known.read().unwrap_or_else(PoisonError::into_inner).callers.get(&key)
-        {
+        if let Some(caller) = self.known.read().callers.get(&key) {
             return caller.clone();
         }
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         known.make_room();
         let new = Caller::to(role, to, known.greetings.get(&to).cloned().unwrap_or_default());
         new.set_relays(known.relays_to(to));

@@ -12,7 +12,7 @@ use spline_process::clock::Moment;
 use spline_types::{ChunkCommand, ChunkOp, Fault, FenceTag, View};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::{ReadMode, ReadTerms};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -167,7 +167,7 @@ impl<N: Network> Session<N> {
 
     fn local_reads(&self) -> MutexGuard<'_, LocalReads> {
         // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.local_reads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.local_reads.lock()
     }
 }
 

@@ -5,11 +5,11 @@ use crate::client::ClusterClient;
 use crate::eras::SessionEra;
 use crate::mds_types::{MetaError, OpenedSession, RouteUpdate};
 use crate::retry::Outcome;
+use spline_types::lock::Mutex;
 use spline_types::{ChunkId, ChunkRange, Extent, SegmentIndex};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::encode_extents;
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 
 const SET: CopysetId = CopysetId::new(1);
 
@@ -44,9 +44,8 @@ pub(crate) struct Scripted {
 
 impl Network for Scripted {
     fn is_banned(&self, server: ChunkserverId) -> bool {
-        let attempts = self.seen.lock().expect("whole").len();
-        server.get() == 1
-            && self.bans_first_after.lock().expect("whole").is_some_and(|it| attempts >= it)
+        let attempts = self.seen.lock().len();
+        server.get() == 1 && self.bans_first_after.lock().is_some_and(|it| attempts >= it)
     }
 
     async fn attempt(
@@ -58,10 +57,10 @@ impl Network for Scripted {
         deadline: Instant,
     ) -> Outcome {
         let server = u32::from(to.port());
-        self.seen.lock().expect("whole").push((server, command.fence));
-        self.asked.lock().expect("whole").push(command.copyset);
+        self.seen.lock().push((server, command.fence));
+        self.asked.lock().push(command.copyset);
 
-        if self.silent.lock().expect("whole").contains(&command.copyset) {
+        if self.silent.lock().contains(&command.copyset) {
             return Ok(Answer {
                 result: Err(NOT_LEADER),
                 leader_hint: None,
@@ -71,10 +70,10 @@ impl Network for Scripted {
         }
 
         let first = {
-            let mut first = self.first.lock().expect("whole");
+            let mut first = self.first.lock();
             (!first.is_empty()).then(|| first.remove(0))
         };
-        let does = first.unwrap_or_else(|| self.does.lock().expect("whole")[&server]);
+        let does = first.unwrap_or_else(|| self.does.lock()[&server]);
         match does {
             Behaviour::Serves => Ok(Answer {
                 result: Ok(Bytes::new()),
@@ -162,11 +161,11 @@ async fn write_beside(session: &Session<Scripted>) -> Result<SpanAnswer, Fault> 
 
 impl Session<Scripted> {
     pub(crate) fn script(&self, server: u32, does: Behaviour) {
-        self.network.does.lock().expect("whole").insert(server, does);
+        self.network.does.lock().insert(server, does);
     }
 
     fn seen(&self) -> Vec<(u32, FenceTag)> {
-        self.network.seen.lock().expect("whole").clone()
+        self.network.seen.lock().clone()
     }
 
     fn servers(&self) -> Vec<u32> {
@@ -297,7 +296,7 @@ async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
         session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     let older = session.attempts.begin(SET);
-    session.network.first.lock().expect("whole").push(Behaviour::Loses);
+    session.network.first.lock().push(Behaviour::Loses);
     let writing = tokio::spawn({
         let session = session.clone();
         async move { write(&session).await }
@@ -321,7 +320,7 @@ async fn no_overlapping_write_comes_between_an_attempt_and_its_retry() {
     let session =
         session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     let older = session.attempts.begin(SET);
-    session.network.first.lock().expect("whole").push(Behaviour::Loses);
+    session.network.first.lock().push(Behaviour::Loses);
     let writes = [(); 2].map(|()| {
         let session = session.clone();
         tokio::spawn(async move { write(&session).await })
@@ -340,7 +339,7 @@ async fn a_read_does_not_wait_for_older_attempts() {
     let session =
         session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
     let _older = session.attempts.begin(SET);
-    session.network.first.lock().expect("whole").push(Behaviour::Loses);
+    session.network.first.lock().push(Behaviour::Loses);
     let read = session.execute(
         Span { range: ChunkRange::new(0, 0).expect("inside"), ..span(ChunkOp::Read) },
         Vec::new(),
@@ -395,7 +394,7 @@ impl tracing::Subscriber for Warnings {
             line += &format!("{field}={value:?} ");
         };
         event.record(&mut add);
-        self.0.lock().expect("whole").push(line);
+        self.0.lock().push(line);
     }
     fn enter(&self, _: &tracing::span::Id) {}
     fn exit(&self, _: &tracing::span::Id) {}
@@ -438,7 +437,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
     let failed = volume.allocate_segment(SegmentIndex::new(3)).await;
     assert_eq!(failed, Err(Fault::Unavailable(Unavailable::Unreachable)));
 
-    let lines = warnings.0.lock().expect("whole").clone();
+    let lines = warnings.0.lock().clone();
     let waits = lines
         .iter()
         .filter(|line| line.contains("wait for the metadata server to allocate segment 3"));
@@ -449,7 +448,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
 async fn a_banned_chunkserver_is_not_asked_and_its_late_answer_does_not_count() {
     for (attempts, expected) in [(0, &[2][..]), (1, &[1, 2])] {
         let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
-        *session.network.bans_first_after.lock().expect("whole") = Some(attempts);
+        *session.network.bans_first_after.lock() = Some(attempts);
         assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
         assert_eq!(session.servers(), expected);
     }

@@ -4,7 +4,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use spline_process::metrics::declare_metrics;
-use std::sync::{Arc, Mutex, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 type ByMirror = Family<[(&'static str, String); 2], Gauge>;
@@ -52,7 +53,7 @@ impl MirrorMetrics {
             has_point: it.point_age.is_some(),
         });
         let series = Vec::from_iter(series);
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shown.lock();
         if *shown != series {
             [&self.point_age, &self.interval, &self.unsent].into_iter().for_each(Family::clear);
             *shown = series;

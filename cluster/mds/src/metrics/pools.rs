@@ -5,7 +5,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use spline_process::metrics::declare_metrics;
-use std::sync::{Arc, Mutex, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 
 /// The figures of one pool.
 #[derive(Clone, Debug)]
@@ -47,7 +48,7 @@ impl PoolMetrics {
         self.trash.set(trash as i64);
 
         let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone()));
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shown.lock();
         if *shown != names {
             self.bytes.clear();
             *shown = names;

@@ -5,7 +5,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use spline_process::metrics::declare_metrics;
 use spline_types::TenantName;
-use std::sync::{Arc, Mutex, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 
 /// The figures of one tenant.
 #[derive(Clone, Debug)]
@@ -33,7 +34,7 @@ impl TenantMetrics {
     /// A tenant that is missing loses its series.
     pub(crate) fn set(&self, tenants: &[TenantLevels]) {
         let names = Vec::from_iter(tenants.iter().map(|tenant| tenant.name));
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shown.lock();
         if *shown != names {
             self.bytes.clear();
             *shown = names;

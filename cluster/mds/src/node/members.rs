@@ -25,9 +25,10 @@ use spline_metadata::record::members::{MemberId, Roster};
 use spline_raft::{Address, Group, RaftHost, Role};
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::metadata_leader::Failure;
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -114,10 +115,6 @@ impl Members {
         self.leaderships.meta_log.peek(|state| state.members().clone())
     }
 
-    fn peer_infos(&self) -> MutexGuard<'_, BTreeMap<MemberId, (PeerInfo, Instant)>> {
-        self.peer_infos.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether this server has the only vote.
     pub(crate) fn is_alone(&self) -> bool {
         self.group.status().voters == [self.group.node()]
@@ -127,7 +124,7 @@ impl Members {
     /// whether one runs on an old copy.
     pub(crate) fn has_met(&self, store: &str) -> bool {
         self.dismissal.borrow().is_none()
-            && self.peer_infos().values().any(|(peer_info, _)| peer_info.store == store)
+            && self.peer_infos.lock().values().any(|(peer_info, _)| peer_info.store == store)
     }
 
     /// The other servers. A server that lags knows new ones only by their peer info.
@@ -136,7 +133,7 @@ impl Members {
         let mut book = map_of((roster.servers.iter()).map(|(id, member)| {
             (*id, Address { socket: member.address, store: member.store.clone() })
         }));
-        let mut peer_infos = self.peer_infos();
+        let mut peer_infos = self.peer_infos.lock();
         peer_infos.retain(|id, _| !roster.has_removed(*id));
         for (id, (peer_info, came)) in peer_infos.iter() {
             if came.elapsed() < PEER_INFO_LIFE || !book.contains_key(id) {
@@ -176,8 +173,7 @@ impl Members {
         let is_unreached =
             |(id, at): &(_, SocketAddr)| Some(*id) == leader && addresses.contains(&at.to_string());
         if let Some((leader, _)) = self.others().into_iter().find(is_unreached) {
-            *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some((leader, Instant::now()));
+            *self.unreached_leader.lock() = Some((leader, Instant::now()));
         }
     }
 
@@ -190,7 +186,7 @@ impl Members {
             .find(|other| other.node == node_of(id))
             .and_then(|other| other.matched);
         let Revision { history, index } = self.leaderships.meta_log.revision();
-        let unreached = *self.unreached_leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let unreached = *self.unreached_leader.lock();
         PeerInfo {
             id: self.me(),
             unreached_leader: unreached
@@ -245,7 +241,7 @@ impl Members {
         if peer_info.is_confirmed && peer_info.leads {
             self.leaderships.freshness.confirm();
         }
-        let mut peer_infos = self.peer_infos();
+        let mut peer_infos = self.peer_infos.lock();
         if peer_infos.len() < 2 * MEMBERS_MAX || peer_infos.contains_key(&peer_info.id) {
             peer_infos.insert(peer_info.id, (peer_info, Instant::now()));
         }
@@ -269,8 +265,12 @@ impl Members {
             .map(|(id, at)| (at.socket.to_string(), self.peer_info_for(id, &at.store)))
             .collect();
         // Servers that have moved find each other through `join`.
-        let heard =
-            self.peer_infos().values().filter(|(_, came)| came.elapsed() < PEER_INFO_LIFE).count();
+        let heard = self
+            .peer_infos
+            .lock()
+            .values()
+            .filter(|(_, came)| came.elapsed() < PEER_INFO_LIFE)
+            .count();
         if heard < wanted.len().max(1) {
             let others = self
                 .leaderships

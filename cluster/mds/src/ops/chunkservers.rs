@@ -45,9 +45,10 @@ use spline_scheduler::completeness::Completeness;
 use spline_scheduler::copyset_members::{Shape, plan_copysets};
 use spline_scheduler::salvage_verdicts::Answers;
 use spline_scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
+use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, VolumeId, VolumeName};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The sender of a heartbeat.
@@ -102,10 +103,6 @@ impl Cluster {
     pub(crate) fn new(context: Arc<Context>) -> Self {
         let (forming, plans, watch, scrubs, salvaging, evidence) = Default::default();
         Self { context, forming, plans, watch, scrubs, salvaging, evidence }
-    }
-
-    fn evidence(&self) -> MutexGuard<'_, SoftEvidence> {
-        self.evidence.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a store and returns its id. The same store always gets the same id. The caller
@@ -421,7 +418,7 @@ impl Cluster {
             return Err(no_such_volume(name));
         }
         let id = found.flatten();
-        self.scrubs().begin(id, rate, unix_ms());
+        self.scrubs.lock().begin(id, rate, unix_ms());
         tracing::info!(
             volume = volume.map(tracing::field::display),
             rate,
@@ -447,16 +444,12 @@ impl Cluster {
         let is_up = |id: &ChunkserverId| topology.is_up(*id, now) || topology.is_starting(now);
         let are_up: Vec<bool> = servers.iter().map(is_up).collect();
         drop(topology);
-        let scrubs = self.scrubs();
+        let scrubs = self.scrubs.lock();
         let stages = servers.into_iter().zip(are_up).map(|(id, is_up)| {
             let (stage, report) = scrubs.stage(id, is_up);
             (id, stage, report)
         });
         Ok((scrubs.check(), stages.collect()))
-    }
-
-    fn scrubs(&self) -> MutexGuard<'_, Scrubs> {
-        self.scrubs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs what leaders have reported if the state does not contain it. If that fails, the report
@@ -474,8 +467,8 @@ impl Cluster {
 
     /// The answer to a heartbeat, with the check that the chunkserver should make of its disk.
     fn orders(&self, from: &Reporter) -> Orders {
-        self.scrubs().report(from.id, from.scrub);
-        let scrub = self.scrubs().order(from.id);
+        self.scrubs.lock().report(from.id, from.scrub);
+        let scrub = self.scrubs.lock().order(from.id);
 
         let now = Instant::now();
         let orders = self.context.meta_log.peek(|state| {

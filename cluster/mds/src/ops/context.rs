@@ -18,8 +18,9 @@ use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::storage::meta_log::{MetaLog, Revision};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::topology::Topology;
+use spline_types::lock::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -225,47 +226,47 @@ impl Context {
 
     /// Locks what processes have said of their certificates.
     pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reports.lock()
     }
 
     /// Locks what is known of workers.
     pub(crate) fn worker_registry(&self) -> MutexGuard<'_, WorkerRegistry> {
-        self.worker_registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.worker_registry.lock()
     }
 
     /// Locks what is known of the portals of NVMe/TCP.
     pub(crate) fn portals(&self) -> MutexGuard<'_, PortalRegistry> {
-        self.portals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.portals.lock()
     }
 
     /// Locks what is known of gateways.
     pub(crate) fn gateways(&self) -> MutexGuard<'_, GatewayRegistry> {
-        self.gateways.lock().unwrap_or_else(PoisonError::into_inner)
+        self.gateways.lock()
     }
 
     /// Locks what is known of file systems and their servers.
     pub(crate) fn file_placements(&self) -> MutexGuard<'_, FilePlacements> {
-        self.file_placements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.file_placements.lock()
     }
 
     /// Locks what is known of sites and mirrors.
     pub(crate) fn mirrors(&self) -> MutexGuard<'_, MirrorRegistry> {
-        self.mirrors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mirrors.lock()
     }
 
     /// Locks the leases of waiting gateways.
     pub(crate) fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock()
     }
 
     /// Locks the leases.
     pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// Locks the reports of chunkservers.
     pub(crate) fn topology(&self) -> MutexGuard<'_, Topology> {
-        self.topology.lock().unwrap_or_else(PoisonError::into_inner)
+        self.topology.lock()
     }
 }
 

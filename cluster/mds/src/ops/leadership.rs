@@ -20,7 +20,8 @@ use spline_metadata::command::Command;
 use spline_metadata::record::members::Settings;
 use spline_metadata::refusal::Refusal;
 use spline_types::Level;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A leadership also ends if the server could not serve for this long, because it was suspended or
@@ -103,11 +104,11 @@ impl Leaderships {
     /// `Unavailable` if this server does not lead.
     pub(crate) async fn current(&self) -> Result<Arc<Leadership>, Refusal> {
         let number = self.meta_log.term().await.inspect_err(|_| {
-            self.running().take_if(|running| running.checked.elapsed() >= PAUSE_MAX);
+            self.running.lock().take_if(|running| running.checked.elapsed() >= PAUSE_MAX);
         })?;
         self.reach_oldest_level().await?;
         self.meta_log.peek(|state| {
-            let mut current = self.running();
+            let mut current = self.running.lock();
             if let Some(running) = current.as_mut()
                 && running.number >= number
                 && running.settings == *state.settings()
@@ -141,11 +142,7 @@ impl Leaderships {
 
     /// The last leadership, which may be over. For notes that decide nothing.
     pub(crate) fn last(&self) -> Option<Arc<Leadership>> {
-        self.running().as_ref().map(|running| Arc::clone(&running.leadership))
-    }
-
-    fn running(&self) -> MutexGuard<'_, Option<Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock().as_ref().map(|running| Arc::clone(&running.leadership))
     }
 
     /// Raises the cluster's level to the oldest whose formats this build writes.

@@ -37,8 +37,9 @@ use spline_metadata::command::snapshots::SnapshotCommand;
 use spline_metadata::record::Volume;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::{Refusal, RefusalKind};
+use spline_types::lock::Mutex;
 use spline_types::{LabelChange, SnapshotName, VolumeName};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Most clones and tasks that the answer to a deletion names.
@@ -123,7 +124,8 @@ impl Snapshots {
         let mut needs: Vec<_> =
             self.context.meta_log.peek(|state| state.needs(id).take(NEEDS_NAMED_MAX).collect());
         needs.extend(
-            self.readers()
+            self.readers
+                .lock()
                 .is_read(id, Instant::now())
                 .then(|| "an export or another reader".to_owned()),
         );
@@ -198,7 +200,7 @@ impl Snapshots {
             let granted = state
                 .snapshots()
                 .ready(id)
-                .map(|_| self.readers().grant(id, reader, Instant::now()));
+                .map(|_| self.readers.lock().grant(id, reader, Instant::now()));
             state.require_recovered().and(granted)
         });
         match kept.await? {
@@ -210,7 +212,7 @@ impl Snapshots {
 
     /// Ends the lease of a reader.
     pub(crate) fn release(&self, id: SnapshotId, reader: Reader) {
-        self.readers().release(id, reader);
+        self.readers.lock().release(id, reader);
     }
 
     async fn may_change(&self, what: &str) -> Result<(), Refusal> {
@@ -220,10 +222,6 @@ impl Snapshots {
 
     async fn log(&self, command: SnapshotCommand) -> Result<(), Refusal> {
         self.context.meta_log.propose(Command::Snapshots(command)).await.map(drop)
-    }
-
-    fn readers(&self) -> MutexGuard<'_, Readers> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

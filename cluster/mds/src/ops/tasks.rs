@@ -32,8 +32,9 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::tasks::{Address, Attempt, Location, RowId, Stage, Task, Work};
 use spline_metadata::refusal::Refusal;
 use spline_types::VolumeName;
+use spline_types::lock::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 

@@ -26,13 +26,14 @@ use spline_metadata::record::snapshots::PendingOrder;
 use spline_metadata::refusal::Refusal;
 use spline_types::ByteSize;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use spline_types::lock::Mutex;
 use spline_types::volume_spec::{self, ExistingVolume, VolumeSpec};
 use spline_types::{
     BlockSize, LabelChange, Labels, Level, LimitChanges, PoolId, PoolName, VolumeId, VolumeKind,
     VolumeName,
 };
 use std::cell::LazyCell;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Most volumes of a cluster, with those in the trash. Their state is kept in memory.
@@ -564,7 +565,7 @@ impl Volumes {
     }
 
     pub(super) fn survey(&self, state: &MetaState) -> Arc<VolumeSurvey> {
-        let mut recent = self.recent_survey.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent_survey.lock();
         let (topology, config) = (&*self.context.topology(), &self.context.config);
         recent.get(&Scene { state, topology, config, now: Instant::now(), now_ms: unix_ms() })
     }

@@ -14,10 +14,11 @@ use spline_rpc::mds::top_request::Order;
 use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_scheduler::topology::{GatewayReport, RefusedVolume, Topology, VolumeWait};
+use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Most bytes of a report. A gateway names about 512 volumes at most, each in less than 400 bytes.
@@ -38,16 +39,12 @@ struct ActivityReports {
     watchers: Watchers,
 }
 
-impl ActivityStore {
-    fn lock(&self) -> MutexGuard<'_, ActivityReports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl ActivityStore {}
 
 /// Takes a report.
 fn post(service: &Service, put: impl FnOnce(&mut ActivityReports, Instant)) -> pb::ActivityReceipt {
     let now = Instant::now();
-    let mut posted = service.activity.lock();
+    let mut posted = service.activity.0.lock();
     put(&mut posted, now);
     pb::ActivityReceipt { watched: posted.watchers.are_there(now) }
 }
@@ -119,7 +116,7 @@ async fn top(call: &Call, asked: pb::TopRequest) -> Result<pb::TopReply, Refusal
     let leadership = &*call.leadership;
     let (context, now) = (&leadership.context, Instant::now());
     let (settled, gateways, reports) = {
-        let mut posted = call.service.activity.lock();
+        let mut posted = call.service.activity.0.lock();
         (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
     };
     let only = super::optional_name(&asked.volume)?;

@@ -16,7 +16,6 @@ use spline_rpc::router::Router;
 use spline_rpc::token::{Grant, Scope};
 use spline_trust::{ApiToken, TokenHash, TokenRole};
 use std::sync::Arc;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
@@ -116,7 +115,7 @@ async fn link(call: &Call, asked: pb::LinkRequest, role: TokenRole) -> Result<pb
         return Err(Refusal::denied("only users get links; log in with the token itself"));
     }
 
-    let limit = || call.service.viewer_links.lock().unwrap_or_else(PoisonError::into_inner);
+    let limit = || call.service.viewer_links.lock();
     if role == TokenRole::Viewer && !limit().admit(Instant::now()) {
         return Err(Refusal::no_space("too many links are asked for, try again"));
     }

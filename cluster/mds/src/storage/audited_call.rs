@@ -8,8 +8,9 @@ use spline_metadata::command::Command;
 use spline_metadata::record::audit::{End, Entry};
 use spline_rpc::caller::Origin;
 use spline_types::Level;
+use spline_types::lock::Mutex;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The first level whose formats have the log.
 pub(crate) const LEVEL: Level = Level::SNAPSHOTS;
@@ -63,24 +64,20 @@ impl Call {
 
     /// Keeps the call out of the journal.
     pub(crate) fn forget(&self) {
-        self.progress().is_forgotten = true;
+        self.0.lock().is_forgotten = true;
     }
 
     /// Notes the outcome. Returns the complete entry, and what the log has of it.
     pub(crate) fn finish(&self, error: Option<&str>) -> (Entry, Option<Entry>) {
-        let mut progress = self.progress();
+        let mut progress = self.0.lock();
         progress.entry.end = error.map_or(End::Ok, |error| End::Failed(sanitizer::error(error)));
         (progress.entry(progress.entry.end.clone()), progress.logged.take())
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let progress = self.progress();
+        let progress = self.0.lock();
         if !progress.is_forgotten {
             let Entry { user, host, address, action, end, .. } = &progress.entry;
             let ((outcome, error), details) = (end.words(), progress.details.to_string());
@@ -93,13 +90,13 @@ impl Drop for Call {
 
 /// Adds to the entry of the call under way what its request does not tell.
 pub(crate) fn note(key: &str, value: impl Display) {
-    let _ = CALL.try_with(|call| call.progress().details.add(key, &value.to_string()));
+    let _ = CALL.try_with(|call| call.0.lock().details.add(key, &value.to_string()));
 }
 
 /// Wraps a command in the entry of the call under way, if there is one.
 pub(crate) fn carry(command: Command, level: Level) -> Command {
     let entry = CALL.try_with(|call| {
-        let progress = call.progress();
+        let progress = call.0.lock();
         progress.entry(if concludes(&progress.entry.action, &command) {
             End::Ok
         } else {
@@ -117,7 +114,7 @@ pub(crate) fn carry(command: Command, level: Level) -> Command {
 /// Tells the call under way that a command of [`carry`] was executed.
 pub(crate) fn carried(command: Command) {
     if let Command::Audit(entry, Some(_)) = command {
-        let _ = CALL.try_with(|call| call.progress().logged = Some(*entry));
+        let _ = CALL.try_with(|call| call.0.lock().logged = Some(*entry));
     }
 }
 

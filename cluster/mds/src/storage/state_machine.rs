@@ -21,9 +21,10 @@ use spline_raft::{
     StateMachine,
 };
 use spline_types::ClusterLevel;
+use spline_types::lock::RwLock;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 /// The state that the services of this process read. Only [`Machine::apply`] changes it.
@@ -33,7 +34,7 @@ pub(crate) struct SharedState(Arc<RwLock<MetaState>>, Arc<AtomicU64>);
 impl SharedState {
     /// Reads the state. `look` must be short, because commands wait meanwhile.
     pub(crate) fn read<T>(&self, look: impl FnOnce(&MetaState) -> T) -> T {
-        look(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.0.read())
     }
 
     /// Log index of the last command that the tables contain. Chunkservers and gateways that have
@@ -47,7 +48,7 @@ impl SharedState {
     }
 
     fn write<T>(&self, change: impl FnOnce(&mut MetaState) -> T) -> T {
-        change(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.write())
     }
 }
 

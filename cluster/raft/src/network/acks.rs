@@ -7,9 +7,10 @@
 //! leader would then read under a lease that no follower has granted.
 
 use smallvec::SmallVec;
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
@@ -38,7 +39,7 @@ pub(crate) struct LocalAnswers<'a>(&'a Acks);
 
 impl Drop for LocalAnswers<'_> {
     fn drop(&mut self) {
-        *self.0.answers_since() = None;
+        *self.0.answers_since.lock() = None;
     }
 }
 
@@ -52,7 +53,7 @@ struct Ack {
 impl Acks {
     fn heard(&self) -> MutexGuard<'_, BTreeMap<NodeId, Ack>> {
         // Entries are replaced as a whole, so the map is valid even after a panic.
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.heard.lock()
     }
 
     /// `peer` accepted a message of `leader` that was not sent before `sent`.
@@ -86,18 +87,14 @@ impl Acks {
     /// Has openraft's heartbeats answered without a message, for the peers that were heard `since`.
     /// Such an answer is not noted here, so it extends no lease and proves no read.
     pub(crate) fn answer_locally(&self, since: Moment) -> LocalAnswers<'_> {
-        *self.answers_since() = Some(since);
+        *self.answers_since.lock() = Some(since);
         LocalAnswers(self)
     }
 
     /// Whether openraft's heartbeat of `leader` to `peer` need not be sent.
     pub(crate) fn answers_for(&self, peer: NodeId, leader: LeaderId) -> bool {
-        let since = *self.answers_since();
+        let since = *self.answers_since.lock();
         since.is_some_and(|since| self.is_fresh(peer, leader, since))
-    }
-
-    fn answers_since(&self) -> MutexGuard<'_, Option<Moment>> {
-        self.answers_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Time since `peer` last accepted a message of `leader`.

@@ -6,10 +6,11 @@
 
 use fnv::FnvHashMap;
 use futures_util::FutureExt;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use spline_trust::Role;
@@ -75,10 +76,6 @@ struct ConnectionState {
     retry_at: Option<Instant>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Peers {
     pub(crate) fn new(me: Identity, role: Role, metrics: Arc<Metrics>) -> Peers {
         Peers { me, role, book: Mutex::default(), peers: Mutex::default(), metrics }
@@ -86,8 +83,8 @@ impl Peers {
 
     /// Replaces the address book; connections to addresses that are no longer in it are cut.
     pub(crate) fn set_addresses(&self, book: HashMap<HostId, Address>) {
-        *lock(&self.book) = book.clone();
-        for (host, peer) in lock(&self.peers).iter() {
+        *self.book.lock() = book.clone();
+        for (host, peer) in self.peers.lock().iter() {
             peer.set_address(book.get(host).cloned());
         }
     }
@@ -95,8 +92,8 @@ impl Peers {
     /// Returns the peer, also if it is not in the address book. It then can not be reached until
     /// the book names it.
     pub(crate) fn peer(&self, host: HostId) -> Arc<Peer> {
-        let address = lock(&self.book).get(&host).cloned();
-        let mut peers = lock(&self.peers);
+        let address = self.book.lock().get(&host).cloned();
+        let mut peers = self.peers.lock();
         let made = || {
             let connection_state =
                 Mutex::new(ConnectionState { address, ..ConnectionState::default() });
@@ -117,8 +114,8 @@ impl Peers {
 
     /// Cuts the connections on which requests wait and nothing was heard for a while.
     pub(crate) fn cut_silent(&self) {
-        for peer in lock(&self.peers).values() {
-            let link = lock(&peer.connection_state).link.clone();
+        for peer in self.peers.lock().values() {
+            let link = peer.connection_state.lock().link.clone();
             if let Some(link) = link.filter(|link| link.silent_for() > SILENCE_LIMIT) {
                 peer.reachability.missed(SILENCE_LIMIT, "it does not answer");
                 link.fail();
@@ -128,7 +125,8 @@ impl Peers {
 
     /// The peers that were tried recently without an answer.
     pub(crate) fn lost(&self) -> Vec<HostId> {
-        lock(&self.peers)
+        self.peers
+            .lock()
             .iter()
             .filter(|(_, peer)| peer.reachability.is_lost())
             .map(|(host, _)| *host)
@@ -138,7 +136,7 @@ impl Peers {
     /// The peers that this host reaches badly. None if that is most of them: then the fault is
     /// probably here.
     pub(crate) fn unreached(&self, thresholds: &Thresholds) -> Vec<HostId> {
-        let peers = lock(&self.peers);
+        let peers = self.peers.lock();
         let tried = Vec::from_iter(
             peers.iter().filter_map(|(host, peer)| Some((*host, peer.reached_badly(thresholds)?))),
         );
@@ -148,7 +146,8 @@ impl Peers {
 
     /// Whether any peer has said lately that it reaches `host` badly.
     pub(crate) fn is_unreached(&self, host: HostId) -> bool {
-        lock(&self.peers)
+        self.peers
+            .lock()
             .values()
             .filter_map(|peer| peer.live()?.health())
             .any(|health| health.unreached.contains(&host))
@@ -156,7 +155,7 @@ impl Peers {
 
     /// Cuts every connection.
     pub(crate) fn close(&self) {
-        for peer in lock(&self.peers).values() {
+        for peer in self.peers.lock().values() {
             peer.set_address(None);
         }
     }
@@ -175,7 +174,7 @@ impl Peer {
         }
 
         let address = {
-            let connection_state = lock(&self.connection_state);
+            let connection_state = self.connection_state.lock();
             if connection_state.retry_at.is_some_and(|at| Instant::now() < at) {
                 return Err(format!("peer did not answer a moment ago, peer={}", self.host()));
             }
@@ -189,7 +188,7 @@ impl Peer {
         let greeting = Greeting { from: self.me.clone(), to };
         let made = spline_wire::connect(address.socket, self.role, &greeting, CONNECT_LIMIT).await;
 
-        let mut connection_state = lock(&self.connection_state);
+        let mut connection_state = self.connection_state.lock();
         match made {
             Ok((sender, receiver)) if connection_state.address.as_ref() == Some(&address) => {
                 let link =
@@ -270,21 +269,22 @@ impl Peer {
     fn reached_badly(&self, thresholds: &Thresholds) -> Option<bool> {
         let is_away = self.reachability.away_for().map(|time| time >= thresholds.stall_after);
         let Some(link) = self.live() else { return is_away };
-        let is_lossy = lock(&link.loss).exceeds(thresholds.loss_percent, Instant::now());
+        let is_lossy = link.loss.lock().exceeds(thresholds.loss_percent, Instant::now());
         let is_slow = link.round_trip() > ROUND_TRIP_MAX.max(thresholds.stall_after / 4);
         Some(is_lossy || is_slow || link.unresponsive_for() >= thresholds.stall_after)
     }
 
     /// The connection, if there is one.
     pub(crate) fn live(&self) -> Option<Arc<Link>> {
-        lock(&self.connection_state)
+        self.connection_state
+            .lock()
             .link
             .clone()
             .filter(|link| !link.broken.load(Ordering::Acquire))
     }
 
     fn set_address(&self, address: Option<Address>) {
-        let mut connection_state = lock(&self.connection_state);
+        let mut connection_state = self.connection_state.lock();
         if connection_state.address != address {
             connection_state.address = address;
             connection_state.retry_at = None;
@@ -368,12 +368,12 @@ impl Link {
                     self.unheard_since.store(0, Ordering::Relaxed);
                     self.unresponsive_since.store(0, Ordering::Relaxed);
                     let now = Instant::now();
-                    lock(&self.loss).sample(now, || {
-                        lock(&self.round_trip).sample(receiver.round_trip(), now);
+                    self.loss.lock().sample(now, || {
+                        self.round_trip.lock().sample(receiver.round_trip(), now);
                         receiver.segments()
                     });
                     reachability.heard();
-                    let waiter = lock(&self.waiting).remove(&frame.request);
+                    let waiter = self.waiting.lock().remove(&frame.request);
                     match waiter {
                         // A waiter that is gone needs no reply.
                         Some(Waiter::One(sender)) => {
@@ -400,7 +400,7 @@ impl Link {
     pub(crate) fn fail(&self) {
         self.broken.store(true, Ordering::Release);
         self.stop.notify_one();
-        let waiting = std::mem::take(&mut *lock(&self.waiting));
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         for (request, waiter) in waiting {
             if let Waiter::Stream(sender) = waiter {
                 let _ = sender.send((request, None));
@@ -442,17 +442,18 @@ impl Link {
 
     /// Whether the connection has lost any packet lately.
     pub(crate) fn has_lost_packets(&self) -> bool {
-        lock(&self.loss).is_any(Instant::now())
+        self.loss.lock().is_any(Instant::now())
     }
 
     /// How long the network takes there and back; 0 if that is not known.
     pub(crate) fn round_trip(&self) -> Duration {
-        lock(&self.round_trip).get(Instant::now())
+        self.round_trip.lock().get(Instant::now())
     }
 
     /// What the peer has lately said of itself.
     pub(crate) fn health(&self) -> Option<PeerHealth> {
-        lock(&self.health)
+        self.health
+            .lock()
             .clone()
             .filter(|(_, at)| at.elapsed() < HEALTH_FOR)
             .map(|(health, _)| health)
@@ -469,16 +470,16 @@ impl Link {
         let reply =
             self.call(To::default(), Request::Heartbeats(heartbeats, Lease::Half), limit).await?;
 
-        lock(&self.round_trip).note_answer(begun.elapsed());
+        self.round_trip.lock().note_answer(begun.elapsed());
         if let Reply::Heard { health, .. } = &reply {
-            *lock(&self.health) = health.clone().map(|health| (health, Instant::now()));
+            *self.health.lock() = health.clone().map(|health| (health, Instant::now()));
         }
         Ok(reply)
     }
 
     fn enter(&self, waiter: Waiter) -> Result<u64, String> {
         let request = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut waiting = lock(&self.waiting);
+        let mut waiting = self.waiting.lock();
         // Checked under the lock, because `fail` sets the flag before it empties the map.
         if self.broken.load(Ordering::Acquire) {
             return Err("connection is broken".to_owned());
@@ -488,7 +489,7 @@ impl Link {
     }
 
     pub(crate) fn forget(&self, requests: impl Iterator<Item = u64>) {
-        let mut waiting = lock(&self.waiting);
+        let mut waiting = self.waiting.lock();
         for request in requests {
             waiting.remove(&request);
         }

@@ -3,8 +3,8 @@
 //!
 //! Told by `peers`. Must never know connections.
 
+use spline_types::lock::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::vocabulary::HostId;
@@ -49,7 +49,7 @@ impl Reachability {
     /// The peer has not answered for `silence`, or can not be reached. Returns true if this was
     /// logged.
     pub(crate) fn missed(&self, silence: Duration, why: &str) -> bool {
-        let mut current = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.outage.lock();
         self.is_away.store(true, Ordering::Release);
         let now = Instant::now();
         let since = now.checked_sub(silence).unwrap_or(now);
@@ -75,7 +75,7 @@ impl Reachability {
         if !self.is_away.load(Ordering::Acquire) {
             return false;
         }
-        let mut current = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.outage.lock();
         self.is_away.store(false, Ordering::Release);
         let Some(outage) = current.take().filter(|outage| outage.logged_at.is_some()) else {
             return false;
@@ -89,7 +89,7 @@ impl Reachability {
     /// Whether the peer was logged as lost and a recent attempt has failed. A host that is no
     /// longer anyone's peer is not tried any more.
     pub(crate) fn is_lost(&self) -> bool {
-        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = self.outage.lock();
         outage.as_ref().is_some_and(|outage| {
             outage.logged_at.is_some() && outage.tried.elapsed() < TRIED_LATELY
         })
@@ -97,7 +97,7 @@ impl Reachability {
 
     /// For how long the peer has been away; `None` unless a recent attempt has failed.
     pub(crate) fn away_for(&self) -> Option<Duration> {
-        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = self.outage.lock();
         outage
             .as_ref()
             .filter(|outage| outage.tried.elapsed() < TRIED_LATELY)
@@ -106,7 +106,7 @@ impl Reachability {
 
     /// How long to wait before the peer is tried again.
     pub(crate) fn pause(&self) -> Duration {
-        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = self.outage.lock();
         let outage = outage.as_ref().map_or(Duration::ZERO, |outage| outage.since.elapsed());
         (outage / 8).clamp(*PAUSES.start(), *PAUSES.end())
     }

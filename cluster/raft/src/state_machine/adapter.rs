@@ -5,11 +5,12 @@
 //! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's
 //! own log has it on disk.
 
+use spline_types::lock::Mutex;
 use std::convert::Infallible;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -347,7 +348,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
-        let job = self.job.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        let job = self.job.lock().take();
         let (job, mut unfinished) =
             job.ok_or_else(|| io::Error::other("an earlier checkpoint has failed"))?;
         if let Some(last) = self.last_command {

@@ -7,10 +7,11 @@
 //! durable. `oldest` passes a segment only after everything needed from it is durably purged,
 //! removed or written again.
 
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
@@ -74,7 +75,7 @@ impl Shared {
 
     /// A panic under the lock leaves no half-made change, so the log continues after one.
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Releases the lock, and wakes the committer if it sleeps.
@@ -104,7 +105,7 @@ impl Shared {
         if !(was_spare && spare) {
             // It is no shortage if a segment is being made, however slowly.
             let is_short = !spare && state.segments.blocked && state.failure.is_none();
-            let mut since = self.short_since();
+            let mut since = self.short_since.lock();
             let before = *since;
             *since = is_short.then(|| before.unwrap_or_else(Instant::now));
         }
@@ -122,11 +123,7 @@ impl Shared {
     }
 
     fn is_short_for(&self, time: Duration) -> bool {
-        self.short_since().is_some_and(|since| since.elapsed() > time)
-    }
-
-    fn short_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.short_since.lock().unwrap_or_else(PoisonError::into_inner)
+        self.short_since.lock().is_some_and(|since| since.elapsed() > time)
     }
 }
 
@@ -495,10 +492,10 @@ mod tests {
         let shared = Shared::new(config, Metrics::new(&mut Registry::default()), state);
         shared.note_spare(&shared.lock());
         assert!(!shared.spare.load(Ordering::Relaxed), "nothing is left of the only segment");
-        assert!(shared.short_since().is_none(), "the next one may be under way");
+        assert!(shared.short_since.lock().is_none(), "the next one may be under way");
         shared.lock().segments.blocked = true;
         shared.note_spare(&shared.lock());
-        assert!(shared.short_since().is_some(), "it can not be made");
+        assert!(shared.short_since.lock().is_some(), "it can not be made");
     }
 
     /// Checkpoints on a slow disk may take any time. A guest must not be told that its disk is full

@@ -7,7 +7,8 @@
 use super::LogSpaceNeeds;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The syncs of a period.
@@ -30,10 +31,6 @@ pub struct Syncs {
 pub(super) struct SyncTimer(Arc<Mutex<Syncs>>);
 
 impl SyncTimer {
-    fn lock(&self) -> MutexGuard<'_, Syncs> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `sync`, which writes `bytes`. Returns its result and its time.
     pub(super) async fn time<T>(
         &self,
@@ -41,10 +38,10 @@ impl SyncTimer {
         sync: impl Future<Output = T>,
     ) -> (T, Duration) {
         let started = Instant::now();
-        self.lock().running_since = Some(started);
+        self.0.lock().running_since = Some(started);
         let result = sync.await;
         let took = started.elapsed();
-        let mut syncs = self.lock();
+        let mut syncs = self.0.lock();
         syncs.running_since = None;
         syncs.count += 1;
         syncs.bytes += bytes as u64;
@@ -54,7 +51,7 @@ impl SyncTimer {
     }
 
     fn take(&self) -> Syncs {
-        let mut syncs = self.lock();
+        let mut syncs = self.0.lock();
         let next = Syncs { running_since: syncs.running_since, ..Syncs::default() };
         std::mem::replace(&mut syncs, next)
     }
@@ -69,7 +66,7 @@ impl LogSpaceNeeds {
 
 impl EncodeMetric for SyncTimer {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> std::fmt::Result {
-        let since = self.lock().running_since;
+        let since = self.0.lock().running_since;
         encoder.encode_gauge(&since.map_or(0.0, |since| since.elapsed().as_secs_f64()))
     }
 

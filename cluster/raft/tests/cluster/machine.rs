@@ -4,11 +4,12 @@
 //! distinct writes to the register so far. A replay must not change it, because each write carries
 //! its entry's position.
 
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -64,11 +65,11 @@ impl Shared {
     }
 
     pub(crate) fn value(&self, register: u64) -> Option<Bytes> {
-        self.0.lock().unwrap().get(&register).map(|(_, _, value)| value.clone())
+        self.0.lock().get(&register).map(|(_, _, value)| value.clone())
     }
 
     pub(crate) fn writes(&self, register: u64) -> u64 {
-        self.0.lock().unwrap().get(&register).map_or(0, |(writes, _, _)| *writes)
+        self.0.lock().get(&register).map_or(0, |(writes, _, _)| *writes)
     }
 }
 
@@ -85,7 +86,7 @@ impl Machine {
         let last = match std::fs::read(path) {
             Ok(bytes) => {
                 let (checkpoint, registers) = decode(&bytes);
-                *shared.0.lock().unwrap() = registers;
+                *shared.0.lock() = registers;
                 checkpoint
             }
             Err(_) => Checkpoint::default(),
@@ -116,7 +117,7 @@ impl StateMachine for Machine {
                 return Ok(Vec::new());
             }
 
-            let mut registers = self.shared.0.lock().unwrap();
+            let mut registers = self.shared.0.lock();
             // The entry being applied, and the registers whose content was older than it.
             let (mut entry, mut newer) = (None, BTreeSet::new());
             let answer = |(at, command): (LogPosition, LogCommand)| {
@@ -148,19 +149,13 @@ impl StateMachine for Machine {
             return Box::new(FailingJob(fault.clone()));
         }
 
-        Box::new(Job { registers: self.shared.0.lock().unwrap().clone(), path: self.path.clone() })
+        Box::new(Job { registers: self.shared.0.lock().clone(), path: self.path.clone() })
     }
 
     fn snapshot_source(&self) -> io::Result<(Checkpoint, Box<dyn SnapshotSource>)> {
         let (checkpoint, _) = decode(&std::fs::read(&self.path)?);
-        let items = self
-            .shared
-            .0
-            .lock()
-            .unwrap()
-            .iter()
-            .map(|(key, value)| encode_one(*key, value))
-            .collect();
+        let items =
+            self.shared.0.lock().iter().map(|(key, value)| encode_one(*key, value)).collect();
         Ok((checkpoint, Box::new(Source { items })))
     }
 
@@ -169,7 +164,7 @@ impl StateMachine for Machine {
     }
 
     fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async move { write(&self.path, &checkpoint, &self.shared.0.lock().unwrap()) })
+        Box::pin(async move { write(&self.path, &checkpoint, &self.shared.0.lock()) })
     }
 }
 
@@ -230,7 +225,7 @@ impl SnapshotSink for Sink {
     }
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
-        *self.shared.0.lock().unwrap() = self.received;
+        *self.shared.0.lock() = self.received;
         async move { Ok(()) }.boxed()
     }
 }

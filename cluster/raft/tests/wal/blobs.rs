@@ -1,11 +1,12 @@
 //! Blobs outside of the log, on the simulated disk. What nobody names any more is overwritten at
 //! once, as if another had taken its place.
 
+use spline_types::lock::Mutex;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -89,7 +90,7 @@ impl BlobStore for SimBlobStore {
 
     fn claim(&self, token: &[u8]) -> Arc<dyn Blob> {
         let name = String::from_utf8(token.to_vec()).unwrap();
-        assert!(self.claimed.lock().unwrap().insert(name.clone()), "claimed twice: {name}");
+        assert!(self.claimed.lock().insert(name.clone()), "claimed twice: {name}");
         self.stored(name)
     }
 }
@@ -106,7 +107,7 @@ pub(crate) fn open_with_blobs(
     let next = AtomicU64::new(next.map_or(1, |next| next + 1));
     let blob_store = Arc::new(SimBlobStore { disk: disk.clone(), next, claimed: Mutex::default() });
     wal.attach(blob_store.clone());
-    let claimed = blob_store.claimed.lock().unwrap();
+    let claimed = blob_store.claimed.lock();
     names.iter().filter(|name| !claimed.contains(*name)).for_each(|name| disk.forget(name));
     drop(claimed);
     Ok((wal, recovered))

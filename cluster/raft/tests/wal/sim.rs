@@ -1,8 +1,9 @@
 //! A disk in memory that can lose power in the middle of a write, run full, and fail.
 
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use spline_raft::WalConfig;
@@ -52,19 +53,19 @@ impl SimDisk {
     }
 
     pub(crate) fn image(&self) -> Image {
-        self.0.lock().unwrap().image.clone()
+        self.0.lock().image.clone()
     }
 
     pub(crate) fn cut_power(&self, after: u64, mask: u64) {
-        self.0.lock().unwrap().cut = Some((after, mask));
+        self.0.lock().cut = Some((after, mask));
     }
 
     pub(crate) fn is_off(&self) -> bool {
-        self.0.lock().unwrap().off
+        self.0.lock().off
     }
 
     pub(crate) fn set_room(&self, files: usize) {
-        self.0.lock().unwrap().room = files;
+        self.0.lock().room = files;
     }
 
     /// Waits until the preparer has made its spare segments, so that the next write comes from the
@@ -79,7 +80,7 @@ impl SimDisk {
 
     /// Writes a file durably. Returns false if the power fails.
     pub(crate) fn store(&self, name: &str, bytes: &[u8]) -> bool {
-        let mut power = self.0.lock().unwrap();
+        let mut power = self.0.lock();
         let Ok(torn) = power.step() else { return false };
         let length = if torn.is_some() { bytes.len() / 2 } else { bytes.len() };
         power.image.insert(name.to_owned(), bytes[..length].to_vec());
@@ -88,18 +89,18 @@ impl SimDisk {
 
     /// Removes a file, if there is power.
     pub(crate) fn forget(&self, name: &str) {
-        let mut power = self.0.lock().unwrap();
+        let mut power = self.0.lock();
         if !power.off {
             power.image.remove(name);
         }
     }
 
     pub(crate) fn flip(&self, name: &str, offset: usize) {
-        self.0.lock().unwrap().image.get_mut(name).unwrap()[offset] ^= 1;
+        self.0.lock().image.get_mut(name).unwrap()[offset] ^= 1;
     }
 
     pub(crate) fn fail_next_write(&self) {
-        self.0.lock().unwrap().fail_next_write = true;
+        self.0.lock().fail_next_write = true;
     }
 }
 
@@ -129,17 +130,16 @@ impl Power {
 
 impl Disk for SimDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.0.lock().unwrap().image.keys().cloned().collect())
+        Ok(self.0.lock().image.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let bytes =
-            self.0.lock().unwrap().image.get(name).ok_or(io::ErrorKind::NotFound)?.len() as u64;
+        let bytes = self.0.lock().image.get(name).ok_or(io::ErrorKind::NotFound)?.len() as u64;
         Ok(Arc::new(SimFile { disk: self.clone(), name: name.to_owned(), bytes }))
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let mut power = self.0.lock().unwrap();
+        let mut power = self.0.lock();
         if power.image.len() >= power.room {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -154,7 +154,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut power = self.0.lock().unwrap();
+        let mut power = self.0.lock();
         match power.step()? {
             Some(_) => Err(no_power()),
             None => power.image.remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into()),
@@ -174,7 +174,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let power = self.disk.0.lock().unwrap();
+        let power = self.disk.0.lock();
         let file = power.image.get(&self.name).ok_or(io::ErrorKind::NotFound)?;
         let part = file
             .get(offset as usize..offset as usize + buffer.len())
@@ -186,7 +186,7 @@ impl DiskFile for SimFile {
     fn write_durable(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         assert!(bytes.as_ptr().addr().is_multiple_of(4096));
         assert!(bytes.len().is_multiple_of(512) && offset.is_multiple_of(512));
-        let mut power = self.disk.0.lock().unwrap();
+        let mut power = self.disk.0.lock();
         let torn = power.step()?;
         if std::mem::take(&mut power.fail_next_write) {
             return Err(io::Error::other("medium error"));

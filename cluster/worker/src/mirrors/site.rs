@@ -5,7 +5,8 @@ use anyhow::anyhow;
 use spline_rpc::mds as pb;
 use spline_trust::{Policy, SitePeer, SitePin};
 use spline_types::ByteSize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -44,13 +45,9 @@ struct Known {
 pub(super) struct Sites(Mutex<Vec<Arc<Site>>>);
 
 // No holder leaves its content half changed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Sites {
     pub(super) fn all(&self) -> Vec<Arc<Site>> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 
     pub(super) fn reports(&self) -> Vec<pb::SiteReport> {
@@ -62,19 +59,19 @@ impl Sites {
         &self,
         orders: &'a [pb::SiteOrder],
     ) -> Vec<(Arc<Site>, &'a pb::SiteOrder)> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let mut before = std::mem::take(&mut *all);
         let mut follow = |order: &'a pb::SiteOrder| {
             let policy = Policy::decode(&order.policy).ok();
             let pin = SitePin { fingerprint: order.fingerprint.parse().ok()?, policy };
             let same = before.extract_if(.., |site| site.is_as_ordered(order, &pin)).next();
             let site = same.unwrap_or_else(|| Arc::new(Site::new(order, pin.clone())));
-            lock(&site.known).pin = pin;
+            site.known.lock().pin = pin;
             Some((site, order))
         };
         let sites = Vec::from_iter(orders.iter().filter_map(&mut follow));
 
-        before.iter().for_each(|site| lock(&site.known).is_replaced = true);
+        before.iter().for_each(|site| site.known.lock().is_replaced = true);
         all.extend(sites.iter().map(|(site, _)| Arc::clone(site)));
         sites
     }
@@ -97,7 +94,7 @@ impl Site {
     }
 
     fn is_as_ordered(&self, order: &pb::SiteOrder, pin: &SitePin) -> bool {
-        let known = &lock(&self.known).pin;
+        let known = &self.known.lock().pin;
         // An operator has named the authority again, so that the site is asked for its policy.
         let is_reset = known.policy.is_some() && pin.policy.is_none();
         (&self.name, &self.addresses, self.rate)
@@ -107,7 +104,7 @@ impl Site {
     }
 
     fn report(&self) -> pb::SiteReport {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         let revision = known.pin.policy.as_ref().map(|policy| policy.revision);
         let news = known.told.as_ref().filter(|told| Some(told.revision) > revision);
         pb::SiteReport {
@@ -125,12 +122,12 @@ impl Site {
     }
 
     pub(super) fn pin(&self) -> SitePin {
-        lock(&self.known).pin.clone()
+        self.known.lock().pin.clone()
     }
 
     /// Checks that a peer still speaks for this site.
     pub(super) fn accepts(&self, peer: &SitePeer) -> anyhow::Result<()> {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         anyhow::ensure!(!known.is_replaced, "the settings of site {} have changed", self.name);
         known.pin.accepts(peer).map_err(|why| anyhow!("the peer is not accepted: {why}"))
     }
@@ -138,13 +135,13 @@ impl Site {
     /// Takes the policy in a hello, if it has one.
     pub(super) fn learn(&self, hello: &pb::SiteHello) -> anyhow::Result<()> {
         if !hello.policy.is_empty() {
-            lock(&self.known).told = Some(Policy::decode(&hello.policy)?.for_sites());
+            self.known.lock().told = Some(Policy::decode(&hello.policy)?.for_sites());
         }
         Ok(())
     }
 
     /// Notes how the calls go. Returns whether that has changed.
     pub(super) fn note_problem(&self, problem: String) -> bool {
-        lock(&self.known).problem.replace(problem.clone()) != Some(problem)
+        self.known.lock().problem.replace(problem.clone()) != Some(problem)
     }
 }

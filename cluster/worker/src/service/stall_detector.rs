@@ -5,7 +5,7 @@
 //! stand still for minutes.
 
 use spline_types::CopysetId;
-use std::sync::{Mutex, PoisonError};
+use spline_types::lock::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -78,7 +78,7 @@ pub(super) struct Stall(Mutex<Option<String>>);
 
 impl Stall {
     pub(super) fn reason(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Keeps the reason up to date, and returns it when the attempt is to end.
@@ -88,10 +88,7 @@ impl Stall {
             tokio::time::sleep(LOOK_EVERY).await;
             match look().worst(began.elapsed()) {
                 Some((reason, true)) => return reason,
-                wait => {
-                    *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-                        wait.map(|(reason, _)| reason)
-                }
+                wait => *self.0.lock() = wait.map(|(reason, _)| reason),
             }
         }
     }

@@ -7,8 +7,9 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use spline_backup::{Error, Marker, StoreSpec};
 use spline_rpc::mds as pb;
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
@@ -29,27 +30,23 @@ pub(crate) struct Sightings(Mutex<BTreeMap<String, pb::StoreSighting>>);
 impl Sightings {
     /// Whether the store's place is known to be unreadable here, or to hold something else.
     pub(crate) fn is_unseen(&self, store: &str) -> bool {
-        self.lock().get(store).is_some_and(is_unseen)
+        self.0.lock().get(store).is_some_and(is_unseen)
     }
 
     pub(super) fn count_unseen(&self) -> usize {
-        self.lock().values().filter(|sighting| is_unseen(sighting)).count()
+        self.0.lock().values().filter(|sighting| is_unseen(sighting)).count()
     }
 
     pub(super) fn all(&self) -> Vec<pb::StoreSighting> {
-        self.lock().values().cloned().collect()
+        self.0.lock().values().cloned().collect()
     }
 
     fn note(&self, name: &str, sighting: &pb::StoreSighting) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         // A watcher that was just replaced may still end its read.
         if let Some(known) = all.get_mut(name).filter(|known| known.watched == sighting.watched) {
             known.clone_from(sighting);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, pb::StoreSighting>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +83,7 @@ impl Watchers {
         shared: &Arc<Shared>,
         stores: Vec<pb::WatchedStore>,
     ) -> Vec<oneshot::Receiver<()>> {
-        let mut sightings = shared.sightings.lock();
+        let mut sightings = shared.sightings.0.lock();
         sightings.retain(|_, known| known.watched.as_ref().is_some_and(|it| stores.contains(it)));
         self.0.retain(|name, _| sightings.contains_key(name));
 

@@ -9,9 +9,10 @@ use spline_backup::{Error, FRAME_BYTES, TierFolder, TierObject, TierOwner, Urgen
 use spline_files::limits::{REQUEST_WEIGHT_MIN, WINDOW_BYTES};
 use spline_tree::{Object, ObjectId, ObjectName, StoredExtent, TierPlace};
 use spline_types::Fault;
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -100,26 +101,23 @@ pub(super) struct Folder {
 
 impl Folder {
     // No update can panic half way, so a poisoned lock is usable.
-    fn line(&self) -> MutexGuard<'_, Line> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// As it was opened before, if it was.
     pub(super) async fn get(&self) -> Result<TierFolder, Error> {
-        let opened = self.line().folder.clone();
+        let opened = self.line.lock().folder.clone();
         if let Some(folder) = opened { Ok(folder) } else { self.open().await }
     }
 
     /// Asks the metadata server, and checks the store's place again.
     pub(super) async fn open(&self) -> Result<TierFolder, Error> {
-        let place = self.line().place.clone();
+        let place = self.line.lock().place.clone();
         let place = place.ok_or_else(|| Error::NotFound("the file system has no tier".into()))?;
 
-        let since = self.line().opening_since.upgrade().unwrap_or_else(|| Arc::new(Instant::now()));
-        self.line().opening_since = Arc::downgrade(&since);
+        let since =
+            self.line.lock().opening_since.upgrade().unwrap_or_else(|| Arc::new(Instant::now()));
+        self.line.lock().opening_since = Arc::downgrade(&since);
         let opened = self.link.open(place.clone()).await;
 
-        let mut line = self.line();
+        let mut line = self.line.lock();
         if line.place == Some(place) {
             line.folder = opened.as_ref().ok().cloned();
         }
@@ -128,7 +126,7 @@ impl Folder {
 
     /// For how long requests have been waiting without any progress.
     pub(super) fn silent_for(&self) -> Duration {
-        let line = self.line();
+        let line = self.line.lock();
         let opening = line.opening_since.upgrade().map(|since| since.elapsed());
         opening.max(line.folder.as_ref().map(TierFolder::silent_for)).unwrap_or_default()
     }
@@ -141,12 +139,12 @@ impl Folder {
     pub(super) fn outage(&self) -> Option<Error> {
         let is_fresh =
             |it: &&Failure| it.error.is_transient() && it.at.elapsed() < FAILURE_STALLS_FOR;
-        self.line().failure.as_ref().filter(is_fresh).map(|failure| failure.error.clone())
+        self.line.lock().failure.as_ref().filter(is_fresh).map(|failure| failure.error.clone())
     }
 
     /// Why a download has failed lately.
     pub(super) fn failure(&self) -> Option<Error> {
-        let line = self.line();
+        let line = self.line.lock();
         let shown = line.failure.as_ref().filter(|it| it.at.elapsed() < FAILURE_SHOWN_FOR);
         shown.map(|failure| failure.error.clone())
     }
@@ -171,7 +169,7 @@ impl Folder {
     fn note_timeout(&self) -> Error {
         let limit = DOWNLOAD_LIMIT.as_secs();
         let error = Error::Unavailable(format!("a download has not ended within {limit} s"));
-        self.line().failure = Some(Failure { error: error.clone(), at: Instant::now() });
+        self.line.lock().failure = Some(Failure { error: error.clone(), at: Instant::now() });
         error
     }
 
@@ -208,7 +206,7 @@ impl Folder {
 
     /// Damage stays in the status although other objects can be read.
     fn noted(&self, result: Result<Bytes, Error>) -> Result<Bytes, Error> {
-        let failure = &mut self.line().failure;
+        let failure = &mut self.line.lock().failure;
         match &result {
             Ok(_) => drop(failure.take_if(|it| !concerns_one_object(&it.error))),
             Err(error) => *failure = Some(Failure { error: error.clone(), at: Instant::now() }),
@@ -249,7 +247,7 @@ impl Downloads {
 
     /// For new settings, with which the store may have changed too.
     pub(super) fn reopen(&mut self, place: Option<TierPlace>) {
-        *self.folder.line() = Line { place, ..Line::default() };
+        *self.folder.line.lock() = Line { place, ..Line::default() };
     }
 
     /// Begins to download extents. The result has the data of each, in their order.

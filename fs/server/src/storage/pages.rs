@@ -9,9 +9,10 @@ use spline_files::Span;
 use spline_files::limits::LIST_ITEMS_MAX;
 use spline_tree::{AREA_BYTES, Piece};
 use spline_types::Fault;
+use spline_types::lock::Mutex;
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, ThreadId};
 
 /// What a sync does.
@@ -80,35 +81,31 @@ impl Pages {
         Self { io, writes, layout: Arc::new(Mutex::new(layout)) }
     }
 
-    fn layout(&self) -> MutexGuard<'_, Layout> {
-        self.layout.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn mapped(&self) -> Vec<u64> {
-        self.layout().superblock.areas.iter().flatten().copied().collect()
+        self.layout.lock().superblock.areas.iter().flatten().copied().collect()
     }
 
     pub(super) fn has_met_damage(&self) -> bool {
-        self.layout().damage_met_by == Some(thread::current().id())
+        self.layout.lock().damage_met_by == Some(thread::current().id())
     }
 
     /// Names the areas that durably belong to the database.
     pub(super) fn offer(&self, mut areas: Vec<u64>) {
         let mapped = BTreeSet::from_iter(self.mapped());
         areas.retain(|area| !mapped.contains(area));
-        self.layout().spare = areas;
+        self.layout.lock().spare = areas;
     }
 
     /// Writes the pages, and then the superblock. Reads go on meanwhile.
     pub(super) fn flush(&self) -> Result<(), Fault> {
-        let mut layout = self.layout();
+        let mut layout = self.layout.lock();
         let pieces = layout.pieces()?;
         let copy = std::mem::take(&mut layout.is_changed).then(|| layout.superblock.next_copy());
         drop(layout);
 
         self.io.block_on(|io| io.write(pieces))?;
         self.io.block_on(|io| io.write(Vec::from_iter(copy)))?;
-        self.layout().dirty = DirtyData::default();
+        self.layout.lock().dirty = DirtyData::default();
         Ok(())
     }
 }
@@ -121,7 +118,7 @@ impl std::fmt::Debug for Pages {
 
 impl redb::StorageBackend for Pages {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.layout().superblock.database_bytes)
+        Ok(self.layout.lock().superblock.database_bytes)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -129,14 +126,14 @@ impl redb::StorageBackend for Pages {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let whole = Span { address: offset, length: out.len() as u64 };
-        let dirty = Vec::from_iter(self.layout().dirty.within(whole));
+        let dirty = Vec::from_iter(self.layout.lock().dirty.within(whole));
 
         out.fill(0);
         for part in by_area(offset, out.len()) {
-            let Some(address) = self.layout().address_of(part.address) else { continue };
+            let Some(address) = self.layout.lock().address_of(part.address) else { continue };
             let data = self.io.block_on(|io| io.read(Span { address, ..part }));
             if data == Err(Fault::Corrupt) {
-                self.layout().damage_met_by = Some(thread::current().id());
+                self.layout.lock().damage_met_by = Some(thread::current().id());
             }
             let piece = Piece { address: part.address, data: data.map_err(io::Error::other)? };
             copy_over(out, offset, &[piece]);
@@ -147,7 +144,7 @@ impl redb::StorageBackend for Pages {
 
     /// New bytes are not cleared: redb reads no page that it has not written.
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut layout = self.layout();
+        let mut layout = self.layout.lock();
         layout.superblock.database_bytes = len;
         layout.is_changed = true;
         Ok(())
@@ -164,7 +161,10 @@ impl redb::StorageBackend for Pages {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.layout().dirty.insert(Piece { address: offset, data: Bytes::copy_from_slice(data) });
+        self.layout
+            .lock()
+            .dirty
+            .insert(Piece { address: offset, data: Bytes::copy_from_slice(data) });
         Ok(())
     }
 }

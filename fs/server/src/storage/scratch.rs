@@ -7,9 +7,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_files::Span;
 use spline_tree::Piece;
+use spline_types::lock::Mutex;
 use spline_types::{ByteRange, Fault};
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 pub(crate) struct ScratchVolume {
     snapshot: Arc<dyn Volume>,
@@ -22,9 +23,6 @@ impl ScratchVolume {
     }
 
     // An insert can not panic half way, so a poisoned lock is usable.
-    fn written(&self) -> MutexGuard<'_, DirtyData> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Volume for ScratchVolume {
@@ -34,7 +32,7 @@ impl Volume for ScratchVolume {
 
     fn read(&self, range: ByteRange) -> BoxFuture<'_, Result<Bytes, Fault>> {
         let span = Span { address: range.offset(), length: range.length() };
-        let written = Vec::from_iter(self.written().within(span));
+        let written = Vec::from_iter(self.written.lock().within(span));
         Box::pin(async move {
             let stored = self.snapshot.read(range).await?;
             if written.is_empty() {
@@ -47,7 +45,7 @@ impl Volume for ScratchVolume {
     }
 
     fn write(&self, address: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
-        self.written().insert(Piece { address, data });
+        self.written.lock().insert(Piece { address, data });
         Box::pin(ready(Ok(())))
     }
 

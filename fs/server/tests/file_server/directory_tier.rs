@@ -4,8 +4,9 @@ use futures_util::future::BoxFuture;
 use spline_backup::{Error, Location, Store, TierFolder};
 use spline_fileserver::{SnapshotEras, TierEvent, TierLink, TierMode, TierOrder, TierOrders};
 use spline_tree::{History, TierPlace, TierSettings};
+use spline_types::lock::Mutex;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -57,7 +58,7 @@ impl DirectoryTier {
 
 impl TierLink for DirectoryTier {
     fn orders(&self) -> TierOrders {
-        let tier = self.mode.lock().unwrap().map(|mode| {
+        let tier = self.mode.lock().map(|mode| {
             let place = TierPlace { store: "cold".into(), folder: FOLDER.into() };
             let is_on = mode == TierMode::On;
             let settings = TierSettings { place, after_seconds: 0, keep_seconds: 0, is_on };
@@ -71,7 +72,7 @@ impl TierLink for DirectoryTier {
     }
 
     fn era(&self) -> u64 {
-        self.snapshots.lock().unwrap().last().map_or(1, |last| last + 1)
+        self.snapshots.lock().last().map_or(1, |last| last + 1)
     }
 
     fn open(&self, place: TierPlace) -> BoxFuture<'_, Result<TierFolder, Error>> {
@@ -87,7 +88,7 @@ impl TierLink for DirectoryTier {
     fn snapshots(&self, _: TierPlace) -> BoxFuture<'_, Result<SnapshotEras, Error>> {
         self.questions.send_modify(|count| *count += 1);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-        let snapshots = self.snapshots.lock().unwrap().clone();
+        let snapshots = self.snapshots.lock().clone();
         let (next, earliest_seconds, latest_seconds) = (self.era(), now, now);
         let eras =
             SnapshotEras { snapshots, next, generation: 0, earliest_seconds, latest_seconds };

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_files::*;
 use spline_fileserver::{Lender, Volume};
+use spline_types::lock::Mutex;
 use spline_types::{ByteRange, ChunkserverId, Epoch, Era, Fault, ReplicaId, Replication};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -46,7 +47,7 @@ impl Volume for Lending {
 
 impl Lender for Lending {
     fn epoch(&self) -> Epoch {
-        Epoch::new(*self.epoch.lock().unwrap())
+        Epoch::new(*self.epoch.lock())
     }
 
     fn allocate(&self, _: ByteRange) -> BoxFuture<'_, Result<Era, Fault>> {
@@ -56,11 +57,11 @@ impl Lender for Lending {
     fn note_write(&self, _: ByteRange, _: &[Replication]) {}
 
     fn banned(&self) -> Vec<u32> {
-        self.banned.lock().unwrap().clone()
+        self.banned.lock().clone()
     }
 
     fn renew_epoch(&self) -> BoxFuture<'_, Result<Epoch, Fault>> {
-        *self.epoch.lock().unwrap() += 1;
+        *self.epoch.lock() += 1;
         Box::pin(async { Ok(self.epoch()) })
     }
 }
@@ -78,7 +79,7 @@ async fn a_mount_hears_of_a_ban_and_maps_nothing_that_the_banned_have_logged() {
     let (server, lending) = start().await;
     let mut mount = server.mount(1).await;
     let ino = mount.create("a").await;
-    *lending.banned.lock().unwrap() = vec![7];
+    *lending.banned.lock() = vec![7];
 
     mount.send(&ToServer::Reserve);
     assert_eq!(mount.next().await, Some(ToMount::Banned(vec![7])));

@@ -4,10 +4,11 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_fileserver::Volume;
+use spline_types::lock::Mutex;
 use spline_types::{ByteRange, Fault};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 const BLOCK: usize = 4096;
@@ -33,19 +34,19 @@ impl MemoryVolume {
     }
 
     pub(crate) fn copy(&self) -> Arc<Self> {
-        let blocks = Mutex::new(self.blocks.lock().unwrap().clone());
+        let blocks = Mutex::new(self.blocks.lock().clone());
         Arc::new(Self { size: self.size, blocks, ..Self::default() })
     }
 
     fn put(&self, mut offset: usize, mut data: &[u8]) {
         while !data.is_empty() {
-            let mut blocks = self.blocks.lock().unwrap();
+            let mut blocks = self.blocks.lock();
             let block = blocks.entry(offset / BLOCK).or_insert(GARBAGE[..].into());
             let (at, length) = (offset % BLOCK, data.len().min(BLOCK - offset % BLOCK));
             *block = [&block[..at], &data[..length], &block[at + length..]].concat().into();
             (offset, data) = (offset + length, &data[length..]);
         }
-        self.crashes.lock().unwrap().iter_mut().for_each(|crashes| crashes.push(self.copy()));
+        self.crashes.lock().iter_mut().for_each(|crashes| crashes.push(self.copy()));
     }
 
     async fn thawed(&self) {
@@ -59,7 +60,7 @@ impl Volume for MemoryVolume {
     }
 
     fn read(&self, range: ByteRange) -> BoxFuture<'_, Result<Bytes, Fault>> {
-        let (blocks, offset) = (self.blocks.lock().unwrap(), range.offset() as usize);
+        let (blocks, offset) = (self.blocks.lock(), range.offset() as usize);
         let indexes = offset / BLOCK..(range.end() as usize).div_ceil(BLOCK);
         let parts = Vec::from_iter(indexes.map(|at| blocks.get(&at).map_or(&GARBAGE[..], |it| it)));
         let data =
@@ -90,7 +91,7 @@ impl Volume for MemoryVolume {
         Box::pin(async move {
             self.thawed().await;
             let indexes = range.offset() as usize / BLOCK..range.end() as usize / BLOCK;
-            self.blocks.lock().unwrap().extract_if(indexes, |_, _| true).for_each(drop);
+            self.blocks.lock().extract_if(indexes, |_, _| true).for_each(drop);
             self.put(0, &[]);
             Ok(())
         })

@@ -18,7 +18,7 @@ async fn crash_at_every_write(rounds: u8) {
     let server = Server::format(1 << 30).await;
     let mut mount = server.mount(1).await;
     let mut synced = Vec::<(Ino, Value)>::new();
-    *server.volume.crashes.lock().unwrap() = Some(Vec::new());
+    *server.volume.crashes.lock() = Some(Vec::new());
 
     let mut crashes = Vec::new();
     for round in 0..rounds {
@@ -35,7 +35,7 @@ async fn crash_at_every_write(rounds: u8) {
         mount.change(append(ino, data.clone())).await.unwrap();
         mount.query(Query::Sync).await.unwrap();
 
-        let volumes = server.volume.crashes.lock().unwrap().replace(Vec::new()).unwrap();
+        let volumes = server.volume.crashes.lock().replace(Vec::new()).unwrap();
         crashes.extend(volumes.into_iter().map(|volume| (volume, synced.len())));
         synced.push((ino, Value::Bytes(data.into())));
     }

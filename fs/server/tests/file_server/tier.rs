@@ -53,7 +53,7 @@ async fn start() -> (Server, Arc<DirectoryTier>, Peer, [Ino; 2]) {
     for (seed, ino) in (0..).zip(files) {
         mount.change(append(ino, data(seed))).await.unwrap();
     }
-    *tier.mode.lock().unwrap() = Some(TierMode::On);
+    *tier.mode.lock() = Some(TierMode::On);
     server.until_usage(|usage| usage.cold_bytes >= 400_000).await;
     assert_eq!(tier.objects().len(), 1);
     mount.query(Query::Sync).await.unwrap();
@@ -64,7 +64,7 @@ async fn start() -> (Server, Arc<DirectoryTier>, Peer, [Ino; 2]) {
 async fn a_mostly_dead_object_is_compacted_and_stays_only_for_its_snapshot() {
     let (server, tier, mut mount, [_, b]) = start().await;
     let first = tier.objects().remove(0);
-    tier.snapshots.lock().unwrap().push(1);
+    tier.snapshots.lock().push(1);
 
     mount.change(Change::Unlink(link("a"))).await.unwrap();
     tokio::select! {
@@ -77,7 +77,7 @@ async fn a_mostly_dead_object_is_compacted_and_stays_only_for_its_snapshot() {
     until(|| *tier.questions.borrow() >= asked + 3).await;
     assert!(first.exists());
 
-    *tier.snapshots.lock().unwrap() = vec![2];
+    *tier.snapshots.lock() = vec![2];
     until(|| !first.exists()).await;
     assert_eq!(mount.query(read(b)).await, Ok(Value::Bytes(data(1))));
     assert_eq!(tier.objects().len(), 1);
@@ -156,10 +156,10 @@ async fn the_way_back_fetches_everything_and_empties_the_store() {
     let (server, tier, mut mount, [a, _]) = start().await;
     let is_told = |event| tier.events.borrow().contains(&event);
 
-    *tier.mode.lock().unwrap() = Some(TierMode::Leaving);
+    *tier.mode.lock() = Some(TierMode::Leaving);
     until(|| is_told(TierEvent::Fetched(TierMode::Leaving as u64))).await;
     let without_store = server.volume.copy();
-    *tier.mode.lock().unwrap() = Some(TierMode::Off);
+    *tier.mode.lock() = Some(TierMode::Off);
     until(|| is_told(TierEvent::Emptied(TierMode::Off as u64))).await;
 
     assert_eq!(tier.objects().len(), 0);

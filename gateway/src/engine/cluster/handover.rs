@@ -5,7 +5,8 @@
 //! Called by the cluster engine. Must not know the other process, or how the two talk.
 
 use spline_types::Fault;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
 
 /// How far a session has been handed over.
@@ -36,17 +37,13 @@ pub(super) struct AllocationPermit<'a>(
 );
 
 impl Handover {
-    fn stage(&self) -> MutexGuard<'_, Stage> {
-        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits while the session is being handed over.
     ///
     /// # Errors
     /// `Fenced` once the session has been handed over.
     pub(super) async fn ask(&self) -> Result<AllocationPermit<'_>, Fault> {
         let asking = AllocationPermit(self.allocations.read().await);
-        if matches!(*self.stage(), Stage::Committed) {
+        if matches!(*self.stage.lock(), Stage::Committed) {
             return Err(Fault::Fenced);
         }
         Ok(asking)
@@ -55,28 +52,28 @@ impl Handover {
     /// Lets another process open the session. First waits for running allocations.
     pub(super) async fn prepare_handover(&self) {
         let held = Arc::clone(&self.allocations).write_owned().await;
-        *self.stage() = Stage::Prepared(held);
+        *self.stage.lock() = Stage::Prepared(held);
     }
 
     /// Undoes [`prepare_handover`](Self::prepare_handover): nobody has opened the session, and
     /// nobody will.
     pub(super) fn abort_handover(&self) {
-        *self.stage() = Stage::Ours;
+        *self.stage.lock() = Stage::Ours;
     }
 
     /// The handover is committed: from now on, allocations fail here.
     pub(super) fn commit_handover(&self) {
-        *self.stage() = Stage::Committed;
+        *self.stage.lock() = Stage::Committed;
     }
 
     /// Whether a newer session is expected, because of a handover to another process.
     pub(super) fn is_successor_expected(&self) -> bool {
-        !matches!(*self.stage(), Stage::Ours)
+        !matches!(*self.stage.lock(), Stage::Ours)
     }
 
     /// Whether the handover is committed, so that failed requests are withdrawn.
     pub(super) fn is_committed(&self) -> bool {
-        matches!(*self.stage(), Stage::Committed)
+        matches!(*self.stage.lock(), Stage::Committed)
     }
 }
 

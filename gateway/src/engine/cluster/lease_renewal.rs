@@ -8,9 +8,10 @@
 use super::ClusterSession;
 use futures_util::FutureExt;
 use spline_client::{ClusterClient, MetaError, Renewal, SessionState};
+use spline_types::lock::Mutex;
 use spline_types::{Epoch, VolumeId};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -60,19 +61,18 @@ impl Leases {
         self.stopped.cancel();
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn add(&self, session: &Arc<ClusterSession>, lease: Duration) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         table.sessions.push(Arc::downgrade(session));
         table.lease = Some(table.lease.map_or(lease, |known| known.min(lease)));
         self.filled.notify_one();
     }
 
     pub(super) fn remove(&self, session: &Arc<ClusterSession>) {
-        self.table().sessions.retain(|known| !std::ptr::eq(known.as_ptr(), Arc::as_ptr(session)));
+        self.table
+            .lock()
+            .sessions
+            .retain(|known| !std::ptr::eq(known.as_ptr(), Arc::as_ptr(session)));
     }
 
     /// Whether this process has a session of `volume` that is newer than `epoch`.
@@ -82,7 +82,7 @@ impl Leases {
 
     /// Returns the sessions that are not lost, and the time until their next renewal.
     fn held(&self) -> (Vec<Arc<ClusterSession>>, Duration) {
-        let table = self.table();
+        let table = self.table.lock();
         let held = table.sessions.iter().filter_map(Weak::upgrade);
         let held = held.filter(|session| !session.status.borrow().lost).collect();
         (held, period(table.lease.unwrap_or_default()))
@@ -138,7 +138,7 @@ impl Leases {
         let sessions: Vec<_> = held.iter().map(|session| (session.id, session.epoch())).collect();
         let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
         let renewal = self.client.renew(&self.gateway, &sessions).await?;
-        self.table().lease = Some(renewal.lease);
+        self.table.lock().lease = Some(renewal.lease);
         apply(held, &renewal, number);
         Ok(())
     }

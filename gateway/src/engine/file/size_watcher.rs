@@ -7,7 +7,8 @@
 
 use super::{File, FileEngine};
 use futures_util::FutureExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use spline_types::lock::Mutex;
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 /// Time between checks. People resize files, and can wait a second.
@@ -56,7 +57,7 @@ async fn look_again_and_again(watched: Arc<Mutex<Watched>>) {
 }
 
 fn lock(watched: &Mutex<Watched>) -> MutexGuard<'_, Watched> {
-    watched.lock().unwrap_or_else(PoisonError::into_inner)
+    watched.lock()
 }
 
 #[cfg(test)]
@@ -88,7 +89,7 @@ mod tests {
         let log = Log::default();
         let told = || {
             tracing::subscriber::with_default(log.clone(), || engine.file.look_at_size());
-            std::mem::take(&mut *log.0.lock().expect("unpoisoned"))
+            std::mem::take(&mut *log.0.lock())
         };
         assert_eq!(told(), Vec::<String>::new());
         let new = dir.path().join("new");

@@ -207,7 +207,7 @@ async fn a_lock_that_is_let_go_of_soon_is_waited_for() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let path = image(dir.path(), "disk");
     let held = std::fs::File::open(&path).expect("opens");
-    held.lock().expect("locks");
+    held.lock();
     let files = files(dir.path(), FileIo::Direct);
     assert!(matches!(files.open(&path, &OpenOptions::default()), Err(OpenError::Held(_))));
     let files = files.waiting(Duration::from_secs(60));

@@ -61,7 +61,7 @@ proptest! {
                 Some(hold) => { held.push(hold); false }
                 None => true,
             });
-            let table = range_locks.table();
+            let table = range_locks.0.lock();
             let now: Vec<Claim> = table.held.iter().flatten().copied().collect();
             drop(table);
             for (at, claim) in now.iter().enumerate() {

@@ -12,12 +12,12 @@
 use rustix::fs::{FlockOperation, flock};
 use spline_link::Identity;
 use spline_types::Epoch;
+use spline_types::lock::Mutex;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Size from which on lines that no longer count are removed, bytes.
 const BYTES_MAX: u64 = 256 << 10;
@@ -59,31 +59,27 @@ impl ClientFile {
         &self.nonce
     }
 
-    fn ours(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.ours.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes a client of this process, before it takes a lock.
     pub(super) fn add(&self, client: &str) {
-        if self.ours().insert(client.to_owned()) {
+        if self.ours.lock().insert(client.to_owned()) {
             self.append(&format!("client {client}"));
         }
     }
 
     /// This process does not use the client any more, but the client may still have locks.
     pub(super) fn give_up(&self, client: &str) {
-        self.ours().remove(client);
+        self.ours.lock().remove(client);
     }
 
     /// The client was closed in order, and has no locks.
     pub(super) fn close(&self, client: &str) {
-        if self.ours().remove(client) {
+        if self.ours.lock().remove(client) {
             self.append(&format!("gone {client}"));
         }
     }
 
     pub(super) fn origin_of(&self, client: &str) -> ClientOrigin {
-        if self.ours().contains(client) {
+        if self.ours.lock().contains(client) {
             return ClientOrigin::Ours;
         }
         let wanted = format!("client {client}");

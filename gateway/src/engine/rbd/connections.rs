@@ -9,8 +9,9 @@ use crate::config::Ceph;
 use crate::engine::OpenError;
 use prometheus_client::metrics::gauge::Gauge;
 use spline_rbd::{Client, Errno, Image, ImageName, RbdError, Settings};
+use spline_types::lock::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -134,11 +135,7 @@ impl Drop for Share {
     }
 }
 
-impl ConnectionCell {
-    fn connection(&self) -> MutexGuard<'_, Weak<Connection>> {
-        self.connection.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl ConnectionCell {}
 
 impl Connection {
     /// The client's address; empty if it has only opened images for reading.
@@ -236,7 +233,7 @@ impl Connections {
     }
 
     fn connect(&self, cell: &ConnectionCell) -> Result<Arc<Connection>, RbdError> {
-        let mut now = cell.connection();
+        let mut now = cell.connection.lock();
         if let Some(connection) = now.upgrade() {
             return Ok(connection);
         }
@@ -271,7 +268,7 @@ impl Connections {
     /// blocklisted.
     pub(super) fn retire(&self, connection: &Arc<Connection>) {
         for cell in &self.cells {
-            let mut now = cell.connection();
+            let mut now = cell.connection.lock();
             if now.as_ptr() == Arc::as_ptr(connection) {
                 *now = Weak::new();
             }

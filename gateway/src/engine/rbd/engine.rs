@@ -10,9 +10,10 @@ use crate::engine::{Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverSt
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_rbd::{Errno, RbdError};
+use spline_types::lock::Mutex;
 use spline_types::{BlockRequest, BlockSize, Fault, Geometry, MoveRecord, VolumeLimits};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -39,7 +40,7 @@ impl RbdEngine {
         let volume = &self.volume;
         let stage = volume.stage.send_replace(Stage::Ended);
         volume.taking.close();
-        let mut entry = self.entry.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let mut entry = self.entry.lock().take();
 
         let opened = match stage {
             Stage::Serving(opened) => opened,

@@ -7,8 +7,9 @@ use crate::engine::OpenError;
 use prometheus_client::metrics::gauge::Gauge;
 use spline_link::Identity;
 use spline_types::VolumeName;
+use spline_types::lock::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The images that this process has open, so that none is opened under two names.
 #[derive(Default)]
@@ -24,7 +25,7 @@ pub(super) struct OpeningEntry(Arc<ImageTable>, VolumeName);
 
 impl Drop for OpeningEntry {
     fn drop(&mut self) {
-        self.0.opening.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.opening.lock().remove(&self.1);
     }
 }
 
@@ -39,7 +40,7 @@ pub(super) struct ImageEntry {
 impl Drop for ImageEntry {
     fn drop(&mut self) {
         if self.is_listed {
-            self.images.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.identity);
+            self.images.open.lock().remove(&self.identity);
         }
         self.images.count.dec();
     }
@@ -47,7 +48,7 @@ impl Drop for ImageEntry {
 
 impl ImageTable {
     pub(super) fn begin(self: &Arc<Self>, name: &VolumeName) -> Result<OpeningEntry, OpenError> {
-        let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opening = self.opening.lock();
         if opening.insert(name.clone()) {
             Ok(OpeningEntry(Arc::clone(self), name.clone()))
         } else {
@@ -60,7 +61,7 @@ impl ImageTable {
         identity: Identity,
         name: &VolumeName,
     ) -> Result<ImageEntry, OpenError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         match open.get(&identity) {
             Some(other) if other == name => {
                 return Err(OpenError::Unavailable(format!(

@@ -11,9 +11,10 @@ use crate::session::{Session, hung_up};
 use bytes::Bytes;
 use spline_link::extents;
 use spline_link::ring::RingAnswer;
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockRequest, Completion, Fault, RequestId};
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 /// How long a check of the connection holds. In that time nebd can not have had its answer from
@@ -33,7 +34,7 @@ impl Connection {
     }
 
     fn is_closed(&self, now: Instant) -> bool {
-        let mut open_at = self.open_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open_at = self.open_at.lock();
         if open_at.is_none_or(|at| now >= at + CHECK_HOLDS) {
             *open_at = (!hung_up(&self.socket)).then_some(now);
         }

@@ -571,7 +571,7 @@ async fn what_is_read_for_a_nebd_that_has_left_goes_nowhere() {
     drop(control);
     bench.engine.gate.add_permits(1);
     served.await.expect("ends");
-    assert!(bench.engine.log.lock().expect("unpoisoned").contains(&("end", 2)));
+    assert!(bench.engine.log.lock().contains(&("end", 2)));
     memory.read(512, &mut found).expect("fits");
     assert_eq!(found, [0; 512], "the memory may be of another use by now");
 }

@@ -2,13 +2,13 @@
 //!
 //! Used by [`volumes`](super). Volumes that never had limits are left out.
 
-use super::{OTHERS, Volumes, lock};
+use super::{OTHERS, Volumes};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use spline_types::VolumeLimits;
+use spline_types::lock::Mutex;
 use std::fmt;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -33,11 +33,11 @@ impl LimitCounters {
     }
 
     pub(super) fn follow(&self, limits: watch::Receiver<VolumeLimits>) {
-        *lock(&self.limits) = Some(limits);
+        *self.limits.lock() = Some(limits);
     }
 
     fn limits(&self) -> VolumeLimits {
-        lock(&self.limits).as_ref().map_or(VolumeLimits::NONE, |limits| *limits.borrow())
+        self.limits.lock().as_ref().map_or(VolumeLimits::NONE, |limits| *limits.borrow())
     }
 }
 

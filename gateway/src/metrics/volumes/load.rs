@@ -4,14 +4,14 @@
 //! Used by [`volumes`](super). Requests in flight are not counted here: the sessions are asked when
 //! somebody looks.
 
-use super::{Counters, OTHERS, Volumes, lock};
+use super::{Counters, OTHERS, Volumes};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use spline_link::loan_counters::LATENCIES;
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, VolumeName};
 use std::fmt;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
 /// The operations that carry data.
@@ -32,14 +32,14 @@ impl fmt::Debug for Inflight {
 
 impl Inflight {
     pub(super) fn follow(&self, probe: Probe) {
-        let mut probes = lock(&self.0);
+        let mut probes = self.0.lock();
         probes.retain(|probe| probe().is_some());
         probes.push(probe);
     }
 
     /// `None` if no session is open.
     fn now(&self) -> Option<u64> {
-        lock(&self.0).iter().filter_map(|probe| probe()).reduce(|a, b| a + b)
+        self.0.lock().iter().filter_map(|probe| probe()).reduce(|a, b| a + b)
     }
 }
 

@@ -6,8 +6,8 @@ use crate::session::repeater::{STALL_LIMIT, ZERO};
 use futures_util::future::{BoxFuture, join_all};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use spline_types::lock::Mutex;
 use spline_types::{BlockRequest, BlockSize, Extent, Geometry};
-use std::sync::Mutex;
 
 const SIZE: u64 = WINDOW_MIN + 2 * PIECE_BYTES;
 
@@ -26,11 +26,11 @@ impl Memory {
     }
 
     fn wait(&self) -> tokio::time::Sleep {
-        sleep(self.delay.mul_f64(self.state.lock().expect("locks").1.random_range(0.1..1.0)))
+        sleep(self.delay.mul_f64(self.state.lock().1.random_range(0.1..1.0)))
     }
 
     fn apply(&self, BlockRequest { op, range, .. }: BlockRequest, payload: &[u8]) -> EngineAnswer {
-        let mut state = self.state.lock().expect("locks");
+        let mut state = self.state.lock();
         let bytes = &mut state.0[range.offset() as usize..range.end() as usize];
         let extent = |block: &[u8]| {
             let zero = *block == [0; 4096][..block.len()];
@@ -130,7 +130,7 @@ async fn both_volumes_end_equal_whatever_guests_do_meanwhile() {
         repeater.catch_up().await;
 
         assert_eq!(repeater.ensure_intact(), Ok(()));
-        let [from, to] = [&source, &destination].map(|it| it.state.lock().expect("locks"));
+        let [from, to] = [&source, &destination].map(|it| it.state.lock());
         assert!(from.0 == to.0, "seed={seed}");
     }
 }
@@ -138,7 +138,7 @@ async fn both_volumes_end_equal_whatever_guests_do_meanwhile() {
 #[tokio::test(start_paused = true)]
 async fn only_data_counts_against_the_rate() {
     let source = Memory::new(1);
-    source.state.lock().expect("locks").0[1..4 * PIECE_BYTES as usize].fill(1);
+    source.state.lock().0[1..4 * PIECE_BYTES as usize].fill(1);
     let begun = Instant::now();
     let report = copy_at(&repeater(&source, &Memory::new(2)), PIECE_BYTES / 10).await;
 

@@ -37,7 +37,7 @@ impl Registry {
     /// The volume that took too long. Nothing is held then.
     pub(crate) async fn hold(self: &Arc<Self>, until: Instant) -> Result<Held, VolumeName> {
         let table: Vec<_> = {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             table.held = Some(table.list());
             table.by_name.iter().map(|(name, cell)| (name.clone(), Arc::clone(cell))).collect()
         };
@@ -54,7 +54,7 @@ impl Registry {
             }
         }
         let sessions = held.sessions.iter().map(|held| Arc::clone(&held.session)).collect();
-        self.table().held = Some(VolumeListing { sessions, busy: Vec::new() });
+        self.table.lock().held = Some(VolumeListing { sessions, busy: Vec::new() });
         Ok(held)
     }
 
@@ -76,7 +76,7 @@ impl Registry {
 impl Registry {
     /// Holds one session still. Returns `None` if it is not served any more.
     pub(crate) async fn hold_one(&self, session: &Arc<Session>) -> Option<HeldSession> {
-        let cell = self.table().by_name.get(&session.name).cloned()?;
+        let cell = self.table.lock().by_name.get(&session.name).cloned()?;
         let cell = cell.lock_owned().await;
         let is_served = cell.as_ref().is_some_and(|served| Arc::ptr_eq(served, session));
         is_served.then(|| HeldSession { session: Arc::clone(session), cell })
@@ -114,7 +114,7 @@ impl HeldSession {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.registry.table().held = None;
+        self.registry.table.lock().held = None;
         self.registry.released.notify_waiters();
     }
 }

@@ -65,9 +65,11 @@ impl Registry {
                     is_new: true,
                     epoch: self.take(&mut session, open, force).await?,
                 }),
-                _ if self.table().wanted_back().contains_key(name) => Err(OpenError::Unavailable(
-                    format!("an export is reopening the volume, try again: volume={name}"),
-                )),
+                _ if self.table.lock().wanted_back().contains_key(name) => {
+                    Err(OpenError::Unavailable(format!(
+                        "an export is reopening the volume, try again: volume={name}"
+                    )))
+                }
                 _ => Err(OpenError::NotFound(format!(
                     "no export of this gateway waits for the volume: volume={name}; start one \
                      with --migrate"
@@ -112,7 +114,8 @@ impl Registry {
                 self.take(cell, waiting, false).await.map(drop)
             }
             (OpenMode::Wait, Some(_))
-                if waiting.is_due() && self.table().wanted_back().contains_key(&waiting.name) =>
+                if waiting.is_due()
+                    && self.table.lock().wanted_back().contains_key(&waiting.name) =>
             {
                 Err(OpenError::Unavailable(format!(
                     "the takeover has not succeeded yet, try again: volume={}",
@@ -144,7 +147,7 @@ impl Registry {
                 self.metrics.takeovers_failed.inc();
                 if matches!(error, OpenError::Unavailable(_)) {
                     // The takeover stays due for as long as nebd tries.
-                    self.table().wanted_back().insert(name.clone(), Instant::now());
+                    self.table.lock().wanted_back().insert(name.clone(), Instant::now());
                     waiting.restart_grace();
                     self.link_left(waiting, None);
                 }

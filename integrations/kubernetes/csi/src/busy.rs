@@ -1,8 +1,9 @@
 //! One call at a time for each volume. A caller that has given up repeats its call while the first
 //! may still run.
 
+use spline_types::lock::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tonic::Status;
 
 /// The names on which a call works.
@@ -15,7 +16,7 @@ pub(crate) struct BusyGuard(Busy, String);
 
 impl Busy {
     pub(crate) fn enter(&self, name: &str) -> Result<BusyGuard, Status> {
-        if !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
+        if !self.0.lock().insert(name.to_owned()) {
             return Err(Status::aborted(format!(
                 "an earlier call is still under way, try again: name={name}"
             )));
@@ -26,6 +27,6 @@ impl Busy {
 
 impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.0.lock().remove(&self.1);
     }
 }

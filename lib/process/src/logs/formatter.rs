@@ -6,8 +6,9 @@
 
 use super::message_kind;
 use super::repeats::{EndedRepeats, MINUTE, Repeats, Verdict};
+use spline_types::lock::Mutex;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
@@ -82,16 +83,12 @@ where
 }
 
 impl Limiter {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn judge(self: &Arc<Self>, event: &Event<'_>) -> Verdict {
         let kind = message_kind::kind(event);
-        let verdict = self.state().repeats.judge(kind, Instant::now());
+        let verdict = self.state.lock().repeats.judge(kind, Instant::now());
         if verdict == (Verdict::Hold { first: true }) {
             let words = (*event.metadata().level(), message_kind::words(event));
-            self.state().repeats.keep(kind, words);
+            self.state.lock().repeats.keep(kind, words);
             self.watch();
         }
         verdict
@@ -100,14 +97,14 @@ impl Limiter {
     /// Lets the limiter start a thread while it holds messages back. Not earlier: nebd confines its
     /// first thread, and only threads that start later inherit that.
     pub(super) fn allow_thread(self: &Arc<Self>) {
-        self.state().may_watch = true;
+        self.state.lock().may_watch = true;
         self.watch();
     }
 
     /// Starts the thread that reports when messages have stopped, if any are held back. It ends
     /// when none are, so a quiet process has no such thread.
     fn watch(self: &Arc<Self>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.may_watch || state.is_watched || state.repeats.next_look().is_none() {
             return;
         }
@@ -122,7 +119,7 @@ impl Limiter {
     /// any more.
     fn wait(&self) -> bool {
         let next = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let next = state.repeats.next_look();
             state.is_watched = next.is_some();
             next
@@ -135,7 +132,7 @@ impl Limiter {
 
     /// Reports the messages that were held back and have not occurred for `pause`.
     pub(super) fn tell(&self, pause: Duration) {
-        let stopped = self.state().repeats.stopped(pause, Instant::now());
+        let stopped = self.state.lock().repeats.stopped(pause, Instant::now());
         for EndedRepeats { words: (level, what), held: repeated, ago } in stopped {
             let last_seconds_ago = ago.as_secs();
             match level {

@@ -9,10 +9,11 @@ use super::requests::Operation;
 use rustix::event::EventfdFlags;
 use spline_file::{DiskError, RawPiece, Transfer};
 use spline_types::BlockRequest;
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Duration;
 
 /// Most threads for one worker or event loop: enough to keep a solid-state disk busy.
@@ -66,12 +67,8 @@ struct State {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn work(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if let Some(job) = state.jobs.pop_front() {
                 drop(state);
@@ -83,7 +80,7 @@ impl Shared {
                 // The file is released before the answer is given, because the owner may give it
                 // back at once.
                 drop(file);
-                state = self.state();
+                state = self.state.lock();
                 state.ended.push((index, result));
                 // Writing fails only if the counter is full; then the reader is awake already.
                 let _ = rustix::io::write(&self.doorbell, &1u64.to_ne_bytes());
@@ -117,7 +114,7 @@ impl Threads {
     }
 
     pub(super) fn give(&self, job: Job) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.jobs.push_back(job);
         if state.resting >= state.jobs.len() || state.threads == THREADS_MAX {
             return self.0.more.notify_one();
@@ -140,23 +137,23 @@ impl Threads {
                 state.is_over = true;
                 drop(state);
                 self.0.work();
-                self.0.state().is_over = false;
+                self.0.state.lock().is_over = false;
             }
         }
     }
 
     pub(super) fn has_completions(&self) -> bool {
-        !self.0.state().ended.is_empty()
+        !self.0.state.lock().ended.is_empty()
     }
 
     pub(super) fn take(&self) -> Vec<(u32, Result<Transfer, DiskError>)> {
-        std::mem::take(&mut self.0.state().ended)
+        std::mem::take(&mut self.0.state.lock().ended)
     }
 }
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        self.0.state().is_over = true;
+        self.0.state.lock().is_over = true;
         self.0.more.notify_all();
     }
 }

@@ -9,10 +9,11 @@ use super::virtqueue::QueueError;
 use crate::frontend::vhost::virtqueue::{QueueStart, Rings};
 use rustix::event::EventfdFlags;
 use spline_link::{Accepted, Hello};
+use spline_types::lock::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The purpose of a queue's descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -152,7 +153,7 @@ impl<T> Mailbox<T> {
     /// Adds a message and wakes the reader. Bounded by the orders that control waits for: a few for
     /// each queue.
     pub fn put(&self, letter: T) {
-        self.letters.lock().unwrap_or_else(PoisonError::into_inner).push_back(letter);
+        self.letters.lock().push_back(letter);
         // Writing fails only if the counter is full; then the reader is awake already.
         let _ = rustix::io::write(&self.doorbell, &1u64.to_ne_bytes());
     }
@@ -162,7 +163,7 @@ impl<T> Mailbox<T> {
         let mut count = [0; 8];
         // EAGAIN means that no message has come since the last call.
         let _ = rustix::io::read(&self.doorbell, &mut count);
-        std::mem::take(&mut self.letters.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.letters.lock())
     }
 
     /// Readable when there is a message.

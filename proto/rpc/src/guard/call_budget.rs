@@ -2,8 +2,9 @@
 
 use spline_trust::{HostName, VolumePrefix};
 use spline_types::TenantId;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
@@ -35,7 +36,7 @@ pub(super) struct CallBudgets(Mutex<HashMap<Payer, Arc<Semaphore>>>);
 impl CallBudgets {
     /// A call that waited here would hold memory too, so it is refused. Its caller tries again.
     pub(super) fn take(&self, payer: Payer, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|_, budget| Arc::strong_count(budget) > 1);
         }

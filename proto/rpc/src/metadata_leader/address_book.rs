@@ -4,12 +4,12 @@
 //! The file has two lines: the configured addresses, and the listed ones. It is only a hint. It is
 //! ignored after a change of the configuration, which may then mean another cluster.
 
-use super::lock;
 use spline_atomic_file::{Options, replace_durably};
+use spline_types::lock::Mutex;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Most listed addresses: twice as many as a group may have.
 const LISTED_MAX: usize = 16;
@@ -35,7 +35,7 @@ struct Unsaved {
 /// Writes until nothing is left. Holds no lock while it waits for the disk.
 fn write_unsaved(file: &Path, unsaved: &Mutex<Unsaved>) {
     let next = || {
-        let mut unsaved = lock(unsaved);
+        let mut unsaved = unsaved.lock();
         unsaved.has_writer = unsaved.text.is_some();
         unsaved.text.take()
     };
@@ -114,7 +114,7 @@ impl AddressBook {
     fn save(&self) {
         let Some(file) = &self.file else { return };
         let listed: Vec<&str> = self.listed.iter().map(String::as_str).collect();
-        let mut unsaved = lock(&self.unsaved);
+        let mut unsaved = self.unsaved.lock();
         unsaved.text = Some(format!("{}\n{}\n", self.configured.join(","), listed.join(",")));
         if unsaved.has_writer {
             return;
@@ -167,7 +167,7 @@ mod tests {
         };
         let mut book = start("mds:1");
         book.learn("127.0.0.3:1,127.0.0.2:1", true);
-        while lock(&book.unsaved).has_writer {
+        while book.unsaved.lock().has_writer {
             std::thread::yield_now();
         }
 
@@ -186,13 +186,13 @@ mod tests {
         let mut book = AddressBook::new(vec!["mds:1".into()]);
         book.remember_in(file.clone());
 
-        lock(&book.unsaved).has_writer = true;
+        book.unsaved.lock().has_writer = true;
         book.learn("127.0.0.2:1", true);
         book.learn("127.0.0.3:1", true);
         assert!(!file.exists(), "the caller does not write");
 
         write_unsaved(&file, &book.unsaved);
         assert_eq!(std::fs::read_to_string(&file).expect("written"), "mds:1\n127.0.0.3:1\n");
-        assert!(!lock(&book.unsaved).has_writer);
+        assert!(!book.unsaved.lock().has_writer);
     }
 }

@@ -1,6 +1,6 @@
 //! One call's search for the leader: which servers it has tried, and what they have said.
 
-use super::{Call, Failure, Leader, Repeat, SERVERS, UNREACHED, is_not_leader, is_passing, lock};
+use super::{Call, Failure, Leader, Repeat, SERVERS, UNREACHED, is_not_leader, is_passing};
 use crate::caller::name_user;
 use crate::cluster_id::ClusterId;
 use crate::fault::cause_of;
@@ -75,7 +75,7 @@ impl<'a> Search<'a> {
     pub(super) fn accept(&mut self, address: &str, metadata: &MetadataMap) -> bool {
         let counts = self.note(address, metadata, true);
         if counts {
-            lock(&self.leader.book).prefer(address);
+            self.leader.book.lock().prefer(address);
         }
         counts
     }
@@ -114,7 +114,7 @@ impl<'a> Search<'a> {
             return false;
         }
         if let Some(listed) = metadata.get(SERVERS).and_then(|value| value.to_str().ok()) {
-            lock(&self.leader.book).learn(listed, is_success);
+            self.leader.book.lock().learn(listed, is_success);
         }
         true
     }

@@ -1,9 +1,10 @@
 //! Limits the connections of confined hosts, so that neither one host nor one tenant takes all of a
 //! server's (`bounded`).
 
-use crate::{Host, HostName, VolumePrefix, lock};
+use crate::{Host, HostName, VolumePrefix};
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Most connections that confined hosts have to one server.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +62,7 @@ impl ConfinedHosts {
     pub(super) fn count(&self, host: &Host, prefix: VolumePrefix) -> Option<Counted> {
         let groups = [Group::Host(host.name.clone()), Group::Tenant(prefix), Group::All];
         let limits = [self.limits.host, self.limits.tenant, self.limits.all];
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         if groups.iter().zip(limits).any(|(group, limit)| counts.get(group) >= Some(&limit)) {
             return None;
         }
@@ -73,7 +74,7 @@ impl ConfinedHosts {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         for group in &self.groups {
             match counts.get_mut(group) {
                 Some(count) if *count > 1 => *count -= 1,
@@ -101,6 +102,6 @@ mod tests {
         assert_eq!(open.each_ref().map(Option::is_some), [true, false, true, false, true, false]);
 
         drop(open);
-        assert!(lock(&hosts.counts).is_empty());
+        assert!(hosts.counts.lock().is_empty());
     }
 }

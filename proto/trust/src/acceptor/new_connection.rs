@@ -7,10 +7,11 @@ use crate::refusal::{NOT_JOINED_ALERT, explain, tls_error};
 use crate::stream::{Carrier, Socket, first_byte};
 use crate::stream_canceller::End;
 use crate::tls::{Anchor, PeerCheck};
-use crate::{Peer, PeerKind, RateLimit, Refusal, Stream, TLS_HANDSHAKE, Trust, lock, socket_owner};
+use crate::{Peer, PeerKind, RateLimit, Refusal, Stream, TLS_HANDSHAKE, Trust, socket_owner};
 use futures_util::FutureExt;
+use spline_types::lock::Mutex;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -123,7 +124,7 @@ impl NewConnection {
     }
 
     async fn handshake(&self, mut tcp: TcpStream) -> Outcome {
-        if self.handshakes.as_ref().is_some_and(|rate| !lock(rate).admit(Instant::now())) {
+        if self.handshakes.as_ref().is_some_and(|rate| !rate.lock().admit(Instant::now())) {
             return self.refuse(Refusal::Rate);
         }
 

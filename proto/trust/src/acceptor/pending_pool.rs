@@ -3,10 +3,10 @@
 //!
 //! `bounded`: permits, permits of one source, and the time for which one is held.
 
-use crate::lock;
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -66,12 +66,12 @@ impl PendingPool {
     }
 
     pub(super) fn holders(&self) -> usize {
-        lock(&self.holders).len()
+        self.holders.lock().len()
     }
 
     /// `None` if the source has its share. In a full pool the oldest loses its permit.
     pub(super) fn enter(&mut self, source: Source) -> Option<Permit> {
-        let mut holders = lock(&self.holders);
+        let mut holders = self.holders.lock();
         if holders.values().filter(|(other, _)| *other == source).count()
             >= self.limits.of_one_source
         {
@@ -94,6 +94,6 @@ impl PendingPool {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        lock(&self.holders).remove(&self.number);
+        self.holders.lock().remove(&self.number);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::connection_rules::{Basis, PolicyView, Verdict};
 use crate::stream_canceller::{End, KillSwitch};
-use crate::{Stream, Trust, lock};
+use crate::{Stream, Trust};
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -35,7 +35,7 @@ impl Trust {
             basis,
             ends: None,
         };
-        let mut all = lock(&self.0.watched);
+        let mut all = self.0.watched.lock();
         if all.len() == all.capacity() {
             all.retain(|other| other.switch.strong_count() > 0);
         }
@@ -45,7 +45,7 @@ impl Trust {
     }
 
     pub(crate) fn review(&self, now: Instant, date: SystemTime) {
-        let mut all = lock(&self.0.watched);
+        let mut all = self.0.watched.lock();
         let view = self.view();
         all.retain_mut(|one| self.keeps(one, &view, now, date));
     }

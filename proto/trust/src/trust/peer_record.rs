@@ -6,13 +6,13 @@
 use crate::certificate::VerifiedHost;
 use crate::connection_rules::Basis;
 use crate::recent_set::RecentSet;
-use crate::{Generation, HostName, RateLimit, Refusal, Trust, lock};
+use crate::{Generation, HostName, RateLimit, Refusal, Trust};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use spline_types::lock::Mutex;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 /// Lines a second in the log for each reason, so a flood neither fills the journal nor hides a
@@ -68,17 +68,17 @@ impl Trust {
     /// Other hosts that had an accepted plain connection to this process in the last ten minutes,
     /// and how long ago.
     pub fn spoke_plain(&self) -> Vec<(IpAddr, Duration)> {
-        lock(&self.0.record.plain).list(Instant::now())
+        self.0.record.plain.lock().list(Instant::now())
     }
 
     /// Revoked keys that were used in a handshake in the last ten minutes, and how long ago.
     pub fn showed_old(&self) -> Vec<(OldKey, Duration)> {
-        lock(&self.0.record.old).list(Instant::now())
+        self.0.record.old.lock().list(Instant::now())
     }
 
     pub(crate) fn refuse_saying(&self, refusal: Refusal, address: SocketAddr, error: &dyn Display) {
         self.counter(refusal).inc();
-        let is_logged = lock(&self.0.record.lines)[refusal as usize]
+        let is_logged = self.0.record.lines.lock()[refusal as usize]
             .get_or_insert_with(|| RateLimit::per_second(LINES_PER_SECOND))
             .admit(Instant::now());
         if is_logged {
@@ -102,7 +102,7 @@ impl Trust {
                 generation: host.generation,
                 address: address.ip(),
             };
-            lock(&self.0.record.old).note(key, Instant::now());
+            self.0.record.old.lock().note(key, Instant::now());
         }
         self.refuse_saying(
             refusal,
@@ -117,13 +117,13 @@ impl Trust {
         let view = self.view();
         view.accepts_plain(address, SystemTime::now())
             || view.policy.is_some_and(|policy| policy.known.contains(&address))
-            || lock(&self.0.record.certified).has(&address, Instant::now())
+            || self.0.record.certified.lock().has(&address, Instant::now())
     }
 
     pub(super) fn note(&self, basis: &Basis, address: IpAddr, now: Instant) {
         match basis {
-            Basis::PlainFrom => lock(&self.0.record.plain).note(address, now),
-            Basis::Tls { .. } => lock(&self.0.record.certified).note(address, now),
+            Basis::PlainFrom => self.0.record.plain.lock().note(address, now),
+            Basis::Tls { .. } => self.0.record.certified.lock().note(address, now),
             Basis::PlainTo => {}
         }
     }

@@ -11,9 +11,10 @@ use crate::error::WireError;
 use crate::relay::{self, Server};
 use futures_util::future::{FusedFuture, FutureExt, select_ok};
 use spline_trust::Role;
+use spline_types::lock::Mutex;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -124,7 +125,7 @@ impl Peer {
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         // The lock only protects assignments, which can not panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The link, if there is a live one.

@@ -7,8 +7,9 @@ use crate::frame::{Frame, Kind};
 use bytes::Bytes;
 use fnv::FnvHashMap;
 use spline_types::Level;
+use spline_types::lock::Mutex;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -140,7 +141,7 @@ impl Drop for Call<'_> {
 impl Shared {
     fn pending(&self) -> MutexGuard<'_, Pending> {
         // The lock only protects operations on the map, which can not panic.
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn answer(&self, request: u64, reply: Reply) {

@@ -8,9 +8,10 @@ use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::Leader;
 use spline_types::Level;
 use spline_types::limits::CHUNK_BYTES;
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -68,7 +69,7 @@ impl Chunkservers {
     }
 
     pub(super) fn metrics(&self) -> MutexGuard<'_, HeartbeatMetrics> {
-        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+        self.metrics.lock()
     }
 
     /// Returns the counts, and begins new ones.
@@ -142,7 +143,7 @@ impl Simulated {
 
             let asked = leader.ask(CALL, pb::cluster::Heartbeat, self.report.clone());
             let answered = asked.await;
-            let mut metrics = metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut metrics = metrics.lock();
             match answered {
                 Ok(answered) => {
                     pause_ms = answered.message.interval_ms;

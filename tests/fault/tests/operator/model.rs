@@ -2,8 +2,9 @@
 
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 pub(crate) const BLOCKS: usize = 8;
 const PUBLIC: &str = "public/";
@@ -26,7 +27,7 @@ impl Disk {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn is(&self, other: &Self) -> bool {

@@ -4,11 +4,12 @@ use crate::wait_until;
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
@@ -196,7 +197,8 @@ impl Proxy {
         let way = Arc::new(Upstream { server, state: Mutex::default() });
         let proxy = Self { address: listener.local_addr()?, way: way.clone() };
         thread::spawn(move || {
-            for client in listener.incoming().flatten().take_while(|_| !way.state().has_ended) {
+            for client in listener.incoming().flatten().take_while(|_| !way.state.lock().has_ended)
+            {
                 let way = way.clone();
                 // An error closes the connection, which is one more fault.
                 thread::spawn(move || way.serve(client));
@@ -207,22 +209,22 @@ impl Proxy {
 
     /// Adds a time to each request.
     pub fn delay(&self, time: Duration) {
-        self.way.state().delay = time;
+        self.way.state.lock().delay = time;
     }
 
     /// Those that a client must get over by itself.
     pub fn begin_faults(&self, seed: u64) {
-        self.way.state().dice = Some(StdRng::seed_from_u64(seed));
+        self.way.state.lock().dice = Some(StdRng::seed_from_u64(seed));
     }
 
     /// Executes the remaining repetitions. Returns the faults that never happened.
     pub fn end_faults(&self) -> anyhow::Result<Vec<Fault>> {
-        self.way.state().dice = None;
-        let late = std::mem::take(&mut self.way.state().late);
+        self.way.state.lock().dice = None;
+        let late = std::mem::take(&mut self.way.state.lock().late);
         late.iter().try_for_each(|request| self.way.forward(request).map(drop))?;
         Ok(Fault::ALL
             .into_iter()
-            .filter(|fault| !self.way.state().counts.contains_key(fault))
+            .filter(|fault| !self.way.state.lock().counts.contains_key(fault))
             .collect())
     }
 
@@ -235,22 +237,22 @@ impl Proxy {
         times: usize,
         work: impl FnOnce() -> T,
     ) -> T {
-        self.way.state().lasting = Some((fault, pattern, times));
+        self.way.state.lock().lasting = Some((fault, pattern, times));
         let result = work();
-        let left = self.way.state().lasting.take();
+        let left = self.way.state.lock().lasting.take();
         assert_ne!(left, Some((fault, pattern, times)), "the fault never happened");
         result
     }
 
     /// Keeps the next request back that has `pattern` in its first line.
     pub fn hold(&self, method: &'static str, pattern: &'static str) {
-        self.way.state().hold = Some((method, pattern));
+        self.way.state.lock().hold = Some((method, pattern));
     }
 
     /// Waits for that request. It goes on when the result is dropped, even if its sender is dead by
     /// then.
     pub fn held(&self) -> anyhow::Result<Sender<()>> {
-        wait_until("a request to hold", WAIT_LIMIT, || Ok(self.way.state().held.pop()))
+        wait_until("a request to hold", WAIT_LIMIT, || Ok(self.way.state.lock().held.pop()))
     }
 
     /// How many objects have `pattern` in their key.
@@ -260,38 +262,42 @@ impl Proxy {
 
     /// The paths of those objects.
     pub fn paths(&self, pattern: &str) -> Vec<String> {
-        self.way.state().objects.iter().filter(|path| path.contains(pattern)).cloned().collect()
+        self.way
+            .state
+            .lock()
+            .objects
+            .iter()
+            .filter(|path| path.contains(pattern))
+            .cloned()
+            .collect()
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.way.state().has_ended = true;
+        self.way.state.lock().has_ended = true;
         drop(TcpStream::connect(self.address));
     }
 }
 
 impl Upstream {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no thread panics")
-    }
-
     fn serve(&self, mut client: TcpStream) -> anyhow::Result<()> {
         let (line, mut request) = receive(&client, true)?;
         if self
-            .state()
+            .state
+            .lock()
             .hold
             .take_if(|(method, pattern)| line.starts_with(*method) && line.contains(*pattern))
             .is_some()
         {
             let (sender, release) = channel();
-            self.state().held.push(sender);
+            self.state.lock().held.push(sender);
             release.iter().for_each(drop);
             return Ok(client.write_all(&self.forward(&request)?)?);
         }
 
         let ((fault, late), delay) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             (state.draw(&line), state.delay)
         };
         thread::sleep(delay);
@@ -302,11 +308,11 @@ impl Upstream {
         match fault {
             Some(Fault::Delayed) => thread::sleep(Duration::from_millis(50)),
             Some(Fault::Silent) => {
-                while self.state().lasting.is_some() {
+                while self.state.lock().lasting.is_some() {
                     thread::sleep(SILENCE_POLL);
                 }
             }
-            Some(Fault::Repeated) => self.state().late.push(request.clone()),
+            Some(Fault::Repeated) => self.state.lock().late.push(request.clone()),
             Some(Fault::AlteredRequest) => alter(&mut request, 1),
             _ => (),
         }
@@ -330,8 +336,8 @@ impl Upstream {
         let words: Vec<_> =
             request.split(|byte| *byte == b' ').take(2).map(String::from_utf8_lossy).collect();
         match (&*words[0], answer.starts_with(b"HTTP/1.1 20")) {
-            ("PUT", true) => self.state().objects.insert(words[1].to_string()),
-            ("DELETE", true) => self.state().objects.remove(&*words[1]),
+            ("PUT", true) => self.state.lock().objects.insert(words[1].to_string()),
+            ("DELETE", true) => self.state.lock().objects.remove(&*words[1]),
             _ => false,
         };
         Ok(answer)

@@ -4,8 +4,9 @@
 use super::S3;
 use crate::store_location::Address;
 use crate::{Keys, Location, Result};
+use spline_types::lock::Mutex;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -45,7 +46,7 @@ impl Mock {
                 };
                 let head = receive(&mut peer).await;
                 let reply = answer(&head);
-                heads.lock().unwrap().push(head);
+                heads.lock().push(head);
                 drop(peer.write_all(reply.as_bytes()).await.and(peer.shutdown().await));
             }
         });
@@ -58,7 +59,7 @@ impl Mock {
 
     /// The heads of the requests since the last call.
     pub(super) fn heard(&self) -> Vec<String> {
-        std::mem::take(&mut self.heads.lock().unwrap())
+        std::mem::take(&mut self.heads.lock())
     }
 
     pub(super) fn store(&self) -> S3 {

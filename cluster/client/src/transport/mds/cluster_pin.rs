@@ -9,13 +9,14 @@
 
 use crate::mds_types::MetaError;
 use spline_rpc::cluster_id::{ClusterId, OtherCluster};
+use spline_types::lock::Mutex;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The remembered cluster.
 pub(super) struct ClusterPin {
+    /// The file is also written and removed under this lock, so that both always agree.
     id: Mutex<Option<ClusterId>>,
     /// The file with the id; `None` if it is not stored.
     file: Option<PathBuf>,
@@ -36,20 +37,15 @@ impl ClusterPin {
         Self { id: Mutex::new(id), file: file.map(Path::to_owned) }
     }
 
-    /// The file is also written and removed under this lock, so that both always agree.
-    fn lock(&self) -> MutexGuard<'_, Option<ClusterId>> {
-        self.id.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn id(&self) -> Option<ClusterId> {
-        self.lock().clone()
+        self.id.lock().clone()
     }
 
     /// Remembers the cluster of a metadata server that has opened a session. Refused if another
     /// cluster was faster.
     pub(super) fn settle(&self, named: Option<&ClusterId>) -> Result<(), OtherCluster> {
         let Some(named) = named else { return Ok(()) };
-        let mut id = self.lock();
+        let mut id = self.id.lock();
         if let Some(id) = id.as_ref() {
             return id.check(Some(named));
         }
@@ -64,7 +60,7 @@ impl ClusterPin {
 
     /// Forgets the cluster: the next session may belong to another one.
     pub(super) fn forget(&self) {
-        let mut id = self.lock();
+        let mut id = self.id.lock();
         if id.take().is_some()
             && let Some(path) = &self.file
             && let Err(error) = std::fs::remove_file(path)

@@ -5,7 +5,7 @@
 //! answers. Revisions of different clusters are not compared.
 
 use spline_rpc::cluster_id::ClusterId;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
 
 /// Number of restores, and of changes since the last one.
 pub(super) type Revision = (u64, u64);
@@ -15,14 +15,10 @@ pub(super) type Revision = (u64, u64);
 pub(super) struct NewestRevision(Mutex<(Option<ClusterId>, Revision)>);
 
 impl NewestRevision {
-    fn lock(&self) -> MutexGuard<'_, (Option<ClusterId>, Revision)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The revision to send with a call to `cluster`; zeros if the call is not meant for a certain
     /// cluster.
     pub(super) fn newest(&self, cluster: Option<&ClusterId>) -> Revision {
-        let seen = self.lock();
+        let seen = self.0.lock();
         if cluster.is_some() && seen.0.as_ref() == cluster { seen.1 } else { (0, 0) }
     }
 
@@ -40,7 +36,7 @@ impl NewestRevision {
                 answered.0, answered.1, told.0, told.1
             ));
         }
-        let mut seen = self.lock();
+        let mut seen = self.0.lock();
         let newest = if seen.0.as_ref() == cluster { seen.1 } else { (0, 0) };
         *seen = (cluster.cloned(), answered.max(newest));
         Ok(())

@@ -4,9 +4,9 @@ use super::{Mds, session_ref};
 use crate::mds_types::MetaError;
 use crate::unsynced_changes::{Evidence, Survivor};
 use spline_rpc::mds as pb;
+use spline_types::lock::RwLock;
 use spline_types::{ChunkserverId, CopysetId, Epoch, VolumeId};
 use std::collections::BTreeSet;
-use std::sync::{PoisonError, RwLock};
 
 /// The chunkservers that a salvage has banned. If they return, they may have a quorum of their
 /// own, and acknowledge writes that nobody will read.
@@ -16,17 +16,17 @@ pub(crate) struct Bans(RwLock<BTreeSet<ChunkserverId>>);
 impl Bans {
     pub(crate) fn add(&self, ids: &[u32]) {
         if !ids.is_empty() {
-            let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.write();
             all.extend(ids.iter().copied().map(ChunkserverId::new));
         }
     }
 
     pub(crate) fn all(&self) -> Vec<u32> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).iter().map(|id| id.get()).collect()
+        self.0.read().iter().map(|id| id.get()).collect()
     }
 
     pub(crate) fn contains(&self, id: ChunkserverId) -> bool {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&id)
+        self.0.read().contains(&id)
     }
 }
 

@@ -95,7 +95,7 @@ fn answers_are_checked() {
 #[derive(Clone, Default)]
 struct Server {
     /// The cluster that it names; `None` for a build that names none.
-    cluster: Arc<std::sync::Mutex<Option<&'static str>>>,
+    cluster: Arc<spline_types::lock::Mutex<Option<&'static str>>>,
 }
 
 impl Server {
@@ -118,12 +118,12 @@ impl Server {
     }
 
     fn becomes(&self, cluster: Option<&'static str>) {
-        *self.cluster.lock().expect("test") = cluster;
+        *self.cluster.lock() = cluster;
     }
 
     fn named<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
-        if let Some(cluster) = *self.cluster.lock().expect("test") {
+        if let Some(cluster) = *self.cluster.lock() {
             cluster.parse::<ClusterId>().expect("an id").attach(response.metadata_mut());
         }
         response
@@ -136,7 +136,7 @@ impl Server {
         &self,
         _: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        if *self.cluster.lock().expect("test") == Some("deposed") {
+        if *self.cluster.lock() == Some("deposed") {
             return Err(Status::unavailable("the outcome is unknown"));
         }
         let volume =
@@ -154,7 +154,7 @@ impl Server {
         &self,
         request: Request<pb::RenewSessionsRequest>,
     ) -> Result<Response<pb::RenewSessionsReply>, Status> {
-        let lost = *self.cluster.lock().expect("test") == Some("empty");
+        let lost = *self.cluster.lock() == Some("empty");
         let judged = |asked: pb::SessionRef| pb::RenewedSession {
             volume_id: asked.volume_id,
             epoch: asked.epoch,
@@ -169,7 +169,7 @@ impl Server {
         &self,
         _: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
-        if *self.cluster.lock().expect("test") != Some("empty") {
+        if *self.cluster.lock() != Some("empty") {
             return Ok(self.named(pb::CloseSessionReply {}));
         }
         let mut refused = Status::failed_precondition("no such session");

@@ -13,10 +13,11 @@
 //!   then.
 
 use spline_process::clock::Moment;
+use spline_types::lock::Mutex;
 use spline_types::{ChunkId, ChunkRange, CloneBitmap};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -51,14 +52,10 @@ struct Entry {
 }
 
 // No code under these locks can panic half way, so a poisoned one is usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl BitmapCache {
     /// The entry of a chunk. Must be taken before the request is sent from whose answer it learns.
     pub(super) fn of(&self, chunk: ChunkId) -> CachedBitmap {
-        let mut entries = lock(&self.entries);
+        let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX {
             let idle = entries.extract_if(|_, known| Arc::strong_count(&known.0) == 1);
             idle.take(ENTRIES_MAX / 8).for_each(drop);
@@ -72,36 +69,36 @@ impl BitmapCache {
     #[must_use = "the entry must be held until the change has ended"]
     pub(super) fn changing(&self, chunk: ChunkId, range: ChunkRange) -> CachedBitmap {
         let known = self.of(chunk);
-        lock(&known.0).bitmap.add(range);
+        known.0.lock().bitmap.add(range);
         known
     }
 
     /// Notes that a copyset of the clone has served a request that began `at` this time.
     pub(super) fn confirmed(&self, at: Moment) {
-        let mut confirmed = lock(&self.confirmed);
+        let mut confirmed = self.confirmed.lock();
         *confirmed = confirmed.max(Some(at));
     }
 
     /// Whether no newer session can have changed the clone yet.
     pub(super) fn is_trusted(&self, now: Moment) -> bool {
-        lock(&self.confirmed).is_some_and(|at| now < at + TRUST)
+        self.confirmed.lock().is_some_and(|at| now < at + TRUST)
     }
 }
 
 impl CachedBitmap {
     /// Whether the layer below shows in all of the range.
     pub(super) fn is_uncovered(&self, range: ChunkRange, now: Instant) -> bool {
-        let entry = lock(&self.0);
+        let entry = self.0.lock();
         entry.asked.is_some_and(|at| now < at + AGE_MAX) && !entry.bitmap.has_any(range)
     }
 
     /// Whether the chunk has a block of the range as its own, or may have soon.
     pub(super) fn has_any(&self, range: ChunkRange) -> bool {
-        lock(&self.0).bitmap.has_any(range)
+        self.0.lock().bitmap.has_any(range)
     }
 
     pub(super) fn learn(&self, bitmap: &CloneBitmap, asked: Instant) {
-        let mut entry = lock(&self.0);
+        let mut entry = self.0.lock();
         entry.bitmap.0.iter_mut().zip(&bitmap.0).for_each(|(known, word)| *known |= word);
         entry.asked = Some(asked);
     }
@@ -120,7 +117,7 @@ mod tests {
         let _running: Vec<_> =
             (0..100).map(|index| bitmaps.changing(chunk(index), range)).collect();
         (100..2 * ENTRIES_MAX as u32).for_each(|index| drop(bitmaps.of(chunk(index))));
-        assert!(lock(&bitmaps.entries).len() <= ENTRIES_MAX);
+        assert!(bitmaps.entries.lock().len() <= ENTRIES_MAX);
         for index in 0..=100 {
             let known = bitmaps.of(chunk(index));
             known.learn(&CloneBitmap::NONE, now);

@@ -9,6 +9,7 @@ use crate::layer::{Layer, Segments};
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::metrics::Metrics;
 use spline_types::limits::CHUNK_BLOCK_BYTES as BLOCK;
+use spline_types::lock::Mutex;
 use spline_types::{
     ByteRange, ChunkId, ChunkIndex, ChunkRange, ChunkserverId, CloneBitmap, CopysetId, Epoch, Era,
     LogPosition, OnUnavailable, Replication, SegmentIndex, Unavailable, VolumeId,
@@ -17,7 +18,7 @@ use spline_wire::chunk_messages::GRANT;
 use spline_wire::clone_payloads::encode_bitmap;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::time::{sleep, timeout_at};
 
 const SET: CopysetId = CopysetId::new(1);
@@ -120,7 +121,7 @@ impl State {
 
 impl Replicas {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("whole")
+        self.0.lock()
     }
 
     async fn answer_as_leader(

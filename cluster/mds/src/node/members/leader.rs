@@ -177,7 +177,7 @@ impl Members {
     pub(crate) fn know_newest_level(&self) -> Result<(), Refusal> {
         let level = Level::newest();
         let knows = |id: &MemberId| {
-            self.peer_infos().get(id).is_some_and(|(peer_info, came)| {
+            self.peer_infos.lock().get(id).is_some_and(|(peer_info, came)| {
                 peer_info.newest_level >= level && came.elapsed() < PEER_INFO_LIFE
             })
         };
@@ -303,7 +303,8 @@ impl Members {
             peer_info.unreached_leader == Some(self.me()) && came.elapsed() < PEER_INFO_LIFE
         };
         let mut heirs = Vec::from_iter(
-            self.peer_infos()
+            self.peer_infos
+                .lock()
                 .values()
                 .filter(|(peer_info, came)| is_reached(peer_info, came))
                 .map(|(peer_info, _)| peer_info.id),

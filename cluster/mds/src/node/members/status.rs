@@ -65,7 +65,8 @@ impl Members {
                 _ => "learner",
             };
             let peer_info = self
-                .peer_infos()
+                .peer_infos
+                .lock()
                 .get(&id)
                 .map(|(peer_info, came)| (peer_info.version.clone(), came.elapsed()));
             let (version, greeted) = peer_info

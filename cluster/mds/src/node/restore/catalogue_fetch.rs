@@ -10,8 +10,9 @@ use anyhow::{bail, ensure};
 use spline_metadata::MetaState;
 use spline_metadata::command::Command;
 use spline_types::ChunkserverId;
+use spline_types::lock::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
@@ -37,10 +38,6 @@ struct Gathered {
 }
 
 impl Gathering {
-    fn lock(&self) -> MutexGuard<'_, Gathered> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the call of a chunkserver that keeps the catalogue of `revision`. Returns whether it
     /// should call again with the `data`.
     pub(crate) fn offer(
@@ -51,7 +48,7 @@ impl Gathering {
         revision: Revision,
         data: &[u8],
     ) -> bool {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.clusters.insert(cluster.to_owned());
         all.named.extend(book);
         if revision > all.revision && !all.heard.contains(&from) {
@@ -70,12 +67,13 @@ impl Gathering {
     }
 
     fn is_complete(&self) -> bool {
-        let all = self.lock();
+        let all = self.0.lock();
         !all.named.is_empty() && all.named.is_subset(&all.heard)
     }
 
     fn finish(&self) -> anyhow::Result<MetaState> {
-        let Gathered { mut clusters, heard, named, newest, .. } = std::mem::take(&mut *self.lock());
+        let Gathered { mut clusters, heard, named, newest, .. } =
+            std::mem::take(&mut *self.0.lock());
         ensure!(
             clusters.len() < 2,
             "chunkservers of several clusters call this address, stop the wrong ones: \

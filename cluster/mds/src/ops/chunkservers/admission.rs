@@ -201,7 +201,7 @@ impl Cluster {
     pub(crate) fn admit(&self, process: &Process) -> Result<u64, Denial> {
         self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
-            self.evidence().processes.admit(state, &topology, process, Instant::now())
+            self.evidence.lock().processes.admit(state, &topology, process, Instant::now())
         })
     }
 
@@ -223,7 +223,7 @@ impl Cluster {
 
         if process.old_copy == OldCopy::Accepted {
             tracing::warn!(%id, "an operator lets a directory serve that may be an old copy");
-            self.evidence().completeness.forget(id);
+            self.evidence.lock().completeness.forget(id);
             let (process, sequence) = (process.id, process.sequence);
             let progress = Progress { process, sequence, complete_before: Stamp::default() };
             if has_salvage {
@@ -253,7 +253,7 @@ impl Cluster {
 
         self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
-            let evidence = &mut *self.evidence();
+            let evidence = &mut *self.evidence.lock();
             if state.last_stamp() == stamp {
                 evidence.completeness.step(state, revision, &topology, now);
             }

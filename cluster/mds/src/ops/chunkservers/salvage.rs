@@ -113,7 +113,7 @@ impl Cluster {
 
     /// The inquiry, if it waits for some of these sessions.
     pub(crate) fn inquiry_for(&self, sessions: &[(VolumeId, Epoch)]) -> Option<Inquiry> {
-        let evidence = self.evidence();
+        let evidence = self.evidence.lock();
         let inquiry = evidence.inquiry.as_ref()?;
         let sessions = &set_of(sessions.iter().copied()) & &inquiry.sessions;
         (!sessions.is_empty()).then(|| Inquiry {
@@ -125,7 +125,7 @@ impl Cluster {
 
     /// Takes the answer of a session, unless its inquiry is over.
     pub(crate) fn answer(&self, inquiry: u64, session: (VolumeId, Epoch), answer: Evidence) {
-        let evidence = &mut *self.evidence();
+        let evidence = &mut *self.evidence.lock();
         let asked = evidence.inquiry.as_mut().filter(|asked| asked.id == inquiry);
         if asked.is_some_and(|asked| asked.sessions.remove(&session)) {
             evidence.answers.insert(session, answer);
@@ -147,7 +147,7 @@ impl Cluster {
 
     fn plan(&self, lost: &BTreeSet<ChunkserverId>) -> Result<Plan, Refusal> {
         self.context.meta_log.peek(|state| {
-            let (topology, evidence) = (self.context.topology(), self.evidence());
+            let (topology, evidence) = (self.context.topology(), self.evidence.lock());
             let (completeness, now) = (&evidence.completeness, Instant::now());
             Planner { state, topology: &topology, completeness, lost, now }.plan()
         })
@@ -188,13 +188,13 @@ impl Cluster {
             .collect();
         let inquiry = Inquiry { id: rand::random(), sessions, survivors };
         {
-            let mut evidence = self.evidence();
+            let mut evidence = self.evidence.lock();
             (evidence.inquiry, evidence.answers) = (Some(inquiry), Answers::new());
         }
 
         let give_up_at = Instant::now() + self.context.config.lease.min(ANSWERS_LIMIT);
         let is_awaited = || {
-            let silent = self.evidence().inquiry.as_ref().map(|it| it.sessions.clone());
+            let silent = self.evidence.lock().inquiry.as_ref().map(|it| it.sessions.clone());
             let (leases, now) = (self.context.leases(), Instant::now());
             let is_held = |(id, epoch)| !leases.left(id, epoch, now).is_zero();
             now < give_up_at && silent.into_iter().flatten().any(is_held)
@@ -203,7 +203,7 @@ impl Cluster {
             tokio::time::sleep(LOOK_EVERY).await;
         }
 
-        let mut evidence = self.evidence();
+        let mut evidence = self.evidence.lock();
         evidence.inquiry = None;
         std::mem::take(&mut evidence.answers)
     }

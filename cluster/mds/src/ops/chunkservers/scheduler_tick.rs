@@ -15,9 +15,10 @@ use spline_metadata::record::Reason;
 use spline_scheduler::change_progress::Memory;
 use spline_scheduler::topology::ServerState;
 use spline_scheduler::{self, Limits, Operator, View};
+use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, PoolId};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Instant;
 
 /// The soft state of the schedulers.
@@ -31,7 +32,7 @@ pub(super) struct Plans {
 
 impl Plans {
     pub(super) fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 }
 

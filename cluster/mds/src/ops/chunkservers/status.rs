@@ -29,7 +29,6 @@ use spline_scheduler::cluster_view::server_state;
 use spline_scheduler::pool_space::Space;
 use spline_scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
 use spline_types::Level;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The pause after a count of the volumes' health is so many times as long as the count.
@@ -104,7 +103,7 @@ pub(crate) struct RemainingCopy {
 impl Cluster {
     /// Sets the gauges and logs changes of the condition, if that is due.
     pub(super) fn watch(&self, now: Instant) {
-        if self.watched().next.is_some_and(|next| now < next) {
+        if self.watch.lock().next.is_some_and(|next| now < next) {
             return;
         }
 
@@ -116,7 +115,7 @@ impl Cluster {
             let topology = self.context.topology();
             let scene = self.scene(state, &topology);
             let survey = Survey::of(&scene);
-            let mut watch = self.watched();
+            let mut watch = self.watch.lock();
             watch.next = Some(now + PAUSE_PER_COPYSET * survey.copysets.len() as u32);
             watch.past.note(&scene, &survey);
             let condition = self.condition(&scene, &survey, &watch.past);
@@ -164,15 +163,15 @@ impl Cluster {
 
     /// The volumes by their health. They are counted again only if that is due.
     fn count_volumes(&self, survey: &VolumeSurvey, now: Instant) -> Vec<(&'static str, usize)> {
-        if self.watched().next_count.is_none_or(|next| next <= now) {
+        if self.watch.lock().next_count.is_none_or(|next| next <= now) {
             let (counts, took) = self.context.meta_log.peek(|state| {
                 let begun = Instant::now();
                 (survey.count(state), begun.elapsed())
             });
-            let mut watch = self.watched();
+            let mut watch = self.watch.lock();
             (watch.volume_health, watch.next_count) = (counts, Some(now + took * PAUSE_PER_COUNT));
         }
-        self.watched().volume_health.clone()
+        self.watch.lock().volume_health.clone()
     }
 
     /// The cluster as it is now.
@@ -190,7 +189,7 @@ impl Cluster {
         let topology = self.context.topology();
         let scene = self.scene(state, &topology);
         let survey = Survey::of(&scene);
-        let watch = self.watched();
+        let watch = self.watch.lock();
         let mut condition = self.condition(&scene, &survey, &watch.past);
 
         let left = |goal| {
@@ -209,7 +208,7 @@ impl Cluster {
             share: survey.shares.get(&row.id).copied().unwrap_or_default(),
             drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
             maintained_for: scene.maintained_for(row.id),
-            has_closed_volumes: self.evidence().completeness.before(state, row.id)
+            has_closed_volumes: self.evidence.lock().completeness.before(state, row.id)
                 > state.last_stamp(),
         };
 
@@ -270,10 +269,6 @@ impl Cluster {
         condition.warn_of_file_systems(scene.state, &self.context.file_placements());
         condition.warn_of_mirrors(scene, &mut self.context.mirrors());
         self.context.recovery.amend(scene.state, condition)
-    }
-
-    fn watched(&self) -> MutexGuard<'_, Watch> {
-        self.watch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,12 +7,13 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use spline_atomic_file::{Mode, Options, replace_durably};
 use spline_trust::{Authority, Fingerprint};
+use spline_types::lock::Mutex;
 use spline_types::{Level, Versions};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 /// Name of the file.
 pub(crate) const FILE: &str = "authority.key";
@@ -91,7 +92,7 @@ impl Keyring {
 
     /// Locks the keys.
     pub(crate) fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock()
     }
 
     /// One authority.

@@ -9,7 +9,6 @@ use spline_metadata::command::snapshots::{Done, SnapshotCommand};
 use spline_metadata::record::snapshots::Order;
 use spline_types::{CopysetId, Epoch, VolumeId};
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Instant;
 
 /// Most snapshots that one command garbage-collects. Each may change the list of a volume, and
@@ -26,7 +25,7 @@ pub(super) type Unheld = BTreeMap<(VolumeId, Epoch), Instant>;
 
 impl Snapshots {
     pub(in crate::ops) async fn tidy(&self) {
-        let readers = self.readers().prune(Instant::now());
+        let readers = self.readers.lock().prune(Instant::now());
         self.context
             .metrics
             .snapshots
@@ -59,7 +58,7 @@ impl Snapshots {
             });
             idle.map(|row| (row.id, row.epoch)).collect()
         });
-        let mut unheld = self.unheld.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unheld = self.unheld.lock();
         *unheld =
             idle.into_iter().map(|key| (key, unheld.get(&key).copied().unwrap_or(now))).collect();
         unheld
@@ -78,7 +77,11 @@ impl Snapshots {
                 unneeded.partition(|id| state.snapshots().ready(*id).is_ok());
             dead.retain(|id| !self.coordinator.is_taken(id.volume));
             dead.truncate(COLLECTED_MAX);
-            dead.extend(self.readers().doom(hidden, COLLECTED_MAX - dead.len(), Instant::now()));
+            dead.extend(self.readers.lock().doom(
+                hidden,
+                COLLECTED_MAX - dead.len(),
+                Instant::now(),
+            ));
             dead
         });
         if !dead.is_empty()

@@ -305,7 +305,7 @@ impl Snapshots {
             self.bring(permit, &open, *hold).await?;
         }
         for part in cut.parts.iter().filter(|part| part.name.is_none()) {
-            self.readers().grant(part.id, Reader::Cutter, now());
+            self.readers.lock().grant(part.id, Reader::Cutter, now());
         }
         Ok(self.log(SnapshotCommand::FinishCut(cut)).await?)
     }

@@ -5,9 +5,10 @@
 //! orders vanish, and gateways that still hold back answers are told to stop. Must never know: the
 //! log, the network.
 
+use spline_types::lock::Mutex;
 use spline_types::{Epoch, Era, VolumeId};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
 
@@ -85,7 +86,7 @@ impl CutCoordinator {
     }
 
     fn try_take(&self, volumes: &BTreeSet<VolumeId>) -> bool {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let are_free = volumes.iter().all(|volume| !entries.contains_key(volume));
         if are_free {
             entries.extend(volumes.iter().map(|volume| (*volume, Entry::default())));
@@ -94,7 +95,7 @@ impl CutCoordinator {
     }
 
     pub(super) fn is_taken(&self, volume: VolumeId) -> bool {
-        self.entries().contains_key(&volume)
+        self.entries.lock().contains_key(&volume)
     }
 
     /// Notes how a session is, and tells how it is to be instead. `era` is the volume's, if the
@@ -102,7 +103,7 @@ impl CutCoordinator {
     pub(super) fn follow(&self, told: SessionEra, era: Option<Era>) -> Option<SessionEra> {
         let plain = |era| SessionEra { era, hold: Hold::None, ..told };
         let unhold = (told.hold == Hold::Holding).then_some(plain(told.era));
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&told.volume) else {
             // After a cut that has failed, or a restore.
             return era.filter(|era| *era > told.era).map(plain).or(unhold);
@@ -123,7 +124,7 @@ impl CutCoordinator {
     /// Adds the releases of cuts that have no sessions but those of these orders. Their gateway
     /// knows by itself when all have cut, so its guests wait for no round trip.
     pub(super) fn with_releases(&self, first: Vec<SessionEra>) -> Orders {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let ordered: HashMap<_, _> = first.iter().map(|order| (order.volume, order)).collect();
         let is_whole = |order: &&SessionEra| {
             entries.get(&order.volume).is_some_and(|entry| {
@@ -148,10 +149,6 @@ impl CutCoordinator {
     fn announce(&self, volume: VolumeId) {
         // Fails only if nobody listens.
         let _ = self.news.send(volume);
-    }
-
-    fn entries(&self) -> MutexGuard<'_, HashMap<VolumeId, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -183,7 +180,7 @@ impl CutPermit<'_> {
     /// Replaces the orders, all at once: a gateway gets those for all its volumes in one answer.
     pub(super) fn post(&self, orders: &[SessionEra]) {
         let group: Arc<[_]> = orders.into();
-        let mut entries = self.coordinator.entries();
+        let mut entries = self.coordinator.entries.lock();
         for volume in &self.volumes {
             let order = orders.iter().find(|order| order.volume == *volume).copied();
             let entry = entries.entry(*volume).or_default();
@@ -199,13 +196,13 @@ impl CutPermit<'_> {
 
     /// The hold of a session, once it has reached the era of its order.
     pub(super) fn answer(&self, volume: VolumeId) -> Option<Hold> {
-        self.coordinator.entries().get(&volume)?.answer
+        self.coordinator.entries.lock().get(&volume)?.answer
     }
 }
 
 impl Drop for CutPermit<'_> {
     fn drop(&mut self) {
-        let mut entries = self.coordinator.entries();
+        let mut entries = self.coordinator.entries.lock();
         for volume in &self.volumes {
             entries.remove(volume);
             self.coordinator.announce(*volume);

@@ -5,12 +5,12 @@
 
 use crate::ops::address_book::PeerAddress;
 use bytes::Bytes;
+use spline_types::lock::Mutex;
 use spline_types::{ChunkCommand, ChunkDiff, ChunkserverId, Era, Fault, Unavailable};
 use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::clone_payloads::decode_diff;
 use spline_wire::{Caller, Greeting, Identity, Kind, Party};
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -52,7 +52,7 @@ impl DiffClient {
         let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await.map_err(|error| {
             tracing::debug!(chunkserver = %server.id, %error, "no answer to a request for a diff");
             // Its name may have another address by now.
-            self.callers().remove(&server.id);
+            self.callers.lock().remove(&server.id);
             UNREACHABLE
         })?;
 
@@ -62,7 +62,7 @@ impl DiffClient {
 
     async fn caller(&self, cluster: &str, server: &PeerAddress) -> Option<Caller> {
         if let Some((_, caller)) =
-            self.callers().get(&server.id).filter(|(known, _)| known == server)
+            self.callers.lock().get(&server.id).filter(|(known, _)| known == server)
         {
             return Some(caller.clone());
         }
@@ -71,11 +71,7 @@ impl DiffClient {
         let from = Identity { cluster: cluster.to_owned(), party: Party::default() };
         let to = Party { id: server.id.get(), store: server.store_uuid.clone() };
         let caller = Caller::new(address, Greeting { from, to });
-        self.callers().insert(server.id, (server.clone(), caller.clone()));
+        self.callers.lock().insert(server.id, (server.clone(), caller.clone()));
         Some(caller)
-    }
-
-    fn callers(&self) -> MutexGuard<'_, HashMap<ChunkserverId, (PeerAddress, Caller)>> {
-        self.callers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

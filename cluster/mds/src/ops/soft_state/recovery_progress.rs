@@ -7,9 +7,10 @@ use crate::ops::soft_state::inventory::{Inventory, Missing};
 use crate::storage::meta_log::Revision;
 use spline_metadata::MetaState;
 use spline_types::VolumeId;
+use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -63,7 +64,7 @@ impl Default for Recovery {
 impl Recovery {
     /// Locks the round, and begins one if it is due.
     pub(in crate::ops) fn round(&self, state: &MetaState) -> MutexGuard<'_, Round> {
-        let mut round = self.round.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut round = self.round.lock();
         if round.number == 0 && (state.is_recovering() || !round.next.is_empty()) {
             round.number = rand::random::<u64>().max(1);
             round.begun = Some(Instant::now());

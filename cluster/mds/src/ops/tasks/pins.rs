@@ -6,7 +6,7 @@ use crate::ops::soft_state::store_query::{Question, Reply};
 use spline_metadata::MetaState;
 use spline_metadata::record::tasks::{Address, Location};
 use spline_metadata::refusal::Refusal;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 impl Tasks {
     /// Deletes a backup, after it has all the pins that this cluster needs.
@@ -60,7 +60,7 @@ impl Tasks {
 
     /// Those that are under way.
     fn deletions(&self) -> MutexGuard<'_, Vec<Weak<Address>>> {
-        let mut all = self.deleting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.deleting.lock();
         all.retain(|deletion| deletion.strong_count() > 0);
         all
     }

@@ -12,9 +12,10 @@ use spline_rpc::caller::Origin;
 use spline_rpc::raw_message;
 use spline_rpc::required_roles::{self, Role};
 use spline_rpc::server::Service;
+use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
@@ -133,7 +134,7 @@ impl Recorder {
     fn take_rations(&self, service: &'static str) -> [bool; 2] {
         let now = Instant::now();
         let full = || [FAILURES_LOGGED, FAILURES_TOLD].map(|rate| RateLimit::new(rate, now));
-        let mut rations = self.rations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rations = self.rations.lock();
         rations.entry(service).or_insert_with(full).each_mut().map(|ration| ration.take(now))
     }
 }

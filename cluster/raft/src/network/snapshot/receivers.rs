@@ -9,9 +9,9 @@
 //! snapshot, of what has changed meanwhile. Usually that one is far smaller. If it is not, the
 //! group's proposals are paced by the transfer, so that the next one is.
 
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -68,7 +68,7 @@ pub(super) struct TransferGuard<'a> {
 impl Receivers {
     /// Notes that `node` gets a snapshot that covers the log up to `index`.
     pub(super) fn begin(&self, node: NodeId, index: u64) -> TransferGuard<'_> {
-        let mut all = self.all();
+        let mut all = self.all.lock();
         let receiver = all.entry(node).or_insert(Receiver {
             has: index,
             transfers: 0,
@@ -88,7 +88,7 @@ impl Receivers {
         lagging: impl Fn(NodeId) -> Option<u64>,
         now: Instant,
     ) -> Option<u64> {
-        let mut all = self.all();
+        let mut all = self.all.lock();
         all.retain(|node, receiver| {
             if receiver.transfers > 0 {
                 return true;
@@ -104,7 +104,7 @@ impl Receivers {
 
     /// Whether a transfer to `node` is under way.
     pub(crate) fn is_sending_to(&self, node: NodeId) -> bool {
-        self.all().get(&node).is_some_and(|receiver| receiver.transfers > 0)
+        self.all.lock().get(&node).is_some_and(|receiver| receiver.transfers > 0)
     }
 
     /// Counts the bytes of an item.
@@ -138,16 +138,13 @@ impl Receivers {
         }
         is_paced
     }
-
-    fn all(&self) -> MutexGuard<'_, HashMap<NodeId, Receiver>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl TransferGuard<'_> {
     /// Notes how many items the receiver needs. Returns whether this transfer paces proposals.
     pub(super) fn needs(&mut self, items: usize) -> bool {
-        let before = self.receivers.all().get(&self.node).and_then(|receiver| receiver.installed);
+        let before =
+            self.receivers.all.lock().get(&self.node).and_then(|receiver| receiver.installed);
         self.items = items;
         self.is_pacing = before.is_some_and(|before| items > before / 2);
         self.receivers.pacing.fetch_add(self.is_pacing.into(), Ordering::Relaxed);
@@ -178,7 +175,7 @@ impl TransferGuard<'_> {
 
     /// Notes that the receiver has installed the snapshot.
     pub(super) fn installed(self) {
-        if let Some(receiver) = self.receivers.all().get_mut(&self.node) {
+        if let Some(receiver) = self.receivers.all.lock().get_mut(&self.node) {
             receiver.installed = Some(self.items);
         }
     }
@@ -186,7 +183,7 @@ impl TransferGuard<'_> {
 
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        if let Some(receiver) = self.receivers.all().get_mut(&self.node) {
+        if let Some(receiver) = self.receivers.all.lock().get_mut(&self.node) {
             receiver.transfers -= 1;
             receiver.moved = Instant::now();
         }

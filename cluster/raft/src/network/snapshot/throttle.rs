@@ -4,7 +4,7 @@
 //! serves clients, they take at most half of the time: each item is followed by a pause as long as
 //! it took. A busy disk or network thus slows them down by itself, and they never stop.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use spline_types::lock::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -38,12 +38,12 @@ impl Throttle {
     /// Notes the host's count of requests when a transfer begins. Nobody looks at it between
     /// transfers, so requests of long ago would otherwise count as new.
     pub(super) fn ignore_earlier(&self, requests: u64) {
-        self.state().requests = requests;
+        self.state.lock().requests = requests;
     }
 
     /// Whether clients use this host, which has counted `requests` of them so far.
     pub(super) fn has_clients(&self, requests: u64, now: Instant) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if std::mem::replace(&mut state.requests, requests) != requests {
             state.asked_at = Some(now);
         }
@@ -57,14 +57,10 @@ impl Throttle {
             0 => Duration::ZERO,
             rate => Duration::from_secs_f64(bytes as f64 / rate as f64),
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let start = state.free_at.max(now);
         state.free_at = start + by_rate.max(2 * taken.min(ITEM_TIME_MAX));
         start
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Fan-out over a volume with chunks in memory.
 
 use super::*;
+use spline_types::lock::Mutex;
 use spline_types::{BlockOp, ChunkIndex, RequestId};
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 
 /// Chunks in memory; a chunk's copyset is its index plus 1.
 #[derive(Default)]
@@ -22,12 +22,12 @@ fn copysets(segment: SegmentIndex) -> Arc<[CopysetId]> {
 
 impl Chunks for Memory {
     fn allocated(&self, segment: SegmentIndex) -> Option<Arc<[CopysetId]>> {
-        self.segments.lock().expect("unpoisoned").contains(&segment).then(|| copysets(segment))
+        self.segments.lock().contains(&segment).then(|| copysets(segment))
     }
 
     async fn allocate(&self, segment: SegmentIndex) -> Result<Arc<[CopysetId]>, Fault> {
         tokio::task::yield_now().await;
-        self.segments.lock().expect("unpoisoned").insert(segment);
+        self.segments.lock().insert(segment);
         Ok(copysets(segment))
     }
 
@@ -45,12 +45,12 @@ impl Chunks for Memory {
         tokio::task::yield_now().await;
         assert_eq!(copyset.get(), span.chunk.get() + 1, "asked the wrong copyset");
 
-        self.asked.lock().expect("unpoisoned").push((op, span.chunk));
+        self.asked.lock().push((op, span.chunk));
         if self.broken == Some(span.chunk) {
             return Err(Fault::Corrupt);
         }
 
-        let mut chunks = self.chunks.lock().expect("unpoisoned");
+        let mut chunks = self.chunks.lock();
         let known = chunks.contains_key(&span.chunk);
         let range = span.range.offset() as usize..span.range.end() as usize;
         let chunk = chunks.entry(span.chunk).or_insert_with(|| vec![0; CHUNK_BYTES as usize]);
@@ -99,7 +99,7 @@ async fn a_request_over_several_chunks_is_one() {
     let written =
         execute(&memory, request(BlockOp::Write, start, 20_000), data.clone().into()).await;
     assert_eq!(written, Ok(EngineAnswer::Done));
-    assert_eq!(memory.segments.lock().expect("unpoisoned").len(), 2);
+    assert_eq!(memory.segments.lock().len(), 2);
     assert!(read(&memory, start, 20_000).await == data);
     let around = read(&memory, start - 10, 20_020).await;
     assert!(around[..10] == [0; 10] && around[10..20_010] == data && around[20_010..] == [0; 10]);
@@ -129,19 +129,15 @@ async fn segments_that_are_not_there_cost_no_io() {
     let hole = Extent { length: STATUS_BYTES_MAX, hole: true, zero: true };
     assert_eq!(status, Ok(EngineAnswer::Extents(vec![hole])));
 
-    assert!(memory.asked.lock().expect("unpoisoned").is_empty());
-    assert!(memory.segments.lock().expect("unpoisoned").is_empty());
+    assert!(memory.asked.lock().is_empty());
+    assert!(memory.segments.lock().is_empty());
 
     let keep = BlockOp::WriteZeroes { no_hole: true, fast: false };
     assert_eq!(
         execute(&memory, request(keep, 0, 4096), Bytes::new()).await,
         Ok(EngineAnswer::Done)
     );
-    assert_eq!(
-        memory.segments.lock().expect("unpoisoned").len(),
-        1,
-        "space that is to be kept is allocated"
-    );
+    assert_eq!(memory.segments.lock().len(), 1, "space that is to be kept is allocated");
 }
 
 #[tokio::test]
@@ -167,7 +163,7 @@ async fn a_fault_of_one_span_waits_for_the_others() {
     memory.allocate(SegmentIndex::new(0)).await.expect("allocates");
     let discarded = execute(&memory, request(BlockOp::Discard, 0, length), Bytes::new()).await;
     assert_eq!(discarded, Err(Fault::Corrupt));
-    assert_eq!(memory.asked.lock().expect("unpoisoned").len(), 3, "all spans have ended");
+    assert_eq!(memory.asked.lock().len(), 3, "all spans have ended");
 }
 
 /// Another gateway may have allocated these segments, and its data must not be reported as zeros.

@@ -17,10 +17,11 @@ use futures_util::FutureExt;
 use rustix::fs::{FlockOperation, Mode, OFlags, fdatasync, flock, open};
 use rustix::io::Errno;
 use spline_types::Epoch;
+use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -98,7 +99,7 @@ impl Holding {
 
     /// Starts the watch. That of a session replaces an earlier one.
     fn start(self: &Arc<Self>) {
-        let mut holdings = self.shared_file.holdings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holdings = self.shared_file.holdings.lock();
         holdings.retain(|_, ended| !ended.is_cancelled());
         if self.file.strong_count() == 0 && holdings.contains_key(&self.shared_file.store) {
             return;
@@ -230,7 +231,7 @@ impl Holding {
     /// If the last writer of this host is gone within `limit`, syncs the file and records that.
     /// Blocks.
     fn give_back(&self, limit: Duration) -> Result<(), OpenError> {
-        let mut kept = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.probe.lock();
         if self.ended.is_cancelled() {
             return Ok(());
         }

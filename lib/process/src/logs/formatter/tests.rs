@@ -8,7 +8,7 @@ struct Page(Arc<Mutex<Vec<u8>>>);
 
 impl io::Write for &Page {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().expect("unpoisoned").write(bytes)
+        self.0.lock().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -26,7 +26,7 @@ impl<'a> MakeWriter<'a> for Page {
 
 impl Page {
     fn lines(&self) -> Vec<String> {
-        let text = String::from_utf8(self.0.lock().expect("unpoisoned").clone()).expect("text");
+        let text = String::from_utf8(self.0.lock().clone()).expect("text");
         text.lines().map(str::to_owned).collect()
     }
 }

@@ -4,8 +4,9 @@ use anyhow::{Context, bail, ensure};
 use spline_conformance::disk::{Disk, Request, same};
 use spline_conformance::pattern;
 use spline_harness::wait_until;
+use spline_types::lock::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -79,7 +80,7 @@ impl Load {
 
     /// The longest round since the last call.
     pub(crate) fn longest(&self) -> Duration {
-        std::mem::take(&mut *self.shared.longest.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.shared.longest.lock())
     }
 
     /// Stops the load, after it has read all blocks again.
@@ -109,7 +110,7 @@ impl Writer {
             self.once(disk).with_context(|| format!("round={}", self.round))?;
             let took = since.elapsed();
             since = Instant::now();
-            let mut longest = shared.longest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut longest = shared.longest.lock();
             *longest = took.max(*longest);
             drop(longest);
             shared.beats.fetch_add(1, Ordering::Release);
