@@ -189,15 +189,7 @@ impl MetaState {
     }
 
     pub(super) fn change_keys(&mut self, command: &KeyCommand) -> Outcome {
-        self.require_recovered()?;
-        if self.level() < Level::POOLS {
-            return Err(Refusal::precondition(format!(
-                "encryption needs a newer level of the cluster: when all servers and gateways run \
-                 this build, run `spline cluster upgrade`, then try again: level={} needed={}",
-                self.level(),
-                Level::POOLS
-            )));
-        }
+        self.require_level(Level::POOLS, "encryption")?;
 
         match command {
             KeyCommand::Add(key) => self.add_key(key)?,

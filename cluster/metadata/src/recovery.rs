@@ -10,13 +10,13 @@ mod layers;
 
 use super::record::file_systems::FileSystem;
 use super::record::keys::Encryption;
-use super::record::pools::Attributes;
 use super::record::salvage::Loss;
 use super::record::{Chunkserver, Copyset, Run, Segment, Session, Volume};
 use super::row_key::Key;
 use super::task_table::IDS_PER_MS;
 use super::{MetaState, RESTORE_GAP};
 use crate::command::recovery::{Claim, Group, RecoveryReport, Step, VolumeData};
+use crate::command::snapshots::NewVolume;
 use crate::command::{Answer, Command, Outcome};
 use crate::record::{Restored, Writer};
 use crate::refusal::Refusal;
@@ -24,8 +24,7 @@ use crate::segment::SEGMENT_COPYSETS;
 use spline_trust::Tenant;
 use spline_types::limits::{CHUNK_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS};
 use spline_types::{
-    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, SegmentIndex, TenantName,
-    VolumeId, VolumeLimits, VolumeName,
+    ChunkserverId, CopysetId, Epoch, Level, SegmentIndex, TenantName, VolumeId, VolumeName,
 };
 
 impl MetaState {
@@ -389,24 +388,9 @@ impl MetaState {
     /// The row of a volume of which only the id is known.
     fn nameless(&self, id: VolumeId, now_ms: u64) -> Result<Volume, Refusal> {
         let encryption = if self.has_keys() { Encryption::Unknown } else { Encryption::Plain };
-        Ok(Volume {
-            id,
-            name: self.found_name(id)?,
-            size: SEGMENT_BYTES,
-            block_size: BlockSize::B512,
-            on_unavailable: OnUnavailable::Wait,
-            limits: VolumeLimits::NONE,
-            created_ms: now_ms,
-            epoch: Epoch::default(),
-            session: None,
-            run: None,
-            writer: None,
-            lineage: Default::default(),
-            attributes: Attributes { encryption, ..Attributes::default() },
-            trashed: None,
-            stamps: Default::default(),
-            loss: None,
-        })
+        let mut new = NewVolume::plain(self.found_name(id)?, SEGMENT_BYTES, now_ms);
+        new.attributes.encryption = encryption;
+        Ok(Volume::new(id, new))
     }
 
     /// `found-NUMBER` below its tenant's prefix, with a further number if another volume has that

@@ -196,11 +196,7 @@ impl MetaState {
                 // It has no majority to lose.
                 continue;
             }
-            let leaving = row.change().map(|change| change.remove).unwrap_or_default();
-            let next = row
-                .holders()
-                .filter(|holder| !leaving.contains(holder))
-                .map(ReplicaId::chunkserver);
+            let next = row.voter_sets().pop().into_iter().flatten().map(ReplicaId::chunkserver);
             for members in [row.servers(), next.collect()] {
                 let away: Vec<String> =
                     members.iter().filter(|id| is_away(id)).map(ToString::to_string).collect();

@@ -108,17 +108,7 @@ impl MetaState {
     /// # Errors
     /// `Precondition`, with the remedy. `Unavailable` during a recovery.
     pub fn require_snapshots(&self, what: &str) -> Result<(), Refusal> {
-        self.require_recovered()?;
-        if self.level() >= Level::SNAPSHOTS {
-            Ok(())
-        } else {
-            Err(Refusal::precondition(format!(
-                "{what} needs a newer level of the cluster: when all servers and gateways run \
-                 this build, run `spline cluster upgrade`, then try again: level={} needed={}",
-                self.level(),
-                Level::SNAPSHOTS
-            )))
-        }
+        self.require_level(Level::SNAPSHOTS, what)
     }
 
     /// A volume, even if it is in the trash, or was deleted and only its snapshots live.

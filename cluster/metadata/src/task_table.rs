@@ -196,6 +196,11 @@ impl MetaState {
     }
 }
 
+/// The ids of the rows that are meant.
+fn ids_where<T>(rows: &BTreeMap<RowId, T>, is_meant: impl Fn(&T) -> bool) -> Vec<RowId> {
+    rows.iter().filter(|(_, row)| is_meant(row)).map(|(id, _)| *id).collect()
+}
+
 fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
     if count < limit {
         Ok(())

@@ -3,6 +3,7 @@
 use super::record::Gateway;
 use super::*;
 use crate::command::{LeaderReport, Members};
+use crate::moves::lab::{create_volume, open_session};
 use crate::refusal::RefusalKind;
 use proptest::prelude::*;
 use spline_types::limits::{SEGMENT_BYTES, SEGMENT_CHUNKS};
@@ -39,12 +40,16 @@ pub(super) fn create(name: u8, segments: u64) -> Command {
 }
 
 fn register(store: u32, port: u32) -> Command {
+    register_with(store, port, 1000, None)
+}
+
+fn register_with(store: u32, port: u32, election_max_ms: u64, replaces: Option<&str>) -> Command {
     Command::RegisterChunkserver {
         store_uuid: format!("store{store}"),
         address: format!("127.0.0.1:{port}"),
         zone: format!("z{store}"),
-        election_max_ms: 1000,
-        replaces: None,
+        election_max_ms,
+        replaces: replaces.map(str::to_owned),
         now_ms: 1,
     }
 }
@@ -259,18 +264,7 @@ fn only_a_declared_loss_counts_and_it_can_be_undone() {
     assert_eq!(state.apply(&register(9, 6801)), Ok(Answer::Chunkserver(server(5))));
     let old = state.chunkserver(server(1)).expect("kept");
     assert!(!old.gone && old.address.is_none(), "its disk may come back");
-    let Command::RegisterChunkserver { store_uuid, address, zone, .. } = register(10, 6802) else {
-        unreachable!()
-    };
-    let replaces = Some("store2".to_owned());
-    let anew = Command::RegisterChunkserver {
-        store_uuid,
-        address,
-        zone,
-        election_max_ms: 1000,
-        replaces,
-        now_ms: 1,
-    };
+    let anew = register_with(10, 6802, 1000, Some("store2"));
     assert_eq!(state.apply(&anew), Ok(Answer::Chunkserver(server(6))));
     assert!(state.chunkserver(server(2)).expect("kept").gone, "its log was damaged");
     state.apply(&Command::LoseChunkserver { chunkserver: server(1) }).expect("given up");
@@ -353,13 +347,7 @@ fn nothing_is_given_out_twice_after_a_restore() {
     let open = |state: &mut MetaState, id| {
         let volume = VolumeId::new(id);
         let epoch = state.volume(volume).expect("there").epoch;
-        state.apply(&Command::OpenSession {
-            volume,
-            epoch,
-            gateway: "g".into(),
-            resumes: false,
-            now_ms: 1,
-        })
+        state.apply(&open_session(volume, epoch, "g".into()))
     };
     open(&mut state, 1).expect("opened");
 
@@ -414,13 +402,7 @@ fn segments_are_judged() {
     };
     assert_eq!(kind(state.apply(&allocate(0, 0))), RefusalKind::Fenced, "nobody has it open");
 
-    let open = Command::OpenSession {
-        volume,
-        epoch: Epoch::new(0),
-        gateway: "g".into(),
-        resumes: false,
-        now_ms: 1,
-    };
+    let open = open_session(volume, Epoch::new(0), "g".into());
     assert_eq!(state.apply(&open), Ok(Answer::Epoch(Epoch::new(1))));
     assert_eq!(kind(state.apply(&open)), RefusalKind::Conflict, "the epoch has moved on");
     assert!(state.apply(&allocate(1, 1)).is_ok());
@@ -503,9 +485,7 @@ fn gateways_of_one_id_on_two_hosts_are_two() {
         [(Some("a"), 1), (Some("b"), 2), (Some("b"), 2), (None, 2), (Some("c"), 2), (Some("a"), 6)];
     for (seen, (place, since)) in (0u64..).zip(steps) {
         let (epoch, gateway) = (Epoch::new(seen), at(place));
-        state
-            .apply(&Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 })
-            .expect("opened");
+        state.apply(&open_session(volume, epoch, gateway)).expect("opened");
         let row = state.volume(volume).expect("there");
         assert_eq!(row.run_since(), Epoch::new(since), "after epoch {}", seen + 1);
     }
@@ -521,13 +501,7 @@ fn a_volume_row_of_format_1_is_read() {
         MetaState::from_rows(vec![(Key::Volume(VolumeId::new(1)), old.into())]).expect("is read");
     let volume = VolumeId::new(1);
     assert_eq!(state.volume(volume).expect("there").run_since(), Epoch::new(3));
-    let open = Command::OpenSession {
-        volume,
-        epoch: Epoch::new(3),
-        gateway: "g".into(),
-        resumes: false,
-        now_ms: 1,
-    };
+    let open = open_session(volume, Epoch::new(3), "g".into());
     state.apply(&open).expect("opened");
     let golden = r#"{"id":1,"name":"v1","size":1073741824,"block_size":4096,"on_unavailable":"wait","created_ms":1,"epoch":4,"session":{"gateway":"g","since_ms":1},"run":{"gateway":"g","since":4}}"#;
     let row = state.row(Key::Volume(volume)).expect("there");
@@ -543,19 +517,7 @@ fn a_volume_row_of_format_1_is_read() {
 
 #[test]
 fn all_chunkservers_have_one_election_time() {
-    let with = |store, time| match register(store, 6800 + store) {
-        Command::RegisterChunkserver { store_uuid, address, zone, replaces, now_ms, .. } => {
-            Command::RegisterChunkserver {
-                store_uuid,
-                address,
-                zone,
-                election_max_ms: time,
-                replaces,
-                now_ms,
-            }
-        }
-        other => other,
-    };
+    let with = |store: u32, time| register_with(store, 6800 + store, time, None);
     let mut state = MetaState::default();
     state.apply(&with(1, 0)).expect("logged by version 1");
     state.apply(&with(2, 1500)).expect("the first that tells decides");
@@ -572,16 +534,7 @@ fn all_chunkservers_have_one_election_time() {
 fn the_level_waits_for_gateways_that_have_volumes() {
     let mut state = MetaState::default();
     state.apply(&Command::Found { cluster: "c".into() }).expect("founded");
-    let create = Command::CreateVolume {
-        name: "a".parse().expect("name"),
-        size: 1 << 20,
-        block_size: BlockSize::B512,
-        on_unavailable: OnUnavailable::Wait,
-        limits: VolumeLimits::NONE,
-        now_ms: 1,
-        attributes: Default::default(),
-    };
-    let volume = match state.apply(&create) {
+    let volume = match state.apply(&create_volume("a")) {
         Ok(Answer::Volume(id)) => id,
         other => panic!("{other:?}"),
     };
@@ -589,7 +542,7 @@ fn the_level_waits_for_gateways_that_have_volumes() {
     let open = |state: &mut MetaState, level| {
         let epoch = state.volume(volume).expect("there").epoch;
         let gateway = Gateway { level, ..Gateway::from("host1") };
-        state.apply(&Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 })
+        state.apply(&open_session(volume, epoch, gateway))
     };
     let raise = |force| Command::RaiseLevel { level: Level::NAMED, force };
 

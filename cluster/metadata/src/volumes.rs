@@ -32,15 +32,7 @@ impl MetaState {
         new: &NewVolume,
         lineage: Lineage,
     ) -> Result<VolumeId, Refusal> {
-        let NewVolume {
-            ref name,
-            size,
-            block_size,
-            on_unavailable,
-            limits,
-            ref attributes,
-            now_ms,
-        } = *new;
+        let NewVolume { ref name, size, ref attributes, .. } = *new;
         self.ensure_name_is_free(name)?;
         self.pools.get_mut(attributes.pool)?;
         self.may_store(attributes)?;
@@ -53,22 +45,9 @@ impl MetaState {
         let epoch = before_first(self.counters.last_epoch);
         self.counters.last_epoch = epoch;
         self.put_volume(Volume {
-            id,
-            name: name.clone(),
-            size,
-            block_size,
-            on_unavailable,
-            limits,
-            created_ms: now_ms,
             epoch: Epoch::new(epoch),
-            session: None,
-            run: None,
-            writer: None,
             lineage,
-            attributes: attributes.clone(),
-            trashed: None,
-            stamps: Stamps::default(),
-            loss: None,
+            ..Volume::new(id, new.clone())
         });
         self.changed.insert(Key::Counters);
         Ok(id)
@@ -400,6 +379,28 @@ impl MetaState {
 }
 
 impl Volume {
+    /// The row of a volume that was never opened.
+    pub(super) fn new(id: VolumeId, new: NewVolume) -> Self {
+        Self {
+            id,
+            name: new.name,
+            size: new.size,
+            block_size: new.block_size,
+            on_unavailable: new.on_unavailable,
+            limits: new.limits,
+            created_ms: new.now_ms,
+            epoch: Epoch::default(),
+            session: None,
+            run: None,
+            writer: None,
+            lineage: Lineage::default(),
+            attributes: new.attributes,
+            trashed: None,
+            stamps: Stamps::default(),
+            loss: None,
+        }
+    }
+
     pub(super) fn require_session(&self, epoch: Epoch) -> Result<(), Refusal> {
         if self.epoch == epoch && self.session.is_some() {
             return Ok(());

@@ -2,11 +2,10 @@
 
 use super::*;
 use crate::command::moves::MoveCommand;
-use crate::command::nvme::NvmeCommand;
 use crate::command::pools::{AttributeCommand, TrashCommand};
 use crate::command::snapshots::{SnapshotCommand, SnapshotDisposal};
 use crate::command::{Command, Outcome};
-use crate::moves::lab::{Lab, SIZE};
+use crate::moves::lab::{Lab, SIZE, nvme_export};
 use crate::record::file_systems::FileSystem;
 use crate::record::mirrors::MirrorId;
 use crate::record::snapshots::{Layer, SnapshotId};
@@ -57,14 +56,6 @@ const OPERATIONS: [Operation; 13] = [
 const REDIRECT: &str = "1 to=b id=8 since=1 epoch=1 next=1 block_size=512 volatile_cache=false \
                         rotational=false discard_bytes=0";
 
-fn nvme_export(volume: &Volume) -> Command {
-    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
-    Command::Nvme(
-        volume.id,
-        NvmeCommand::Export { portals, replaces: true, hosts: Default::default() },
-    )
-}
-
 /// Puts `db`, which has two snapshots and a session, into a state. Returns its row.
 fn enter(lab: &mut Lab, state: &str) -> Volume {
     let db = lab.open("db");
@@ -109,7 +100,7 @@ fn enter(lab: &mut Lab, state: &str) -> Volume {
             lab.must(Command::Moves(MoveCommand::Switch(switch)));
         }
         "Protected" => lab.must(Command::Attributes(AttributeCommand::Protect(id, true))),
-        "ExportedOverNvme" => lab.must(nvme_export(&db)),
+        "ExportedOverNvme" => lab.must(nvme_export(id)),
         "Moved" => drop(lab.record(&db, REDIRECT).expect("is stored")),
         "Unfinished" => drop(lab.record(&db, "1 from=a id=8 complete=false").expect("is stored")),
         "CopyInDoubt" => {
@@ -160,7 +151,7 @@ fn apply(lab: &mut Lab, row: &Volume, operation: Operation) -> Option<Outcome> {
             lab.0.change_volume(volume, |row| row.size = FILE_SYSTEM_BYTES_MIN);
             Command::Attributes(AttributeCommand::AdoptFileSystem(volume, epoch))
         }
-        Operation::ExportOverNvme => nvme_export(row),
+        Operation::ExportOverNvme => nvme_export(volume),
         Operation::Resize => Command::ResizeVolume { volume, size: 2 * SIZE },
         Operation::Rename => {
             Command::RenameVolume { volume, name: "other".parse().expect("a name") }

@@ -123,6 +123,15 @@ pub struct NewVolume {
     pub now_ms: u64,
 }
 
+impl NewVolume {
+    /// A volume with the default settings.
+    pub(crate) fn plain(name: VolumeName, size: u64, now_ms: u64) -> Self {
+        let (block_size, on_unavailable) = (BlockSize::B512, OnUnavailable::Wait);
+        let (limits, attributes) = (VolumeLimits::NONE, Attributes::default());
+        Self { name, size, block_size, on_unavailable, limits, attributes, now_ms }
+    }
+}
+
 /// A clone that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewClone {

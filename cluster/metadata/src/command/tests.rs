@@ -6,9 +6,24 @@ fn ids(raw: &[u32]) -> Vec<ChunkserverId> {
     raw.iter().copied().map(ChunkserverId::new).collect()
 }
 
+fn open(gateway: Gateway, resumes: bool) -> Command {
+    let (volume, epoch) = (VolumeId::new(7), Epoch::new(2));
+    Command::OpenSession { volume, epoch, gateway, resumes, now_ms: 5 }
+}
+
 fn golden() -> Vec<(Command, &'static str)> {
     let volume = VolumeId::new(7);
     let copyset = CopysetId::new(3);
+    let register = |store_uuid: &str, replaces: Option<&str>| Command::RegisterChunkserver {
+        store_uuid: store_uuid.into(),
+        address: "10.0.0.1:6800".into(),
+        zone: "z1".into(),
+        election_max_ms: 1000,
+        replaces: replaces.map(str::to_owned),
+        now_ms: 6,
+    };
+    let placed = Gateway { id: "host1".into(), place: Some("a1".into()), level: Level::NAMED };
+
     vec![
         (
             Command::Found { cluster: "c0ffee".into() },
@@ -47,27 +62,11 @@ fn golden() -> Vec<(Command, &'static str)> {
             r#"{"v":3,"command":{"reclaimed":{"volume":7,"copysets":[3]}}}"#,
         ),
         (
-            Command::OpenSession {
-                volume,
-                epoch: Epoch::new(2),
-                gateway: "host1".into(),
-                resumes: true,
-                now_ms: 5,
-            },
+            open("host1".into(), true),
             r#"{"v":3,"command":{"open_session":{"volume":7,"epoch":2,"gateway":"host1","resumes":true,"now_ms":5}}}"#,
         ),
         (
-            Command::OpenSession {
-                volume,
-                epoch: Epoch::new(2),
-                gateway: Gateway {
-                    id: "host1".into(),
-                    place: Some("a1".into()),
-                    level: Level::NAMED,
-                },
-                resumes: false,
-                now_ms: 5,
-            },
+            open(placed, false),
             r#"{"v":3,"command":{"open_session":{"volume":7,"epoch":2,"gateway":"host1","place":"a1","level":1,"resumes":false,"now_ms":5}}}"#,
         ),
         (
@@ -84,25 +83,11 @@ fn golden() -> Vec<(Command, &'static str)> {
             r#"{"v":3,"command":{"allocate_segment":{"volume":7,"epoch":3,"index":1,"copysets":[3,4]}}}"#,
         ),
         (
-            Command::RegisterChunkserver {
-                store_uuid: "u-1".into(),
-                address: "10.0.0.1:6800".into(),
-                zone: "z1".into(),
-                election_max_ms: 1000,
-                replaces: None,
-                now_ms: 6,
-            },
+            register("u-1", None),
             r#"{"v":3,"command":{"register_chunkserver":{"store_uuid":"u-1","address":"10.0.0.1:6800","zone":"z1","election_max_ms":1000,"now_ms":6}}}"#,
         ),
         (
-            Command::RegisterChunkserver {
-                store_uuid: "u-2".into(),
-                address: "10.0.0.1:6800".into(),
-                zone: "z1".into(),
-                election_max_ms: 1000,
-                replaces: Some("u-1".into()),
-                now_ms: 6,
-            },
+            register("u-2", Some("u-1")),
             r#"{"v":3,"command":{"register_chunkserver":{"store_uuid":"u-2","address":"10.0.0.1:6800","zone":"z1","election_max_ms":1000,"replaces":"u-1","now_ms":6}}}"#,
         ),
         (Command::Restore { now_ms: 6 }, r#"{"v":3,"command":{"restore":{"now_ms":6}}}"#),
@@ -214,14 +199,7 @@ fn the_founding_level_is_written_since_version_5() {
 fn commands_of_version_1_are_read() {
     let text =
         r#"{"v":1,"command":{"open_session":{"volume":7,"epoch":2,"gateway":"host1","now_ms":5}}}"#;
-    let open = Command::OpenSession {
-        volume: VolumeId::new(7),
-        epoch: Epoch::new(2),
-        gateway: "host1".into(),
-        resumes: false,
-        now_ms: 5,
-    };
-    assert_eq!(Command::decode(text.as_bytes()), Ok(open));
+    assert_eq!(Command::decode(text.as_bytes()), Ok(open("host1".into(), false)));
 }
 
 #[test]

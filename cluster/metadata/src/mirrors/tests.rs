@@ -3,14 +3,11 @@
 use super::*;
 use crate::command::Command;
 use crate::command::mirrors::Round;
-use crate::command::nvme::NvmeCommand;
 use crate::command::snapshots::{NewVolume, SnapshotCommand};
-use crate::moves::lab::{Lab, SIZE};
-use crate::record::Gateway;
+use crate::moves::lab::{Lab, SIZE, nvme_export};
 use crate::record::mirrors::{Content, PointId, Position};
 use crate::record::salvage::Loss;
 use crate::refusal::RefusalKind;
-use spline_types::{BlockSize, OnUnavailable, VolumeLimits};
 
 const ID: MirrorId = MirrorId(1);
 
@@ -51,18 +48,8 @@ impl Lab {
     }
 
     fn add_standby_of(&mut self, name: &str) -> Result<(), RefusalKind> {
-        self.change(MirrorChange::AddVolume(
-            0,
-            Box::new(NewVolume {
-                name: name.parse().expect("a name"),
-                size: SIZE,
-                block_size: BlockSize::B512,
-                on_unavailable: OnUnavailable::Wait,
-                limits: VolumeLimits::NONE,
-                attributes: Default::default(),
-                now_ms: 1,
-            }),
-        ))
+        let new = NewVolume::plain(name.parse().expect("a name"), SIZE, 1);
+        self.change(MirrorChange::AddVolume(0, Box::new(new)))
     }
 
     fn meet(&mut self, peer: Side) {
@@ -91,10 +78,7 @@ impl Lab {
     }
 
     fn try_open(&mut self, gateway: &str) -> Result<(), RefusalKind> {
-        let Volume { id: volume, epoch, .. } = self.row("prod/db");
-        let gateway = Gateway { level: Level::newest(), ..gateway.into() };
-        let open = Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 };
-        self.0.apply(&open).map(drop).map_err(|refusal| refusal.kind)
+        self.open_as("prod/db", gateway).map(drop).map_err(|refusal| refusal.kind)
     }
 
     /// Those that survive a garbage collection, with their names.
@@ -339,9 +323,7 @@ fn a_restored_primary_takes_no_new_guest_until_it_is_resumed() {
 #[test]
 fn the_nvme_export_of_a_restored_primary_opens_nothing() {
     let (mut a, _) = pair();
-    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
-    let export = NvmeCommand::Export { portals, replaces: true, hosts: Default::default() };
-    a.must(Command::Nvme(a.row("prod/db").id, export));
+    a.must(nvme_export(a.row("prod/db").id));
     a.restore();
     assert!(a.0.permit(&a.row("prod/db"), Operation::OpenAsOwner).is_err());
 }

@@ -1,16 +1,39 @@
-//! A state with the volume `db`, for tests of moves and of access.
+//! The usual commands of tests, and a state with the volume `db`.
 
 use crate::MetaState;
 use crate::command::moves::{MoveCommand, Switch};
+use crate::command::nvme::NvmeCommand;
 use crate::command::pools::AttributeCommand;
 use crate::command::recovery::Step;
 use crate::command::snapshots::{Cut, Part, SnapshotCommand};
 use crate::command::{Command, Members, Outcome};
 use crate::record::snapshots::SnapshotId;
 use crate::record::{Gateway, Volume};
-use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
+use spline_types::{BlockSize, Epoch, Level, OnUnavailable, VolumeId, VolumeLimits};
 
 pub(crate) const SIZE: u64 = 1 << 20;
+
+pub(crate) fn create_volume(name: &str) -> Command {
+    Command::CreateVolume {
+        name: name.parse().expect("a name"),
+        size: SIZE,
+        block_size: BlockSize::B512,
+        on_unavailable: OnUnavailable::Wait,
+        limits: VolumeLimits::NONE,
+        attributes: Default::default(),
+        now_ms: 1,
+    }
+}
+
+pub(crate) fn open_session(volume: VolumeId, epoch: Epoch, gateway: Gateway) -> Command {
+    Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms: 1 }
+}
+
+pub(crate) fn nvme_export(volume: VolumeId) -> Command {
+    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
+    let export = NvmeCommand::Export { portals, replaces: true, hosts: Default::default() };
+    Command::Nvme(volume, export)
+}
 
 pub(crate) struct Lab(pub(crate) MetaState);
 
@@ -34,27 +57,18 @@ impl Lab {
     }
 
     pub(crate) fn create(&mut self, name: &str) {
-        self.must(Command::CreateVolume {
-            name: name.parse().expect("a name"),
-            size: SIZE,
-            block_size: BlockSize::B512,
-            on_unavailable: OnUnavailable::Wait,
-            limits: VolumeLimits::NONE,
-            attributes: Default::default(),
-            now_ms: 1,
-        });
+        self.must(create_volume(name));
     }
 
     pub(crate) fn open(&mut self, name: &str) -> Volume {
-        let Volume { id: volume, epoch, .. } = self.row(name);
-        self.must(Command::OpenSession {
-            volume,
-            epoch,
-            gateway: Gateway { level: Level::newest(), .."g".into() },
-            resumes: false,
-            now_ms: 1,
-        });
+        self.open_as(name, "g").expect("opens");
         self.row(name)
+    }
+
+    pub(crate) fn open_as(&mut self, name: &str, gateway: &str) -> Outcome {
+        let Volume { id, epoch, .. } = self.row(name);
+        let gateway = Gateway { level: Level::newest(), ..gateway.into() };
+        self.0.apply(&open_session(id, epoch, gateway))
     }
 
     /// Gives a volume a record of moves, as the holder of its session.

@@ -1,9 +1,8 @@
 //! The switch of a move that keeps the name, and what restored metadata makes of it.
 
-use super::lab::{Lab, SIZE};
+use super::lab::{Lab, SIZE, nvme_export};
 use super::*;
 use crate::command::Command;
-use crate::command::nvme::NvmeCommand;
 use crate::command::pools::AttributeCommand;
 use crate::command::recovery::{Claim, Step};
 use crate::command::salvage::{SalvageCommand, VolumeLoss};
@@ -56,11 +55,7 @@ fn one_command_gives_the_new_copy_all_that_the_volume_had() {
     lab.must(Command::SetLimits { volume: id, changes: "iops=50".parse().expect("a limit") });
     let rule = "daily keep 2".parse().expect("a rule");
     lab.must(Command::TaskTable(Box::new(TaskCommand::Schedule(id, None, rule)), 1));
-    let portals = vec!["192.0.2.1:4420".parse().expect("an address")];
-    lab.must(Command::Nvme(
-        id,
-        NvmeCommand::Export { portals, replaces: true, hosts: Default::default() },
-    ));
+    lab.must(nvme_export(id));
     let export = lab.0.nvme().get(id).cloned();
 
     let command = lab.copying();

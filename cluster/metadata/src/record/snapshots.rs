@@ -49,6 +49,14 @@ pub struct Snapshot {
     pub labels: Labels,
 }
 
+impl Snapshot {
+    /// One without a name or labels, which no schedule has made.
+    pub(crate) fn unnamed(stage: Stage, size: u64, created_ms: u64, layered: bool) -> Self {
+        let labels = Labels::new();
+        Self { name: None, stage, size, created_ms, scheduled: false, layered, labels }
+    }
+}
+
 /// The stages of a snapshot, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -1,6 +1,7 @@
 //! The rows of the task table. Their JSON form is part of the tables and of commands. Times are
 //! milliseconds since 1970.
 
+use super::is_zero;
 use crate::json_encoding::text;
 use crate::schedule_rule::Rule;
 use serde::{Deserialize, Serialize};
@@ -17,10 +18,6 @@ impl fmt::Display for RowId {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
 /// Where backups are kept. Its keys are known only to workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
@@ -33,13 +30,13 @@ pub struct Location {
     /// May be empty.
     pub region: String,
     /// Nothing is written to it, not even pins. Not before format 7.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub read_only: bool,
     /// The id in its marker at its last test; empty if none is recorded. Not before format 9.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub marker: String,
     /// The ids of its earlier disks, the newest first. Not before format 9.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub former_markers: Vec<String>,
 }
 
@@ -225,7 +222,7 @@ pub struct Findings {
     /// Some backups that need those.
     pub hurt: Vec<String>,
     /// Objects that are needed, but can not be read at once. Not before format 7.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub archived_objects: u64,
 }
 

@@ -8,7 +8,7 @@ use crate::command::recovery::{Past, Rollback};
 use crate::record::snapshots::{Order, Snapshot, SnapshotId, Stage};
 use crate::{MetaState, RESTORE_GAP};
 use spline_types::limits::VOLUME_SNAPSHOTS_MAX;
-use spline_types::{Era, Labels, Level, VolumeId};
+use spline_types::{Era, Level, VolumeId};
 
 impl Past {
     /// Adds what another copyset knows. The order does not matter.
@@ -83,18 +83,7 @@ impl MetaState {
         if self.is_recovering() && id.era >= lineage.era && self.snapshots.get(id).is_none() {
             let layered = lineage.layer.is_some();
             self.note_eras();
-            self.snapshots.list_found(
-                id,
-                Snapshot {
-                    name: None,
-                    stage: Stage::Listed,
-                    size,
-                    created_ms: now_ms,
-                    scheduled: false,
-                    layered,
-                    labels: Labels::new(),
-                },
-            );
+            self.snapshots.list_found(id, Snapshot::unnamed(Stage::Listed, size, now_ms, layered));
         }
     }
 

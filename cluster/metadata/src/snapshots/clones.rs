@@ -8,7 +8,7 @@ use crate::record::snapshots::{Layer, Lineage, SnapshotId, Source};
 use crate::record::{Segment, Volume};
 use crate::refusal::Refusal;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
-use spline_types::{CopysetId, Era, SegmentIndex, VolumeId, VolumeLimits};
+use spline_types::{CopysetId, Era, SegmentIndex, VolumeId};
 
 /// A layer with the places of its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,17 +85,7 @@ impl MetaState {
 
     pub(crate) fn create_clone(&mut self, clone: &NewClone) -> Result<VolumeId, Refusal> {
         self.may_clone(clone)?;
-        let NewClone {
-            name,
-            size,
-            block_size,
-            on_unavailable,
-            source,
-            layer,
-            places,
-            attributes,
-            now_ms,
-        } = clone.clone();
+        let NewClone { ref name, size, ref layer, ref places, now_ms, .. } = *clone;
         let known = |Stripe(stripe): &Stripe| {
             Segment::new(stripe).filter(|_| stripe.iter().all(|id| self.copysets.contains_key(id)))
         };
@@ -106,18 +96,15 @@ impl MetaState {
             )));
         }
         let new = NewVolume {
-            name,
-            size,
-            block_size,
-            on_unavailable,
-            limits: VolumeLimits::NONE,
-            attributes,
-            now_ms,
+            block_size: clone.block_size,
+            on_unavailable: clone.on_unavailable,
+            attributes: clone.attributes.clone(),
+            ..NewVolume::plain(name.clone(), size, now_ms)
         };
         let lineage = Lineage {
-            layer: Some(layer),
+            layer: Some(layer.clone()),
             layered: true,
-            source: Some(source),
+            source: Some(clone.source.clone()),
             ..Lineage::default()
         };
         let id = self.add_volume(&new, lineage)?;

@@ -191,15 +191,7 @@ impl MetaState {
             volume.lineage.era = Era::new(era.get().saturating_add(1));
         });
 
-        let row = Snapshot {
-            name: None,
-            stage: Stage::Hidden,
-            size,
-            created_ms: now_ms,
-            scheduled: false,
-            layered,
-            labels: Labels::new(),
-        };
+        let row = Snapshot::unnamed(Stage::Hidden, size, now_ms, layered);
         self.snapshots.put(SnapshotId { volume: id, era }, row);
         self.announce_cut(id);
         era

@@ -5,6 +5,7 @@ mod random;
 use super::*;
 use crate::command::snapshots::{Cut, Done, NewClone, NewVolume, Part, SnapshotDisposal, Stripe};
 use crate::command::{Command, Members};
+use crate::moves::lab::open_session;
 use crate::record::Gateway;
 use crate::record::snapshots::{Order, Source};
 use crate::refusal::RefusalKind as Kind;
@@ -12,7 +13,7 @@ use SnapshotCommand::{
     Abandon, BeginCut, DeleteVolume, FinishCut, GarbageCollect, MarkDeleted, Rename, RollBack,
 };
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_SNAPSHOTS_MAX};
-use spline_types::{BlockSize, Epoch, Era, OnUnavailable, SegmentIndex, VolumeLimits};
+use spline_types::{BlockSize, Epoch, Era, OnUnavailable, SegmentIndex};
 
 const COPYSETS: [CopysetId; 3] = [CopysetId::new(1), CopysetId::new(2), CopysetId::new(3)];
 const SIZE: u64 = 3 * SEGMENT_BYTES;
@@ -72,17 +73,7 @@ impl Lab {
     }
 
     fn create(&mut self, text: &str) -> Result<VolumeId, Kind> {
-        let (block_size, on_unavailable, limits) =
-            (BlockSize::B512, OnUnavailable::Wait, VolumeLimits::NONE);
-        self.add(SnapshotCommand::CreateProvisional(NewVolume {
-            name: name(text),
-            size: SIZE,
-            block_size,
-            on_unavailable,
-            limits,
-            now_ms: 1,
-            attributes: Default::default(),
-        }))
+        self.add(SnapshotCommand::CreateProvisional(NewVolume::plain(name(text), SIZE, 1)))
     }
 
     /// An open volume with data in the first copyset.
@@ -103,13 +94,7 @@ impl Lab {
 
     fn open(&mut self, volume: VolumeId) -> Result<Answer, Kind> {
         let gateway = Gateway { level: Level::SNAPSHOTS, .."g".into() };
-        self.apply(Command::OpenSession {
-            volume,
-            epoch: self.epoch(volume),
-            gateway,
-            resumes: false,
-            now_ms: 1,
-        })
+        self.apply(open_session(volume, self.epoch(volume), gateway))
     }
 
     fn allocate(&mut self, volume: VolumeId, index: u32) -> Result<Answer, Kind> {

@@ -1,7 +1,7 @@
 //! The folders of file systems that are gone. Each waits until no backup can need it, and then a
 //! task deletes it (`space_comes_back`).
 
-use super::{Row, TaskTable};
+use super::{Row, TaskTable, ids_where};
 use crate::MetaState;
 use crate::record::Volume;
 use crate::record::tasks::{RowId, Work};
@@ -30,8 +30,8 @@ impl TaskTable {
     }
 
     pub(super) fn forget_abandoned(&mut self, is_meant: impl Fn(&TierSettings) -> bool) {
-        let rows = self.abandoned_tiers.iter().filter(|(_, row)| is_meant(&row.settings));
-        Vec::from_iter(rows.map(|(id, _)| *id)).into_iter().for_each(|id| self.remove(id));
+        let ids = ids_where(&self.abandoned_tiers, |row| is_meant(&row.settings));
+        ids.into_iter().for_each(|id| self.remove(id));
     }
 }
 

@@ -119,15 +119,8 @@ impl MetaState {
         if rule.level() <= Level::SNAPSHOTS {
             return Ok(TaskCommand::Schedule(volume, store, rule));
         }
-        if self.format_level() < rule.level() {
-            return Err(Refusal::precondition(format!(
-                "a schedule with months, several days or times, or a time zone needs a newer \
-                 level of the cluster: when all servers and gateways run this build, run `spline \
-                 cluster upgrade`, then try again: level={} needed={}",
-                self.level(),
-                rule.level()
-            )));
-        }
+        let what = "a schedule with months, several days or times, or a time zone";
+        self.require_format(rule.level(), what)?;
         Ok(TaskCommand::ScheduleFrom { next_ms: rule.next_after(now_ms), volume, store, rule })
     }
 

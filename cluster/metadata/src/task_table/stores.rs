@@ -1,7 +1,7 @@
 //! Backup stores, and the pins of restored volumes. A pin's row lives as long as anything reads
 //! through to its backup.
 
-use super::{ROWS_MAX, Row, TaskTable, require_room};
+use super::{ROWS_MAX, Row, TaskTable, ids_where, require_room};
 use crate::MetaState;
 use crate::command::snapshots::NewClone;
 use crate::record::Volume;
@@ -206,21 +206,9 @@ impl MetaState {
             )));
         }
 
-        let stores = self
-            .task_table
-            .stores
-            .iter()
-            .filter(|(_, store)| store.location.name == name)
-            .map(|(id, _)| *id);
-        let cleanups = self
-            .task_table
-            .cleanups
-            .iter()
-            .filter(|(_, cleanup)| cleanup.backup.store == name)
-            .map(|(id, _)| *id);
-        Vec::from_iter(stores.chain(cleanups))
-            .into_iter()
-            .for_each(|id| self.task_table.remove(id));
+        let stores = ids_where(&self.task_table.stores, |store| store.location.name == name);
+        let cleanups = ids_where(&self.task_table.cleanups, |cleanup| cleanup.backup.store == name);
+        stores.into_iter().chain(cleanups).for_each(|id| self.task_table.remove(id));
         self.task_table.forget_abandoned(|settings| settings.store == name);
         self.forget_tiers_in(name);
 

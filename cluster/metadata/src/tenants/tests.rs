@@ -3,10 +3,11 @@
 use super::*;
 use crate::command::Command;
 use crate::command::recovery::{Step, VolumeData};
+use crate::moves::lab::create_volume;
 use crate::refusal::RefusalKind;
 use serde_json::{Value, json};
 use spline_trust::{Authority, TenantTerms};
-use spline_types::{BlockSize, Epoch, OnUnavailable};
+use spline_types::Epoch;
 
 /// A time in 2026.
 const NOW_MS: u64 = 1_780_000_000_000;
@@ -39,18 +40,8 @@ fn with_acme() -> MetaState {
 }
 
 fn create(state: &mut MetaState, name: &str) -> Result<VolumeId, RefusalKind> {
-    let name: VolumeName = name.parse().expect("a name");
-    let create = Command::CreateVolume {
-        name: name.clone(),
-        size: 1 << 20,
-        block_size: BlockSize::B512,
-        on_unavailable: OnUnavailable::Wait,
-        limits: VolumeLimits::NONE,
-        now_ms: 1,
-        attributes: Default::default(),
-    };
-    state.apply(&create).map_err(|refusal| refusal.kind)?;
-    Ok(state.volume_named(&name).expect("it exists").id)
+    state.apply(&create_volume(name)).map_err(|refusal| refusal.kind)?;
+    Ok(state.volume_named(&name.parse().expect("a name")).expect("it exists").id)
 }
 
 fn find(state: &mut MetaState, ids: impl IntoIterator<Item = VolumeId>) {
