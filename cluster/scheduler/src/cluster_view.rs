@@ -1,6 +1,7 @@
 //! The input of the schedulers: replicated and soft state at one moment.
 
 use super::projected_load::REPLICA_BYTES;
+use crate::copyset_members::Site;
 use crate::topology::{ServerState, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::{Chunkserver, Copyset, Reason};
@@ -124,6 +125,11 @@ impl ServerView {
     /// Whether it should have its share of leaders.
     pub(crate) fn takes_leaders(&self) -> bool {
         self.takes_replicas() && !self.is_demoted
+    }
+
+    /// The chunkserver as a member of new copysets.
+    pub(crate) fn site(&self, id: ChunkserverId) -> Site {
+        Site { id, zone: self.zone.clone(), host: self.host.clone() }
     }
 
     fn of(

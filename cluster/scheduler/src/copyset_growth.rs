@@ -3,7 +3,7 @@
 
 use super::Operator;
 use super::round::Round;
-use crate::copyset_members::{Shape, Site, has_enough, plan_more_copysets, usable_weight};
+use crate::copyset_members::{Shape, has_enough, plan_more_copysets, usable_weight};
 use crate::settings::{CHUNKSERVERS_MIN, COPYSETS_MAX};
 use rand::Rng;
 use std::time::Duration;
@@ -62,14 +62,8 @@ pub(super) fn grow(round: &mut Round, random: &mut impl Rng) {
         ((capacity as f64 / median).clamp(1.0 / SIZE_RATIO_MAX, SIZE_RATIO_MAX) * MEDIAN as f64)
             .round() as usize
     };
-    let (sites, weights): (Vec<_>, Vec<_>) = usable()
-        .map(|(id, server)| {
-            (
-                Site { id: *id, zone: server.zone.clone(), host: server.host.clone() },
-                weigh(server.capacity),
-            )
-        })
-        .unzip();
+    let (sites, weights): (Vec<_>, Vec<_>) =
+        usable().map(|(id, server)| (server.site(*id), weigh(server.capacity))).unzip();
 
     let first = limits.initial_chunkservers.max(CHUNKSERVERS_MIN) * MEDIAN;
     let mut weight =

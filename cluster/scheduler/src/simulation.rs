@@ -3,7 +3,7 @@
 
 use super::tests::{GIB, id, limits, moving, server};
 use super::*;
-use crate::copyset_members::{Shape, Site, plan_copysets};
+use crate::copyset_members::{Shape, plan_copysets};
 use crate::topology::ServerState;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -42,16 +42,8 @@ impl World {
             Self { view, limits, random: StdRng::seed_from_u64(seed), copies: 0, copied_bytes: 0 };
         (0..servers).for_each(|number| world.join(number % zones, DISK_GIB));
 
-        let sites: Vec<_> = world
-            .view
-            .servers
-            .iter()
-            .map(|(id, server)| Site {
-                id: *id,
-                zone: server.zone.clone(),
-                host: server.host.clone(),
-            })
-            .collect();
+        let sites: Vec<_> =
+            world.view.servers.iter().map(|(id, server)| server.site(*id)).collect();
         let shape = Shape { copysets, replicas, scatter_width: limits.scatter_width };
         let members = plan_copysets(&sites, shape, &mut world.random).expect("enough zones");
         world.start(Operator::Create(members));

@@ -105,6 +105,12 @@ impl View {
         self.under(limits()).operators
     }
 
+    /// How many copysets are created.
+    fn created(&self, limits: Limits) -> usize {
+        let new = |it: &Operator| if let Operator::Create(new) = it { new.len() } else { 0 };
+        self.under(limits).operators.iter().map(new).sum()
+    }
+
     #[track_caller]
     fn is_held_up(&self, by: &str) {
         let plan = self.under(limits());
@@ -119,6 +125,11 @@ fn change(copyset: u32, add: &[u32], remove: impl Into<Option<u32>>, reason: Rea
         remove: remove.into().map(id),
         reason,
     }
+}
+
+/// Why a chunkserver may not be drained; empty if it may.
+fn drain_refusal(view: &View, raw: u32) -> String {
+    removal_safety::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default()
 }
 
 fn transfer(copyset: u32, to: u32) -> Operator {
@@ -353,17 +364,14 @@ fn hosts_come_before_zones_and_too_few_hosts_move_nothing() {
 
 #[test]
 fn drain_and_maintenance_count_hosts() {
-    let refusal = |view: &View, raw| {
-        removal_safety::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default()
-    };
-    assert!(refusal(&view("abcd", 1).on("xyzx"), 3).ends_with("hosts_left=2 replicas=3"));
-    assert_eq!(refusal(&view("abcd", 1).on("xyzx"), 1), "");
-    assert_eq!(refusal(&view("abcd", 1).on("xxxx"), 3), "", "one machine has only zones");
-    assert!(refusal(&view("abcdb", 1).on("xyzxw"), 3).contains("would find no chunkserver"));
+    assert!(drain_refusal(&view("abcd", 1).on("xyzx"), 3).ends_with("hosts_left=2 replicas=3"));
+    assert_eq!(drain_refusal(&view("abcd", 1).on("xyzx"), 1), "");
+    assert_eq!(drain_refusal(&view("abcd", 1).on("xxxx"), 3), "", "one machine has only zones");
+    assert!(drain_refusal(&view("abcdb", 1).on("xyzxw"), 3).contains("would find no chunkserver"));
 
     let mut small = view("abcdc", 1).on("xyzxw");
     small.at(5).free = 0;
-    assert!(refusal(&small, 3).contains("find no room"), "the room on 4 is of no use");
+    assert!(drain_refusal(&small, 3).contains("find no room"), "the room on 4 is of no use");
 
     let crowded = view("abc", 2).on("xxy");
     let refused = removal_safety::may_maintain(&crowded, &ids(&[1, 2])).expect_err("two of three");
@@ -376,10 +384,7 @@ fn large_disks_get_more_copysets_unless_their_number_is_set() {
     let created = |tib: u64, copysets| {
         let mut view = view("abc", 12);
         (1..=3).for_each(|id| view.at(id).capacity = tib << 40);
-        let operators =
-            view.under(Limits::from(&Settings { copysets, ..Settings::default() })).operators;
-        let new = |it: &Operator| if let Operator::Create(new) = it { new.len() } else { 0 };
-        operators.iter().map(new).sum::<usize>()
+        view.created(Limits::from(&Settings { copysets, ..Settings::default() }))
     };
     assert_eq!([1, 4, 20].map(|tib| 12 + created(tib, 0)), [12, 32, 100]);
     assert_eq!(created(20, 6), 0);
@@ -387,13 +392,7 @@ fn large_disks_get_more_copysets_unless_their_number_is_set() {
 
 #[test]
 fn copysets_are_created_if_a_fifth_is_missing() {
-    let created = |view: &View| {
-        let operators = view.under(Limits { copysets: 6, ..limits() }).operators;
-        operators
-            .iter()
-            .map(|operator| if let Operator::Create(new) = operator { new.len() } else { 0 })
-            .sum::<usize>()
-    };
+    let created = |view: &View| view.created(Limits { copysets: 6, ..limits() });
     for (zones, existing, due) in [
         ("abc", 6, 0),
         ("abcd", 6, 2),
@@ -482,15 +481,12 @@ fn a_chunkserver_out_of_reach_hands_over_whatever_else_is_going_on() {
 #[test]
 fn a_drain_needs_zones_and_room() {
     let mut view = view("abcc", 2);
-    let refusal = |view: &View, raw| {
-        removal_safety::may_drain(view, &[id(raw)], limits()).err().unwrap_or_default()
-    };
-    assert_eq!(refusal(&view, 3), "");
-    assert!(refusal(&view, 2).ends_with("zones_left=2 replicas=3"));
+    assert_eq!(drain_refusal(&view, 3), "");
+    assert!(drain_refusal(&view, 2).ends_with("zones_left=2 replicas=3"));
     view.copysets.iter_mut().for_each(|copyset| copyset.bytes = 48);
-    assert!(refusal(&view, 3).starts_with("96 B would have to move, and 48 B of that"));
+    assert!(drain_refusal(&view, 3).starts_with("96 B would have to move, and 48 B of that"));
     view.at(4).is_draining = true;
-    assert!(refusal(&view, 3).contains("zones_left=2"));
+    assert!(drain_refusal(&view, 3).contains("zones_left=2"));
 }
 
 #[test]
