@@ -108,28 +108,21 @@ impl FileWalk {
 impl MdsClient {
     /// Begins the tier of a file system, or changes it.
     pub async fn set_tier(&self, name: &VolumeName, change: TierChange) -> Result<FileSystem> {
-        self.send_tier(pb::SetTierRequest {
+        let request = pb::SetTierRequest {
             name: name.to_string(),
             off: false,
             store: change.store.unwrap_or_default(),
             after_seconds: change.after.map(|time| time.as_secs()),
             keep_seconds: change.keep.map(|time| time.as_secs()),
             take_over: change.take_over,
-        })
-        .await
+        };
+        self.ensure(pb::file_systems::SetTier, request).await.map(Into::into)
     }
 
     /// Has all cold data fetched, in the background. Refused if the volume is too small for it.
     pub async fn turn_tier_off(&self, name: &VolumeName) -> Result<FileSystem> {
-        self.send_tier(pb::SetTierRequest {
-            name: name.to_string(),
-            off: true,
-            ..Default::default()
-        })
-        .await
-    }
-
-    async fn send_tier(&self, request: pb::SetTierRequest) -> Result<FileSystem> {
+        let request =
+            pb::SetTierRequest { name: name.to_string(), off: true, ..Default::default() };
         self.ensure(pb::file_systems::SetTier, request).await.map(Into::into)
     }
 

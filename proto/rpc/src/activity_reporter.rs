@@ -5,7 +5,7 @@
 //! away. Must never know: how the metrics are measured.
 
 use crate::cluster_id::ClusterId;
-use crate::mds::{ActivityReceipt, DiskActivity, GatewayWaits, VolumesActivity};
+use crate::mds::{ActivityReceipt, DiskActivity, GatewayWaits, VolumesActivity, activity};
 use crate::metadata_leader::{Answer, Call, Failure, Leader, Repeat};
 use std::time::Duration;
 
@@ -23,23 +23,12 @@ pub async fn report_volumes(
     cluster: Option<&ClusterId>,
     report: VolumesActivity,
 ) -> Duration {
-    pause(
-        leader
-            .ask(
-                Call { cluster, repeat: Repeat::Harmless },
-                crate::mds::activity::ReportVolumes,
-                report,
-            )
-            .await,
-    )
+    pause(leader.ask(call(cluster), activity::ReportVolumes, report).await)
 }
 
 /// Reports what a gateway's requests wait for.
 pub async fn report_waits(leader: &Leader, cluster: Option<&ClusterId>, report: GatewayWaits) {
-    if let Err(failure) = leader
-        .ask(Call { cluster, repeat: Repeat::Harmless }, crate::mds::activity::ReportWaits, report)
-        .await
-    {
+    if let Err(failure) = leader.ask(call(cluster), activity::ReportWaits, report).await {
         tracing::debug!(?failure, "waits were not reported");
     }
 }
@@ -50,15 +39,11 @@ pub async fn report_disk(
     cluster: Option<&ClusterId>,
     report: DiskActivity,
 ) -> Duration {
-    pause(
-        leader
-            .ask(
-                Call { cluster, repeat: Repeat::Harmless },
-                crate::mds::activity::ReportDisk,
-                report,
-            )
-            .await,
-    )
+    pause(leader.ask(call(cluster), activity::ReportDisk, report).await)
+}
+
+fn call(cluster: Option<&ClusterId>) -> Call<'_> {
+    Call { cluster, repeat: Repeat::Harmless }
 }
 
 fn pause(answer: Result<Answer<ActivityReceipt>, Failure>) -> Duration {

@@ -120,10 +120,7 @@ pub type Refused = Box<dyn Fn(&OtherCluster) + Send + Sync>;
 /// Checks that a call does not name another cluster than the one that received it.
 fn meant_for(headers: &HeaderMap, called: &ClusterId) -> Result<(), OtherCluster> {
     let meant = headers.get(KEY).and_then(|value| value.to_str().ok()?.parse::<ClusterId>().ok());
-    match meant {
-        Some(meant) => meant.check(Some(called)),
-        None => Ok(()),
-    }
+    meant.map_or(Ok(()), |meant| meant.check(Some(called)))
 }
 
 #[cfg(test)]

@@ -26,12 +26,8 @@ pub const fn fault_of(code: Code) -> Fault {
 /// "connection refused": the errors around it only say that a transport has failed. A server that
 /// does not know a call sends no text at all.
 pub fn cause_of(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut next = std::error::Error::source(status);
-    while let Some(error) = next {
-        text = error.to_string();
-        next = error.source();
-    }
+    let causes = std::iter::successors(std::error::Error::source(status), |&error| error.source());
+    let text = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
     match status.code() {
         _ if !text.is_empty() => text,
         Code::Unimplemented => "another service of Spline answers there, or an older metadata \
